@@ -1,32 +1,52 @@
-"""A simulated CUDA device for machines without a GPU.
+"""Simulated CUDA devices for machines without a GPU.
 
-Device memory is CPU memory that the simulation tracks and counts. Kernels run at once. A
-non-blocking copy from or to pinned memory is only queued, and runs when something waits for it. So
-a missing wait always gives wrong bytes.
+Device memory is CPU memory that the simulation tracks and counts. Elementwise kernels, `cat`, `mm`
+and non-blocking copies from or to pinned memory are only queued, and run when something waits for
+them. So a missing wait always gives wrong bytes. Other kernels first run their stream's queue.
 
-Not simulated: asynchronous kernels, the caching allocator, several devices, the driver's speed.
+torch initialises the devices lazily, with its own code. The backend "nccl" is gloo with NCCL's
+rules: a rank may only use its own device, and objects travel through the current one.
+
+Not simulated: the caching allocator, graphs, kernels in other threads, the driver's speed.
+
+A copy of this file named `sitecustomize.py` on `PYTHONPATH` gives every process the devices.
+`FAKE_CUDA_DEVICES` then sets their number, and `FAKE_CUDA_FAULT` one of `FAULTS` or `CONDITIONS`.
 """
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import functools
+import os
 import threading
+import time
+import types
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest import mock
 
-import pytest
 import torch
+import torch._dynamo  # Its import needs the real classes.
+import torch.distributed as dist
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
-from torch.utils._pytree import tree_leaves
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from tierkeep._cuda import Stager
 from tierkeep._run import _session
 
+#: Defects of asynchronous work on the last device. Blocking copies stay correct.
+FAULTS = ("lost download", "flipped bit", "short upload", "early event", "ignored wait")
+#: States of a healthy machine. The first two concern the last device.
+CONDITIONS = ("full", "busy", "no pinning")
+
 _BASE: Any = torch._C.TensorBase
+_QUEUED_KERNELS = {"cat", "clone", "fill_", "mm", "zero_"}
+# A launch blocks if so many are queued.
+_QUEUE_MAX = 1024
 
 
 def _storage(tensor: Any) -> Any:
@@ -34,11 +54,24 @@ def _storage(tensor: Any) -> Any:
         return tensor.untyped_storage()
 
 
-class FakeCuda:
-    """The device, and also its runtime (`torch.cuda.cudart()`)."""
+@contextlib.contextmanager
+def _unsimulated() -> Iterator[None]:
+    with torch._C.DisableTorchFunction(), _disable_current_modes(), torch._C._DisableAutocast():
+        yield
 
-    def __init__(self) -> None:
-        self.device = torch.device("cuda:0")
+
+class FakeCuda:
+    """The devices, and also their runtime (`torch.cuda.cudart()`)."""
+
+    def __init__(self, count: int, fault: str | None) -> None:
+        assert fault in (None, *FAULTS, *CONDITIONS), f"unknown fault {fault!r}"
+        self.type, self.count, self.fault = "cuda", count, fault
+        #: The devices that this process has used. Each would cost hundreds of megabytes.
+        self.contexts: set[int] = set()
+        #: The device of this rank, if its process group is NCCL's.
+        self.nccl_device: int | None = None
+        self.generators = tuple(Generator() for _ in range(count))
+        self._devices: dict[int, int] = {}
         #: The sizes of the live storages on the device and in pinned memory, by their id.
         self._memory: dict[str, dict[int, int]] = {"device": {}, "pinned": {}}
         #: The most bytes of each kind since `reset_peaks`.
@@ -48,20 +81,52 @@ class FakeCuda:
         #: For ranges whose file was truncated: how many of their bytes are still in the file.
         self.intact: dict[int, int] = {}
         self.register_calls = 0
-        self.refuses_to_pin = False
+        self.refuses_to_pin = fault == "no pinning"
         self.lock = threading.RLock()
         self._is_free = threading.Event()
         self._is_free.set()
         self.streams: list[Stream] = []
-        self._default, self.thread = Stream(self), threading.local()
+        self._defaults = [Stream(self, index) for index in range(count)]
+        self.thread = _Thread()
 
-    @property
-    def current(self) -> Stream:
-        return getattr(self.thread, "stream", self._default)
+    def index(self, device: Any = None) -> int:
+        """The number of a device, in any form that torch accepts. Initialises CUDA."""
+        torch.cuda.init()
+        index = torch.device(device).index if isinstance(device, str | torch.device) else device
+        if index is not None and index >= self.count:
+            raise RuntimeError("CUDA error: invalid device ordinal")
+        return self.thread.device if index is None else index
 
-    def allocate(self, kind: str, tensor: Any) -> None:
+    def use(self, device: Any = None) -> int:
+        """As `index`, for a call that needs a context on the device."""
+        if self.has("busy", index := self.index(device)):
+            raise RuntimeError("CUDA error: CUDA-capable device(s) is/are busy or unavailable")
+        self.contexts.add(index)
+        return index
+
+    def has(self, fault: str, index: int) -> bool:
+        return self.fault == fault and index == self.count - 1
+
+    def current_stream(self, device: Any = None) -> Stream:
+        return self.thread.streams.get(index := self.index(device), self._defaults[index])
+
+    def set_device(self, device: Any) -> None:
+        self.thread.device = self.use(device)
+
+    def synchronize(self, device: Any = None) -> None:
+        for stream in self.streams:
+            if stream.index == self.use(device):
+                stream.synchronize()
+
+    def allocate(self, tensor: Any, index: int | None) -> None:
+        """Puts `tensor` on a device, or else into pinned memory."""
+        kind = "pinned" if index is None else "device"
         storage, sizes = _storage(tensor), self._memory[kind]
         if id(storage) not in sizes:
+            if index is not None:
+                if self.has("full", index):
+                    raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 MiB")
+                self._devices[id(storage)] = index
             sizes[id(storage)] = storage.nbytes()
             weakref.finalize(storage, sizes.pop, id(storage))
             self.peak[kind] = max(self.peak[kind], self.used(kind))
@@ -75,6 +140,13 @@ class FakeCuda:
     def holds(self, value: Any) -> bool:
         return isinstance(value, torch.Tensor) and id(_storage(value)) in self._memory["device"]
 
+    def index_of(self, value: Any) -> int | None:
+        return self._devices[id(_storage(value))] if self.holds(value) else None
+
+    def device_of(self, tensor: Any) -> Any:
+        index = self.index_of(tensor)
+        return _BASE.device.__get__(tensor) if index is None else torch.device(self.type, index)
+
     def is_pinned(self, tensor: Any) -> bool:
         low, high = tensor.data_ptr(), tensor.data_ptr() + tensor.nbytes
         for start, size in list(self.registered.items()):
@@ -86,10 +158,14 @@ class FakeCuda:
 
     @contextlib.contextmanager
     def busy(self) -> Iterator[None]:
-        """Inside this block, copies advance only if the main thread waits for them."""
+        """Inside this block, copies advance only if the main thread waits for them. So the
+        block's kernels overtake all copies that they do not wait for.
+        """
         self._is_free.clear()
         try:
             yield
+            for stream in self._defaults:
+                stream.synchronize()
         finally:
             self._is_free.set()
 
@@ -98,6 +174,7 @@ class FakeCuda:
             self._is_free.wait()
 
     def cudaHostRegister(self, address: int, size: int, flags: int) -> int:
+        self.use()
         self.register_calls += 1
         if self.refuses_to_pin or address == 4096:
             return 1
@@ -108,6 +185,7 @@ class FakeCuda:
         return 0
 
     def cudaHostUnregister(self, address: int) -> int:
+        self.use()
         self.intact.pop(address, None)
         return 0 if self.registered.pop(address, 0) else 713
 
@@ -115,49 +193,115 @@ class FakeCuda:
         return f"CUDA error {error}"
 
 
+class _Thread(threading.local):
+    """Each thread begins on device 0 and on the default streams."""
+
+    def __init__(self) -> None:
+        self.device = 0
+        self.streams: dict[int, Stream] = {}
+
+
+class _Selected:
+    """`torch.cuda.device`, which must be a class."""
+
+    cuda: FakeCuda
+
+    def __init__(self, device: Any) -> None:
+        self.idx = self.cuda.index(device)
+
+    def __enter__(self) -> None:
+        self._outer = self.cuda.thread.device
+        self.cuda.set_device(self.idx)
+
+    def __exit__(self, *_: object) -> None:
+        self.cuda.thread.device = self._outer
+
+
+class Generator:
+    """As in torch, the state is a seed and an offset."""
+
+    def __init__(self) -> None:
+        self.manual_seed(0)
+
+    def manual_seed(self, seed: int) -> None:
+        self._seed, self._offset = seed % 2**63, 0
+
+    def initial_seed(self) -> int:
+        return self._seed
+
+    def get_state(self) -> Any:
+        return torch.tensor([self._seed, self._offset], device="cpu").view(torch.uint8)
+
+    def set_state(self, state: Any) -> None:
+        self._seed, self._offset = state.view(torch.int64).tolist()
+
+    @contextlib.contextmanager
+    def drawing(self) -> Iterator[None]:
+        """Lends the CPU's generator to one kernel."""
+        state = torch.default_generator.get_state()
+        torch.default_generator.manual_seed(hash((self._seed, self._offset)))
+        self._offset += 4
+        try:
+            yield
+        finally:
+            torch.default_generator.set_state(state)
+
+
 class Stream:
-    def __init__(self, cuda: FakeCuda) -> None:
-        self.cuda = cuda
+    def __init__(self, cuda: FakeCuda, index: int) -> None:
+        self.cuda, self.index = cuda, index
         self.queue: deque[Callable[[], Any]] = deque()
         cuda.streams.append(self)
 
+    def launch(self, work: Callable[..., Any], *args: Any) -> None:
+        self.cuda.use(self.index)
+        if len(self.queue) >= _QUEUE_MAX:
+            self.synchronize()
+        self.queue.append(functools.partial(work, *args))
+
     def synchronize(self, until: Event | None = None) -> None:
-        with self.cuda.lock:
+        with self.cuda.lock, _unsimulated(), torch.inference_mode():
             while self.queue and not (until and until.has_happened):
-                with torch._C.DisableTorchFunction(), _disable_current_modes():
-                    self.queue.popleft()()
+                self.queue.popleft()()
 
     def wait_event(self, event: Event) -> None:
-        self.queue.append(functools.partial(event.stream.synchronize, event))
+        if not self.cuda.has("ignored wait", self.index):
+            self.launch(event.stream.synchronize, event)
 
     def wait_stream(self, other: Stream) -> None:
         event = Event()
         event.record(other)
         self.wait_event(event)
 
+    def is_capturing(self) -> bool:
+        return False
+
     @contextlib.contextmanager
     def selected(self) -> Iterator[None]:
-        outer, self.cuda.thread.stream = self.cuda.current, self
+        thread = self.cuda.thread
+        outer, thread.streams = thread.streams, {**thread.streams, self.index: self}
         is_main = threading.current_thread() is threading.main_thread()
+        # torch's modes apply to one thread each.
+        operators = contextlib.nullcontext() if is_main else _Operators(self.cuda)
         try:
-            # torch's modes apply to one thread each.
-            with contextlib.nullcontext() if is_main else _Operators(self.cuda):
+            with torch.cuda.device(self.index), operators:
                 yield
         finally:
-            self.cuda.thread.stream = outer
+            thread.streams = outer
 
 
 class Event:
     def __init__(self, blocking: bool = False) -> None:
         self.has_happened = self._was_queried = False
 
-    def record(self, stream: Stream) -> None:
-        self.stream = stream
-        stream.queue.append(functools.partial(setattr, self, "has_happened", True))
+    def record(self, stream: Any = None) -> None:
+        self.stream = stream or torch.cuda.current_stream()
+        self.has_happened = self.stream.cuda.has("early event", self.stream.index)
+        self.stream.launch(setattr, self, "has_happened", True)
 
     def query(self) -> bool:
         if self._was_queried:
-            self.synchronize()
+            self.stream.synchronize(self)
         self._was_queried = True
         return self.has_happened
 
@@ -167,36 +311,110 @@ class Event:
 
 
 class _Operators(TorchDispatchMode):
-    """Queues copies, and puts the results of other operators on the device of their inputs."""
+    """Queues copies and kernels, and puts their results on the device of their inputs."""
 
     def __init__(self, cuda: FakeCuda) -> None:
         super().__init__()
         self.cuda, self.is_placed_by_caller = cuda, False
+        #: The device that the caller has named.
+        self.target: int | None = None
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        cuda, kwargs = self.cuda, kwargs or {}
+        if any(kind.__torch_dispatch__ is not torch.Tensor.__torch_dispatch__ for kind in types):
+            return NotImplemented  # The subclass comes back with its inner tensors.
         if func is torch.ops.aten.copy_.default:
             return self._copy(*args)
         if func is torch.ops.aten._foreach_copy_.default:
             for pair in zip(args[0], args[1], strict=True):
                 self._copy(*pair, *args[2:])
             return None
-        is_kernel = not func.is_view and any(map(self.cuda.holds, tree_leaves(args)))
-        if is_kernel:
-            self.cuda.current.synchronize()
-        result = func(*args, **(kwargs or {}))
-        if is_kernel and not self.is_placed_by_caller and not func._schema.is_mutable:
+        if "_foreach" in func.name() and len(set(map(cuda.index_of, args[0]))) > 1:
+            results: list[Any] = []
+            for at in range(len(args[0])):
+                one = [arg[at : at + 1] if isinstance(arg, list) else arg for arg in args]
+                results += self.__torch_dispatch__(func, types, one, kwargs) or ()
+            return results or None
+        if func.is_view or (index := self._device(func, args)) is None:
+            return func(*args, **kwargs)
+        stream = cuda.current_stream(index)
+        if not self.is_placed_by_caller and _is_queued(func):
+            result = self._launch(stream, func, args, kwargs)
+        else:
+            if any(map(cuda.holds, tree_leaves(args))):
+                stream.synchronize()
+            draws = torch.Tag.nondeterministic_seeded in func.tags
+            with cuda.generators[index].drawing() if draws else contextlib.nullcontext():
+                result = func(*args, **kwargs)
+        if not self.is_placed_by_caller and not func._schema.is_mutable:
             for tensor in filter(torch.is_tensor, tree_leaves(result)):
-                self.cuda.allocate("device", tensor)
+                cuda.allocate(tensor, index)
+        return result
+
+    def _device(self, func: Any, args: Any) -> int | None:
+        """The device on which an operator runs."""
+        found = set(map(self.cuda.index_of, filter(torch.is_tensor, tree_leaves(args))))
+        own = self.cuda.nccl_device
+        is_collective = func.namespace == "c10d" and "barrier" not in func.name()
+        if is_collective and own is not None and found != {own}:
+            why = "No backend for device type cpu" if None in found else "Duplicate GPU detected"
+            raise RuntimeError(f"NCCL error: {why}")
+        if len(found := found - {None}) > 1:
+            raise RuntimeError("Expected all tensors to be on the same device")
+        return found.pop() if found else self.target
+
+    def _launch(self, stream: Stream, func: Any, args: Any, kwargs: Any) -> Any:
+        # A kernel gets addresses on the device, and the values of scalars on the host.
+        fixed, named = tree_map_only(
+            torch.Tensor, lambda t: t.data if self.cuda.holds(t) else t.data.clone(), (args, kwargs)
+        )
+        if func._schema.is_mutable:
+            stream.launch(lambda: func(*fixed, **named))
+            return args[0] if func._schema.returns else None
+        try:
+            result = func(*args, **kwargs).zero_()  # Only for its shape and dtype.
+        except RuntimeError:  # The inputs may lack their values, as in a division by zero.
+            stream.synchronize()
+            return func(*args, **kwargs)
+        stream.launch(lambda memory: memory.copy_(func(*fixed, **named)), result.data)
         return result
 
     def _copy(self, target: Any, source: Any, non_blocking: bool = False) -> Any:
-        on_host = [one for one in (target, source) if not self.cuda.holds(one)]
-        if len(on_host) == 1 and self.cuda.is_pinned(on_host[0]) and non_blocking:
-            self.cuda.current.queue.append(functools.partial(_BASE.copy_, target.data, source.data))
-            return target
-        if len(on_host) < 2:
-            self.cuda.current.synchronize()
-        return target.copy_(source)
+        cuda = self.cuda
+        on_host = [one for one in (target, source) if not cuda.holds(one)]
+        indices = {cuda.index_of(target), cuda.index_of(source)} - {None}
+        streams = [cuda.current_stream(index) for index in indices]
+        if len(on_host) == 1 and cuda.is_pinned(on_host[0]) and non_blocking:
+            streams[0].launch(self._transfer, streams[0].index, target.data, source.data)
+        elif not on_host and len(streams) == 1:
+            streams[0].launch(_BASE.copy_, target.data, source.data)
+        else:
+            for stream in streams:
+                stream.synchronize()
+            target.copy_(source)
+        return target
+
+    def _transfer(self, index: int, target: Any, source: Any) -> None:
+        cuda, is_upload = self.cuda, self.cuda.holds(target)
+        if is_upload and cuda.has("short upload", index) and target.ndim:
+            target, source = target[: len(target) // 2], source[: len(target) // 2]
+        if is_upload or not cuda.has("lost download", index):
+            target.copy_(source)
+        if not is_upload and cuda.has("flipped bit", index):
+            target.view(-1).view(torch.uint8)[1001:1002].bitwise_xor_(1)
+
+
+@functools.cache
+def _is_queued(func: Any) -> bool:
+    name, schema = func.overloadpacket.__name__, func._schema
+    if name.startswith("_foreach"):
+        return bool(name.endswith("_"))
+    return (
+        (torch.Tag.pointwise in func.tags or name in _QUEUED_KERNELS)
+        and torch.Tag.nondeterministic_seeded not in func.tags
+        and [str(one.type) for one in schema.returns] == ["Tensor"]
+        and not any(one.is_out for one in schema.arguments)
+    )
 
 
 class _Placement(TorchFunctionMode):
@@ -209,59 +427,107 @@ class _Placement(TorchFunctionMode):
         cuda, kwargs = self.cuda, dict(kwargs or {})
         if func is _BASE.is_pinned:
             return cuda.is_pinned(args[0])
-        if func in (_BASE.tolist, _BASE.numpy) and cuda.holds(args[0]):
-            assert func is _BASE.tolist, "numpy cannot read a device's memory"
-            cuda.current.synchronize()
-        if func in (_BASE.cpu, _BASE.cuda):
-            func, args, kwargs = _BASE.to, (args[0], func.__name__), {}
-        if func is _BASE.to and args[1:] and isinstance(args[1], str | torch.device):
+        if func in (_BASE.tolist, _BASE.numpy, torch.Tensor.__repr__) and cuda.holds(args[0]):
+            assert func is not _BASE.numpy, "numpy cannot read a device's memory"
+            return func(self.__torch_function__(_BASE.cpu, (), args))
+        if func is torch.Tensor.__deepcopy__ and cuda.holds(args[0]):
+            return args[0].detach().clone().requires_grad_(args[0].requires_grad)
+        if func is _BASE.cpu:
+            func, args, kwargs = _BASE.to, (args[0], "cpu"), {}
+        if func is _BASE.cuda:
+            index = cuda.index(args[1] if args[1:] else kwargs.get("device"))
+            func, args, kwargs = _BASE.to, (args[0], index), {}
+        if func is _BASE.to and args[1:] and isinstance(args[1], str | int | torch.device):
             kwargs |= dict(zip(("device", "dtype", "non_blocking"), args[1:], strict=False))
             args = args[:1]
         if kwargs.get("device") is None or str(kwargs["device"]) == "meta":
             return func(*args, **kwargs)
-        is_for_device, is_pinned = str(kwargs["device"]) != "cpu", kwargs.pop("pin_memory", False)
+        return self._place(func, args, kwargs)
+
+    def _place(self, func: Any, args: Any, kwargs: Any) -> Any:
+        cuda, is_pinned = self.cuda, kwargs.pop("pin_memory", False)
+        index = None if str(kwargs["device"]) == "cpu" else cuda.use(kwargs["device"])
         if is_pinned and cuda.refuses_to_pin:
             raise RuntimeError("CUDA error: out of memory")
-        if func is _BASE.to and is_for_device != cuda.holds(args[0]):
+        if func is _BASE.to and index != cuda.index_of(args[0]):
             kwargs["copy"] = True
-        self.operators.is_placed_by_caller = True
+        self.operators.is_placed_by_caller, self.operators.target = True, index
         try:
             result = func(*args, **{**kwargs, "device": "cpu"})
         finally:
-            self.operators.is_placed_by_caller = False
-        if is_for_device or is_pinned:
-            cuda.allocate("device" if is_for_device else "pinned", result)
+            self.operators.is_placed_by_caller, self.operators.target = False, None
+        if index is not None or is_pinned:
+            cuda.allocate(result, index)
         return result
 
 
-@contextlib.contextmanager
-def simulated() -> Iterator[FakeCuda]:
-    """Inside this block, "cuda" means the simulated device."""
-    cuda = FakeCuda()
+def _replacements(cuda: FakeCuda) -> Iterator[tuple[Any, dict[str, Any]]]:
+    """The members that the simulation replaces, by their owner."""
+    init_group, reduce = dist.init_process_group, torch.Tensor.__reduce_ex__
+
+    def init_process_group(
+        backend: Any = None, *args: Any, device_id: Any = None, **more: Any
+    ) -> None:
+        init_group("gloo", *args, **more)
+        if backend == "nccl":
+            cuda.nccl_device = device_id.index if device_id else dist.get_rank() % cuda.count
+
+    def object_device(group: Any = None) -> str:
+        return "cpu" if cuda.nccl_device is None else "cuda"
+
     of_tensors = {
         "is_cuda": property(lambda t: t.device.type == "cuda"),
         "is_cpu": property(lambda t: t.device.type == "cpu"),
-        "device": property(lambda t: cuda.device if cuda.holds(t) else _BASE.device.__get__(t)),
+        "device": property(cuda.device_of),
         "record_stream": lambda tensor, stream: None,
+        "__reduce_ex__": lambda t, protocol: reduce(t.cpu() if cuda.holds(t) else t, protocol),
+    }
+    of_library = {
+        "_cuda_init": lambda: setattr(torch.cuda, "default_generators", cuda.generators),
+        "_cuda_getDeviceCount": lambda: cuda.count,
+        "_cuda_getDevice": lambda: cuda.thread.device,
+        "_cuda_sleep": lambda cycles: cuda.current_stream().launch(time.sleep, cycles / 2e9),
     }
     of_module = {
-        "Stream": lambda device=None: Stream(cuda),
+        "_initialized": False,
+        "_is_in_bad_fork": lambda: False,
+        "_queued_calls": [],
+        "_cudart": cuda,
+        "default_generators": (),
+        "device_count": lambda: cuda.count,
+        "get_device_properties": lambda device=None: types.SimpleNamespace(
+            name="simulated", major=0, minor=0
+        ),
+        "mem_get_info": lambda device=None: (16 << 20, 16 << 20),
+        "Stream": lambda device=None: Stream(cuda, cuda.use(device)),
         "Event": Event,
         "stream": Stream.selected,
-        "current_stream": lambda device=None: cuda.current,
-        "device": contextlib.nullcontext,
-        "cudart": lambda: cuda,
+        "current_stream": cuda.current_stream,
+        "device": type("device", (_Selected,), {"cuda": cuda}),
+        "set_device": cuda.set_device,
         "is_current_stream_capturing": lambda: False,
-        "synchronize": lambda: [stream.synchronize() for stream in cuda.streams],
+        "synchronize": cuda.synchronize,
     }
+    yield torch.Tensor, of_tensors
+    yield torch._C, of_library
+    yield torch.cuda, of_module
+    yield torch.cuda.random, {"device_count": lambda: cuda.count}
+    yield torch.accelerator, {"current_stream": cuda.current_stream}
+    yield dist, {"init_process_group": init_process_group}
+    yield dist.distributed_c10d, {"_get_object_coll_device": object_device}
+
+
+@contextlib.contextmanager
+def simulated(count: int = 1, fault: str | None = None) -> Iterator[FakeCuda]:
+    """Inside this block, "cuda" means `count` simulated devices."""
+    cuda = FakeCuda(count, fault)
     operators = _Operators(cuda)
-    with pytest.MonkeyPatch.context() as patch:
-        for owner, members in ((torch.Tensor, of_tensors), (torch.cuda, of_module)):
-            for name, member in members.items():
-                patch.setattr(owner, name, member, raising=False)
-        # A Checkpointer may be collected later, and must not call the real driver.
-        stagers: list[Any] = []
-        patch.setattr(_session, "Stager", lambda: stagers.append(Stager()) or stagers[-1])
+    # A Checkpointer may be collected later, and must not call the real driver.
+    stagers: list[Any] = []
+    of_session = {"Stager": lambda: stagers.append(Stager()) or stagers[-1]}
+    with contextlib.ExitStack() as stack:
+        for owner, members in [*_replacements(cuda), (_session, of_session)]:
+            stack.enter_context(mock.patch.multiple(owner, create=True, **members))
         with operators, _Placement(operators):
             try:
                 yield cuda
@@ -270,3 +536,9 @@ def simulated() -> Iterator[FakeCuda]:
                     stager.pause_pinning()
                     for address in list(stager._slots):
                         stager._slots.pop(address).release()
+
+
+if __name__ == "sitecustomize":
+    _devices = simulated(int(os.getenv("FAKE_CUDA_DEVICES", "2")), os.getenv("FAKE_CUDA_FAULT"))
+    _devices.__enter__()
+    atexit.register(_devices.__exit__, None, None, None)

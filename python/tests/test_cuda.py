@@ -92,7 +92,7 @@ def test_cuda_tensors_are_saved_bit_for_bit(run: Path, capture: Capture) -> None
 
 
 @captures
-@pytest.mark.parametrize("tier", ["ram", "disk"])
+@pytest.mark.parametrize("tier", ["ram", pytest.param("disk", marks=pytest.mark.long)])
 def test_new_process_resumes_bit_for_bit(run: Path, capture: Capture, tier: str) -> None:
     state = make()
     # A run whose end is on disk gives its memory back.

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from processes import ended, python
+from fake_cuda import simulated
 
 import tierkeep
 
@@ -108,20 +108,15 @@ def test_rank_that_does_not_save_warns_if_it_draws_more_from_the_same_seed(
     assert ("it differs from rank 0 in rng/cuda." in caplog.text) == warns
 
 
-def test_restore_before_the_first_use_of_cuda_outlasts_the_seed():
-    """With torch's own queue of calls, and a CPU generator in place of the device's."""
-    script = """
-        import torch, tierkeep
-        device = torch.Generator()
-        torch.cuda._queued_calls.clear()  # They check the hardware.
-        torch._C._cuda_init = lambda: setattr(torch.cuda, "default_generators", (device,))
-        torch.cuda.device_count = torch.cuda.random.device_count = lambda: 1
-        torch.cuda.is_available = lambda: True
-        saved = torch.Generator().manual_seed(7).get_state()
+def test_restore_before_the_first_use_of_cuda_outlasts_the_seed(run: Path) -> None:
+    with simulated(2):
+        torch.manual_seed(7)
+        torch.rand(4, device="cuda:1")
+        save(run, tierkeep.Rng())
+        expected = torch.rand(4, device="cuda:1").tolist()
+    with simulated(2) as cuda, tierkeep.Checkpointer(run) as ckpt:
         torch.manual_seed(1)
-        tierkeep.Rng().load_state_dict({**tierkeep.Rng().state_dict(), "cuda": [saved]})
-        torch.cuda.init()
-        print(device.initial_seed())
-    """
-    code, out, err = ended(python(script, fresh=True))
-    assert (code, out) == (0, "7\n"), err
+        assert not torch.cuda.is_initialized()
+        ckpt.restore({"rng": tierkeep.Rng()})
+        assert not cuda.contexts
+        assert torch.rand(4, device="cuda:1").tolist() == expected

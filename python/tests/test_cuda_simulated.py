@@ -21,7 +21,7 @@ from same import fingerprint
 import tierkeep
 import tierkeep.torch
 from tierkeep import _cuda
-from tierkeep._device import _pinning
+from tierkeep._device import _copy_check, _pinning
 from tierkeep._restore import _direct, _upload
 from tierkeep._restore._builder import collector_paused
 
@@ -42,6 +42,14 @@ def cuda(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeCuda]:
     monkeypatch.setattr(_pinning, "TAIL_BYTES_MAX", 128 * KIB)
     with simulated() as device:
         yield device
+
+
+@pytest.fixture
+def unchecked(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Turns off the checks and the wait before a save, because they hide other missing waits."""
+    monkeypatch.setattr(_cuda, "CHECKED_SAVES", 0)
+    monkeypatch.setattr(_cuda.Stager, "wait_for_training", lambda *_, **__: None)
+    monkeypatch.setattr(_copy_check.RestoreCheck, "finish", lambda _: None)
 
 
 def ramp(*shape: int) -> torch.Tensor:
@@ -73,6 +81,7 @@ def round_trip(run: Path, cuda: FakeCuda) -> bool:
     return is_restored and torch.equal(tierkeep.load(run)["x"], ones)
 
 
+@pytest.mark.usefixtures("unchecked")
 def test_stream_synchronization_gives_the_correct_bytes(run: Path, cuda: FakeCuda) -> None:
     assert round_trip(run, cuda)
 
@@ -87,6 +96,7 @@ def test_stream_synchronization_gives_the_correct_bytes(run: Path, cuda: FakeCud
         (Stream, "wait_event"),
     ],
 )
+@pytest.mark.usefixtures("unchecked")
 def test_cuda_simulation_detects_missing_synchronization(
     run: Path, cuda: FakeCuda, monkeypatch: pytest.MonkeyPatch, holder: Any, wait: str
 ) -> None:
@@ -149,7 +159,7 @@ def test_a_restore_needs_no_more_device_memory_than_load_state_dict(
         cuda.reset_peaks()
         before = cuda.used()
         ckpt.restore(live, read_only=True)
-        assert cuda.peak["device"] - before <= moments
+        assert cuda.peak["device"] - before <= moments + KIB  # With the samples.
         assert cuda.used() - before == (0 if has_stepped else moments)
     assert fingerprint(restored) == fingerprint(saved)
 
@@ -288,7 +298,7 @@ def test_without_pinned_memory_the_copy_finishes_inside_save(
     if platform == "rocm":
         monkeypatch.setattr(torch.version, "hip", "7.0")
     if platform == "xpu":
-        cuda.device = torch.device("xpu:0")
+        cuda.type = "xpu"
         monkeypatch.delattr(torch.cuda, "current_stream")
     weight = ramp(64 * KIB)
     with overlapping(run, weight) as (ckpt, _):
@@ -349,7 +359,7 @@ def test_restart_reads_shared_memory_by_dma_or_falls_back(
         cuda, "cudaHostRegister", lambda *args: len(cuda.registered) >= pieces or register(*args)
     )
     monkeypatch.setattr(torch.version, "hip", "7.0" if platform == "rocm" else None)
-    cuda.device = torch.device("xpu:0" if platform == "xpu" else "cuda:0")
+    cuda.type = "xpu" if platform == "xpu" else "cuda"
     live = {name: torch.zeros_like(tensor).cuda() for name, tensor in state.items()}
     with tierkeep.Checkpointer(run) as ckpt:
         found = ckpt.restore(live)
@@ -375,6 +385,7 @@ def test_damaged_chunk_in_ram_is_read_from_disk(run: Path, owner: None) -> None:
 
 
 @pytest.mark.parametrize("waits", [True, False])
+@pytest.mark.usefixtures("unchecked")
 def test_a_restore_waits_for_its_dma(
     run: Path, monkeypatch: pytest.MonkeyPatch, waits: bool
 ) -> None:
@@ -424,6 +435,7 @@ def test_tensor_wrapper_subclass_on_the_gpu_round_trips(run: Path) -> None:
 
 
 @pytest.mark.parametrize("then", ["nothing", "step", "new data"])
+@pytest.mark.usefixtures("unchecked")
 def test_background_save_queues_only_a_few_gpu_copies_at_a_time(
     run: Path, cuda: FakeCuda, monkeypatch: pytest.MonkeyPatch, then: str
 ) -> None:

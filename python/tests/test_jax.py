@@ -53,7 +53,16 @@ SHARDINGS: list[tuple[tuple[int, ...], tuple[Any, ...]]] = [
 ]
 
 
-@pytest.mark.parametrize("dtype", [jnp.float32, jnp.bfloat16, jnp.int8, jnp.bool_, jnp.float8_e5m2])
+@pytest.mark.parametrize(
+    "dtype",
+    [
+        jnp.bfloat16,
+        *(
+            pytest.param(dtype, marks=pytest.mark.long)
+            for dtype in (jnp.float32, jnp.int8, jnp.bool_, jnp.float8_e5m2)
+        ),
+    ],
+)
 def test_jax_array_restores_on_any_device_mesh(run: Path, dtype: Any) -> None:
     full = (jnp.arange(8 * 12) % 7).reshape(8, 12).astype(dtype)
     for step, (shape, spec) in enumerate(SHARDINGS, 1):

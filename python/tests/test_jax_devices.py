@@ -18,6 +18,7 @@ from versions import needs
 import tierkeep
 from tierkeep import _jax
 from tierkeep._restore import _upload
+from tierkeep._tierkeep import Handle
 
 SHARD_BYTES = 16 << 10
 
@@ -170,6 +171,7 @@ def test_a_restore_frees_old_arrays_only_if_the_devices_are_full(run, monkeypatc
     with tierkeep.Checkpointer(run) as ckpt:
         with monkeypatch.context() as patch:
             patch.setattr(jax, "make_array_from_single_device_arrays", counted_join)
+            patch.setattr(_jax, "_alias", lambda data: data)  # An alias takes no memory.
             found = ckpt.restore(state_of(old))
         ckpt.save(2, found.state)
     assert _jax.are_equal(found.state, saved)
@@ -199,3 +201,35 @@ def test_full_devices_keep_an_array_that_is_also_at_an_excluded_path(run, monkey
     assert _jax.are_equal({name: state[name] for name in saved}, saved)
     assert _jax.are_equal(kept, arrays(50)["w0"])
     assert old["w1"].is_deleted()
+
+
+def test_wrong_download_raises_and_is_no_checkpoint(run, monkeypatch):
+    with tierkeep.Checkpointer(run) as ckpt:
+        with monkeypatch.context() as patch:
+            patch.setattr(_jax, "_store", lambda *_: None)
+            with pytest.raises(tierkeep.BugError, match="wrong copy from"):
+                ckpt.save(1, arrays(1))
+        assert not ckpt.steps()
+        for step in range(2, 6):
+            ckpt.save(step, arrays(step)).wait("ram")
+            if step == 4:
+                monkeypatch.delattr(_jax, "wrong_download")
+
+
+def test_wrong_upload_raises(run, monkeypatch):
+    live, put = arrays(50), jax.device_put
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, arrays(1)).wait("disk")
+        monkeypatch.setattr(jax, "device_put", lambda memory, where: put(memory[::-1], where))
+        with pytest.raises(tierkeep.BugError, match="wrong copy to"):
+            ckpt.restore(live, read_only=True)
+
+
+def test_stall_begins_when_the_arrays_are_computed(run, monkeypatch):
+    array, order = jax.device_put(numpy.ones(3, "f4")), []
+    monkeypatch.setattr(type(array), "is_ready", lambda _: "computed" in order)
+    monkeypatch.setattr(type(array), "block_until_ready", lambda _: order.append("computed"))
+    monkeypatch.setattr(Handle, "will_save", lambda _: order.append("stall"))
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, [array])
+    assert order[-2:] == ["computed", "stall"]

@@ -4,7 +4,7 @@ CUDA writes each tensor by DMA straight to its place in the pinned slot, on a si
 waits for the work that the caller's stream already has. In turn, the caller's stream waits for the
 copy of the tensors that any code may change after `save`. The other tensors are called late: they
 belong to guarded optimizers, and only the optimizer's stream waits for them (`Stager.order`). The
-CPU waits for neither, except with `capture="now"`.
+CPU waits for neither, except with `capture="now"` and in the first saves, which are checked.
 
 Only a few stages of late tensors are queued at a time, and the core's thread adds more as they end.
 The script's own downloads, such as `loss.item()`, would otherwise wait behind the complete state.
@@ -27,8 +27,10 @@ from typing import Any
 
 from tierkeep import _jax
 from tierkeep._device import _pinning
+from tierkeep._device._copy_check import SaveCheck, WrongCopyError, wrong_copy
 from tierkeep._device._pinning import PinnedSlot
 from tierkeep._device._samples import Samples
+from tierkeep._settings import _numa
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
@@ -44,9 +46,26 @@ _STAGE_COPIES = 200
 # How often the main thread looks at an event: often enough that nobody notices the delay.
 _POLL_SECONDS = 0.0002
 
+#: Saves are checked until so many were correct. The third is the first that reuses a slot.
+CHECKED_SAVES = 3
+
 #: What `Stager.bring` gets for each tensor: (tensor, its first byte in the slot,
 #: bytes, whether it is late).
 Row = tuple[Any, int, int, bool]
+
+
+@dataclass(slots=True)
+class _Checks:
+    """The outcome of the checks of the first saves."""
+
+    left: int
+    #: The message about a wrong copy, until the script has got it.
+    failure: str | None = None
+
+    def fail(self, tensor: Any) -> None:
+        """Fails the save that has copied `tensor` wrongly."""
+        self.failure = message = str(wrong_copy("from", tensor))
+        raise WrongCopyError(message)
 
 
 class Stager:
@@ -64,6 +83,10 @@ class Stager:
         #: The copies that the caller's stream has not waited for.
         self._unordered: list[Landing] = []
         self._is_paused = self._has_warned = False
+        self._checks = _Checks(CHECKED_SAVES)
+        #: The CUDA devices of the last save, and whether it has left copies to the background.
+        self._devices: set[int] | None = None
+        self._has_overlapped = self._may_overlap = False
 
     # -- slots -------------------------------------------------------------------------------
 
@@ -118,16 +141,37 @@ class Stager:
 
     # -- one save ----------------------------------------------------------------------------
 
+    def wait_for_training(self, state: Any, *, may_overlap: bool) -> None:
+        """Waits for the queued kernels if the save would, so that they do not count as stall."""
+        self._may_overlap = may_overlap
+        if self._devices is None:
+            self._devices = _numa.gpus_of(state)
+        if self._checks.left > 0 or not self._has_overlapped:
+            for device in self._devices:
+                _wait(device, _event(sys.modules["torch"].cuda.current_stream(device)))
+
+    def raise_wrong_copy(self) -> None:
+        """The core only logs a failed save, but a job must not continue on such a device."""
+        if (failure := self._checks.failure) is not None:
+            self._checks.failure = None
+            raise WrongCopyError(failure)
+
     def bring(self, address: int, nbytes: int, rows: Sequence[Row]) -> Landing:
         """Starts to copy each tensor to its place in the slot. Late tensors come last."""
+        is_checked = self._checks.left > 0
         if shards := [(row[0], address + row[1]) for row in rows if type(row[0]) is _jax.Shard]:
             _jax.download(shards)
+            if is_checked and (wrong := _jax.wrong_download(shards)) is not None:
+                self._checks.fail(wrong)
             rows = [row for row in rows if type(row[0]) is not _jax.Shard]
         if not rows:
-            return Landing(rows, None, self._streams)
+            self._checks.left -= 1
+            return Landing(rows, None, self._streams, self._checks)
         torch = sys.modules["torch"]
         plan = self._plan(address, nbytes, rows)
-        landing = Landing(rows, plan, self._streams)
+        landing = Landing(rows, plan, self._streams, self._checks)
+        landing.check = SaveCheck(rows, plan.memory) if is_checked else None
+        self._devices, self._has_overlapped = plan.devices, bool(plan.late)
         with torch.no_grad():
             for stage in plan.blocking:
                 for view, source in zip(stage.views, stage.sources(rows), strict=True):
@@ -138,6 +182,8 @@ class Stager:
                     samples.take(rows)
                 for device, (early, late) in plan.stages.items():
                     self._start(device, early, late, landing)
+                if landing.check and self._may_overlap:
+                    landing.check.sample_again()
                 landing.feed(_QUEUED_STAGES)
             except BaseException as failure:
                 landing.fail(failure)
@@ -243,6 +289,7 @@ class _Plan:
         self.memory = torch.frombuffer(memory, dtype=torch.uint8)
         if slot.covers(nbytes) and (size := nbytes - slot.pinned) > 0:
             self._tail = _pinning.buffer(size)
+        self.devices = {row[0].device.index for row in rows if row[0].is_cuda}
         self.blocking: list[_Stage] = []
         #: The early and the late stages of each CUDA device.
         self.stages: dict[int, tuple[list[_Stage], list[_Stage]]] = {}
@@ -289,7 +336,10 @@ class _Plan:
 class Landing:
     """Running copies, in stages. Each stage has an event at its end."""
 
-    def __init__(self, rows: Sequence[Row], plan: _Plan | None, streams: dict[int, Any]) -> None:
+    def __init__(
+        self, rows: Sequence[Row], plan: _Plan | None, streams: dict[int, Any], checks: _Checks
+    ) -> None:
+        self.check: SaveCheck | None = None
         self._stages: list[tuple[_Stage, int, Any]] = []
         #: The stages of each device that are not queued yet.
         self._deferred: dict[int, collections.deque[_Stage]] = {}
@@ -299,7 +349,7 @@ class Landing:
         self._failure: BaseException | None = None
         #: Keeps the tensors alive, because memory that torch did not allocate has no other owner.
         self.rows = list(rows)
-        self._plan, self._streams = plan, streams
+        self._plan, self._streams, self._checks = plan, streams, checks
         #: torch's count of the writes to each late row, for as long as writes are forbidden.
         self.versions = {index: _version(rows[index][0]) for index in plan.late} if plan else {}
         self._changed: int | None = None
@@ -393,11 +443,22 @@ class Landing:
             self.versions = {}
 
     def changed(self) -> int | None:
-        """After all copies have ended: the offset of a tensor that was written to meanwhile."""
+        """After all copies have ended: the offset of a tensor that was written to meanwhile.
+
+        Raises:
+            WrongCopyError: the slot differs from the device, and no write explains it.
+        """
+        check, self.check = self.check, None
         if self._changed is not None or self._plan is None:
             return self._changed
         offsets = (samples.changed(self._plan.memory) for samples in self._plan.samples)
-        return next((offset for offset in offsets if offset is not None), None)
+        changed = next((offset for offset in offsets if offset is not None), None)
+        for tensor, _, _, is_late in check.wrong_rows() if check else ():
+            if changed is None or not is_late:
+                self._checks.fail(tensor)
+        if check and changed is None:
+            self._checks.left -= 1
+        return changed
 
 
 def _event(stream: Any) -> Any:

@@ -12,6 +12,8 @@ way, so those arrays are copied into the slot before `save` returns (`download`)
 from __future__ import annotations
 
 import collections
+import contextlib
+import contextvars
 import ctypes
 import functools
 import itertools
@@ -19,10 +21,11 @@ import math
 import os
 import sys
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent import futures
 from typing import Any
 
+from tierkeep._device import _copy_check
 from tierkeep._state import _types
 from tierkeep._state._sharded import Box, Sharded
 from tierkeep._versions.jax import on_current_mesh
@@ -39,6 +42,8 @@ _FREED_BYTES_MIN = 16 << 10
 #: Maps the `id` of each live array that was saved to a number that no other array gets.
 _serials: dict[int, int] = {}
 _next_serial = itertools.count(1)
+
+_after_training: contextvars.ContextVar[Callable[[], None]] = contextvars.ContextVar("callback")
 
 
 def if_imported() -> Any:
@@ -94,6 +99,16 @@ class Shard:
         return _serials[key]
 
 
+@contextlib.contextmanager
+def after_training(callback: Callable[[], None]) -> Iterator[None]:
+    """In this block, `look` waits for an array that is still being computed, and calls back."""
+    token = _after_training.set(callback)
+    try:
+        yield
+    finally:
+        _after_training.reset(token)
+
+
 def look(array: Any, sizes_only: bool = False, defers: bool = False) -> Any:
     """What this process holds of an array. This is a numpy array if the process holds all of it and
     no other process holds any; else `Sharded`. None for typed keys, which are stored as their data.
@@ -109,6 +124,9 @@ def look(array: Any, sizes_only: bool = False, defers: bool = False) -> Any:
         raise InvalidError("its memory was donated to a function: save before that call")
     if is_key(array):
         return None
+    if (callback := _after_training.get(None)) and not array.is_ready():
+        array.block_until_ready()
+        callback()
     is_unsharded, ranks, holders = _layout(array.sharding, tuple(array.shape))
     shards = {_offset(shard.index): shard for shard in array.addressable_shards}
     local = _host
@@ -151,10 +169,41 @@ def download(shards: Sequence[tuple[Shard, int]]) -> None:
             future.result()
 
 
+def wrong_download(shards: Sequence[tuple[Shard, int]]) -> Any:
+    """Fetches some of the shards again. Returns one that differs from the bytes at its address."""
+    for index in _copy_check.chosen_shards([shard.data for shard, _ in shards], 64, 1 / 16):
+        data, address = shards[index][0].data, shards[index][1]
+        memory = (ctypes.c_char * data.nbytes).from_address(address)
+        if _copy_check.of_array(sys.modules["numpy"].frombuffer(memory, data.dtype)) != _samples(
+            data
+        ):
+            return data
+    return None
+
+
+def check_upload(made: Any, offset: Offset, expected: bytes) -> None:
+    """Raises `WrongCopyError` unless the shard of `made` at `offset` has these samples."""
+    for shard in made.addressable_shards:
+        # A weak type has been through a conversion, which may change the bits of a NaN.
+        if (
+            _offset(shard.index) == offset
+            and not made.weak_type
+            and _samples(shard.data) != expected
+        ):
+            raise _copy_check.wrong_copy("to", shard.data)
+
+
+def _samples(data: Any) -> bytes:
+    return _copy_check.of_array(if_imported().device_get(_alias(data)))
+
+
+def _alias(data: Any) -> Any:
+    """A second object for the same device memory. JAX keeps a host copy as long as its object."""
+    return if_imported().make_array_from_single_device_arrays(data.shape, data.sharding, [data])
+
+
 def _start_transfer(data: Any) -> Any:
-    # JAX keeps the host copy for as long as the array object lives. So use a second object for the
-    # same device memory.
-    alias = if_imported().make_array_from_single_device_arrays(data.shape, data.sharding, [data])
+    alias = _alias(data)
     alias.copy_to_host_async()
     return alias
 

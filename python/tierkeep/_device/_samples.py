@@ -14,7 +14,7 @@ from typing import Any
 from tierkeep._device import _pinning
 
 #: The number of sampled elements of each tensor.
-_COUNT = 32
+COUNT = 32
 
 
 class Samples:
@@ -22,19 +22,19 @@ class Samples:
 
     def __init__(self, rows: Sequence[Any], indices: list[int]) -> None:
         torch = sys.modules["torch"]
-        steps = [_steps(rows[index][0]) for index in indices]
-        self._strides = [(index, (step[0],)) for index, step in zip(indices, steps, strict=True)]
+        pairs = [steps(rows[index][0]) for index in indices]
+        self._strides = [(index, (step[0],)) for index, step in zip(indices, pairs, strict=True)]
         self._offsets: list[int] = [rows[index][1] for index in indices]
         self._item = item = rows[indices[0]][0].element_size()
         starts = torch.tensor(self._offsets, device="cpu")[:, None] // item
-        distances = torch.tensor([step[1] for step in steps], device="cpu")[:, None]
+        distances = torch.tensor([step[1] for step in pairs], device="cpu")[:, None]
         #: The index of each sample among the elements of the slot.
-        self._places = (starts + distances * torch.arange(_COUNT, device="cpu")).flatten()
+        self._places = (starts + distances * torch.arange(COUNT, device="cpu")).flatten()
         self._taken = _pinning.buffer(len(self._places) * item)
 
     def take(self, rows: Sequence[Any]) -> None:
         """Queues the sampling on the current stream."""
-        torch, shape = sys.modules["torch"], (_COUNT,)
+        torch, shape = sys.modules["torch"], (COUNT,)
         parts = [rows[index][0].as_strided(shape, stride) for index, stride in self._strides]
         if self._item == 1:  # `cat` has no kernels for some 8-bit types.
             parts = [part.view(torch.uint8) for part in parts]
@@ -44,15 +44,15 @@ class Samples:
         """The offset of the first tensor whose copy in `slot` differs from its samples."""
         elements = slot[: len(slot) - len(slot) % self._item].view(-1, self._item)
         differing = (elements[self._places].flatten() != self._taken).nonzero()
-        return self._offsets[int(differing[0]) // (_COUNT * self._item)] if len(differing) else None
+        return self._offsets[int(differing[0]) // (COUNT * self._item)] if len(differing) else None
 
 
-def _steps(tensor: Any) -> tuple[int, int]:
+def steps(tensor: Any) -> tuple[int, int]:
     """The distance between two samples in elements: in the tensor's memory, and in its copy."""
     if tensor.is_contiguous():
-        step = (tensor.numel() - 1) // (_COUNT - 1)
+        step = (tensor.numel() - 1) // (COUNT - 1)
         return step, step
-    diagonal = list(enumerate((size - 1) // (_COUNT - 1) for size in tensor.shape))
+    diagonal = list(enumerate((size - 1) // (COUNT - 1) for size in tensor.shape))
     return (
         sum(step * tensor.stride(dim) for dim, step in diagonal),
         sum(step * math.prod(tensor.shape[dim + 1 :]) for dim, step in diagonal),

@@ -19,7 +19,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from tierkeep._cuda import Stager
-from tierkeep._device import _pinning
+from tierkeep._device import _copy_check, _pinning
 from tierkeep._restore._upload import Row
 from tierkeep._state import _types
 
@@ -44,15 +44,19 @@ def send(handle: Handle, stager: Stager, found: Found, rows: Sequence[Row]) -> l
     memory = (ctypes.c_char * slot.nbytes).from_address(slot.address)
     payload = torch.frombuffer(memory, dtype=torch.uint8)
     missing = collections.Counter(copy[0] for stage in stages for copy in stage)
+    check = _copy_check.RestoreCheck(rows)
     try:
         for index, offset, start, end in _checked(slot, stages, stager, device):
             _, dtype, lives = rows[index]
             source, first = payload[start:end].view(dtype), (start - offset) // dtype.itemsize
             for live in lives:
-                live.detach().view(-1)[first : first + len(source)].copy_(source, non_blocking=True)
+                target = live.detach().view(-1)[first : first + len(source)]
+                target.copy_(source, non_blocking=True)
+                check.add(target, source)
             missing[index] -= 1
     finally:
         _wait(devices)
+    check.finish()
     return [row for index, row in enumerate(rows) if missing.get(index) != 0]
 
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from tierkeep import _jax
-from tierkeep._device import _pinning
+from tierkeep._device import _copy_check, _pinning
 from tierkeep._restore._builder import Key, Make, Part
 from tierkeep._state import _tree
 
@@ -40,6 +40,7 @@ def to_torch(rows: Sequence[Row], *, may_split: bool = True) -> Turns:
     # A turn starts inside a chunk. A full buffer would touch one chunk more than divides evenly
     # among the reading threads.
     size = min(total, size - _BUFFER_BYTES_MIN // 8)
+    check = _copy_check.RestoreCheck(rows)
     if may_split:
         rows = [part for row in rows for part in _split(row, size)]
     wants_pinned = any(lives[0].device.type == "cuda" for _, _, lives in rows)
@@ -65,6 +66,7 @@ def to_torch(rows: Sequence[Row], *, may_split: bool = True) -> Turns:
                     # An asynchronous copy would cast on the device, in extra memory.
                     is_async = live.device.type == "cuda" and live.dtype == dtype and room <= size
                     live.detach().copy_(view, non_blocking=is_async)
+                    check.add(live, view)
                     if is_async:
                         devices.add(live.device)
         for device in devices:
@@ -72,6 +74,7 @@ def to_torch(rows: Sequence[Row], *, may_split: bool = True) -> Turns:
             events[-1].record(torch.cuda.current_stream(device))
     for _, events in buffers:
         _wait(events)
+    check.finish()
 
 
 class Array(NamedTuple):
@@ -96,6 +99,7 @@ def to_jax(arrays: list[Array], state: Any) -> Turns:
             "the devices have no room for a second copy of the state, so restore deletes the "
             "arrays that it replaces: use only those in its result"
         )
+    sampled, samples = _sampled(arrays), []
     arrays.reverse()
     sent: list[Any] = []
     while arrays:
@@ -108,9 +112,22 @@ def to_jax(arrays: list[Array], state: Any) -> Turns:
         yield list(turn.items())
         _jax.if_imported().block_until_ready(sent)
         for array in group:
+            samples += [
+                (array.make, getattr(key, "offset", (0,) * shard.ndim), _copy_check.of_array(shard))
+                for key, shard in array.shards.items()
+                if id(shard) in sampled
+            ]
             if id(array.old) in unused and not _jax.is_deleted(array.old):
                 array.old.delete()
         sent = [array.make() for array in group]
+    for make, offset, expected in samples:
+        _jax.check_upload(make(), offset, expected)
+
+
+def _sampled(arrays: list[Array]) -> set[int]:
+    """The ids of the shards to compare after their upload."""
+    shards = [shard for array in arrays for shard in array.shards.values()]
+    return {id(shards[index]) for index in _copy_check.chosen_shards(shards, 4, 1 / 256)}
 
 
 def _unused(arrays: list[Array], state: Any) -> set[int]:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from tierkeep import _jax
 from tierkeep._run import _stop
 from tierkeep._run._best import BestSteps
 from tierkeep._run._keeping import RetentionCheck
@@ -186,7 +187,10 @@ class Saver:
         self._raise_if_failing()
         self._session.place_near(state)
         self._restorer.begin_if_new()
-        self._session.handle.will_save()
+        handle, stager = self._session.handle, self._session.stager
+        if handle.shard_rank == self._session.rank:
+            stager.wait_for_training(state, may_overlap=self._policy.capture == "overlap")
+        handle.will_save()
         metadata = (numbers(metrics), words("tags", tags))
         self.best.was_saved(number, metadata[0])
         may_skip = self._policy.busy == "skip" if self._policy.busy else self._is_asked
@@ -195,8 +199,10 @@ class Saver:
         self._restorer.left_out.report(number, state)
         beside = self._restorer.script.beside(state)
         self._session.nodes.will_save()
-        save = self._session.handle.save(number, beside, metadata, may_skip, guarded)
+        with _jax.after_training(handle.will_save):
+            save = handle.save(number, beside, metadata, may_skip, guarded)
         self.saves.add(save)
+        stager.raise_wrong_copy()
         self._restorer.missing.check(number, state)
         self._restorer.rank_check.after_step(number, state, is_saved=True)
         if self._publisher is not None:
@@ -368,6 +374,7 @@ class Saver:
         return number
 
     def _raise_if_failing(self) -> None:
+        self._session.stager.raise_wrong_copy()
         self.saves.settle()
         if self.saves.failures >= self._policy.max_failures:
             raise self.saves.last_error or BugError("a save failed without an error")

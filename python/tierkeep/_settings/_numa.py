@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -20,17 +21,23 @@ def node_for(state: Any) -> int | None:
     if len(nodes) < 2:
         return None
     found: set[int] = set()
-    torch = _types.torch_if_imported()
-    if torch is not None and torch.cuda.is_initialized():
-        # The save reports an invalid state, and a container may hide the files.
-        with contextlib.suppress(InvalidError, OSError, ValueError):
-            gpus = map(torch.cuda.get_device_properties, set(_gpus(torch, state)))
-            devices = _ROOT / "sys/bus/pci/devices"
-            found = {int((devices / _address(it) / "numa_node").read_text()) for it in gpus} - {-1}
+    with contextlib.suppress(OSError, ValueError):  # A container may hide the files.
+        gpus = [sys.modules["torch"].cuda.get_device_properties(it) for it in gpus_of(state)]
+        devices = _ROOT / "sys/bus/pci/devices"
+        found = {int((devices / _address(it) / "numa_node").read_text()) for it in gpus} - {-1}
     if not found:
         cpus = {f"cpu{number}" for number in os.sched_getaffinity(0)}
         found = {int(node.name[4:]) for node in nodes if cpus & {it.name for it in node.glob("*")}}
     return found.pop() if len(found) == 1 else None
+
+
+def gpus_of(state: Any) -> set[int]:
+    """The CUDA devices of the tensors and modules in `state`. Does not initialise CUDA."""
+    torch = _types.torch_if_imported()
+    if torch is not None and torch.cuda.is_initialized():
+        with contextlib.suppress(InvalidError):  # The save reports an invalid state.
+            return set(_gpus(torch, state))
+    return set()
 
 
 def _gpus(torch: Any, state: Any) -> Iterator[int]:
