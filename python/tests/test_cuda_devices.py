@@ -136,7 +136,7 @@ def test_wrong_download_raises_and_is_no_checkpoint(run, capture, late, first_wr
         cuda.fault = "lost download"
         state[1].add_(1)
         with pytest.raises(tierkeep.BugError, match=r"wrong copy from cuda:1.*doctor --devices"):
-            for step in (first_wrong, first_wrong + 1):
+            for step in range(first_wrong, first_wrong + 3):
                 with contextlib.suppress(tierkeep.UnavailableError, tierkeep.InvalidError):
                     ckpt.save(step, state).wait("ram")
         optimizer.step()

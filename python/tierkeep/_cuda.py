@@ -61,6 +61,8 @@ class _Checks:
     left: int
     #: The message about a wrong copy, until the script has got it.
     failure: str | None = None
+    #: A late tensor has differed, through a write or a wrong copy. The next save finds out which.
+    is_unclear: bool = False
 
     def fail(self, tensor: Any) -> None:
         """Fails the save that has copied `tensor` wrongly."""
@@ -168,6 +170,8 @@ class Stager:
             self._checks.left -= 1
             return Landing(rows, None, self._streams, self._checks)
         torch = sys.modules["torch"]
+        if is_checked and self._checks.is_unclear:
+            rows = [(*row[:3], False) for row in rows]
         plan = self._plan(address, nbytes, rows)
         landing = Landing(rows, plan, self._streams, self._checks)
         landing.check = SaveCheck(rows, plan.memory) if is_checked else None
@@ -456,6 +460,7 @@ class Landing:
         for tensor, _, _, is_late in check.wrong_rows() if check else ():
             if changed is None or not is_late:
                 self._checks.fail(tensor)
+        self._checks.is_unclear = changed is not None
         if check and changed is None:
             self._checks.left -= 1
         return changed

@@ -81,7 +81,7 @@ class Trial:
         ckpt.restore(state)
         ckpt.guard(optimizer)
         for step in range(1, _STEPS + 1):
-            torch.cuda._sleep(_DELAY_CYCLES)
+            torch.cuda._sleep(_DELAY_CYCLES)  # type: ignore[no-untyped-call]
             train()
             clones = {name: tensor.detach().clone() for name, tensor in state.items()}
             with self._timed(capture) if step > _QUEUED_STEPS else contextlib.nullcontext():
