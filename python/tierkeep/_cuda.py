@@ -170,6 +170,11 @@ class Stager:
             self._checks.left -= 1
             return Landing(rows, None, self._streams, self._checks)
         torch = sys.modules["torch"]
+        # A slot may align complex numbers only to the size of their parts.
+        rows = [
+            (torch.view_as_real(row[0].detach()), *row[1:]) if row[0].is_complex() else row
+            for row in rows
+        ]
         if is_checked and self._checks.is_unclear:
             rows = [(*row[:3], False) for row in rows]
         plan = self._plan(address, nbytes, rows)
