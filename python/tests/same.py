@@ -59,7 +59,7 @@ def same_tensor(a: torch.Tensor, b: torch.Tensor) -> bool:
 
 def raw(tensor: torch.Tensor) -> bytes:
     """The bytes of a tensor, row-major."""
-    flat = tensor.detach().cpu().contiguous().reshape(-1)
+    flat = tensor.detach().cpu().reshape(-1).clone(memory_format=torch.contiguous_format)
     return bytes(flat.view(torch.uint8).numpy()) if flat.numel() else b""
 
 
