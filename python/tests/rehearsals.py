@@ -26,6 +26,23 @@ with tierkeep.Checkpointer("ckpt/run", every=1000) as ckpt:
         ckpt.step(step, state)
 """
 
+#: Its gradients differ in the last bits from start to start, as on a GPU.
+NOISY = """
+import os
+import numpy as np
+import tierkeep
+
+weights, momentum = np.zeros((2, 999), "f4")
+state = {"weights": weights, "momentum": momentum}
+with tierkeep.Checkpointer("run") as ckpt:
+    found = ckpt.restore(state)
+    for step in range(found.step + 1 if found else 1, 100):
+        rounding = 1 + np.frombuffer(os.urandom(999), "u1") % 3 * 1e-7
+        momentum[:] = 0.9 * momentum + (weights - np.sin(np.arange(999) ** 2 + step)) * rounding
+        weights -= 0.1 * momentum
+        ckpt.step(step, state)
+"""
+
 #: Omits the entry that its argument names.
 TORCH = """
 import copy, os, random, sys
@@ -164,6 +181,25 @@ trainer = pl.Trainer(max_epochs=4, logger=False, callbacks=[saver], plugins=plug
 trainer.fit(Model(), torch.utils.data.DataLoader(torch.eye(4)), ckpt_path="last")
 """
 
+#: These two know nothing of tierkeep. Their states have log folders and timings.
+LIGHTNING = (
+    LIGHTNING_IO.replace("import tierkeep.lightning", "").partition("saver =")[0]
+    + """
+from torchdata.stateful_dataloader import StatefulDataLoader
+pl.Trainer(max_epochs=4, default_root_dir="..").fit(Model(), StatefulDataLoader(torch.eye(4)))
+"""
+)
+
+TRAINER = """
+from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+
+model = GPT2LMHeadModel(GPT2Config(vocab_size=32, n_embd=8, n_layer=1, n_head=1))
+rows = [dict.fromkeys(["input_ids", "labels"], [n, n + 1, 0]) for n in range(24)]
+often = {"eval_strategy": "steps", "eval_steps": 2, "logging_steps": 3, "save_steps": 3}
+args = TrainingArguments("out", max_steps=30, report_to=[], **often)
+Trainer(model, args, train_dataset=rows, eval_dataset=rows).train()
+"""
+
 ORBAX_V1 = """
 import os
 import jax.numpy as jnp
@@ -199,7 +235,7 @@ def rehearse(folder: Path, ram: Path, *arguments: object) -> dict[str, Any]:
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True)
     print(done.stderr, done.stdout)
     result = json.loads(done.stdout)
-    assert done.returncode == (result["verdict"] != "exact")
+    assert done.returncode == (result["verdict"] not in ("exact", "within_noise"))
     assert result["starts"] <= 4
     assert files(folder, ram) == before
     return result

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import runpy
 import signal
 import subprocess
 import sys
@@ -15,9 +16,10 @@ import rehearsals
 import servers
 from agents import COMMAND, Agent
 from hub import Hub
-from rehearsals import JAX, NUMPY, TORCH, changed, files, python, rehearse
+from rehearsals import JAX, NOISY, NUMPY, TORCH, changed, files, python, rehearse
 
 import tierkeep
+from tierkeep._rehearse import source
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
@@ -46,9 +48,9 @@ def test_exact_script_passes_beside_its_real_run(tmp_path: Path, ram: Path, hub:
 @pytest.mark.parametrize(
     ("changes", "verdict", "words"),
     [
-        (('"velocity": velocity, ', ""), "incomplete", "variable `velocity`"),
+        long(('"velocity": velocity, ', ""), "incomplete", "variable `velocity`"),
         long(("-= velocity", "-= time.time_ns() % 999983"), "nondeterministic", "each other"),
-        ((RESUME, "1"), "not_resumed", "found.step"),
+        long((RESUME, "1"), "not_resumed", "found.step"),
         long((', "generator": generator', ""), "incomplete", "generator `generator`"),
         long(
             (SAVE, f"epoch = step - (found.step if found else 0); {SAVE}"), "incomplete", "epochs"
@@ -71,7 +73,18 @@ def test_exact_script_passes_beside_its_real_run(tmp_path: Path, ram: Path, hub:
         long(("state = {", "state = {'a': 1} or {"), "unproven", "no compared value"),
         long(("ones(4), np.zeros(4)", "full(4, np.nan), np.full(4, np.nan)"), "unproven", "floats"),
         long(("every=1000", "every='auto', disk_bytes_per_day_max=1"), "exact", "from step 3"),
-        (("state = {", "n = 0; state = {", SAVE, f"n += 1; {SAVE}"), "unproven", "--ignore n"),
+        *(
+            long(
+                ("state = {", "rate = 1.0; state = {", SAVE, f"{change}; weights *= rate; {SAVE}"),
+                *rest,
+            )
+            for change, *rest in [
+                ("rate /= 1 + (step == 2)", "incomplete", "variable `rate`"),
+                ("rate /= 1 + (step == 99)", "exact", "the loop assigns `rate`"),
+            ]
+        ),
+        long(("state = {", "n = 0; state = {", SAVE, f"n += 1; print(n); {SAVE}"), "exact", "`n`"),
+        long(("state = {", "n = 0; state = {", SAVE, f"n += 1; {SAVE}"), "unproven", "--ignore n"),
         long(
             ("state = {", "best = 0; state = {", SAVE, f"best = best or step; {SAVE}"),
             "unproven",
@@ -89,6 +102,11 @@ def test_exact_script_passes_beside_its_real_run(tmp_path: Path, ram: Path, hub:
             ]
         ),
         long((SAVE, f"{SAVE}; step == 23 + bool(found) and sys.exit()"), "incomplete", "goes on"),
+        long(
+            ("state = {", "state = {'t': 0.0, ", SAVE, f"state['t'] = time.time(); {SAVE}"),
+            "exact",
+            "differ at every start: `t`",
+        ),
         long((SAVE, "break"), "unproven", "never saved"),
         long((SAVE, f"{SAVE}; break"), "unproven", "nothing to compare"),
         long((SAVE, "input()"), "unproven", "stdin"),
@@ -103,13 +121,71 @@ def test_verdict(
 ) -> None:
     result = rehearse(tmp_path, ram, *python(changed(NUMPY, *changes)))
     assert result["verdict"] == verdict
+    assert words in str(
+        [result["summary"], result["causes"], result["notes"] * (verdict == "exact")]
+    )
+
+
+@pytest.mark.parametrize(
+    ("changes", "verdict", "words"),
+    [
+        ((), "within_noise", "agree"),
+        ((', "momentum": momentum', ""), "incomplete", "variable `momentum`"),
+        long(("    for step", "    momentum *= 0.9\n    for step"), "incomplete", "resets"),
+        long(("1e-7", "1"), "nondeterministic", "more than rounding"),
+    ],
+)
+def test_verdict_with_rounding_noise(
+    changes: tuple[str, ...], verdict: str, words: str, tmp_path: Path, ram: Path
+) -> None:
+    result = rehearse(tmp_path, ram, *python(changed(NOISY, *changes)))
+    assert result["verdict"] == verdict
     assert words in str([result["summary"], result["causes"]])
 
 
 @pytest.mark.long
+def test_noise_hides_no_small_fault_of_the_restore(tmp_path: Path, ram: Path) -> None:
+    lossy = """import torch
+net = torch.nn.Linear(9, 9).requires_grad_(False)
+net.register_load_state_dict_post_hook(lambda *_: [net.bias.mul_(1 + 2e-7), None][1])
+state = {"net": net, """
+    result = rehearse(tmp_path, ram, *python(changed(NOISY, "state = {", lossy)))
+    assert [(row["path"], row["step"]) for row in result["differences"]] == [("net/bias", 3)]
+
+
+@pytest.mark.long
+def test_kernels_are_deterministic_if_they_can_be(tmp_path: Path, ram: Path) -> None:
+    without = "torch.ones(2).put_(torch.tensor([0]), torch.ones(1))"
+    check = f"assert torch.are_deterministic_algorithms_enabled(); {without}; {SAVE}"
+    script = changed(TORCH, SAVE, check)
+    assert rehearse(tmp_path, ram, *python(script, "nothing"))["verdict"] == "exact"
+
+
+@pytest.mark.parametrize(
+    ("body", "role"),
+    [
+        ("x += 1; print(x)", "harmless"),
+        ("x += 1\n if x > 5: speed = measure(); wandb.log(speed)", "harmless"),
+        ("x.append(loss); logger.info(sum(x))", "harmless"),
+        ("if due: x = collect(); save(x)", "harmless"),
+        ("if due: x = 0.1\n train(x)", "looped"),
+        ("if due: x = 0.1\n else: train(x)", "looped"),
+        ("if loss < x: x = loss; print(x)\n else: bad += 1\n if bad > 3: break", "looped"),
+        ("x /= 2; print(x); group['lr'] = x", "looped"),
+        ("train(x); x = fetch()", "looped"),
+        ("train(x)", None),
+    ],
+)
+def test_role_of_a_variable(body: str, role: str | None, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(f"found = roles('x')\nfor step in ():\n {body}")
+    found = runpy.run_path(str(tmp_path / "train.py"), {"roles": source.roles})["found"]
+    assert [key for key in found if found[key]] == [role] * bool(role)
+
+
+@pytest.mark.long
 def test_ignored_values_are_not_compared_and_prove_nothing(tmp_path: Path, ram: Path) -> None:
-    timed = ("state = {", "state = {'t': 0.0, ", SAVE, f"state['t'] = time.time(); {SAVE}")
-    script = python(changed(NUMPY, *timed))
+    other = ("state = {", "state = {'t': 0.0, ", SAVE, f"state['t'] = bool(found); {SAVE}")
+    script = python(changed(NUMPY, *other))
     assert [row["path"] for row in rehearse(tmp_path, ram, *script)["differences"]] == ["t"]
     assert rehearse(tmp_path, ram, "--ignore=t", *script)["verdict"] == "exact"
     assert rehearse(tmp_path, ram, "--ignore=*", *script)["verdict"] == "unproven"
@@ -121,12 +197,16 @@ def test_command_inside_a_rehearsal_cannot_change_the_run(run: Path, ram: Path) 
     assert "exit code 2" in rehearse(run.parent, ram, "--", COMMAND, "pin", run, 1)["summary"]
 
 
+@pytest.mark.long
 def test_script_that_hangs_times_out(tmp_path: Path, ram: Path) -> None:
     result = rehearse(tmp_path, ram, "--timeout=100ms", "--", "sleep", "1000")
     assert "saved no step at all" in result["summary"]
 
 
-def test_ctrl_c_ends_all_processes_and_removes_the_scratch_run(tmp_path: Path, ram: Path) -> None:
+def test_ctrl_c_ends_all_processes_and_removes_the_scratch_run(
+    tmp_path: Path, ram: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
     worker = "subprocess.Popen(['sleep', '1000'], start_new_session=True)"
     hang = f"{SAVE}; import subprocess; print('pid', {worker}.pid); time.sleep(1000)"
     command = [COMMAND, "rehearse", "--verbose", "--at=1", *python(changed(NUMPY, SAVE, hang))]
@@ -239,6 +319,19 @@ def test_torchrun(omitted: str, tmp_path: Path, ram: Path) -> None:
     result = rehearse(tmp_path, ram, *TORCHRUN, "train.py", omitted)
     assert result["verdict"] == ("exact" if omitted == "nothing" else "incomplete")
     assert ("rank 1, which does not save" in str(result["causes"])) == (omitted == "rank")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["TRAINER", "LIGHTNING"])
+def test_attached_trainer_with_logs_passes(
+    name: str, tmp_path: Path, ram: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for folder in ("job/out", "job/tmp"):
+        (tmp_path / folder).mkdir(parents=True)
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "job/tmp"))
+    monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(tmp_path / "cache"))
+    command = ["--", COMMAND, "run", "run", *python(vars(rehearsals)[name])]
+    assert rehearse(tmp_path / "job", ram, *command)["verdict"] == "exact"
 
 
 def _scripts() -> dict[str, list[str]]:

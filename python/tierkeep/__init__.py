@@ -13,7 +13,9 @@ while training continues.
 Start with `Checkpointer`.
 """
 
-from tierkeep import _rehearse, progress
+import os as _os
+
+from tierkeep import progress
 from tierkeep._checkpointer import Checkpointer
 from tierkeep._events import Event
 from tierkeep._facts import Restored, StepInfo
@@ -55,4 +57,7 @@ __all__ = [
     "steps",
 ]
 
-_rehearse.install(__name__)
+if "_TIERKEEP_REHEARSAL" in _os.environ:
+    from tierkeep._rehearse import hosts as _rehearsal
+
+    _rehearsal.install()

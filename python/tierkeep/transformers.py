@@ -50,7 +50,6 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import EarlyStoppingCallback
 
-from tierkeep import _rehearse
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._hosts import (
     _accelerate_common,
@@ -579,6 +578,3 @@ def _advice_for_newest() -> Iterator[None]:
                 error, "Under the Trainer, pass these arguments to keeper.newest(trainer, ...)"
             )
         raise
-
-
-_rehearse.install(__name__)

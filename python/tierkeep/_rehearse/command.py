@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import json
 import os
+import re
 import shutil
 import signal
 import sys
@@ -24,6 +25,13 @@ _SHOWN_MAX = 8
 _OUTPUT_LINES = 30
 #: These start the script without our environment, or out of reach. It would save to the real run.
 _REMOTE = ("docker", "podman", "kubectl", "ssh", "sudo", "su", "sbatch", "qsub", "bsub", "ray")
+#: The temporary folders of tierkeep, multiprocessing and torchrun, which a killed script leaves.
+_TEMPORARY = re.compile(r"(tierkeep-(run-)?|pymp-|torchelastic_)\w{8}")
+_UNPROTECTED = (
+    "existing files are protected from Python, torch and safetensors, but not from shell commands, "
+    'other native code (HDF5, SQLite, Arrow) or mode "r+" above 1 GiB. New files, uploads and '
+    "experiment trackers are real"
+)
 
 
 class _Ended(Exception):
@@ -53,6 +61,7 @@ def main(arguments: list[str]) -> int:
         _log(f"error: {command[0]} was not found, or is not executable")
         _log("hint: give the complete command, as in `tierkeep rehearse -- python train.py`")
         return 2
+    _log(f"note: {_UNPROTECTED}")
     rehearsal = _Rehearsal(command, task)
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
@@ -72,7 +81,7 @@ def main(arguments: list[str]) -> int:
         print(json.dumps(dataclasses.asdict(result) | more, indent=2))
     else:
         _print(result)
-    return 128 + rehearsal.signals[0] if rehearsal.signals else int(result.verdict != "exact")
+    return 128 + rehearsal.signals[0] if rehearsal.signals else int(not result.passes)
 
 
 def _log(line: str) -> None:
@@ -110,7 +119,7 @@ class _Rehearsal:
         if not _has_later_step(first) and self._task["at"] is None and len(first.steps) > 1:
             # The script has ended before the default step.
             at, middle = first.events("window")[0]["early"], first.steps[len(first.steps) // 2 - 1]
-            self.clean_up()
+            self._remove_runs()
             first = self._train(at if at <= first.steps[-2] else max(1, middle))
         if not _has_later_step(first):
             self._show_output(first)
@@ -139,7 +148,7 @@ class _Rehearsal:
             starts.append(self._resume(first, plan, source))
         common = [key for key in keys if all(key in start.states for start in starts)]
         result = Comparison(starts, common, self._task["ignore"]).verdict() if common else None
-        if result is None or (common != keys and result.verdict == "exact"):
+        if result is None or (common != keys and result.passes):
             step = next(key[0] for key in keys if key not in common)
             why = "the script counts steps differently after a resume, or saves by the clock"
             raise _Ended("unproven", f"the resumed script did not save step {step}", why)
@@ -148,11 +157,7 @@ class _Rehearsal:
             why = "the loop's end depends on a value that is not restored, or ignores found.step"
             return Verdict("incomplete", summary, [why, *result.causes])
         epoch = first.events("window")[0]["epoch"]
-        if (
-            result.verdict == "exact"
-            and epoch
-            and checkpoint // epoch == (keys[-1][0] - 1) // epoch
-        ):
+        if result.passes and epoch and checkpoint // epoch == (keys[-1][0] - 1) // epoch:
             result.notes.append(
                 f"these steps may not include the end of an epoch ({epoch} batches): pass --at "
                 "with a step shortly before the end of the second one, to test that and the epoch "
@@ -162,6 +167,7 @@ class _Rehearsal:
 
     def _train(self, at: int | None) -> Start:
         os.makedirs(self._folder, mode=0o700)
+        scratch.copies(self._folder).mkdir(mode=0o700, exist_ok=True)
         start = Start(scratch.Plan(self._folder, os.getpid(), 0, at, self._task["steps"]))
         self._run(start, "training to a checkpoint and a few steps further", start.is_waiting)
         return start
@@ -226,6 +232,14 @@ class _Rehearsal:
                 _log(f"  | {line}")
 
     def clean_up(self) -> None:
+        self._remove_runs()
+        copies = scratch.copies(self._folder)
+        for path in (link.readlink() for link in copies.glob("*.new")):
+            if path.parent == copies.parent and _TEMPORARY.fullmatch(path.name):
+                shutil.rmtree(path, ignore_errors=True)
+        shutil.rmtree(copies, ignore_errors=True)
+
+    def _remove_runs(self) -> None:
         failures = [scratch.remove(place) for place in scratch.registered(self._folder)]
         shutil.rmtree(self._folder, ignore_errors=True)
         for failure in filter(None, failures):

@@ -26,6 +26,7 @@ from tierkeep._tierkeep import join_path
 from tierkeep._torch import _data_position, _tensors
 
 #: Maps paths to short values as Python prints them, and to `<dtype[shape] checksum>` for tensors.
+#: A tensor of floats is followed by its `numbers`.
 Digest = dict[str, str]
 
 #: The usual names of the variable that counts epochs. It decides when training ends.
@@ -35,9 +36,11 @@ _TEXT_MAX = 60
 #: The limits for one variable, which may be a dataset.
 _BYTES_MAX = 64 << 20
 _VALUES_MAX = 2000
+#: A prime, so that no sum covers just one column of a matrix.
+_SUMS = 13
 _ZIP = b"PK\x03\x04"
 #: A word in the paths of a saved object, by its kind.
-_SIGNS = {"optimizer": "param_groups", "scheduler": "last_epoch"}
+_SIGNS = {"optimizer": "param_groups", "scheduler": "last_epoch", "module": "n_averaged"}
 
 
 def _checksum(data: Any) -> str:
@@ -49,13 +52,34 @@ def _text(value: Any) -> str:
     return text if len(text) <= _TEXT_MAX else f"<value {_checksum(text.encode())}>"
 
 
+def _numbers(flat: Any, form: str) -> str:
+    library = sys.modules["torch" if hasattr(flat, "detach") else "numpy"]
+    bits = {"float64": 52, "float32": 23, "float16": 10, "bfloat16": 7}.get(form.split("[")[0], 3)
+    largest, sums = 0.0, [0.0] * _SUMS
+    for at in range(0, len(flat), _SUMS << 14):
+        part = flat[at : at + (_SUMS << 14)]
+        part = part.double() if hasattr(part, "double") else part.astype(float)
+        part = library.nan_to_num(part, posinf=0, neginf=0)
+        largest = max(largest, float(abs(part).max()))
+        sums = [total + float(part[n::_SUMS].sum()) for n, total in enumerate(sums)]
+    return ",".join(map(repr, [largest / 2**bits, *sums]))
+
+
+def numbers(value: str) -> list[float]:
+    """For the digest of a tensor of floats: its largest rounding error, and some partial sums. The
+    distance between these lists estimates the distance between two tensors. Otherwise empty.
+    """
+    text = value.partition(">")[2] if value.startswith(("<float", "<bfloat")) else ""
+    return list(map(float, text.split(","))) if text else []
+
+
 class _Walk:
     """With `is_variable`, reads only containers, numbers and tensors, and only up to the limits."""
 
-    def __init__(self, value: Any, is_variable: bool = False) -> None:
+    def __init__(self, value: Any, is_variable: bool = False, keys: Keys = ()) -> None:
         self.digest: Digest = {}
         self._is_variable, self._bytes, self._values = is_variable, 0, 0
-        self._visit(value, (), ())
+        self._visit(value, keys, ())
 
     def _visit(self, live: Any, keys: Keys, parents: tuple[int, ...]) -> None:
         self._values += 1
@@ -123,6 +147,8 @@ class _Walk:
             data = flat.view(torch.uint8).numpy()
         if not live.shape:
             return _text(flat.item())
+        if form.startswith(("float", "bfloat")) and "_x2" not in form:  # That is a packed pair.
+            return f"<{form} {_checksum(data)}>{_numbers(flat, form)}"
         return (form.startswith("uint8") and _torch_file(data)) or f"<{form} {_checksum(data)}>"
 
 
@@ -159,6 +185,16 @@ def unnoticed() -> Iterator[None]:
 
 def of(state: Any) -> Digest:
     return _Walk(state).digest
+
+
+def of_restored(state: Any) -> Digest:
+    """Only tensors, modules and optimizers: `state_dict` would start a restored loader early."""
+    found = {}
+    for keys, live in _tree.leaves(state):
+        if _tree.is_tensor(live) or _variables.kind_of(live) in ("module", "optimizer"):
+            with contextlib.suppress(Exception):  # The script has yet to fill it.
+                found.update(_Walk(live, keys=keys).digest)
+    return found
 
 
 def loader_iterators() -> list[Any]:
@@ -223,12 +259,13 @@ def outside() -> dict[str, tuple[str, Digest]]:
 
 
 def unsaved(state: Any, inside: Digest) -> list[str]:
-    """The names of the optimizers and schedulers that `state` lacks. `inside` is its digest."""
+    """The optimizers, schedulers and modules that `state` lacks. `inside` is its digest."""
     return [
         name
         for name, kind, has_other in _missing.unsaved(state)
         # A framework may hand over a copy, under other names or as bytes.
-        if kind in _SIGNS and (has_other or not any(_SIGNS[kind] in path for path in inside))
+        if kind in _SIGNS
+        if (has_other and kind != "module") or not any(_SIGNS[kind] in path for path in inside)
     ]
 
 

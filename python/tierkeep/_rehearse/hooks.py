@@ -20,12 +20,11 @@ from collections.abc import Callable
 from typing import Any, NoReturn
 
 from tierkeep._checkpointer import Checkpointer, driver
-from tierkeep._rehearse import digest, scratch
+from tierkeep._rehearse import digest, scratch, source
 from tierkeep._rehearse.scratch import plan, report
 from tierkeep._run._restorer import Restorer
 from tierkeep._run._saves import most_durable
-from tierkeep._settings import _launchers
-from tierkeep._settings._address import places
+from tierkeep._settings import _address, _launchers
 from tierkeep._settings._checks import setting
 from tierkeep._tierkeep import Found, Save
 from tierkeep._torch._hooks import uncompiled
@@ -188,8 +187,9 @@ class _Process:
 
     def _choose(self) -> Any:
         """Chooses the checkpoint and the number of steps after it, the same on all ranks."""
-        epoch = 0
+        epoch, has_workers = 0, False
         for iterator in digest.loader_iterators():
+            has_workers |= bool(vars(iterator).get("_num_workers"))
             with contextlib.suppress(TypeError):  # Its dataset has no length.
                 epoch = max(epoch, len(iterator))
         # A script may be resumable only where it saves: after accumulated gradients, or an epoch.
@@ -201,7 +201,7 @@ class _Process:
         counters = digest.first_epochs()
         self._counters = {} if epoch else counters
         report("variables", values=digest.of_variables())
-        report("window", early=early, epoch=epoch, counters=counters)
+        report("window", early=early, epoch=epoch, counters=counters, has_workers=has_workers)
         return scratch.agree("window", {**window, "unit": unit})
 
     def _report(self, ckpt: Checkpointer, run: str, step: int, state: Any) -> None:
@@ -218,6 +218,7 @@ class _Process:
                 raise scratch.refusal(f"the state cannot be read: {error!r}") from error
             unsaved = digest.unsaved(state, inside) if inside else []
         where = {"run": run, "rank": ckpt.rank, "step": step, "savers": savers}
+        report("roles", **source.roles(outside))
         report("state", **where, inside=inside, outside=outside, unsaved=unsaved)
 
     def _wait_for_kill(self) -> NoReturn:
@@ -240,9 +241,19 @@ def _note_every(every: Any) -> None:
         process.every = math.lcm(process.every, int(every))
 
 
+def _ask_for_deterministic_kernels() -> None:
+    """An operation without such a kernel still runs, and its effect counts as noise."""
+    if torch := sys.modules.get("torch"):
+        torch.backends.cudnn.benchmark = False
+        if not torch.are_deterministic_algorithms_enabled():
+            torch.use_deterministic_algorithms(True, warn_only=True)
+            torch.utils.deterministic.fill_uninitialized_memory = False
+
+
 def install() -> None:
     """Changes `Checkpointer` for the rest of this process."""
     plan()  # The script may change its environment.
+    _address.redirect = scratch.for_reading
 
     @wrap(Checkpointer, "__init__")
     def create(original: Any, ckpt: Checkpointer, destination: Any, **options: Any) -> None:
@@ -250,7 +261,7 @@ def install() -> None:
         if world.isdigit() and _launchers.has_other_nodes(os.environ, int(world)):
             raise scratch.refusal("the job has several nodes: rehearse it on one")
         inspect.signature(original).bind(ckpt, destination, **options)
-        path, url = places(destination, options.get("disk"))
+        path, url = _address.places(destination, options.get("disk"))
         run = scratch.for_writing(url or path, options.get("storage_options"))
         if url not in (None, path):
             options["disk"] = os.path.dirname(scratch.for_writing(path, is_cache=True))
@@ -259,6 +270,7 @@ def install() -> None:
             os.environ.pop(f"TIERKEEP_{name.upper()}", None)
         _note_every(setting("every", options.get("every"), 1))
         options.update(every=1, agent=False, ram_dir=plan().ram_dir, check_state=False)
+        _ask_for_deterministic_kernels()
         original(ckpt, run, **options)
         report("opened", run=url or path, is_bucket=url is not None, fresh=options.get("fresh"))
 
@@ -273,14 +285,10 @@ def install() -> None:
     @wrap(Restorer, "restore")
     def restore(original: Any, restorer: Restorer, found: Found | None, *args: Any) -> Any:
         restored = original(restorer, found, *args)
-        if found is not None:
-            report("restored", step=found.step, names=list(digest.variables()))
-        return restored
-
-    @wrap(Checkpointer, "restore")
-    def note_variables(original: Any, *args: Any, **kwargs: Any) -> Any:
         report("variables", values=digest.of_variables())
-        return original(*args, **kwargs)
+        if found is not None:
+            report("restored", step=found.step, tensors=digest.of_restored(restored.state))
+        return restored
 
     @wrap(Found, "read")  # Frameworks that load for themselves.
     def read(original: Any, found: Found, *args: Any, **kwargs: Any) -> Any:

@@ -6,8 +6,9 @@ import importlib
 import os
 from typing import Any
 
-from tierkeep._rehearse import scratch
+from tierkeep._rehearse import hooks, scratch
 from tierkeep._rehearse.hooks import process, wrap
+from tierkeep._rehearse.startup._tierkeep_files import AfterImport, protect
 
 
 def _require_scratch(path: Any, manager: str) -> None:
@@ -111,9 +112,11 @@ def _transformers() -> None:
     )
 
 
-INSTALLERS = {
-    "tierkeep.orbax": _orbax,
-    "tierkeep.deepspeed": _deepspeed,
-    "tierkeep.lightning": _lightning,
-    "tierkeep.transformers": _transformers,
-}
+def install() -> None:
+    """Registers all hooks of a rehearsal in this process."""
+    protect()  # A shell script may have replaced PYTHONPATH.
+    hooks.install()
+    AfterImport("tierkeep.orbax", _orbax)
+    AfterImport("tierkeep.deepspeed", _deepspeed)
+    AfterImport("tierkeep.lightning", _lightning)
+    AfterImport("tierkeep.transformers", _transformers)

@@ -19,11 +19,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from tierkeep import _tierkeep
-from tierkeep._rehearse import PLAN
 from tierkeep._settings._address import is_url
 from tierkeep._tierkeep import parse_path
 from tierkeep.errors import InvalidError, TierkeepError
 
+#: The environment variable with the `Plan` of this start, as JSON.
+PLAN = "_TIERKEEP_REHEARSAL"
 PREFIX = "tierkeep-rehearsal-"
 
 
@@ -124,6 +125,11 @@ def for_reading(run: str, lists: bool = False) -> str:
     if not lists:
         return run
     return f"{run.rstrip('/')}-{os.path.basename(plan().folder)}"
+
+
+def copies(folder: str) -> Path:
+    """The folder for the copies of existing files, which may be too large for shared memory."""
+    return Path(os.path.realpath(tempfile.gettempdir()), f"{os.path.basename(folder)}-files")
 
 
 def registered(folder: str) -> list[dict[str, Any]]:

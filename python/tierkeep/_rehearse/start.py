@@ -15,8 +15,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from tierkeep._rehearse import PLAN
-from tierkeep._rehearse.scratch import Plan
+from tierkeep._rehearse.scratch import PLAN, Plan, copies
+from tierkeep._rehearse.startup._tierkeep_files import COPIES
 
 _PR_SET_CHILD_SUBREAPER = 36
 _OUTPUT_BYTES = 8000
@@ -47,8 +47,12 @@ class Start:
         self, command: list[str], timeout_s: float, verbose: bool, is_done: Callable[[], bool]
     ) -> None:
         """Runs the script until it ends, fails, times out or `is_done`, and kills what is left."""
+        folders = str(Path(__file__).with_name("startup")), os.environ.get("PYTHONPATH")
         variables = {
             PLAN: json.dumps(self.plan),
+            COPIES: str(copies(self.plan.folder)),
+            "PYTHONPATH": os.pathsep.join(filter(None, folders)),
+            "CUBLAS_WORKSPACE_CONFIG": os.environ.get("CUBLAS_WORKSPACE_CONFIG", ":4096:8"),
             "PYTHONUNBUFFERED": "1",
             "TIERKEEP_AGENT": "off",
             "TIERKEEP_RAM_DIR": self.plan.ram_dir,

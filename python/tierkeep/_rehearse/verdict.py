@@ -10,17 +10,22 @@ from __future__ import annotations
 import dataclasses
 import re
 import shlex
+from collections.abc import Iterable, Iterator
 from fnmatch import fnmatchcase
-from typing import NamedTuple
 
-from tierkeep._rehearse.digest import EPOCH
+from tierkeep._rehearse.digest import EPOCH, Digest
+from tierkeep._rehearse.noise import Row, levels
 from tierkeep._rehearse.start import Key, Start
 
 #: These shape the rest of the run, even if no weight differs within a few steps.
 _TRAINS = ("optimizer", "scheduler", "gradient scaler")
 _HAS_STATE = (*_TRAINS, "module", "object")
-_FLOAT = re.compile(r"<b?float|<complex|<value|<bytes|-?\d+[.e]|-?inf|nan")
-_WEIGHTS = re.compile(r"<b?float|<complex")
+_RANDOM = ("random state", "random number generator")
+_TENSOR = re.compile(r"<\w+\[[^>]*>")
+#: The parts of the Trainer's and Lightning's states with timings and the names of log folders.
+_LOGS = ("*/log_history", "*callbacks/ModelCheckpoint*", "*callbacks/Timer")
+#: More noise than this within its first steps is no rounding, and could hide an omission.
+_NOISE_MAX, _NOISE_STEPS = 0.05, 3
 _ABSENT = "absent"
 
 
@@ -28,43 +33,32 @@ _ABSENT = "absent"
 class Verdict:
     """The result of a rehearsal. The fields are the keys of `--json`."""
 
-    #: "exact", "incomplete", "nondeterministic", "not_resumed" or "unproven".
+    #: "exact", "within_noise", "incomplete", "nondeterministic", "not_resumed" or "unproven".
     verdict: str
     summary: str
     causes: list[str] = dataclasses.field(default_factory=list)
     differences: list[dict[str, object]] = dataclasses.field(default_factory=list)
     notes: list[str] = dataclasses.field(default_factory=list)
 
-
-class _Difference(NamedTuple):
-    key: Key
-    path: str
-    #: The value of the uninterrupted start, and then those of the resumes.
-    values: tuple[str, ...]
-
     @property
-    def repeats(self) -> bool:
-        return len(set(self.values[1:])) == 1
+    def passes(self) -> bool:
+        return self.verdict in ("exact", "within_noise")
 
 
-def _differences(key: Key, digests: list[dict[str, str]]) -> list[_Difference]:
-    paths = dict.fromkeys(path for digest in digests for path in digest)
-    rows = ((path, tuple(digest.get(path, _ABSENT) for digest in digests)) for path in paths)
-    return [_Difference(key, path, values) for path, values in rows if len(set(values)) > 1]
-
-
-@dataclasses.dataclass
+@dataclasses.dataclass(eq=False)
 class _Suspect:
     """Something outside the state that differs after a resume."""
 
     name: str
     kind: str
-    rows: list[_Difference] = dataclasses.field(default_factory=list)
-    #: Whether training has changed one of these values.
-    has_moved: bool = False
+    rows: list[Row]
     #: Whether the state has other values of it, or a saving rank has it.
-    is_partly_saved: bool = False
-    is_on_saver: bool = False
+    is_partly_saved: bool
+    is_on_saver: bool
+
+    @property
+    def has_moved(self) -> bool:
+        return any(row.has_moved for row in self.rows)
 
     @property
     def repeats(self) -> bool:
@@ -102,16 +96,62 @@ class Comparison:
     """`keys` are the reports after the checkpoint that all `starts` have made."""
 
     def __init__(self, starts: list[Start], keys: list[Key], ignore: list[str]) -> None:
-        self._starts, self._keys, self._ignore = starts, keys, ignore
+        self._starts, self._keys, self._ignore = starts, keys, [*ignore, *_LOGS]
         self._first = starts[0].states
         self._checkpoint = min(self._first)[0]
-        rows = [
-            row
-            for key in keys
-            for row in _differences(key, [start.states[key]["inside"] for start in starts])
-        ]
-        self._rows = [row for row in rows if not self._ignores(row.path)]
+        self._saved = [one for key, one in self._first.items() if key[0] == self._checkpoint]
+        self._harmless, self._looped = (
+            {name for event in starts[0].events("roles") for name in event[role]}
+            for role in ("harmless", "looped")
+        )
+        #: Variables that only the loop assigns, such as the loss, do not exist at the restore.
+        self._carried = {n for event in starts[1].events("variables") for n in event["values"]}
+        rows = list(self._compare())
+        self._all = [row for row in rows if not self._ignores(row.path)]
+        self._noise = levels(self._all)
+        self._is_too_noisy = max(self._noise[:_NOISE_STEPS], default=0) > _NOISE_MAX
+        #: Plain values that differ between the resumes: timings, log folders, noisy metrics.
+        self._unstable: set[str] = set()
+        if any(row.has_floats for row in self._all):
+            self._unstable = {r.path for r in self._all if not (r.repeats or _is_tensor(r))}
+        self._rows = [r for r in self._all if r.path not in self._unstable and self._counts(r)]
+        if self._noise:  # It may hide a small fault of the restore itself.
+            self._rows[:0] = self._wrongly_restored()
         self._suspects = self._find_suspects({row.values for row in rows})
+
+    def _compare(self, name: str | None = None) -> Iterator[Row]:
+        """All values of the state, or of the variable `name`, step by step."""
+
+        def digest(start: Start, key: Key) -> Digest:
+            state = start.states[key]
+            return dict(state["outside"].get(name, ("", {}))[1] if name else state["inside"])
+
+        previous: dict[object, tuple[str, ...]] = {}
+        for key in self._keys:
+            if name and not all(name in start.states[key]["outside"] for start in self._starts):
+                continue
+            sides = [digest(start, key) for start in self._starts]
+            saved = digest(self._starts[0], (self._checkpoint, *key[1:]))
+            for path in dict.fromkeys(path for side in sides for path in side):
+                values = tuple(side.get(path, _ABSENT) for side in sides)
+                before = previous.get((key[1:], path), ("", ""))
+                yield Row(key, path, values, before, saved.get(path, _ABSENT))
+                previous[key[1:], path] = values
+
+    def _counts(self, row: Row) -> bool:
+        return row.differs and (not self._noise or self._is_too_noisy or row.exceeds_noise())
+
+    def _wrongly_restored(self) -> Iterator[Row]:
+        """Compares directly after the restore, when no kernel has run yet."""
+        for start in self._starts[1:]:
+            loaded = [event.get("tensors", {}) for event in start.events("restored")]
+            for state in self._saved:
+                key = self._checkpoint, state["run"], state["rank"]
+                for path, saved in state["inside"].items():
+                    values = [one[path] for one in loaded if path in one]
+                    is_wrong = values and saved not in values and _TENSOR.match(saved)
+                    if is_wrong and not self._ignores(path):
+                        yield Row(key, path, (saved, values[-1]), ("", ""), saved)
 
     def _ignores(self, path: str) -> bool:
         return any(
@@ -120,24 +160,21 @@ class Comparison:
         )
 
     def _find_suspects(self, explained: set[tuple[str, ...]]) -> list[_Suspect]:
-        found: dict[str, _Suspect] = {}
-        for key in self._keys:
-            sides = [start.states[key]["outside"] for start in self._starts]
-            before = self._first[self._checkpoint, key[1], key[2]]["outside"]
-            for name, (kind, now) in sides[0].items():
-                if self._ignores(name) or not all(name in side for side in sides):
-                    continue
-                differing = _differences(key, [side[name][1] for side in sides])
-                if rows := [row for row in differing if row.values not in explained]:
-                    suspect = found.setdefault(name, _Suspect(name, kind))
-                    old = before[name][1] if name in before else {}
-                    suspect.rows += rows
-                    suspect.has_moved |= any(old.get(r.path) != now.get(r.path) for r in rows)
-                    suspect.is_partly_saved |= kind == "module" and len(rows) < len(differing)
-                    suspect.is_on_saver |= key[2] in self._first[key]["savers"]
+        kinds = {n: v[0] for key in self._keys for n, v in self._first[key]["outside"].items()}
+        found = []
+        for name, kind in kinds.items():
+            differing = [row for row in self._compare(name) if row.differs]
+            rows = [row for row in differing if row.values not in explained]
+            is_part = kind == "module" and len(rows) < len(differing)
+            # Rounding reaches neither a generator nor a constant.
+            if kind not in _RANDOM and any(r.has_moved for r in rows):
+                rows = list(filter(self._counts, rows))
+            if rows and not self._ignores(name):
+                is_on_saver = any(row.key[2] in self._first[row.key]["savers"] for row in rows)
+                found.append(_Suspect(name, kind, rows, is_part, is_on_saver))
         # One value may have several names. Objects go before variables.
         suspects, seen = [], set[tuple[str, ...]]()
-        for suspect in sorted(found.values(), key=lambda one: one.kind == "variable"):
+        for suspect in sorted(found, key=lambda one: one.kind == "variable"):
             values = {row.values for row in suspect.rows}
             if suspect.kind in _TRAINS or suspect.is_epoch or not values <= seen:
                 suspects.append(suspect)
@@ -146,6 +183,8 @@ class Comparison:
 
     def _is_lost(self, suspect: _Suspect) -> bool:
         """Whether `suspect` fails the rehearsal even if the states are equal."""
+        if suspect.kind in _RANDOM:  # Without a seed, it is a source of the noise.
+            return bool(self._noise) and suspect.has_moved and not suspect.repeats
         if suspect.kind != "variable":
             return suspect.kind in (_HAS_STATE if suspect.has_moved else _TRAINS)
         if suspect.is_epoch:
@@ -158,31 +197,67 @@ class Comparison:
 
     def verdict(self) -> Verdict:
         lost = [one for one in self._suspects if self._is_lost(one)]
-        if self._rows:
-            return self._explain(lost)
-        if lost:
-            summary = "the saved state resumes exactly, but training changes more than that"
-            return Verdict("incomplete", summary, list(map(str, lost)))
-        if doubt := self._doubt():
-            return Verdict("unproven", doubt)
-        last = self._keys[-1][0]
-        paths = (
-            path for key in self._keys if key[0] == last for path in self._first[key]["inside"]
-        )
-        count = sum(not self._ignores(path) for path in paths)
-        summary = f"after a resume from step {self._checkpoint}, all {count} values of the state "
-        summary += f"are identical up to step {last}"
         # A loader that counts differently has given the same batches, so a framework has moved it.
-        others = [one for one in self._suspects if one.kind != "position" and one.repeats]
-        others = [one for one in others if self._has_changed(one)]
-        if not others:
-            return Verdict("exact", summary)
-        flags = " ".join(f"--ignore {shlex.quote(one.name)}" for one in others)
-        cause = (
-            f"not restored, without effect in these steps: {_names(others)}. If training depends "
-            f"on one later, as on a best loss, add it to the state. For the others, pass {flags}"
-        )
-        return Verdict("unproven", f"{summary}, but the script loses other values", [cause])
+        changed = [s for s in self._suspects if s.kind != "position" and self._has_changed(s)]
+        effective = [
+            one for one in changed if one.kind != "variable" or one.name not in self._harmless
+        ]
+        if self._rows:
+            result = self._explain(lost, effective)
+        elif lost:
+            summary = "the saved state resumes correctly, but training changes more than that"
+            result = Verdict("incomplete", summary, list(map(str, lost)))
+        elif doubt := self._doubt():
+            result = Verdict("unproven", doubt)
+        else:
+            result = self._equal([one.name for one in effective if one.repeats])
+        if names := _names(s.name for s in self._suspects if s.kind == "variable" or s in changed):
+            result.notes.insert(0, f"outside the state, these differ after a resume: {names}")
+        return result
+
+    def _equal(self, lost: list[str]) -> Verdict:
+        """The states agree. The variables `lost` do not, and feed more than logs."""
+        last = self._keys[-1][0]
+        count = sum(row.key[0] == last and row.path not in self._unstable for row in self._all)
+        summary = f"after a resume from step {self._checkpoint}, all {count} values of the state "
+        summary += f"{'agree' if self._noise else 'are identical'} up to step {last}"
+        if lost:
+            flags = " ".join(f"--ignore {shlex.quote(name)}" for name in lost)
+            cause = (
+                f"not restored, without effect in these steps: {_names(lost)}. If training depends "
+                f"on one later, as on a best loss, add it to the state. For others, pass {flags}"
+            )
+            return Verdict("unproven", f"{summary}, but the script loses other values", [cause])
+        result = Verdict("within_noise" if self._noise else "exact", summary)
+        if self._noise:
+            result.notes.append(
+                f"two runs from the same checkpoint differ by {max(self._noise):.0e} of what these "
+                "steps change, so an omission with a very small effect would not show"
+            )
+        if names := _names(sorted(self._unstable)):
+            result.notes.append(f"not compared, because they differ at every start: {names}")
+        if names := _names(self._unsaved()):
+            result.notes.append(
+                f"the loop assigns {names}, which the state seems to lack. These steps show no "
+                "effect: pass --at with a later step, such as one after an evaluation"
+            )
+        return result
+
+    def _unsaved(self) -> dict[str, Digest]:
+        """Variables that the loop carries from step to step, and that the checkpoint has neither by
+        name nor by value. They may be right again after one step, so that no comparison shows them.
+        """
+        inside = [item for state in self._saved for item in state["inside"].items()]
+        words = {word for path, _ in inside for word in path.split("/")}
+        # Short values are equal by chance.
+        values = {str(self._checkpoint), *(value for _, value in inside if len(value) > 8)}
+        return {
+            name: digest
+            for name, (kind, digest) in self._saved[0]["outside"].items()
+            if kind == "variable" and name in self._looped and name in self._carried
+            if name.rpartition(".")[2] not in words and not self._ignores(name)
+            if not (values.issuperset(digest.values()) or set(digest.items()) <= set(inside))
+        }
 
     def _has_changed(self, suspect: _Suspect) -> bool:
         """Whether the first start has changed it, unlike the step at which a start begins."""
@@ -193,45 +268,29 @@ class Comparison:
 
     def _doubt(self) -> str | None:
         """Why equal states prove nothing."""
-        pairs = [
-            (self._first[self._checkpoint, key[1], key[2]], self._first[key]) for key in self._keys
-        ]
-        values = [
-            (value, old["inside"].get(path) != value)
-            for old, new in pairs
-            for path, value in new["inside"].items()
-            if not self._ignores(path)
-        ]
         # Counters and generators also advance if the weights are frozen, stale or NaN.
-        weights = [row for row in values if _WEIGHTS.match(row[0])]
-        if not any(has_changed for _, has_changed in weights or values):
+        weights = [row for row in self._all if row.has_floats or "<complex" in row.values[0]]
+        if not any(row.has_moved for row in weights or self._all):
             return (
                 f"no compared {'tensor of floats' if weights else 'value'} changed after the "
                 "checkpoint. Does the state have the live model, or only a copy from before "
                 "training? If the weights change later, pass --at or --steps"
             )
-        for old, new in pairs:
+        for state in self._saved:
             # A rank may divide its state among several runs.
-            same = (one for _, one in pairs if one["rank"] == new["rank"])
+            same = (one for one in self._saved if one["rank"] == state["rank"])
             for name in sorted(set.intersection(*(set(one["unsaved"]) for one in same))):
-                kind, before = old["outside"].get(name, ("", {}))
-                is_idle = before.get("last_epoch") == "0" if kind == "scheduler" else not before
-                if kind and is_idle and not self._ignores(name):
+                kind, before = state["outside"].get(name, ("", {}))
+                count = before.get("last_epoch", before.get("n_averaged"))
+                is_idle = not before if kind == "optimizer" else count == "0"
+                if is_idle and not self._ignores(name):
                     return (
                         f"the {kind} `{name}` is not in the state, and has not stepped yet. Add it "
                         "to the state, or pass --at with a later step"
                     )
-        inside = [path for _, one in pairs for path in one["inside"]]
-        for name, (_, values) in pairs[-1][1]["outside"].items():
-            is_idle = values.get("n_averaged") == "0" and not self._ignores(name)
-            if is_idle and not any(path.endswith("n_averaged") for path in inside):
-                return (
-                    f"the weight average `{name}` is not in the state, and has not been updated "
-                    "yet. Add it to the state, or pass --at with a later step"
-                )
         # In the first epoch, a counter that starts over is right too.
-        if not any(re.search(r"(?<!last_)epoch", path) for path in inside):
-            outside = pairs[0][0]["outside"]
+        if not any(re.search(r"(?<!last_)epoch", row.path) for row in self._all):
+            outside = self._saved[0]["outside"]
             for name, first in self._starts[0].events("window")[0]["counters"].items():
                 is_first = name in outside and first in outside[name][1].values()
                 if is_first and not self._ignores(name):
@@ -242,94 +301,59 @@ class Comparison:
                     )
         return None
 
-    def _explain(self, lost: list[_Suspect]) -> Verdict:
+    def _explain(self, lost: list[_Suspect], effective: list[_Suspect]) -> Verdict:
         step = self._rows[0].key[0]
-        repeats = all(row.repeats for row in self._rows)
         early = [one for one in self._suspects if one.rows[0].key[0] <= step]
-        moved = [one for one in early if one.has_moved]
-        variables = [one for one in moved if one.kind == "variable" and one.repeats]
-        # Noise in the arithmetic explains neither other batches, nor other counters and rates.
-        unstable = {row.path for row in self._rows if not row.repeats}
-        counters = [
-            row
-            for row in self._rows
-            if row.path not in unstable
-            and (row.path.endswith("/lr") or not _FLOAT.match(row.values[0]))
-        ]
-        has_other_batches = any(one.rows[0].values[0].startswith("<") for one in variables)
-        is_incomplete = repeats or has_other_batches or bool(counters)
-        weak = ("variable",) if is_incomplete else ("variable", "position")
-        named = [*lost, *(one for one in moved if one.kind not in weak and one not in lost)]
-        causes = list(map(str, named))
+        is_systematic = any(row.repeats or row.exceeds_noise() for row in self._rows)
+        weak = ("variable",) if is_systematic else ("variable", "position")
+        moved = (one for one in early if one.has_moved and one.kind not in weak and one not in lost)
+        causes = list(map(str, [*lost, *moved]))
         if self._starts[1].steps[0] == self._checkpoint:
             causes.insert(0, f"step {self._checkpoint} runs twice: continue after found.step")
-        constants = [one for one in early if not (one.has_moved or one.repeats)]
-        unseeded = [
-            f"the {one.kind} `{one.name}` differs at every start: seed it, or add it to the state"
-            for one in constants
-            if one.kind in ("variable", "module") and re.match(r"<\w+\[", one.rows[0].values[0])
-        ]
-        if causes or is_incomplete:
-            summary = f"after a resume from step {self._checkpoint}, step {step} differs"
-            result = Verdict("incomplete", summary, causes or self._guess(variables, counters))
-            result.causes += unseeded
+        summary = f"after a resume from step {self._checkpoint}, step {step} differs"
+        if step == self._checkpoint:
+            causes = ["the restore skips these tensors, or their object changes them as it loads"]
+        if causes or is_systematic:
+            carried = [one for one in effective if one in early and one.name in self._carried]
+            result = Verdict("incomplete", summary, causes or self._guess(carried))
         else:
-            summary = (
-                f"resumes from the same checkpoint differ from each other, from step {step} on. "
-                "Counters, learning rates and batches show no sign of an incomplete state"
-            )
-            usual = (
-                "nondeterministic kernels (see torch.use_deterministic_algorithms), an unseeded "
-                "generator, or a time in the state (skip it with --ignore)"
-            )
-            result = Verdict("nondeterministic", summary, unseeded or [usual])
-        for row in self._rows:
-            if row.key[0] == step:
-                resumed = next(value for value in row.values if value != row.values[0])
-                where = {"path": row.path, "rank": row.key[2], "step": step}
-                result.differences.append({**where, "expected": row.values[0], "resumed": resumed})
+            summary = f"resumes differ from each other by more than rounding, from step {step} on"
+            usual = "an unseeded generator, a dependence on the time, or unstable training"
+            result = Verdict("nondeterministic", summary, [usual])
+        result.causes += (
+            f"the {one.kind} `{one.name}` differs at every start: seed it, or add it to the state"
+            for one in early
+            if one.kind in ("variable", "module") and _is_tensor(one.rows[0])
+            if not (one.has_moved or one.repeats)
+        )
+        for row in dict.fromkeys(row for row in self._rows if row.key[0] == step):
+            first, resumed, *_ = map(_short, dict.fromkeys(row.values))
+            where = {"path": row.path, "rank": row.key[2], "step": step}
+            result.differences.append({**where, "expected": first, "resumed": resumed})
         return result
 
-    def _guess(self, variables: list[_Suspect], counters: list[_Difference]) -> list[str]:
+    def _guess(self, carried: list[_Suspect]) -> list[str]:
         """The causes if no known kind of object is missing."""
-        # Variables that the loop assigns, such as the loss, do not exist at the restore.
-        restores = self._starts[1].events("restored")
-        existed = {name for event in restores for name in event.get("names", ())}
-        carried = [one for one in variables if one.name in existed]
-        has_tensors = any(one.rows[0].values[0].startswith("<") for one in carried)
-        if not has_tensors and (ahead := self._overwritten(existed)):
-            names = ", ".join(f"`{name}`" for name in ahead[:8])
-            cause = f"a batch that is fetched one step ahead must be in the state: {names}"
-            others = [f"or the cause is one of these variables: {_names(carried)}"]
-            return [cause, *others] if carried else [cause]
-        if carried:
-            return list(map(str, carried))
-        causes = [
-            f"{row.path} is saved, but continues differently: does the script reset it, or ignore "
-            "the restored value?"
-            for row in counters[:1]
-        ]
-        if "DataLoader" in self._first[self._keys[0]]["outside"]:
+        causes, differing = list(map(str, carried)), {one.name for one in self._suspects}
+        tensors = (n for n, v in self._unsaved().items() if any(map(_TENSOR.match, v.values())))
+        if names := _names(name for name in tensors if name not in differing):
+            causes.append(f"a batch that is fetched one step ahead must be in the state: {names}")
+        if self._starts[0].events("window")[0]["has_workers"]:
+            causes.append(
+                "random numbers in a loader's workers are not restored: try without workers"
+            )
+        if not causes and "DataLoader" in self._first[self._keys[0]]["outside"]:
             causes.append("a plain DataLoader does not restore its order: use StatefulDataLoader")
-        if variables:
-            causes.append(f"one of these variables may belong in the state: {_names(variables)}")
-        return causes or ["something outside the state, such as gradients or a worker's generator"]
-
-    def _overwritten(self, existed: set[str]) -> list[str]:
-        """Tensors outside the state that exist before the loop, and that a step replaces. They are
-        right again after the first step, so no comparison shows them.
-        """
-        key = self._rows[0].key
-        old, new = self._first[self._checkpoint, key[1], key[2]], self._first[key]["outside"]
-        saved = set(old["inside"].values())
-        return [
-            name
-            for name, (kind, digest) in old["outside"].items()
-            if kind == "variable" and name in existed and name in new and new[name][1] != digest
-            if not self._ignores(name) and not any(one.name == name for one in self._suspects)
-            if any(value.startswith("<") and value not in saved for value in digest.values())
-        ]
+        return causes or ["the script resets a restored value, or loses one such as its gradients"]
 
 
-def _names(suspects: list[_Suspect]) -> str:
-    return ", ".join(f"`{one.name}`" for one in suspects[:8])
+def _is_tensor(row: Row) -> bool:
+    return bool(_TENSOR.match(row.values[0]))
+
+
+def _short(value: str) -> str:
+    return match[0] if (match := _TENSOR.match(value)) else value
+
+
+def _names(names: Iterable[str]) -> str:
+    return ", ".join(f"`{name}`" for name in names)

@@ -6,10 +6,9 @@ import logging
 import os
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
-from tierkeep import _rehearse
 from tierkeep._settings._checks import size
 from tierkeep._tierkeep import parse_path
 from tierkeep.errors import InvalidError
@@ -18,6 +17,9 @@ logger = logging.getLogger("tierkeep")
 
 #: Ray runs its workers in these folders.
 _RAY_SESSION = r"/session_\d{4}-[\d_-]+/(artifacts|runtime_resources)/"
+
+#: Set in a rehearsal: replaces the result of `anywhere`, given that and `lists`.
+redirect: Callable[[str, bool], str] | None = None
 
 
 def is_url(path: str) -> bool:
@@ -138,4 +140,4 @@ def anywhere(
     _check_slashes(path)
     if options and not is_url(path):
         raise InvalidError(f"{path} is a directory: leave out storage_options=, only for a bucket")
-    return _rehearse.for_reading(parse_path(path), lists)
+    return redirect(parse_path(path), lists) if redirect else parse_path(path)

@@ -78,22 +78,26 @@ def frames() -> Iterator[types.FrameType]:
         yield frame
 
 
-def variables() -> Iterator[Named]:
-    """The local and global variables of tierkeep's caller, and of the script's other functions on
-    the stack. Of two with one name, only the inner one.
-    """
-    seen: set[str] = set()
+def script_frames() -> Iterator[types.FrameType]:
+    """tierkeep's caller, and the script's other functions on the stack."""
     is_caller = True
     for frame in frames():
         package = str(frame.f_globals.get("__name__")).partition(".")[0]
         if package == "tierkeep" or package in sys.stdlib_module_names:
             continue
         if is_caller or package == "__main__" or "-packages/" not in frame.f_code.co_filename:
-            for name, value in (*_locals(frame), *frame.f_globals.items()):
-                if name not in seen and not name.startswith("__") and _is_data(value):
-                    seen.add(name)
-                    yield name, value
+            yield frame
         is_caller = False
+
+
+def variables() -> Iterator[Named]:
+    """The local and global variables of `script_frames`. Of two with one name, the inner one."""
+    seen: set[str] = set()
+    for frame in script_frames():
+        for name, value in (*_locals(frame), *frame.f_globals.items()):
+            if name not in seen and not name.startswith("__") and _is_data(value):
+                seen.add(name)
+                yield name, value
 
 
 def _locals(frame: types.FrameType) -> list[Named]:

@@ -17,7 +17,7 @@ has deleted the step: `tierkeep ls` shows which steps exist. DeepSpeed's own scr
 files: `export` writes them.
 """
 
-from tierkeep import _rehearse, _versions
+from tierkeep import _versions
 
 _versions.check(__name__, "torch", "deepspeed")
 
@@ -25,5 +25,3 @@ from tierkeep.deepspeed._engine import CheckpointEngine, attach, resume
 from tierkeep.deepspeed._reading import export
 
 __all__ = ["CheckpointEngine", "attach", "export", "resume"]
-
-_rehearse.install(__name__)

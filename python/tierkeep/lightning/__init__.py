@@ -9,10 +9,7 @@
     trainer = Trainer(plugins=[tierkeep.lightning.CheckpointIO()])
 """
 
-from tierkeep import _rehearse
 from tierkeep.lightning._callback import CheckpointCallback
 from tierkeep.lightning._io import CheckpointIO, load_from_checkpoint
 
 __all__ = ["CheckpointCallback", "CheckpointIO", "load_from_checkpoint"]
-
-_rehearse.install(__name__)

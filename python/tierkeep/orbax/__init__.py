@@ -18,7 +18,7 @@ them too. Orbax commits a step only after the checkpoint of all processes is com
 The run keeps what Orbax has committed until Orbax deletes it.
 """
 
-from tierkeep import _rehearse, _versions
+from tierkeep import _versions
 
 _versions.check(__name__, "orbax-checkpoint", "jax")
 
@@ -30,5 +30,3 @@ from tierkeep.orbax._runs import close_all
 __all__ = ["Handler", "PyTreeHandler", "Restore", "Save", "close_all", "context"]
 
 _cleanup.guard()
-
-_rehearse.install(__name__)

@@ -1,0 +1,92 @@
+"""Separates the effect of a resume from rounding noise.
+
+The resumes run undisturbed from one checkpoint, so what differs between them is noise. If they
+agree in every bit, any difference to the uninterrupted start counts.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from typing import NamedTuple
+
+from tierkeep._rehearse.digest import numbers
+from tierkeep._rehearse.start import Key
+
+#: A difference counts if it is so many times the noise, and this share of the trained change.
+#: Noise has rare jumps, as when one start rounds the input of a ReLU to the other side of zero.
+_FACTOR, _SHARE_MIN = 10, 0.01
+
+
+class Row(NamedTuple):
+    """One value at one step. The tuples have the uninterrupted start, and then the resumes."""
+
+    key: Key
+    path: str
+    values: tuple[str, ...]
+    previous: tuple[str, ...]
+    at_checkpoint: str
+
+    @property
+    def differs(self) -> bool:
+        return len(set(self.values)) > 1
+
+    @property
+    def repeats(self) -> bool:
+        return len(set(self.values[1:])) == 1
+
+    @property
+    def has_moved(self) -> bool:
+        return self.values[0] != self.at_checkpoint
+
+    @property
+    def has_floats(self) -> bool:
+        return bool(numbers(self.values[0]))
+
+    @property
+    def noise(self) -> float:
+        return max(_distance(*pair) for pair in itertools.product(self.values[1:], repeat=2))
+
+    @property
+    def change(self) -> float:
+        """How far training has moved a tensor of floats. A new one has started at zero."""
+        change = _distance(self.values[0], self.at_checkpoint)
+        return change if change < math.inf else math.hypot(*numbers(self.values[0]))
+
+    def exceeds_noise(self) -> bool:
+        if self.has_floats:
+            # Training amplifies the noise of earlier steps.
+            noise = max(self.noise, _gap(self.previous), numbers(self.values[0])[0])
+            return _gap(self.values) > max(_FACTOR * noise, _SHARE_MIN * self.change)
+        first, resumed = self.values[:2]
+        if first.lstrip("-").isdigit() or self.path.endswith("lr"):
+            return self.repeats
+        try:
+            return self.repeats and not math.isclose(
+                float(first), float(resumed), rel_tol=_SHARE_MIN
+            )
+        except ValueError:
+            return self.repeats
+
+
+def _distance(one: str, other: str) -> float:
+    if one == other:
+        return 0
+    a, b = numbers(one), numbers(other)
+    distance = math.dist(a, b) if a and b else math.inf
+    return math.inf if math.isnan(distance) else distance
+
+
+def _gap(values: tuple[str, ...]) -> float:
+    return min(_distance(values[0], value) for value in values[1:])
+
+
+def levels(rows: list[Row]) -> list[float]:
+    """For each step from the first noisy one: the median ratio of noise to trained change."""
+    found: list[float] = []
+    for _, group in itertools.groupby(rows, lambda row: row.key[0]):
+        tensors = [row for row in group if row.has_floats]
+        if found or not all(row.repeats for row in tensors):
+            shares = sorted(row.noise / row.change for row in tensors if row.change)
+            found.append(shares[len(shares) // 2] if shares else 0)
+    return found

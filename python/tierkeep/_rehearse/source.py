@@ -1,0 +1,142 @@
+"""Reads from the script's source which variables a resume may lose without harm.
+
+This decides only about lost variables that have had no effect in the rehearsed steps. A statement
+of an unknown kind counts as an effect, and so does every variable without source.
+"""
+
+from __future__ import annotations
+
+import ast
+import copy
+import functools
+import linecache
+import re
+import sys
+from collections.abc import Iterable
+
+from tierkeep._state import _variables
+
+_LOGS = re.compile(
+    r"print|(\b|_)log(ger|ging|s)?(\b|_)|wandb|plt\.|\.add_scalar|\.set_(postfix|description)"
+    r"|\.(write|flush|display)$",
+    re.IGNORECASE,
+)
+_COLLECTS = ("append", "extend", "add", "update", "reset", "clear")
+
+#: (function, name). The function is "<module>" for a global, and "." for an attribute.
+_Name = tuple[str, str]
+_EFFECT, _LOG = ("", "effect"), ("", "log")
+
+
+class _Flow:
+    """Which names of a file depend on which."""
+
+    def __init__(self, text: str) -> None:
+        self._inputs: dict[_Name, set[_Name]] = {}
+        #: The names that a loop assigns, and those that are read before it has done so again.
+        self.looped: set[_Name] = set()
+        self.carried: set[_Name] = set()
+        self._locals: set[_Name] = set()
+        tree = ast.parse(text)
+        #: The results of other functions go to callers that are not in this file.
+        self._called = {name for _, name in self._names("<module>", tree)}
+        self._visit(tree, "<module>", set(), None)
+        self.effective, self.logged = self._sources(_EFFECT), self._sources(_LOG)
+
+    def _sources(self, name: _Name) -> set[_Name]:
+        found = {name}
+        while more := {one for key in found for one in self._inputs.get(key, ())} - found:
+            found |= more
+        return found
+
+    def key(self, scope: str, name: str) -> _Name:
+        return (scope, name) if (scope, name) in self._locals else ("<module>", name)
+
+    def _names(self, scope: str, *trees: ast.AST) -> set[_Name]:
+        """The names that `trees` read."""
+        nodes = [node for tree in trees for node in ast.walk(tree)]
+        nodes = [node for node in nodes if type(getattr(node, "ctx", None)) is ast.Load]
+        names = {self.key(scope, node.id) for node in nodes if isinstance(node, ast.Name)}
+        return names | {(".", node.attr) for node in nodes if isinstance(node, ast.Attribute)}
+
+    def _visit(
+        self, node: ast.AST, scope: str, guards: set[_Name], fresh: set[_Name] | None
+    ) -> None:
+        """`guards` decide whether `node` runs. In a loop, this pass has assigned `fresh`."""
+        children = list(ast.iter_child_nodes(node))
+        body = [c for c in children if isinstance(c, ast.stmt | ast.excepthandler | ast.match_case)]
+        read = self._names(scope, *(one for one in children if one not in body))
+        targets = set() if body else self._targets(node, scope)
+        read |= targets if isinstance(node, ast.AugAssign) else set()
+        self.carried |= read if isinstance(node, ast.While) else read - (fresh or set())
+        for target in targets:
+            self._inputs.setdefault(target, set()).update(read | guards)
+        if fresh is not None:
+            self.looped |= targets
+            fresh |= targets
+        if isinstance(node, ast.FunctionDef) and scope == "<module>":
+            scope, nodes = node.name, list(ast.walk(node))
+            own = {n.id for n in nodes if isinstance(n, ast.Name) and type(n.ctx) is ast.Store}
+            own -= {name for n in nodes if isinstance(n, ast.Global) for name in n.names}
+            self._locals |= {(scope, name) for name in own}
+        elif isinstance(node, ast.For | ast.While):
+            fresh = self._targets(node.target, scope) if isinstance(node, ast.For) else set()
+        for block in ("body", "orelse", "handlers", "finalbody", "cases"):
+            assigned = copy.copy(fresh)
+            for child in getattr(node, block, ()):
+                self._visit(child, scope, read | guards, assigned)
+
+    def _targets(self, node: ast.AST, scope: str) -> set[_Name]:
+        """The names that a simple statement, or an assignment to `node`, changes."""
+        match node:
+            case ast.Assign(targets=parts) | ast.Tuple(elts=parts):
+                return {name for part in parts for name in self._targets(part, scope)}
+            case ast.AugAssign(target=one) | ast.AnnAssign(target=one):
+                return self._targets(one, scope)
+            case ast.Expr(ast.Call(function)) if _LOGS.search(ast.unparse(function)):
+                return {_LOG}
+            case ast.Expr(ast.Call(ast.Attribute(owner, method))) if method in _COLLECTS:
+                return self._targets(owner.value if type(owner) is ast.Subscript else owner, scope)
+            case ast.Return(ast.expr()) if scope in self._called:
+                return {("<module>", scope), (".", scope)}
+            case ast.Name(name):
+                return {self.key(scope, name)}
+            case ast.Attribute(ast.Name("self"), name):
+                return {(".", name)}
+        return {_EFFECT}
+
+
+@functools.cache
+def _flow(file: str) -> _Flow:
+    is_inline = file == "<string>" and sys.argv[:1] == ["-c"]
+    try:
+        return _Flow(
+            sys.orig_argv[-len(sys.argv)] if is_inline else "".join(linecache.getlines(file))
+        )
+    except (SyntaxError, RecursionError, IndexError):
+        return _Flow("")
+
+
+def roles(names: Iterable[str]) -> dict[str, list[str]]:
+    """Classifies variables of the calling functions. "harmless": it only feeds logs, or the loop
+    assigns it before each use. "looped": any other that a loop assigns.
+    """
+    codes = [frame.f_code for frame in _variables.script_frames()]
+    scopes = [(_flow(code.co_filename), code.co_name) for code in codes]
+    found: dict[str, list[str]] = {"harmless": [], "looped": []}
+    for name in names:
+        root, *attributes = re.sub(r"\[.*?\]", "", name).split(".")
+        parts = [[(flow, flow.key(scope, root)) for flow, scope in scopes]]
+        parts += [[(flow, (".", one)) for flow, _ in scopes] for one in attributes]
+        uses = [
+            [(flow, key) for flow, key in part if key in flow.logged or key in flow.effective]
+            for part in parts
+        ]
+        if any(
+            part and not any(key in flow.effective and key in flow.carried for flow, key in part)
+            for part in uses
+        ):
+            found["harmless"].append(name)
+        elif any(key in flow.looped for flow, key in parts[-1]):
+            found["looped"].append(name)
+    return found
