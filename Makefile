@@ -346,6 +346,7 @@ lint: $(TOOLS)
 	$(CARGO) test --quiet --locked --package tierkeep-tidy
 	$(BIN)/ruff format --quiet --check --config python/pyproject.toml $(PYTHON_PATHS)
 	$(BIN)/ruff check --quiet --config python/pyproject.toml $(PYTHON_PATHS)
+	$(BIN)/python scripts/imports.py
 
 build: compile setup develop
 

@@ -19,7 +19,7 @@ from typing import Any
 
 import torch
 
-from tierkeep._export._models import adapters_of, base_of, is_transformer, source_of
+from tierkeep._export._kinds import adapters_of, base_of, is_transformer, source_of
 from tierkeep._export._trace import Json, ReadableIndices, Trace, sources
 from tierkeep._rng import Rng
 from tierkeep._torch import _modules, _wrappers

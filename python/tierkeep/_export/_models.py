@@ -13,72 +13,30 @@ from __future__ import annotations
 
 import enum
 import logging
-import re
 import sys
 import warnings
 import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
+from tierkeep._export._kinds import (
+    LIBRARIES,
+    SOURCE,
+    adapters_of,
+    base_of,
+    is_transformer,
+    models_in,
+    source_of,
+)
 from tierkeep._state import _tree, _types
 from tierkeep._state._paths import Keys
 from tierkeep._tierkeep import join_path
-from tierkeep._torch import _wrappers
 from tierkeep._torch._trained import Trained
 
 logger = logging.getLogger("tierkeep")
 
-_TRANSFORMERS, _DIFFUSERS = "transformers.modeling_utils", "diffusers.models.modeling_utils"
 # Deeper values of a config are not compared.
 _DEPTH_MAX = 8
-_SOURCE = "_tierkeep_init_from"
-
-
-def is_a(value: Any, module: str, name: str) -> bool:
-    """`isinstance` for a class of a library that may not be imported."""
-    return isinstance(value, getattr(sys.modules.get(module), name, ()))
-
-
-def is_transformer(model: Any) -> bool:
-    """Whether `model` is a model of transformers."""
-    return is_a(model, _TRANSFORMERS, "PreTrainedModel")
-
-
-def adapters_of(model: Any) -> dict[str, Any]:
-    """The configs of the model's PEFT adapters, by name."""
-    is_peft = is_a(model, "peft.peft_model", "PeftModel")
-    return dict(model.peft_config if is_peft else vars(model).get("peft_config", {}))
-
-
-def _inside(module: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """The outermost models in `module`, with the prefix of their tensors' names."""
-    if is_transformer(module) or is_a(module, _DIFFUSERS, "ModelMixin") or adapters_of(module):
-        yield next(iter(_wrappers.as_in_torch([prefix]))), module
-    else:
-        for name, child in module.named_children():
-            yield from _inside(child, f"{prefix}{name}.")
-
-
-def base_of(model: Any) -> Any:
-    """The model inside a `PeftModel`."""
-    return model.get_base_model() if is_a(model, "peft.peft_model", "PeftModel") else model
-
-
-def source_of(model: Any) -> str | None:
-    """Where `init_from` took the base weights of `model` from. Its adapters fit only those."""
-    source: str | None = vars(base_of(model)).get(_SOURCE)
-    return source
-
-
-def note_source(module: Any, filled: Iterable[str], source: str) -> None:
-    """Called after `init_from` has filled these tensors of `module`."""
-    names = _wrappers.as_in_torch(list(filled))
-    for prefix, model in _inside(module):
-        own = [name for name in names if name.startswith(prefix)]
-        # An adapter's file may have embeddings, but not the layers below the adapter.
-        below = [n for n in own if ".base_layer." in n and not re.search("embed|lm_head", n)]
-        if below if adapters_of(model) else own:
-            vars(base_of(model))[_SOURCE] = source.removeprefix("hf://")
 
 
 class Models:
@@ -89,14 +47,14 @@ class Models:
 
     def find(self, state: Any) -> None:
         """Looks for the models in `state`, and describes those that are new or have changed."""
-        if not any(name in sys.modules for name in (_TRANSFORMERS, _DIFFUSERS, "peft")):
+        if not any(name in sys.modules for name in LIBRARIES):
             return
         before, self._found = self._found, {}
         for keys, live in _tree.leaves(state, tensors=False):
             module = live.model if isinstance(live, Trained) else live
             if not isinstance(module, _types.torch_if_imported().nn.Module):
                 continue
-            for inner, model in _inside(module):
+            for inner, model in models_in(module):
                 known = before.get((keys, inner))
                 if known is None or known.model() is not model:
                     known = _Model(keys, inner, model, live)
@@ -120,7 +78,7 @@ class Models:
         """After a resume, the weights still descend from those of the first start."""
         for at, model in self._live():
             if at in saved:
-                vars(base_of(model))[_SOURCE] = saved[at]
+                vars(base_of(model))[SOURCE] = saved[at]
 
     def _live(self) -> Iterator[tuple[str, Any]]:
         for (keys, inner), known in self._found.items():

@@ -12,7 +12,7 @@ import torch
 from torch.distributed.tensor import DTensor
 
 from tierkeep._checkpointer import Checkpointer, driver
-from tierkeep._export._models import is_a
+from tierkeep._export._kinds import is_a
 from tierkeep._facts import Restored
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename

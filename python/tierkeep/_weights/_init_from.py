@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, S
 from typing import Any
 
 from tierkeep import _jax
-from tierkeep._export._models import note_source
+from tierkeep._export._kinds import note_source
 from tierkeep._notes import add_note
 from tierkeep._restore import _rename
 from tierkeep._restore._builder import Make, Source
