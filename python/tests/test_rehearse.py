@@ -241,6 +241,7 @@ def test_each_tier_is_read_and_the_bucket_is_cleaned(
     import boto3
 
     log = tmp_path_factory.mktemp("log") / "tiers"
+    tiers = ""
     note = f"    found and open({str(log)!r}, 'a').write(found.tier + ' ')\n    for step"
     with servers.s3(tmp_path_factory.mktemp("s3")) as options:
         keys = {key: value for key, value in options.items() if "access_key" in key}
@@ -250,9 +251,11 @@ def test_each_tier_is_read_and_the_bucket_is_cleaned(
         for run in (f"{bucket}, disk='nvme'", bucket, f"'file://{tmp_path}/run'"):
             script = changed(NUMPY, '"ckpt/run"', run, "    for step", note)
             assert rehearse(tmp_path, ram, *python(script))["verdict"] == "exact"
+            tiers += log.read_text()
+            log.unlink()  # The next rehearsal would protect it.
         left = client.list_objects_v2(Bucket=servers.BUCKET)["Contents"]
     assert [entry["Key"] for entry in left] == ["run/real"]
-    assert log.read_text() == "ram disk object ram object ram object "
+    assert tiers == "ram disk object ram object ram object "
 
 
 OMISSIONS = {

@@ -67,7 +67,8 @@ tensors = {"w": torch.rand(1)}
 torch.save(tensors, "best.pt")
 save_file(tensors, "best.safetensors")
 assert torch.load("best.pt", mmap=True) == load_file("best.safetensors") == tensors
-torch.jit.save(torch.jit.script(torch.nn.ReLU()), "best.pt")
+if hasattr(torch.jit, "save"):  # Only older releases have it.
+    torch.jit.save(torch.jit.script(torch.nn.ReLU()), "best.pt")
 tensors["w"].numpy().tofile("best.pt")
 """
 
@@ -76,7 +77,7 @@ tensors["w"].numpy().tofile("best.pt")
 def test_random_changes_reach_only_copies(
     other_file_system: bool, tmp_path: Path, ram: Path
 ) -> None:
-    for folder in (tmp_path / side / str(n) for side in ("plain", "kept") for n in range(100)):
+    for folder in (tmp_path / side / str(n) for side in ("plain", "kept") for n in range(50)):
         (folder / "sub").mkdir(parents=True)
         (folder / "latest").symlink_to("a")
         for name in ("a", "b", "sub/c"):

@@ -217,7 +217,12 @@ def variables() -> dict[str, Any]:
         if _is_of_script(value):
             members = _variables.attributes(value).items()
             found.update((f"{name}.{key}", member) for key, member in members)
-    return {name: value for name, value in found.items() if not _variables.is_ours(value)}
+    return {name: value for name, value in found.items() if not _is_bookkeeping(value)}
+
+
+def _is_bookkeeping(value: Any) -> bool:
+    """The Trainer passes its state to the callback, which saves a more recent form of it."""
+    return _variables.is_ours(value) or type(value).__module__ == "transformers.trainer_callback"
 
 
 def first_epochs() -> dict[str, str]:

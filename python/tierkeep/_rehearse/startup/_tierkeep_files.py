@@ -1,8 +1,8 @@
 """Redirects changes of existing files to copies. Also runs in environments without tierkeep.
 
 The originals are never written, so neither SIGKILL nor a live job beside the rehearsal loses data.
-All processes share one folder. In it, `KEY/NAME` is the copy of a path, `KEY` is empty if the
-script has deleted that path, and the link `KEY.new` points to a path that the script has created.
+All processes share one folder. In it, `KEY/NAME` is the copy of a path, `KEY.deleted` exists if
+the script has deleted that path, and the link `KEY.new` points to a path that it has created.
 """
 
 from __future__ import annotations
@@ -88,14 +88,17 @@ def _redirected(path: str, use: str) -> str | None:
         return None
     if not (os.path.isfile(path) or (is_entry and (os.path.isdir(path) or os.path.islink(path)))):
         return None
-    is_first = not os.path.isdir(slot)
+    was_deleted = os.path.isdir(f"{slot}.deleted")
     is_large = use == "update" and os.path.getsize(path) > _UPDATED_BYTES_MAX
-    if is_first and (use == "create" or is_large):
+    if (use == "create" and not was_deleted) or (is_large and not os.path.isdir(slot)):
         return None
     os.makedirs(slot, exist_ok=True)
-    if use in ("edit", "update", "move") and not os.path.lexists(copy):
+    needs_content = use in ("update", "move") or (use == "edit" and not was_deleted)
+    if needs_content and not os.path.lexists(copy):
         _copy(path, copy)
-    elif use in ("delete", "replace") and os.path.isdir(copy):
+    if use in ("delete", "move"):
+        os.makedirs(f"{slot}.deleted", exist_ok=True)
+    if use in ("delete", "replace") and os.path.isdir(copy):
         import_module("shutil").rmtree(copy, ignore_errors=True)
     return copy
 
