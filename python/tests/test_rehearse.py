@@ -107,6 +107,11 @@ def test_exact_script_passes_beside_its_real_run(tmp_path: Path, ram: Path, hub:
             "exact",
             "differ at every start: `t`",
         ),
+        long(
+            ("state = {", "n = m = 0; state = {", SAVE, f"n += 1; m += 1; print(n); {SAVE}"),
+            "unproven",
+            "--ignore m",
+        ),
         long((SAVE, "break"), "unproven", "never saved"),
         long((SAVE, f"{SAVE}; break"), "unproven", "nothing to compare"),
         long((SAVE, "input()"), "unproven", "stdin"),
@@ -173,6 +178,8 @@ def test_kernels_are_deterministic_if_they_can_be(tmp_path: Path, ram: Path) -> 
         ("if loss < x: x = loss; print(x)\n else: bad += 1\n if bad > 3: break", "looped"),
         ("x /= 2; print(x); group['lr'] = x", "looped"),
         ("train(x); x = fetch()", "looped"),
+        ("x = loss\nif False: save(x)", "looped"),
+        ("pass\nif False: load(x)\nwhile False: x = collect(); save(x)", "harmless"),
         ("train(x)", None),
     ],
 )

@@ -35,13 +35,14 @@ class _Flow:
         self._inputs: dict[_Name, set[_Name]] = {}
         #: The names that a loop assigns, and those that are read before it has done so again.
         self.looped: set[_Name] = set()
-        self.carried: set[_Name] = set()
+        self._carried: set[_Name] = set()
         self._locals: set[_Name] = set()
         tree = ast.parse(text)
         #: The results of other functions go to callers that are not in this file.
         self._called = {name for _, name in self._names("<module>", tree)}
         self._visit(tree, "<module>", set(), None)
-        self.effective, self.logged = self._sources(_EFFECT), self._sources(_LOG)
+        self.used = self._sources(_EFFECT) | self._sources(_LOG)
+        self.needed = self._sources(_EFFECT) - (self.looped - self._carried)
 
     def _sources(self, name: _Name) -> set[_Name]:
         found = {name}
@@ -68,7 +69,9 @@ class _Flow:
         read = self._names(scope, *(one for one in children if one not in body))
         targets = set() if body else self._targets(node, scope)
         read |= targets if isinstance(node, ast.AugAssign) else set()
-        self.carried |= read if isinstance(node, ast.While) else read - (fresh or set())
+        # Code before the loop cannot read what the loop assigns.
+        known = {one for one in read - self.looped if one[0] == scope} if fresh is None else fresh
+        self._carried |= read if isinstance(node, ast.While) else read - known
         for target in targets:
             self._inputs.setdefault(target, set()).update(read | guards)
         if fresh is not None:
@@ -128,14 +131,8 @@ def roles(names: Iterable[str]) -> dict[str, list[str]]:
         root, *attributes = re.sub(r"\[.*?\]", "", name).split(".")
         parts = [[(flow, flow.key(scope, root)) for flow, scope in scopes]]
         parts += [[(flow, (".", one)) for flow, _ in scopes] for one in attributes]
-        uses = [
-            [(flow, key) for flow, key in part if key in flow.logged or key in flow.effective]
-            for part in parts
-        ]
-        if any(
-            part and not any(key in flow.effective and key in flow.carried for flow, key in part)
-            for part in uses
-        ):
+        needs = ([key in flow.needed for flow, key in part if key in flow.used] for part in parts)
+        if any(one and not any(one) for one in needs):
             found["harmless"].append(name)
         elif any(key in flow.looped for flow, key in parts[-1]):
             found["looped"].append(name)
