@@ -180,6 +180,7 @@ def test_kernels_are_deterministic_if_they_can_be(tmp_path: Path, ram: Path) -> 
         ("train(x); x = fetch()", "looped"),
         ("x = loss\nif False: save(x)", "looped"),
         ("pass\nif False: load(x)\nwhile False: x = collect(); save(x)", "harmless"),
+        ("for x, rows in enumerate(data):\n  if x == 9 and dry_run: break", "harmless"),
         ("train(x)", None),
     ],
 )

@@ -84,6 +84,7 @@ class _Flow:
             self._locals |= {(scope, name) for name in own}
         elif isinstance(node, ast.For | ast.While):
             fresh = self._targets(node.target, scope) if isinstance(node, ast.For) else set()
+            self.looped |= fresh
         for block in ("body", "orelse", "handlers", "finalbody", "cases"):
             assigned = copy.copy(fresh)
             for child in getattr(node, block, ()):

@@ -174,7 +174,9 @@ class Comparison:
                 found.append(_Suspect(name, kind, rows, is_part, is_on_saver))
         # One value may have several names. Objects go before variables, and harmless ones last.
         suspects, seen = [], set[tuple[str, ...]]()
-        for suspect in sorted(found, key=lambda s: (s.kind == "variable", s.name in self._harmless)):
+        for suspect in sorted(
+            found, key=lambda s: (s.kind == "variable", s.name in self._harmless)
+        ):
             values = {row.values for row in suspect.rows}
             if suspect.kind in _TRAINS or suspect.is_epoch or not values <= seen:
                 suspects.append(suspect)
