@@ -306,7 +306,8 @@ class Comparison:
     def _explain(self, lost: list[_Suspect], effective: list[_Suspect]) -> Verdict:
         step = self._rows[0].key[0]
         early = [one for one in self._suspects if one.rows[0].key[0] <= step]
-        is_systematic = any(row.repeats or row.exceeds_noise() for row in self._rows)
+        is_rounding = bool(self._noise) and not self._is_too_noisy
+        is_systematic = is_rounding or any(row.repeats for row in self._rows)
         weak = ("variable",) if is_systematic else ("variable", "position")
         moved = (one for one in early if one.has_moved and one.kind not in weak and one not in lost)
         causes = list(map(str, [*lost, *moved]))
