@@ -64,17 +64,12 @@
 ##   make clean    remove what was built (target, build); .venv stays: remove it by hand
 ##
 ## Benchmarks:
-##   make bench    measure the first table of benches/RESULTS.md, into build/measured.md; minutes, wants a
-##                 quiet machine
-##   make bench-peers
-##                 tierkeep beside torch.save, DCP, safetensors, Orbax, DLRover and others, into
-##                 build/peers; over an hour, wants 16 GiB of free memory and a quiet machine
+##   make bench    build with the `dist` profile, measure it beside a copy and other tools, and write
+##                 benches/RESULTS.md; 11 minutes after the build, wants 10 GiB of free memory and a quiet machine.
+##                 BENCH_WHEEL=FILE or BENCH_WHEEL=installed builds nothing; BENCH_ARGS=--help lists the options
 ##   make bench-nodes
-##                 the same between nodes, in network namespaces: half an hour, wants root, 12 GiB of
+##                 measure between nodes, in network namespaces: half an hour, wants root, 12 GiB of
 ##                 free memory and a quiet machine; prints JSON
-##   make bench-torch
-##                 metadata and commit of 5,000 tensors on 8 ranks, beside torch's, and what each
-##                 adapter adds to a save and a restore; 15 minutes
 ##   make bench-object
 ##                 uploads and downloads beside boto3, awscli and s3fs, against a real server on this
 ##                 machine, and what training loses beside an upload at a limit; 20 minutes,
@@ -124,6 +119,7 @@ SETUP := $(VENV)/.setup-done
 SYSTEM := $(VENV)/.system-done
 DIST := $(VENV)/.dist-done
 ZOO := $(VENV)/.zoo-done
+BENCH := $(VENV)/.bench-done
 WHEEL := $(VENV)/.wheel-installed
 SERVERS := $(VENV)/.servers-installed
 STORES := $(VENV)/.conda-installed
@@ -202,8 +198,8 @@ PYTHON_PATHS := python examples charts scripts docs/site $(wildcard benches)
 	test-long long-rust long-python test-newest test-packages test-arm arm-tools \
 	test-oldest test-between quick-oldest quick-between install-oldest install-between \
 	semver test-released sim test-upgrade test-hosts test-tools zoo compare gameday soak fuzz sanitize \
-	lab lab-tools test-machines machine-tools kube kube-tools faketime slurm browser chart-tools prometheus fio \
-	bench bench-peers bench-nodes bench-torch bench-object bench-compress clean
+	lab lab-tools test-machines machine-tools kube kube-tools faketime slurm browser chart-tools prometheus \
+	bench bench-nodes bench-object bench-compress clean
 
 help:
 	@sed -n 's/^## \{0,1\}//p' Makefile
@@ -400,9 +396,6 @@ slurm:
 
 browser:
 	@command -v chromium >/dev/null || scripts/apt-install.sh "the tests of the agent's page" chromium
-
-fio:
-	@command -v fio >/dev/null || scripts/apt-install.sh "measuring the disk" fio
 
 chart-tools: $(HELM)
 
@@ -610,38 +603,40 @@ kube: kube-tools compile develop
 
 # -- Benchmarks ------------------------------------------------------------------------------------------
 
-bench: $(SETUP) wheel fio
-	cargo build --quiet --release --package tierkeep-benches
-	$(BIN)/python benches/run.py --write build/measured.md
-	$(BIN)/python benches/reading.py
-	$(BIN)/python benches/plain_values.py
-	$(BIN)/python benches/restart.py --picture build/restart.png
+$(BENCH): $(SYSTEM) benches/results/requirements.txt
+	@rm -rf $(VENV)/bench
+	@$(INSTALL) --no-deps --target $(VENV)/bench --requirement benches/results/requirements.txt
+	@touch $@
 
-bench-peers: $(SETUP) wheel fio
-	$(BIN)/python benches/compare/run.py $(BENCH_ARGS)
+# The wheel is unpacked into a folder of its own, so the tests keep their build.
+bench: $(BENCH)
+	@rm -rf build/bench/package
+ifeq ($(BENCH_WHEEL),)
+	@rm -rf build/bench/wheel
+	$(BIN)/maturin build --profile dist --locked $(QUIET) --manifest-path python/Cargo.toml \
+		--interpreter $(BIN)/python --auditwheel skip --out build/bench/wheel
+endif
+ifneq ($(BENCH_WHEEL),installed)
+	@$(INSTALL) --no-cache --no-deps --target build/bench/package $(or $(BENCH_WHEEL),build/bench/wheel/*.whl)
+endif
+	PYTHONPATH=$(abspath build/bench/package):$(abspath $(VENV)/bench) $(BIN)/python benches/results/run.py \
+		$(if $(BENCH_WHEEL),,--build "dist profile") $(BENCH_ARGS)
 
 bench-nodes: wheel lab-tools
 	@command -v openssl >/dev/null || { echo "error: openssl is needed; on Debian: apt-get install openssl" >&2; exit 1; }
-	$(BIN)/python benches/peers.py
-	$(BIN)/python benches/training.py
-	$(BIN)/python benches/detection.py
-	$(BIN)/python benches/soak.py
-
-bench-torch: $(SYSTEM) wheel
-	$(BIN)/python benches/metadata.py
-	$(BIN)/python benches/adapters.py
-	$(BIN)/python benches/long_log.py
-	for stage in 2 3; do $(BIN)/python benches/trainer_deepspeed.py --stage $$stage || exit 1; done
+	$(BIN)/python benches/nodes/peers.py
+	$(BIN)/python benches/nodes/training.py
+	$(BIN)/python benches/nodes/detection.py
 
 bench-object: $(SYSTEM) wheel
-	$(BIN)/python -m pip install --quiet --requirement benches/requirements-object.txt
-	$(BIN)/python benches/object.py
-	$(BIN)/python benches/uploading.py
+	$(BIN)/python -m pip install --quiet --requirement benches/bucket/requirements-object.txt
+	$(BIN)/python benches/bucket/object.py
+	$(BIN)/python benches/bucket/uploading.py
 
 bench-compress: $(SETUP)
-	$(BIN)/python -m pip install --quiet --requirement benches/requirements-compress.txt
+	$(BIN)/python -m pip install --quiet --requirement benches/bucket/requirements-compress.txt
 	cargo build --quiet --release --package tierkeep-benches --bin bench-compress
-	$(BIN)/python benches/compress.py
+	$(BIN)/python benches/bucket/compress.py
 
 clean:
 	cargo clean --quiet

@@ -105,6 +105,7 @@ nav:
       - What is supported: docs/reference/support.md
       - Limits: docs/reference/limits.md
       - Benchmarks: benches/RESULTS.md
+      - Benchmark method: benches/README.md
       - Changelog: CHANGELOG.md
       - Upgrading from 0.1: docs/reference/upgrade.md
   - Contributing:

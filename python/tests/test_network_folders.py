@@ -120,7 +120,8 @@ def test_mount_lacking_a_system_call_works_or_names_the_option_to_fix(run, lack,
 
 
 def operations(*arguments):
-    command = [sys.executable, ROOT / "benches/shared_folder.py", "--count", *map(str, arguments)]
+    script = ROOT / "benches/nodes/shared_folder.py"
+    command = [sys.executable, script, "--count", *map(str, arguments)]
     return json.loads(subprocess.check_output(command))["by_file"]
 
 

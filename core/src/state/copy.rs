@@ -32,7 +32,7 @@
 //! copy (`fused`). The caller promises that no thread writes to the source meanwhile: no checksum can show
 //! that one half of a state belongs to the next step.
 //!
-//! `benches/copy.rs` measures each kernel. AVX-512 gains about 5 %, which is too little for another one.
+//! `benches/core/copy.rs` measures each kernel. AVX-512 gains about 5 %, which is too little for another one.
 
 use std::{
     ops::Range,

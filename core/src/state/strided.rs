@@ -10,7 +10,7 @@
 //! may be accessed.
 //!
 //! Measured as capture and restore, relative to memcpy of as many contiguous bytes. One thread, 15 rounds
-//! of benches/copy.rs on an Intel Xeon (family 6 model 207):
+//! of benches/core/copy.rs on an Intel Xeon (family 6 model 207):
 //!
 //! - 768 of 4,096 f32 columns, in rows of 3 KiB: 1.25 and 1.23.
 //! - Every second column: 1.73 and 1.81.

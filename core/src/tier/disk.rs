@@ -53,7 +53,7 @@ use crate::{
 };
 
 /// Blocks of one payload that are written at the same time, by one thread each. Two reach the device's speed
-/// on the disks that were measured (benches/RESULTS.md), and four leave room for faster disks.
+/// on the disks that were measured (benches/README.md), and four leave room for faster disks.
 const WRITERS: usize = 4;
 
 /// Total size of the buffers for payloads that are not in mapped memory, with up to 32 such payloads at

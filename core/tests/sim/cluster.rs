@@ -24,7 +24,7 @@ use crate::{
     stand_in::Shards,
 };
 
-/// How long gossip takes to find an agent, or to miss one (benches/RESULTS.md).
+/// How long gossip takes to find an agent, or to miss one (benches/README.md).
 pub const GOSSIP: Duration = Duration::from_millis(1500);
 
 /// Longer than any trial.

@@ -26,7 +26,7 @@ use crate::{
 /// One way through a data center.
 const LATENCY: Duration = Duration::from_micros(100);
 
-/// What gRPC costs each side of a request (benches/RESULTS.md), and how many cores an agent has for that.
+/// What gRPC costs each side of a request (benches/README.md), and how many cores an agent has for that.
 pub const MESSAGE_CPU: Duration = Duration::from_micros(150);
 const CORES: u32 = 4;
 
