@@ -128,11 +128,12 @@ def test_accelerate_saves_only_adapters_and_resumes(run):
     assert fingerprint(second) == fingerprint(first)
 
 
-@pytest.mark.parametrize("rows", [[3], [998], [5, 6]])
-def test_frozen_rows_modified_through_tensor_data_are_saved(run, rows):
+@pytest.mark.parametrize("width", [6, 101])
+@pytest.mark.parametrize("rows", [[3], [500], [998], [5, 6], [500, 501]])
+def test_frozen_rows_modified_through_tensor_data_are_saved(run, rows, width):
     def create():
         torch.manual_seed(0)
-        model = torch.nn.Sequential(torch.nn.Embedding(999, 6), torch.nn.Linear(6, 1))
+        model = torch.nn.Sequential(torch.nn.Embedding(999, width), torch.nn.Linear(width, 1))
         model[0].requires_grad_(False)
         optimizer = torch.optim.SGD(model[1].parameters())
         return model[0].weight, training_state(model, optimizer, trainable_only=True)

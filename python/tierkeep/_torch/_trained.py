@@ -25,6 +25,8 @@ from tierkeep.errors import InvalidError
 
 #: A prime, so that rows that change places land in other sums.
 _SUMS = 509
+#: A CPU prefetches about this many rows at once. Summing more in one pass takes twice as long.
+_BLOCK_ROWS = 16
 
 #: Ends a hash that was computed from `_shard_sums`.
 _OF_SUMS = "-sums"
@@ -155,9 +157,18 @@ def _checksum(tensor: Any) -> tuple[Any, Any] | None:
     if data.storage_offset() % 8:
         data = data.clone()
     end = len(data) - len(data) % (8 * _SUMS)
-    sums = data[:end].view(torch.int64).view(-1, _SUMS).sum(0)
+    sums = _column_sums(data[:end].view(torch.int64).view(-1, _SUMS))
     form = (local.dtype, local.shape, local.stride())
     return form, torch.cat([sums.view(torch.uint8), data[end:]]).cpu()
+
+
+def _column_sums(rows: Any) -> Any:
+    """`rows.sum(0)`, at the speed of memory and with at most 4 MiB of partial sums."""
+    if not rows.is_cpu or len(rows) < 4 * _BLOCK_ROWS:
+        return rows.sum(0)
+    odd = len(rows) % _BLOCK_ROWS
+    blocks = rows[odd:].view(-1, _BLOCK_ROWS, _SUMS)
+    return sum((part.sum(1).sum(0) for part in blocks.split(1024)), rows[:odd].sum(0))
 
 
 def probe(tensor: Any) -> int:
