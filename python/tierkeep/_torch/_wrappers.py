@@ -61,5 +61,5 @@ def aligned(rows: list[tuple[Any, Any]], live: Collection[Any]) -> list[tuple[An
     """Renames the rows of a saved module (or of its `state_dict`) to the names that `live` has for
     them. The two may have different wrappers, or none.
     """
-    names = renames({name for name, _ in rows}, live)
+    names = renames(dict(rows), live)
     return [(names.get(name, name), value) for name, value in rows] if names else rows
