@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import io
+import random
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -142,6 +143,18 @@ def test_job_continues_from_the_older_step_that_it_loaded(run: Path) -> None:
     _runs.close_all()
     with tierkeep.Checkpointer(run) as ckpt:
         assert [info.step for info in ckpt.steps() if info.in_lineage] == [10, 40]
+
+
+def test_written_file_equals_a_bytesio_after_random_writes_and_seeks(run: Path) -> None:
+    storage, expected, draw = StorageConfig().create_storage(), io.BytesIO(), random.Random(1)
+    with storage.stream_write(run / "step_1" / "file") as stream:
+        for power in range(23):
+            data, at = draw.randbytes(draw.randint(1, 2**power)), draw.randint(0, 2**power)
+            assert stream.seek(at) == expected.seek(at)
+            assert stream.write(data) == expected.write(data)
+            assert stream.seek(0, io.SEEK_CUR) == expected.seek(0, io.SEEK_CUR)
+    storage.publish((0, 1), 60)
+    assert storage.read(run / "step_1" / "file") == expected.getvalue()
 
 
 def test_storage_adapter_supports_file_operations(run: Path) -> None:

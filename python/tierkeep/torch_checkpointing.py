@@ -19,9 +19,11 @@ one copy more than a `Checkpointer` makes. It also unpickles what it reads.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import io
 import logging
+import mmap
 import os
 import threading
 from collections.abc import Collection, Mapping
@@ -39,12 +41,14 @@ from tierkeep._restore._builder import Part
 from tierkeep._settings._address import anywhere
 from tierkeep._settings._names import Place, place
 from tierkeep._tierkeep import Found, Reader, join_path
+from tierkeep._torch._tensors import MADV_HUGEPAGE
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
 from tierkeep.torch import _runs
 
 logger = logging.getLogger("tierkeep")
 
 _FILES = "files"
+_HUGE_PAGE = 2 << 20
 
 
 def configured(
@@ -360,12 +364,50 @@ class Storage(host.Storage):
         return self._opened[1]
 
 
-class _Written(io.BytesIO):
-    """A file that is being written."""
+class _File(io.RawIOBase):
+    """A file with a position."""
+
+    _at = _size = 0
+
+    def seekable(self) -> bool:
+        return True
+
+    def tell(self) -> int:
+        return self._at
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        base = {io.SEEK_SET: 0, io.SEEK_CUR: self._at, io.SEEK_END: self._size}[whence]
+        if base + offset < 0:
+            raise ValueError(f"seek to {base + offset}")
+        self._at = base + offset
+        return self._at
+
+
+class _Written(_File):
+    """A file that is being written. It asks for huge pages, because a `BytesIO` spends most of
+    its time on page faults.
+    """
 
     def __init__(self, storage: Storage, at: Place, name: str) -> None:
         super().__init__()
         self._to: tuple[Storage, Place, str] | None = (storage, at, name)
+        self._memory = mmap.mmap(-1, mmap.PAGESIZE, mmap.MAP_PRIVATE)
+        with contextlib.suppress(OSError):
+            self._memory.madvise(MADV_HUGEPAGE)
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, data: Buffer, /) -> int:
+        count = memoryview(data).nbytes
+        end = self._at + count
+        if end > len(self._memory):
+            size = end + end // 4
+            # Linux aligns a map to huge pages if its size is a multiple of theirs.
+            self._memory.resize(size + -size % _HUGE_PAGE if size > _HUGE_PAGE else size)
+        self._memory[self._at : end] = data
+        self._at, self._size = end, max(self._size, end)
+        return count
 
     def __exit__(self, kind: Any, error: Any, trace: Any) -> None:
         if kind is not None:
@@ -375,7 +417,7 @@ class _Written(io.BytesIO):
     def close(self) -> None:
         if self._to is not None:
             (storage, at, name), self._to = self._to, None
-            storage.keep(at, name, self.getbuffer())
+            storage.keep(at, name, memoryview(self._memory)[: self._size])
 
     def __del__(self) -> None:
         self._to = None  # Nobody has closed the file, so it is incomplete.
@@ -407,28 +449,14 @@ class _Folder:
         return _LazyFile(*self.files[name])
 
 
-class _LazyFile(io.RawIOBase):
+class _LazyFile(_File):
     """An open file. Reads only the bytes that a caller asks for."""
 
     def __init__(self, found: Found, stored: str, size: int) -> None:
         self._found, self._stored, self._size = found, stored, size
-        self._at = 0
 
     def readable(self) -> bool:
         return True
-
-    def seekable(self) -> bool:
-        return True
-
-    def tell(self) -> int:
-        return self._at
-
-    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        base = {io.SEEK_SET: 0, io.SEEK_CUR: self._at, io.SEEK_END: self._size}[whence]
-        if base + offset < 0:
-            raise ValueError(f"seek to {base + offset}")
-        self._at = base + offset
-        return self._at
 
     def readinto(self, buffer: Buffer, /) -> int:
         into = memoryview(buffer).cast("B")

@@ -348,7 +348,8 @@ def empty(lib: str, dtype: str, shape: Sequence[int], keys: Keys) -> Any:
             )
         if dtype == "F4":
             shape = (*shape[:-1], shape[-1] // 2)
-        return torch.empty(tuple(shape), dtype=getattr(torch, name), device="cpu")
+        new = torch.empty(tuple(shape), dtype=getattr(torch, name), device="cpu")
+        return _tensors.with_huge_pages(new)
     numpy = _types.library("numpy")
     if numpy is None:
         raise UnavailableError(f"{place(keys)}: to read tensors, install torch or numpy")

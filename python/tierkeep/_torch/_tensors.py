@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
+import ctypes
+import mmap
 import sys
 from typing import Any
 
 from tierkeep._state import _sharded, _types
+
+_HUGE_BYTES_MIN = 4 << 20
+#: Python's `mmap` lacks this if it was built with old headers.
+MADV_HUGEPAGE = 14
+_madvise = ctypes.CDLL(None).madvise
+_madvise.argtypes = ctypes.c_size_t, ctypes.c_size_t, ctypes.c_int
 
 
 def copy(live: Any, source: Any) -> None:
@@ -31,6 +39,16 @@ def like(live: Any, shape: tuple[int, ...] | None = None) -> Any:
     if torch is not None and isinstance(live, torch.Tensor):
         return torch.empty(size, dtype=live.dtype, device="cpu")
     return sys.modules["numpy"].empty(size, dtype=live.dtype)
+
+
+def with_huge_pages(new: Any) -> Any:
+    """Asks for huge pages for a new tensor on the CPU, as numpy does for its arrays. Allocating
+    small pages takes several times as long as filling them. The kernel may refuse.
+    """
+    if new.nbytes >= _HUGE_BYTES_MIN:
+        before = new.data_ptr() % mmap.PAGESIZE
+        _madvise(new.data_ptr() - before, before + new.nbytes, MADV_HUGEPAGE)
+    return new
 
 
 def placed_like(new: Any, live: Any) -> Any:
