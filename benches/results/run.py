@@ -25,6 +25,7 @@ def main() -> None:
     os.environ.setdefault("TIERKEEP_BENCH_DIR", str(OUTPUT))
     os.environ.update(TIERKEEP_THREADS=str(THREADS), OMP_NUM_THREADS=str(THREADS))
     os.environ.update(TIERKEEP_AGENT="off", JAX_PLATFORMS="cpu", GLOO_SOCKET_IFNAME="lo")
+    os.environ.update(DS_ACCELERATOR="cpu")
     # These read the environment. Also, a process that a tool spawns imports this file again.
     import speed
     import tool_trials

@@ -13,7 +13,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-os.environ.update(DS_ACCELERATOR="cpu")
 sys.path.insert(0, str(Path(__file__).parents[2] / "python/tests"))
 
 import ports

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import deepspeed  # noqa: F401  # Each new Trainer would import it.
 import lightning.pytorch as pl
 import torch
 import workloads
