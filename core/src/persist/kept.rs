@@ -153,7 +153,10 @@ impl KeptSteps {
         let attempts = Attempts::of(vec![record.clone()]);
         let holds = holds_if_stored(rules, &attempts, &record.attempt, held);
         let is_best = |key| holds.get(key).is_some_and(|all| all.contains(&Hold::Best));
-        for displaced in held.keys().filter(|key| rules.best.is_some() && !is_best(*key)) {
+        // The resumed step has no score here, so it keeps the mark from its own start.
+        let is_ranked =
+            |head: &Head| rules.best.iter().any(|it| it.score(&head.meta, false).is_some());
+        for (displaced, _) in held.iter().filter(|(key, head)| is_ranked(head) && !is_best(*key)) {
             for reason in [Reason::Best, Reason::LateBest] {
                 marks.entry((displaced.step.0, reason)).and_modify(|holds| *holds = false);
             }
