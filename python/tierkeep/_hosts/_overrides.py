@@ -26,15 +26,21 @@ def names(owners: Iterable[Any], *hooks: str) -> list[str]:
 def extends(owner: Any, name: str) -> bool:
     """Whether the method is overridden, and only by code that refers to the replaced one."""
     calls = [
-        originals(method, name) or name in (it for it in _used(method) if isinstance(it, str))
+        originals(owner, method, name)
+        or name in (it for it in _used(method) if isinstance(it, str))
         for method in of(owner, name)
     ]
     return bool(calls) and all(calls)
 
 
-def originals(method: Any, name: str) -> list[Any]:
-    """The framework's functions of that name which `method` is, or has kept in a variable."""
-    return [it for it in _used(method) if _is_of_library(it) and it.__code__.co_name == name]
+def originals(owner: Any, method: Any, name: str) -> list[Any]:
+    """The framework's functions of that name which `method` is, or has kept in a variable or in an
+    attribute of `owner`.
+    """
+    used = _used(method)
+    kept = [inspect.getattr_static(owner, it, None) for it in used if isinstance(it, str)]
+    used += [it.__func__ if inspect.ismethod(it) else it for it in kept]
+    return [it for it in used if _is_of_library(it) and it.__code__.co_name == name]
 
 
 def _is_of_library(value: Any) -> bool:

@@ -126,7 +126,7 @@ def _disabled(*names: str) -> Iterator[None]:
     """
     with contextlib.ExitStack() as undo:
         for name in names:
-            found = _overrides.originals(getattr(Trainer, name, None), name)
+            found = _overrides.originals(Trainer, getattr(Trainer, name, None), name)
             if found and not found[0].__closure__:
                 undo.callback(setattr, found[0], "__code__", found[0].__code__)
                 found[0].__code__ = _do_nothing.__code__
