@@ -80,7 +80,7 @@ def test_exact_script_passes_beside_its_real_run(tmp_path: Path, ram: Path, hub:
             )
             for change, *rest in [
                 ("rate /= 1 + (step == 2)", "incomplete", "variable `rate`"),
-                ("rate /= 1 + (step == 99)", "exact", "the loop assigns `rate`"),
+                ("rate /= 1 + (step == 99)", "unproven", "--ignore rate"),
             ]
         ),
         long(("state = {", "n = 0; state = {", SAVE, f"n += 1; print(n); {SAVE}"), "exact", "`n`"),

@@ -57,6 +57,7 @@ for folder in sorted(Path.cwd().iterdir()):
             with open(old, "a") as file:
                 file.write("new log")
         print(folder.name, kind, {name: Path(name).read_text() for name in sorted(present)})
+        print(sorted(os.listdir()), sorted(Path("sub").glob("*")))
 """
 
 MODELS = """
@@ -69,6 +70,7 @@ save_file(tensors, "best.safetensors")
 assert torch.load("best.pt", mmap=True) == load_file("best.safetensors") == tensors
 if hasattr(torch.jit, "save"):  # Only older releases have it.
     torch.jit.save(torch.jit.script(torch.nn.ReLU()), "best.pt")
+    torch.jit.trace(torch.nn.ReLU(), tensors["w"]).save("best.pt")
 tensors["w"].numpy().tofile("best.pt")
 """
 

@@ -18,7 +18,7 @@ from tierkeep._state import _variables
 
 _LOGS = re.compile(
     r"print|(\b|_)log(ger|ging|s)?(\b|_)|wandb|plt\.|\.add_scalar|\.set_(postfix|description)"
-    r"|\.(write|flush|display)$",
+    r"|\.(write|flush|display)$|^json\.dump$",
     re.IGNORECASE,
 )
 _COLLECTS = ("append", "extend", "add", "update", "reset", "clear")
@@ -103,7 +103,7 @@ class _Flow:
                 return self._targets(owner.value if type(owner) is ast.Subscript else owner, scope)
             case ast.Return(ast.expr()) if scope in self._called:
                 return {("<module>", scope), (".", scope)}
-            case ast.Name(name):
+            case ast.Name(name) | ast.Subscript(ast.Name(name), ast.Name()):
                 return {self.key(scope, name)}
             case ast.Attribute(ast.Name("self"), name):
                 return {(".", name)}

@@ -110,6 +110,7 @@ class Comparison:
         self._all = [row for row in rows if not self._ignores(row.path)]
         self._noise = levels(self._all)
         self._is_too_noisy = max(self._noise[:_NOISE_STEPS], default=0) > _NOISE_MAX
+        self._is_too_noisy |= bool(self._noise) and self._has_random_indices()
         #: Plain values that differ between the resumes: timings, log folders, noisy metrics.
         self._unstable: set[str] = set()
         if any(row.has_floats for row in self._all):
@@ -137,6 +138,15 @@ class Comparison:
                 before = previous.get((key[1:], path), ("", ""))
                 yield Row(key, path, values, before, saved.get(path, _ABSENT))
                 previous[key[1:], path] = values
+
+    def _has_random_indices(self) -> bool:
+        """Whether the resumes begin with different tensors of integers. Rounding cannot do that."""
+        names = set(self._first[self._keys[0]]["outside"]) - self._harmless
+        rows = (row for name in names if not self._ignores(name) for row in self._compare(name))
+        return any(
+            row.key == self._keys[0] and row.values[0].startswith("<int") and not row.repeats
+            for row in rows
+        )
 
     def _counts(self, row: Row) -> bool:
         return row.differs and (not self._noise or self._is_too_noisy or row.exceeds_noise())
@@ -212,7 +222,8 @@ class Comparison:
         elif doubt := self._doubt():
             result = Verdict("unproven", doubt)
         else:
-            result = self._equal([one.name for one in effective if one.repeats])
+            differing = [one.name for one in effective if one.repeats]
+            result = self._equal([*differing, *self._right_by_chance()])
         if names := _names(s.name for s in self._suspects if s.kind == "variable" or s in changed):
             result.notes.insert(0, f"outside the state, these differ after a resume: {names}")
         return result
@@ -260,6 +271,15 @@ class Comparison:
             if name.rpartition(".")[2] not in words and not self._ignores(name)
             if not (values.issuperset(digest.values()) or set(digest.items()) <= set(inside))
         }
+
+    def _right_by_chance(self) -> Iterator[str]:
+        """Unsaved numbers that a resume has got right, as a best loss while the loss improves."""
+        known = {value for state in self._saved for value in state["inside"].values()}
+        for name, digest in self._unsaved().items():
+            is_float = any(re.fullmatch(r"-?\d+\.\d+(e.*)?", value) for value in digest.values())
+            is_equal = not any(map(self._counts, self._compare(name)))
+            if is_float and is_equal and known.isdisjoint(digest.values()):
+                yield name
 
     def _has_changed(self, suspect: _Suspect) -> bool:
         """Whether the first start has changed it, unlike the step at which a start begins."""

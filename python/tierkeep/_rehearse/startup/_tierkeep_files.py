@@ -21,6 +21,7 @@ from typing import Any
 #: The environment variable that names the folder.
 COPIES = "_TIERKEEP_REHEARSAL_COPIES"
 _FOLDER = os.environ.get(COPIES, "")
+_HAS_DELETED, _SCANDIR = os.path.join(_FOLDER, "has-deleted"), os.scandir
 #: NumPy maps a dataset with "r+" by default.
 _UPDATED_BYTES_MAX = 1 << 30
 #: Native code and other jobs use these too: locks, and the caches of downloads and compilers.
@@ -30,11 +31,13 @@ _SHARED = re.compile(
 )
 
 #: By module and function: the position, the name and the use of each argument that is a path.
-_FUNCTIONS = {
+_FUNCTIONS: dict[str, dict[str, list[tuple[int, str, str]]]] = {
     "builtins": {"open": [(0, "file", "open")]},
     "io": {"open": [(0, "file", "open")]},
     "os": {
         "open": [(0, "path", "open")],
+        "listdir": [],
+        "scandir": [],
         "mkdir": [(0, "path", "create")],
         "symlink": [(1, "dst", "create")],
         "link": [(0, "src", "edit"), (1, "dst", "create")],
@@ -42,9 +45,15 @@ _FUNCTIONS = {
         **{name: [(0, "path", "delete")] for name in ("remove", "unlink", "rmdir")},
         **{name: [(0, "path", "edit")] for name in ("truncate", "chmod", "utime")},
     },
-    "torch": {"save": [(1, "f", "write")], "load": [(0, "f", "read")]},
+    "torch": {
+        "save": [(1, "f", "write")],
+        "load": [(0, "f", "read")],
+        "from_file": [(0, "filename", "update")],
+        "ScriptModule.save": [(1, "filename", "write")],
+        "ScriptModule._save_for_mobile": [(1, "filename", "write")],
+        "ScriptFunction.save": [(1, "filename", "write")],
+    },
     "torch.export": {"save": [(1, "f", "write")]},
-    "torch.jit": {"RecursiveScriptModule.save": [(1, "f", "write")]},
     **{
         name: {"serialize_file": [(1, "filename", "write")], "safe_open": [(0, "filename", "read")]}
         for name in ("safetensors.torch", "safetensors.numpy")
@@ -98,6 +107,7 @@ def _redirected(path: str, use: str) -> str | None:
         _copy(path, copy)
     if use in ("delete", "move"):
         os.makedirs(f"{slot}.deleted", exist_ok=True)
+        os.makedirs(_HAS_DELETED, exist_ok=True)
     if use in ("delete", "replace") and os.path.isdir(copy):
         import_module("shutil").rmtree(copy, ignore_errors=True)
     return copy
@@ -160,6 +170,37 @@ class _Protected:
         return None
 
 
+def _is_listed(folder: Any, name: Any) -> bool:
+    """A script may delete old files until a listing is short enough."""
+    folder = f"/proc/self/fd/{folder}" if isinstance(folder, int) else os.fsdecode(folder or ".")
+    slot = _slot(os.path.join(os.path.realpath(folder), name := os.fsdecode(name)))
+    return not os.path.isdir(f"{slot}.deleted") or os.path.lexists(os.path.join(slot, name))
+
+
+class _Entries(contextlib.ExitStack):
+    """`os.scandir` without the entries that the script has deleted."""
+
+    def __init__(self, path: Any) -> None:
+        super().__init__()
+        self._entries = (
+            it for it in self.enter_context(_SCANDIR(path)) if _is_listed(path, it.name)
+        )
+
+    def __iter__(self) -> _Entries:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._entries)
+
+
+class _Listing(_Protected):
+    def __call__(self, path: Any = None) -> Any:
+        if not os.path.isdir(_HAS_DELETED):
+            return self._function(path)
+        entries = _Entries(path)
+        return entries if self._name == "scandir" else [it.name for it in entries]
+
+
 class AfterImport:
     """Calls `hook` as soon as the module `name` has been imported."""
 
@@ -195,7 +236,8 @@ def _protect_module(module: str) -> None:
         if function := getattr(owner, name, None):
             for one in (owner, accessor):
                 if getattr(one, name, None) is function:
-                    setattr(one, name, _Protected(function, f"{module}:{dotted}", paths))
+                    kind = _Protected if paths else _Listing
+                    setattr(one, name, kind(function, f"{module}:{dotted}", paths))
 
 
 def protect() -> None:
