@@ -7,7 +7,7 @@
 //!   them. If that checkpoint is not durable, they stay until a newer one is sealed on disk.
 //! - The memory of a rank that is alive is never freed.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use super::{Persister, context::PersistContext};
 use crate::{
@@ -16,14 +16,11 @@ use crate::{
         survey::{has_lost_payload, survey},
     },
     config::Config,
-    error::{Error, Result},
+    error::Result,
     format::paths::{CheckpointKey, parse_payload_name},
     ids::Rank,
     tier::{Tier, memory::slots::SLOTS},
-    util::{
-        clock::Clock,
-        lock::{Ownership, is_held, live_lock, rank_lock},
-    },
+    util::lock::{Ownership, live_lock, rank_lock},
 };
 
 impl Persister {
@@ -66,16 +63,14 @@ fn try_to_clear_moved(context: &PersistContext) -> Result<bool> {
     for rank in ranks_in(ram)?.into_iter().filter(|rank| rank.0 != config.rank) {
         let lock = live_lock(&context.ram_dir, rank);
         // A rank without this file belongs to an agent.
-        if !lock.exists() || is_held(&lock)? {
+        if !lock.exists() {
             continue;
         }
-        match Ownership::take(&lock, "its memory", Duration::ZERO, &*context.clock) {
-            Ok(_lock) if !is_needed(rank)? => {
-                clear(ram, rank, &[])?;
-                freed = true;
-            }
-            Ok(_) | Err(Error::Fenced { .. }) => {}
-            Err(e) => return Err(e),
+        if let Some(_lock) = Ownership::if_free(&lock)?
+            && !is_needed(rank)?
+        {
+            clear(ram, rank, &[])?;
+            freed = true;
         }
     }
     Ok(freed)
@@ -86,23 +81,13 @@ fn try_to_clear_moved(context: &PersistContext) -> Result<bool> {
 pub(super) fn clear_if_embedded(context: &PersistContext) {
     if context.is_embedded && context.config.leads() {
         let waiting = context.backlog_for_disk().into_iter().map(|step| context.key_of(step));
-        clear_strangers(
-            &*context.ram,
-            &context.config,
-            &*context.clock,
-            &waiting.collect::<Vec<_>>(),
-        );
+        clear_strangers(&*context.ram, &context.config, &waiting.collect::<Vec<_>>());
     }
 }
 
 /// Frees the memory of ranks that the job no longer has on this node, except for their shards of `keep`.
-pub(crate) fn clear_strangers(
-    ram: &dyn Tier,
-    config: &Config,
-    clock: &dyn Clock,
-    keep: &[CheckpointKey],
-) {
-    if let Err(e) = try_to_clear(ram, config, clock, keep) {
+pub(crate) fn clear_strangers(ram: &dyn Tier, config: &Config, keep: &[CheckpointKey]) {
+    if let Err(e) = try_to_clear(ram, config, keep) {
         tracing::warn!(
             "could not free the memory of ranks that the job no longer has: {}",
             e.chain()
@@ -110,19 +95,11 @@ pub(crate) fn clear_strangers(
     }
 }
 
-fn try_to_clear(
-    ram: &dyn Tier,
-    config: &Config,
-    clock: &dyn Clock,
-    keep: &[CheckpointKey],
-) -> Result<()> {
+fn try_to_clear(ram: &dyn Tier, config: &Config, keep: &[CheckpointKey]) -> Result<()> {
     for rank in strangers(ram, config)? {
-        let what = format!("{rank} of {}", config.destination.display());
-        let lock = rank_lock(&config.home(), rank);
-        match Ownership::take(&lock, &what, Duration::ZERO, clock) {
-            Ok(_lock) => clear(ram, rank, keep)?,
-            Err(Error::Fenced { .. }) => {} // The rank is alive: it is of an older start, which will end.
-            Err(e) => return Err(e),
+        // A rank that is alive is of an older start, which will end.
+        if let Some(_lock) = Ownership::if_free(&rank_lock(&config.home(), rank))? {
+            clear(ram, rank, keep)?;
         }
     }
     Ok(())

@@ -226,11 +226,10 @@ impl Deletions {
             if !path.exists() && has_peers {
                 continue; // A lock file would say that the rank has run on this node.
             }
-            let what = format!("rank {rank} of {}", root.display());
-            match Ownership::take(&path, &what, Duration::ZERO, &SystemClock) {
-                Ok(_lock) => disk.sweep(Rank(*rank), false)?,
-                Err(Error::Fenced { .. }) => {} // A live process will reuse them.
-                Err(e) if is_full(&e) => {}     // The disk is still full, so no lock file fits.
+            match Ownership::if_free(&path) {
+                Ok(Some(_lock)) => disk.sweep(Rank(*rank), false)?,
+                Ok(None) => {}              // A live process will reuse them.
+                Err(e) if is_full(&e) => {} // The disk is still full, so no lock file fits.
                 Err(e) => return Err(e),
             }
         }

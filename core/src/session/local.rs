@@ -289,7 +289,7 @@ impl LocalSession {
         if !storage.is_hosted && storage.config.leads() {
             let backlog = started.elsewhere.backlog.iter().map(|step| step.key.clone());
             let needed: Vec<_> = backlog.chain(keep.clone()).collect();
-            clear_strangers(&*storage.ram, &storage.config, &*storage.clock, &needed);
+            clear_strangers(&*storage.ram, &storage.config, &needed);
         }
         let is_durable = started.stands.on_disk || started.stands.complete_in_bucket;
         // A rank that does not save may have the only copy of the resumed checkpoint from an earlier attempt.
@@ -455,7 +455,7 @@ impl LocalSession {
         if self.live.is_none() || !matches!(done, Err(Error::Budget { .. })) {
             return done;
         }
-        let freed = reclaim::reclaim(&self.storage.config, &*self.storage.clock);
+        let freed = reclaim::reclaim(&self.storage.config);
         let has_moved = self.running().is_some_and(|(_, persister)| persister.clear_moved());
         if freed.is_empty() && !has_moved {
             return done;

@@ -8,6 +8,7 @@
 //! - No two processes own the same rank of the same run on one host.
 //! - Within a process, a second request for a lock is refused, or takes the lock over
 //!   ([`Ownership::take_over`]). The first owner learns that from [`Ownership::is_current`].
+//! - A lock that is held to clean up ([`Ownership::if_free`]) is never taken over: the request waits.
 //! - Lock files are compared by device and inode, not by path. Two paths to one file are one lock.
 //! - A renewal that waits for a file server blocks no other lock of this process.
 
@@ -56,6 +57,8 @@ struct Owned {
     successor: OnceLock<Lease>,
     /// The process that has the lock. A fork's child inherits this table, but not the locks.
     pid: u32,
+    /// Its holder deletes files that the next owner would open.
+    is_cleaning: bool,
     /// The generation of the current owner. Every [`Ownership`] has a reference, and compares it at each
     /// save. It does not lock the table for that, because the table is locked while a directory may be
     /// slow to answer.
@@ -150,6 +153,7 @@ static TABLE: LazyLock<Mutex<Table>> = LazyLock::new(Mutex::default);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LockMode<'a> {
     Refused,
+    Cleans,
     TakesOver,
     TakesOverEmpty,
     Leases(&'a Lease),
@@ -171,6 +175,12 @@ impl Ownership {
     /// [`Error::Fenced`] with the pid of the owner, which may be this process.
     pub fn take(path: &Path, what: &str, wait: Duration, clock: &dyn Clock) -> Result<Self> {
         Self::wait_for(path, what, wait, clock, LockMode::Refused)
+    }
+
+    /// Takes the lock at `path` to delete what a dead owner has left. `None` if its owner is alive.
+    pub(crate) fn if_free(path: &Path) -> Result<Option<Self>> {
+        make_dirs(path.parent().unwrap_or(path), false)?;
+        Ok(Self::try_take(path, LockMode::Cleans)?.ok())
     }
 
     /// As [`take`](Self::take), but takes the lock over at once if this process has it. This happens when
@@ -273,7 +283,7 @@ impl Ownership {
         if let Some(id) = file_id(path)?
             && let Some(owned) = table.owned.get(&id).filter(|o| o.is_ours())
         {
-            if how == LockMode::Refused {
+            if owned.is_cleaning || matches!(how, LockMode::Refused | LockMode::Cleans) {
                 return Ok(Err(Rival { pid: me.cast_signed(), lease: None }));
             }
             owned.generation.store(generation, Ordering::Release);
@@ -313,6 +323,7 @@ impl Ownership {
             released: Notifier::default(),
             successor: OnceLock::new(),
             pid: me,
+            is_cleaning: how == LockMode::Cleans,
             generation: generation.into(),
         });
         if let Some(interval) = lease.map(Lease::interval) {
@@ -474,6 +485,18 @@ mod tests {
         assert!(second.is_current() && is_held(&path).unwrap());
         drop(second);
         assert!(!is_held(&path).unwrap());
+    }
+
+    #[test]
+    fn rank_does_not_take_over_while_this_process_deletes_its_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("lock");
+        let open_rank = || Ownership::beside_slots(&path, "it", Duration::ZERO, &SystemClock);
+        let cleaning = Ownership::if_free(&path).unwrap().unwrap();
+        assert!(open_rank().is_err() && cleaning.is_current());
+        drop(cleaning);
+        let rank = open_rank().unwrap();
+        assert!(Ownership::if_free(&path).unwrap().is_none() && rank.is_current());
     }
 
     #[test]

@@ -16,13 +16,12 @@ use std::{
     fs,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 use crate::{
     catalog::survey::{has_lost_payload, survey},
     config::Config,
-    error::{Context, Error, Result},
+    error::{Context, Result},
     format::paths::{CheckpointKey, parse_manifest_name, parse_step_dir},
     ids::Rank,
     restore::origin::{Origin, id_of},
@@ -53,12 +52,12 @@ pub(super) fn announce(config: &Config, clock: &dyn Clock) -> Result<Ownership> 
 
 /// Frees the memory of every other run below `config.ram_root` that is dead and does not need it any
 /// more. Returns one sentence for each run.
-pub(super) fn reclaim(config: &Config, clock: &dyn Clock) -> Vec<String> {
+pub(super) fn reclaim(config: &Config) -> Vec<String> {
     let own = config.ram_dir();
     let Ok(runs) = fs::read_dir(&config.ram_root) else { return Vec::new() };
     let mut reported = Vec::new();
     for dir in runs.flatten().map(|entry| entry.path()).filter(|dir| *dir != own && dir.is_dir()) {
-        match reclaim_from(&dir, clock) {
+        match reclaim_from(&dir) {
             Ok(Some(sentence)) => reported.push(sentence),
             Ok(None) => {}
             Err(e) => {
@@ -69,7 +68,7 @@ pub(super) fn reclaim(config: &Config, clock: &dyn Clock) -> Vec<String> {
     reported
 }
 
-fn reclaim_from(dir: &Path, clock: &dyn Clock) -> Result<Option<String>> {
+fn reclaim_from(dir: &Path) -> Result<Option<String>> {
     let ram = MemoryTier::reader(dir);
     let Some(origin) = Origin::read(dir) else { return Ok(None) };
     if OF_AGENTS.iter().any(|name| dir.join(name).exists()) {
@@ -82,11 +81,10 @@ fn reclaim_from(dir: &Path, clock: &dyn Clock) -> Result<Option<String>> {
         return Ok(None); // An agent or an older release keeps it.
     }
     for entry in ranks {
-        match Ownership::take(&dir.join(LIVE).join(&entry.name), "it", Duration::ZERO, clock) {
-            Ok(lock) => locks.push(lock),
-            Err(Error::Fenced { .. }) => return Ok(None),
-            Err(e) => return Err(e),
-        }
+        let Some(lock) = Ownership::if_free(&dir.join(LIVE).join(&entry.name))? else {
+            return Ok(None);
+        };
+        locks.push(lock);
     }
     // A trainer of an older release holds only the lock of its rank.
     for lock in DiskTier::reader(&origin.destination).list("_locks")? {
