@@ -177,6 +177,12 @@ endif
 # $(call python-tests,TIER,MORE ARGUMENTS)
 python-tests = $(BIN)/pytest python/tests --tier $(1) $(2) --junitxml $(REPORTS)/python-$(1).xml $(PYTEST_ARGS)
 
+# $(call test-files,NAMES) finds each test_NAME.py in its folder.
+test-files = $(foreach name,$(1),$(or $(wildcard python/tests/*/test_$(name).py),python/tests/test_$(name).py))
+
+# Runs a lab or another program of the tests.
+LAB_PYTHON := PYTHONPATH=python/tests/support:python/tests/labs $(BIN)/python
+
 # Directories are listed too: their times tell that a file was removed.
 WHEEL_SOURCES := Cargo.toml $(wildcard Cargo.lock) rust-toolchain.toml \
 	$(wildcard proto/Cargo.toml core/Cargo.toml node-agent/Cargo.toml python/Cargo.toml) \
@@ -308,7 +314,7 @@ images:
 	echo "error: neither podman nor docker is installed" >&2; exit 1
 
 test-images: wheel chart-tools
-	$(BIN)/python python/tests/images.py
+	$(LAB_PYTHON) python/tests/labs/images.py
 
 licenses: $(TOOLS)
 	@mkdir -p build
@@ -434,10 +440,10 @@ $(KUBE): | $(TOOLS)
 # -- Older libraries -------------------------------------------------------------------------------------
 
 # Of these files, the tests of the system tier run too.
-ADAPTER_TESTS := $(patsubst %,python/tests/test_%.py,accelerate dcp deepspeed deepspeed_ranks export_state jax \
+ADAPTER_TESTS := $(call test-files,accelerate dcp deepspeed deepspeed_ranks export_state jax \
 	killed_adapters lightning lightning_best orbax resume_from sharded torch_checkpointing transformers)
-QUICK_TESTS := $(patsubst %,python/tests/test_%.py,accelerate killed_adapters nnx trainable_only transformers \
-	trainer_versions) python/tests/test_dcp.py::test_async_save_captures_the_state_at_call_time
+QUICK_TESTS := $(call test-files,accelerate killed_adapters nnx trainable_only transformers \
+	trainer_versions) python/tests/adapters/test_dcp.py::test_async_save_captures_the_state_at_call_time
 
 # $(call older-tests,REPORT,ARGUMENTS)
 older-tests = build/$*/bin/pytest $(2) -m "not long" --numprocesses 2 --dist loadfile \
@@ -475,7 +481,7 @@ semver:
 	done
 
 test-released: $(SETUP) develop
-	$(BIN)/python python/tests/released.py $(lastword $(RELEASED)) --numprocesses 3 --dist loadfile \
+	$(BIN)/python python/tests/labs/released.py $(lastword $(RELEASED)) --numprocesses 3 --dist loadfile \
 		--junitxml $(abspath $(REPORTS))/python-released.xml $(PYTEST_ARGS)
 
 long-rust: system-tools
@@ -490,7 +496,7 @@ long-rust: system-tools
 long-python: system-tools $(ZOO) compile wheel
 	$(call python-tests,default,--numprocesses 3 --dist loadfile)
 	TIERKEEP_NODE_KILLS=40 $(call python-tests,system,--timeout 3600)
-	$(call python-tests,long,$(addprefix --ignore ,python/tests/test_machines.py $(TOOL_TESTS)))
+	$(call python-tests,long,$(addprefix --ignore ,python/tests/cluster/test_machines.py $(TOOL_TESTS)))
 
 # In an environment of its own, without the constraints.
 test-newest:
@@ -499,7 +505,7 @@ test-newest:
 
 PYTHONS := $(addprefix $(VENV)/python-,3.10 3.13 3.14t)
 # The tests that depend most on the version of Python.
-PACKAGE_TESTS := $(patsubst %,python/tests/test_%.py,threads tree)
+PACKAGE_TESTS := $(call test-files,threads tree)
 
 $(VENV)/python-%/.installed: | $(TOOLS)
 	@scripts/conda-create.sh $(@D) python=$* pip pytorch-cpu numpy
@@ -546,45 +552,45 @@ sim:
 		--profile optimized --test sim -- --nocapture $(if $(NODES),a_large_job,$(or $(SCENARIO),under_random_faults))
 
 test-upgrade: $(SYSTEM) wheel lab-tools
-	old=$$($(BIN)/python python/tests/lab_release.py) && TIERKEEP_LAB=require \
-		TIERKEEP_OLD_COMMAND=$$old $(BIN)/pytest -s python/tests/test_lab_upgrade.py
+	old=$$($(BIN)/python python/tests/labs/lab_release.py) && TIERKEEP_LAB=require \
+		TIERKEEP_OLD_COMMAND=$$old $(BIN)/pytest -s python/tests/cluster/test_lab_upgrade.py
 
 machine-tools: build/machines/initrd.img
 
-build/machines/initrd.img: python/tests/machines/build.sh | $(TOOLS)
+build/machines/initrd.img: python/tests/labs/machines/build.sh | $(TOOLS)
 	@scripts/apt-install.sh "emulated machines" qemu-utils e2fsprogs iproute2 util-linux
 	@echo "unpacking QEMU and a Debian system into $(@D)" >&2
 	$< $(@D) $(abspath $(BIN))/python
 
 test-machines: $(SETUP) machine-tools wheel
-	$(BIN)/pytest python/tests/test_machines.py --junitxml $(REPORTS)/python-machines.xml $(PYTEST_ARGS)
+	$(BIN)/pytest python/tests/cluster/test_machines.py --junitxml $(REPORTS)/python-machines.xml $(PYTEST_ARGS)
 
 test-hosts: $(SYSTEM) wheel
-	$(BIN)/python python/tests/hosts/run.py $(HOSTS)
+	$(BIN)/python python/tests/labs/hosts/run.py $(HOSTS)
 
-TOOL_TESTS := python/tests/test_attach_tools.py python/tests/test_ray.py
+TOOL_TESTS := python/tests/attach/test_attach_tools.py python/tests/nodes/test_ray.py
 
 # Each tool has an environment of its own, because it pins other releases of its libraries.
 test-tools: $(SETUP) develop lab-tools
 	@set -e; for tool in llamafactory trl ray; do \
 		$(UV) venv --quiet --allow-existing --python $(BIN)/python build/tools/$$tool; \
 		$(UV) pip install $(QUIET) --python build/tools/$$tool --reinstall-package tierkeep build/test-wheel/*.whl \
-			$$(grep -o '^torch==[^ ]*' $(CONSTRAINTS)) --requirement python/tests/tools/$$tool.txt; \
+			$$(grep -o '^torch==[^ ]*' $(CONSTRAINTS)) --requirement python/tests/labs/tools/$$tool.txt; \
 	done
 	$(BIN)/pytest --capture=no $(TOOL_TESTS) --junitxml $(REPORTS)/python-tools.xml $(PYTEST_ARGS)
 
 zoo: $(ZOO) develop
-	set -f; PYTHONPATH=python/tests $(BIN)/python -m zoo $(OBJECTS)
+	set -f; $(LAB_PYTHON) -m zoo $(OBJECTS)
 
 compare: $(SETUP) develop
-	PYTHONPATH=python/tests $(BIN)/python -m comparison --jobs $$(nproc) $(or $(SEEDS),1-300)
+	$(LAB_PYTHON) -m comparison --jobs $$(nproc) $(or $(SEEDS),1-300)
 
 gameday: $(SYSTEM) wheel lab-tools faketime
-	old=$$($(BIN)/python python/tests/lab_release.py) && PYTHONPATH=python/tests $(BIN)/python -m gameday \
+	old=$$($(BIN)/python python/tests/labs/lab_release.py) && $(LAB_PYTHON) -m gameday \
 		--old-command $$old $(if $(SEED),--seed $(SEED)) $(if $(MINUTES),--minutes $(MINUTES))
 
 soak: $(SYSTEM) wheel lab-tools faketime
-	PYTHONPATH=python/tests $(BIN)/python -m gameday.soak $(if $(MINUTES),--minutes $(MINUTES))
+	$(LAB_PYTHON) -m gameday.soak $(if $(MINUTES),--minutes $(MINUTES))
 
 fuzz:
 	fuzz/run.sh $(or $(SECONDS_EACH),60) $(TARGETS)
@@ -597,10 +603,10 @@ sanitize:
 		guarantees:: reshard:: device:: model::
 
 lab: wheel lab-tools
-	$(BIN)/python python/tests/lab.py --nodes $(or $(NODES),4)
+	$(BIN)/python python/tests/labs/lab.py --nodes $(or $(NODES),4)
 
 kube: kube-tools compile develop
-	PYTHONPATH=python/tests $(BIN)/python -m kube --nodes $(or $(NODES),3)
+	$(LAB_PYTHON) -m kube --nodes $(or $(NODES),3)
 
 # -- Benchmarks ------------------------------------------------------------------------------------------
 

@@ -26,7 +26,7 @@ import torch
 
 import tierkeep
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "python" / "tests"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "python/tests/support"))
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "nodes"))
 
 import servers

@@ -25,7 +25,7 @@ from state import gpt_state
 
 import tierkeep
 
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "python" / "tests"))
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "python/tests/support"))
 
 import servers
 

@@ -1,6 +1,6 @@
 """What the scripts that measure between nodes share: savers, iperf3, certificates, agents' logs.
 
-Nodes are network namespaces of this machine (python/tests/lab.py), so all of them share its cores.
+Nodes are network namespaces of this machine (python/tests/labs/lab.py), so they share its cores.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, TypeVar
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "python" / "tests"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "python/tests/support"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "python/tests/labs"))
 
 from lab import Lab, Node, run
 

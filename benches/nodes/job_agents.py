@@ -2,7 +2,7 @@
 
     python benches/nodes/job_agents.py
 
-Two nodes (python/tests/lab.py) with one rank of 128 MiB each save to a shared folder, in turns
+Two nodes (python/tests/labs/lab.py) with one rank of 128 MiB each save to a shared folder, in turns
 without agents and with their own. The times are those of the slower rank. Needs root.
 """
 

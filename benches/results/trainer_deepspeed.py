@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).parents[2] / "python/tests"))
+sys.path.insert(0, str(Path(__file__).parents[2] / "python/tests/support"))
 
 import ports
 import torch

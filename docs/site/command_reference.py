@@ -1,7 +1,7 @@
 """Generates the reference of the `tierkeep` command from its clap definitions.
 
-It reads the Rust source, so that the site builds without a compiler. python/tests/test_reference.py
-compares the result with `--help`.
+It reads the Rust source, so that the site builds without a compiler.
+python/tests/docs/test_reference.py compares the result with `--help`.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ loads on another number of ranks. tierkeep only takes the place of the files. Va
 sharded are in the same checkpoint, so that it has no second half.
 
 Megatron has no public way to choose a writer. This module uses its private functions, and
-`make test-hosts` tests it with the versions that python/tests/hosts/table.py names.
+`make test-hosts` tests it with the versions that python/tests/labs/hosts/table.py names.
 """
 
 from __future__ import annotations

@@ -12,10 +12,13 @@ const KINDS: [(&str, &[&str]); 6] = [
         "exhaustive",
         &["core/tests/crash.rs", "core/tests/bit_flips.rs", "core/tests/peers/killed.rs"],
     ),
-    ("kills", &["core/tests/kill/", "core/tests/object/kills.rs", "python/tests/test_lab.py"]),
-    ("model", &["core/tests/model/", "python/tests/test_model.py"]),
+    (
+        "kills",
+        &["core/tests/kill/", "core/tests/object/kills.rs", "python/tests/cluster/test_lab.py"],
+    ),
+    ("model", &["core/tests/model/", "python/tests/run/test_model.py"]),
     ("simulation", &["core/tests/sim/"]),
-    ("gameday", &["python/tests/test_gameday.py"]),
+    ("gameday", &["python/tests/cluster/test_gameday.py"]),
 ];
 
 #[test]

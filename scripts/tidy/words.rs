@@ -59,7 +59,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("docs/site/hooks.py", "site site_path with_site_links"),
     ("node-agent/src/cluster/mod.rs", "say"),
     ("python/src/handle.rs", "wish"),
-    ("python/tests/kube/images.py", "site"),
+    ("python/tests/labs/kube/images.py", "site"),
     ("python/tierkeep/torch_checkpointing.py", "tell"),
 ];
 

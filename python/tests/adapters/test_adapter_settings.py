@@ -9,12 +9,12 @@ import pkgutil
 import re
 import signal
 import types
-from pathlib import Path
 
 import pytest
 import torch
 from adapter_jobs import JOBS, LOSSES, orbax
 from folder_jobs import Wrapper, end, write
+from repository import ROOT
 
 import tierkeep
 from tierkeep._run._saver import Saver
@@ -141,7 +141,7 @@ def test_other_settings_reach_the_checkpointer_or_are_refused(run, monkeypatch, 
 
 @pytest.mark.long
 def test_run_reads_each_variable_or_warns(ram, tmp_path):
-    manual = (Path(__file__).parents[2] / "docs/reference/settings.md").read_text()
+    manual = (ROOT / "docs/reference/settings.md").read_text()
     variables = {f"TIERKEEP_{name.upper()}" for name in SETTINGS} & set(re.findall(r"\w+", manual))
     assert len(variables) > 25
     ignored = []

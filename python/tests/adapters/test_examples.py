@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 from processes import completed, python
+from repository import ROOT
 
-EXAMPLES = Path(__file__).parents[2] / "examples" / "adapters"
+EXAMPLES = ROOT / "examples" / "adapters"
 SCRIPTS = sorted(path.name for path in EXAMPLES.glob("*.py") if path.name != "small.py")
 
 #: Each start of these compiles something.

@@ -25,6 +25,7 @@ from lightning.pytorch.callbacks import (
     ModelCheckpoint,
 )
 from processes import ended, start
+from repository import SUPPORT
 from same import fingerprint, same
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
@@ -38,7 +39,7 @@ from tierkeep.lightning import (
 )
 from tierkeep.torch import _runs
 
-JOB = (Path(__file__).parent / "lightning_job.py").read_text()
+JOB = (SUPPORT / "lightning_job.py").read_text()
 
 ROWS, BATCH, EPOCHS = 32, 8, 3
 #: Of an epoch.

@@ -169,6 +169,8 @@ def test_rank_0_decides_if_ranks_log_different_values(run):
     script = """
         import os, sys
         import lightning
+        from repository import TESTS
+        sys.path.append(str(TESTS / "adapters"))
         from test_lightning_best import BEST, CheckpointCallback, Counter, fit
         os.environ["LOCAL_RANK"] = os.environ["RANK"]
         keeper = CheckpointCallback(sys.argv[1], every=100, **BEST)

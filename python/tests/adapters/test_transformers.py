@@ -523,6 +523,8 @@ def test_metrics_of_numpy_come_back_as_numbers(run: Path, tmp_path: Path) -> Non
 RANKS = """
     import json, os, signal, sys
     import torch
+    from repository import TESTS
+    sys.path.append(str(TESTS / "adapters"))
     from test_transformers import Model, data
     from accelerate import FullyShardedDataParallelPlugin
     from accelerate.state import AcceleratorState, PartialState

@@ -5,16 +5,16 @@ from __future__ import annotations
 import re
 import sys
 import tomllib
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from processes import ended, python
+from repository import ROOT
 
 from tierkeep import _versions
 from tierkeep._versions import OLDEST, release
 
-PYTHON = Path(__file__).parents[1]
+PYTHON = ROOT / "python"
 
 
 def locked(name: str) -> dict[str, str]:

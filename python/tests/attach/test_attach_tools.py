@@ -15,8 +15,9 @@ from pathlib import Path
 import psutil
 import pytest
 from huggingface_hub import snapshot_download
+from repository import ROOT
 
-TOOLS = Path(__file__).parents[2] / "build/tools"
+TOOLS = ROOT / "build/tools"
 STEPS = 12
 
 COMMON = {

@@ -11,16 +11,16 @@ import shutil
 import subprocess
 import sys
 import uuid
-from pathlib import Path
 
 import pytest
 from lab import lab
 from lab_jobs import needs_lab
 from losses_job import IN_BUCKET, IN_RAM, ON_DISK
+from repository import ROOT, SUPPORT
 
 pytestmark = pytest.mark.system
 
-PAGE = Path(__file__).parents[2] / "docs/clusters/recovery.md"
+PAGE = ROOT / "docs/clusters/recovery.md"
 STEPS = {"newest step": IN_RAM, "disk step": ON_DISK, "bucket step": IN_BUCKET, "nothing": 0}
 
 
@@ -64,7 +64,7 @@ class Launcher:
         self.kill()
         common = {"attempt_id": uuid.uuid4().hex, "timeouts_s": {"attempt_wait_s": 10}}
         jobs = {name: {**options, **common} for name, options in jobs.items()}
-        script = Path(__file__).with_name("losses_job.py")
+        script = SUPPORT / "losses_job.py"
         for rank, node in enumerate(nodes):
             env = {**os.environ, "RANK": str(rank), "WORLD_SIZE": str(len(nodes))}
             named = ("unshare", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"', node.name)

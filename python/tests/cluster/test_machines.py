@@ -6,15 +6,15 @@ import random
 import shlex
 import time
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 from machines import Guest, Lab
+from repository import ROOT
 
 pytestmark = pytest.mark.long
 
 WARNING = "tierkeep saves to files in"
-UNIT = Path(__file__).parents[2] / "node-agent/systemd/tierkeep-agent.service"
+UNIT = ROOT / "node-agent/systemd/tierkeep-agent.service"
 DEVICES = {"ext4": "/dev/vdc", "xfs": "/dev/vdd", "btrfs": "/dev/vde"}
 
 

@@ -16,6 +16,7 @@ import pytest
 import torch
 from agents import Agent
 from fake_cuda import simulated
+from repository import TESTS
 from same import fingerprint
 
 import tierkeep
@@ -290,7 +291,7 @@ def test_newest_complete_checkpoint_is_restored_after_a_kill_at_any_moment(
     reached = []
     for delay in (0.05, 0.11, 0.23, 0.0):
         process = subprocess.Popen(
-            [sys.executable, "-c", dedent(KILLED), str(run), capture, str(Path(__file__).parent)],
+            [sys.executable, "-c", dedent(KILLED), str(run), capture, str(TESTS)],
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,

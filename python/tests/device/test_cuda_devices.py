@@ -85,6 +85,8 @@ def test_state_on_the_host_does_not_initialise_cuda(run):
 def test_ranks_under_nccl_resume_without_set_device(run):
     script = """
         import sys, pytest, torch, torch.distributed as dist, tierkeep, tierkeep.torch
+        from repository import TESTS
+        sys.path.append(str(TESTS))
         from fake_cuda import simulated
         with simulated(2) as cuda:
             dist.init_process_group("nccl")

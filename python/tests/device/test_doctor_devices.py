@@ -16,6 +16,8 @@ from processes import ended, python
 
 SCRIPT = """
     import os, sys, time, torch
+    from repository import TESTS
+    sys.path.append(str(TESTS))
     from fake_cuda import simulated
     from tierkeep._device import _trial, doctor
     ram, count, fault = sys.argv[1:]

@@ -2,7 +2,7 @@
 
 Put one of these comments before a block. Diagrams and output (`text`, `console`) need none.
 
-    <!-- run by python/tests/test_code_blocks.py -->
+    <!-- run by python/tests/docs/test_code_blocks.py -->
     <!-- not runnable: needs your Kubernetes cluster -->
 
 This file runs the blocks that name it. Absolute paths and buckets become temporary folders.

@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from repository import python_path
 
 pytestmark = pytest.mark.long
 
@@ -80,7 +81,7 @@ assert_same_logits(load(merged), peft.PeftModel.from_pretrained(llama(), adapter
 
 def run_script(folder, text, launcher=(), paths=()):
     (folder / "job.py").write_text(text)
-    env = os.environ | {"PYTHONPATH": os.pathsep.join([str(Path(__file__).parent), *paths])}
+    env = os.environ | python_path(Path(__file__).parent, *paths)
     subprocess.run([sys.executable, *launcher, "job.py"], cwd=folder, env=env, check=True)
 
 

@@ -3,15 +3,15 @@
 import os
 import shutil
 import signal
-from pathlib import Path
 
 import processes
 import pytest
 from folder_jobs import end, saved_steps, start, start_in_lab
 from nodes_job import cluster, store
+from repository import ROOT
 from servers import BUCKET
 
-EXAMPLE = Path(__file__).parents[2] / "examples/any-trainer/train.py"
+EXAMPLE = ROOT / "examples/any-trainer/train.py"
 
 HEAD = """
 import os

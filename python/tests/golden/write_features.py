@@ -1,6 +1,7 @@
 """Writes runs with the features that came after format 1, with the release that is installed.
 
-    PYTHONPATH=python/tests python -m golden.write_features FOLDER [RUN...]
+    cd python/tests
+    PYTHONPATH=support:labs:cluster python -m golden.write_features FOLDER [RUN...]
 
 A folder has the name of the commit whose wheel wrote it. Never write it again: later releases must
 open it as it is.

@@ -1,6 +1,6 @@
 """A cluster on one machine: each node has its own network, host name, /dev/shm and disk.
 
-    python python/tests/lab.py --nodes 4
+    python python/tests/labs/lab.py --nodes 4
 
 The nodes are joined by a bridge, which lies in a namespace too: the machine's own network is not
 touched. Every node has the same paths (`here/...`), each in its own mounts: what one node writes no

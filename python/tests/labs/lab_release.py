@@ -1,6 +1,6 @@
 """Builds the `tierkeep` command of the first release from git's history, and prints its path.
 
-    python python/tests/lab_release.py
+    python python/tests/labs/lab_release.py
 
 It is built once, into `build/`, without optimisation: `test_lab_upgrade.py` moves few bytes.
 """
@@ -15,7 +15,7 @@ from pathlib import Path
 
 #: Release 0.1.
 COMMIT = "68090fc3c6e1149ef7c6aabe4adb2c5ddfd8e8f1"
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 CHEAPEST = {
     "CARGO_PROFILE_DEV_OPT_LEVEL": "0",
     "CARGO_PROFILE_DEV_DEBUG": "false",

@@ -1,6 +1,6 @@
 """Runs the tests of a release, taken from git, against the build that is installed.
 
-    python python/tests/released.py COMMIT [test_FILE.py ...] [ARGUMENTS FOR PYTEST]
+    python python/tests/labs/released.py COMMIT [test_FILE.py ...] [ARGUMENTS FOR PYTEST]
 
 These are its tests of one machine and of the trainers' adapters. In that run, this file is also a
 pytest plugin, which expects the tests in `DIFFERENCES` to fail.
@@ -67,10 +67,11 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 def public_files(tests: Path) -> list[str]:
-    tier_of_file = runpy.run_path(str(tests / "tiers.py"))["tier_of_file"]
-    names = {file.stem for file in tests.glob("test_*.py") if tier_of_file(file) == "default"}
+    tier_of_file = runpy.run_path(str(next(tests.rglob("tiers.py"))))["tier_of_file"]
+    files = {file.stem: file.relative_to(tests) for file in tests.rglob("test_*.py")}
+    names = {name for name, file in files.items() if tier_of_file(file) == "default"}
     names = (names | OF_TRAINERS) - OF_THE_REPOSITORY - OF_PRIVATE_CODE
-    return [f"{name}.py" for name in sorted(names)]
+    return [str(files[name]) for name in sorted(names)]
 
 
 def main(commit: str, *arguments: str) -> int:
@@ -78,12 +79,13 @@ def main(commit: str, *arguments: str) -> int:
     shutil.rmtree(source, ignore_errors=True)
     extract(commit, source)
     tests = source / "python" / "tests"
+    labs = tests / "labs" if (tests / "labs").is_dir() else tests  # Older releases have no folders.
     for name in ("released.py", "lab_release.py"):
-        shutil.copy(Path(__file__).with_name(name), tests)
+        shutil.copy(Path(__file__).with_name(name), labs)
     has_files = any(word.partition("::")[0].endswith(".py") for word in arguments)
     command = [sys.executable, "-m", "pytest", "-p", "released", "-m", "not system and not long"]
     command += [*arguments, *([] if has_files else public_files(tests))]
-    return subprocess.call(command, cwd=tests, env=os.environ | {"PYTHONPATH": str(tests)})
+    return subprocess.call(command, cwd=tests, env=os.environ | {"PYTHONPATH": str(labs)})
 
 
 if __name__ == "__main__":

@@ -4,7 +4,8 @@ import os
 import subprocess
 from pathlib import Path
 
-HERE = Path(__file__).parent
+from repository import LABS, ROOT
+
 ISOLATED = [
     "unshare", "-n", "-u", "-m", "-p", "-f", "--kill-child", "--mount-proc", "sh", "-c",
     "ip link set lo up && hostname localhost && mount -t tmpfs tmpfs /dev/shm && "
@@ -24,7 +25,7 @@ VARIABLES = {
 def test_restarted_worker_resumes_with_the_same_agent(tmp_path: Path) -> None:
     (tmp_path / "nsswitch.conf").write_text("passwd: files\ngroup: files\nhosts: files\n")
     env = VARIABLES | {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "TMPDIR": str(tmp_path)}
-    job = [HERE.parents[1] / "build/tools/ray/bin/python", HERE / "tools/ray_job.py"]
+    job = [ROOT / "build/tools/ray/bin/python", LABS / "tools/ray_job.py"]
     done = subprocess.run([*ISOLATED, *job], cwd=tmp_path, env=env, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert (tmp_path / "result").read_text() == "[36.0]"

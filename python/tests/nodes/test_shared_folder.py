@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 from lab import Node
 from nodes_job import assert_nothing_is_left, cluster
+from repository import ROOT
 
-README = Path(__file__).parents[2] / "README.md"
+README = ROOT / "README.md"
 
 #: What the README's script needs for several ranks, each with its own data, and for fewer steps.
 CHANGES = {

@@ -17,11 +17,11 @@ import servers
 from agents import COMMAND, Agent
 from hub import Hub
 from rehearsals import JAX, NOISY, NUMPY, TORCH, changed, files, python, rehearse
+from repository import ROOT
 
 import tierkeep
 from tierkeep._rehearse import source
 
-ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
 TORCHRUN = ["--", Path(sys.executable).with_name("torchrun"), "--standalone", "--nproc-per-node=2"]
 SAVE = "ckpt.step(step, state)"

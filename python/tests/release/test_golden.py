@@ -12,16 +12,17 @@ import safetensors.torch
 import torch
 from agents import COMMAND
 from golden.write import state
+from repository import TESTS
 
 import tierkeep
 
-FORMATS = sorted(path.name for path in (Path(__file__).parent / "golden").glob("format*"))
+FORMATS = sorted(path.name for path in (TESTS / "golden").glob("format*"))
 
 
 @pytest.fixture(params=FORMATS)
 def golden(request: pytest.FixtureRequest, tmp_path: Path, ram: Path) -> Path:
     """A copy that can be written to."""
-    written = Path(__file__).parent / "golden" / request.param
+    written = TESTS / "golden" / request.param
     return Path(shutil.copytree(written, tmp_path / "runs", symlinks=True))
 
 

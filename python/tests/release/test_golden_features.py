@@ -33,6 +33,7 @@ from golden.write_features import (
 )
 from lab import lab
 from lab_jobs import needs_lab
+from repository import TESTS
 from same import same
 from test_disk_replicas import run_job
 from versions import needs
@@ -44,7 +45,7 @@ pytestmark = pytest.mark.usefixtures("ram")
 
 def unpack(name: str, folder: Path) -> Path:
     """Returns the run's directory."""
-    (file,) = Path(__file__).parent.glob(f"golden/*/{name}.tar.xz")
+    (file,) = TESTS.glob(f"golden/*/{name}.tar.xz")
     with tarfile.open(file) as archive:
         # Debian 12's Python has no filters.
         archive.extraction_filter = getattr(tarfile, "tar_filter", None)

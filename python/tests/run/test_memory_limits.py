@@ -15,12 +15,13 @@ from agents import COMMAND
 from kube import cgroups
 from nodes_job import until
 from processes import ended, python
+from repository import SUPPORT
 
 import tierkeep
 
 pytestmark = pytest.mark.system
 
-JOB = Path(__file__).with_name("limited_job.py")
+JOB = SUPPORT / "limited_job.py"
 WARNING = "tierkeep saves to files in"
 Limit = Callable[[int], Path]
 

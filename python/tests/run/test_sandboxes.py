@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 from agents import Agent
 from processes import ended, python
+from repository import SUPPORT
 
-OLD_KERNEL = Path(__file__).with_name("old_kernel.py")
+OLD_KERNEL = SUPPORT / "old_kernel.py"
 
 CRASHES = """
 import os, sys, numpy, tierkeep

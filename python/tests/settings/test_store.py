@@ -16,6 +16,7 @@ import ports
 import pytest
 import torch
 import torch.distributed as dist
+from repository import python_path
 
 import tierkeep
 
@@ -113,7 +114,7 @@ def test_file_store_never_contains_the_key_of_the_job(run, ram, tmp_path):
     with contextlib.ExitStack() as stack:
         ranks = []
         for rank in "01":
-            env = os.environ | as_node(ram, rank) | {"RANK": rank}
+            env = os.environ | python_path() | as_node(ram, rank) | {"RANK": rank}
             process = subprocess.Popen(
                 words, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE
             )
@@ -153,7 +154,8 @@ def test_rendezvous_of_tierkeep_run_never_carries_the_key_of_the_job(run, ram, t
 def test_each_restart_by_torchrun_gets_a_new_id_and_resumes(run):
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"]
     torchrun += ["--max-restarts=2", "--master-addr=127.0.0.1", f"--master-port={ports.reserve()}"]
-    output = subprocess.check_output([*torchrun, __file__, run], stdin=subprocess.DEVNULL)
+    env = os.environ | python_path()
+    output = subprocess.check_output([*torchrun, __file__, run], stdin=subprocess.DEVNULL, env=env)
     starts = sorted(map(json.loads, set(output.splitlines())))
     assert [step for step, _ in starts] == [1, 2, 3]
     assert len({name for _, name in starts}) == 3

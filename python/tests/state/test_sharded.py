@@ -15,6 +15,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from processes import ended, start
+from repository import SUPPORT
 from safetensors import safe_open
 from safetensors.torch import save_file
 from same import same
@@ -25,7 +26,7 @@ from torch.distributed.tensor import DTensor, Partial, Replicate, distribute_ten
 
 import tierkeep
 
-JOB = (Path(__file__).parent / "sharded_job.py").read_text()
+JOB = (SUPPORT / "sharded_job.py").read_text()
 
 #: What a job may be: how its model is cut, and over how many ranks.
 JOBS = [("plain", 4), ("fsdp-tp", 4), ("hsdp", 4), ("fsdp", 3), ("plain", 1), ("fsdp", 5)]

@@ -1,6 +1,6 @@
 """Takes every architecture of transformers through init_from, a checkpoint, a resume and an export.
 
-    python python/tests/architectures.py [MODEL_TYPE ...]
+    python python/tests/support/architectures.py [MODEL_TYPE ...]
 
 Each model is built from its default configuration with smaller sizes. After `init_from` and after
 the export, every tensor is compared with the result of `save_pretrained` and `from_pretrained`.

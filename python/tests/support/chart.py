@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from repository import ROOT
 
-ROOT = Path(__file__).parents[2]
 CHART = ROOT / "charts" / "tierkeep"
 EXAMPLES = ROOT / "examples" / "kubernetes"
 NAMESPACE, RELEASE = "tierkeep-system", "tierkeep"

@@ -9,11 +9,12 @@ import json
 import threading
 from collections.abc import Iterable, Mapping, Sequence
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
-HTML = Path(__file__).parents[2] / "node-agent" / "src" / "service" / "page.html"
+from repository import ROOT
+
+HTML = ROOT / "node-agent" / "src" / "service" / "page.html"
 # As the agent sends it (`test_page.py` compares).
 POLICY = (
     "default-src 'none'; connect-src 'self'; img-src data:; style-src 'unsafe-inline'; "

@@ -11,8 +11,7 @@ from pathlib import Path
 
 import pytest
 import tiers
-
-HERE = Path(__file__).parent
+from repository import ROOT, SUPPORT, TESTS
 
 #: Modules of the packages that only the system tier installs.
 SYSTEM_PACKAGES = {
@@ -22,9 +21,9 @@ SYSTEM_PACKAGES = {
 
 
 def test_ci_runs_every_guarantee_test_except_the_long_chaos_test() -> None:
-    named = set(re.findall(r"`(\w+)`", (HERE.parents[1] / "core" / "GUARANTEES.md").read_text()))
+    named = set(re.findall(r"`(\w+)`", (ROOT / "core" / "GUARANTEES.md").read_text()))
     found, only_long = set(), set()
-    for path in HERE.glob("test_*.py"):
+    for path in TESTS.rglob("test_*.py"):
         text = path.read_text()
         long_file = tiers.tier_of_file(path) == "long" or re.search(r"pytestmark.*\.long\b", text)
         for node in ast.parse(text).body:
@@ -37,9 +36,10 @@ def test_ci_runs_every_guarantee_test_except_the_long_chaos_test() -> None:
 
 
 def test_default_tests_import_no_package_that_only_system_tests_install() -> None:
-    unread = [path for path in HERE.glob("test_*.py") if tiers.tier_of_file(path) == "default"]
-    unread.append(HERE / "conftest.py")
+    unread = [path for path in TESTS.rglob("test_*.py") if tiers.tier_of_file(path) == "default"]
+    unread.append(TESTS / "conftest.py")
     seen = set(unread)
+    files = {path.stem: path for path in (*TESTS.glob("*.py"), *TESTS.glob("*/*.py"))}
     while unread:
         path, modules = unread.pop(), set()
         for node in ast.parse(path.read_text()).body:
@@ -48,17 +48,17 @@ def test_default_tests_import_no_package_that_only_system_tests_install() -> Non
             elif isinstance(node, ast.ImportFrom):
                 modules.add((node.module or "").partition(".")[0])
         assert not modules & SYSTEM_PACKAGES, path.name
-        ours = {file for name in modules if (file := HERE / f"{name}.py").exists()}
+        ours = {files[name] for name in modules if name in files}
         unread += ours - seen
         seen |= ours
-    assert HERE / "chart.py" in seen
+    assert SUPPORT / "chart.py" in seen
 
 
 @pytest.fixture
 def suite(tmp_path: Path) -> Path:
     """A small suite with the two plugins. Each file records who imports it."""
     for plugin in ("tiers.py", "workers.py"):
-        shutil.copy(HERE / plugin, tmp_path)
+        shutil.copy(SUPPORT / plugin, tmp_path)
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["tiers", "workers"]')
     for name, tests in {
         "test_plain": "def test_a(): pass\n@pytest.mark." + "system\ndef test_b(): pass",

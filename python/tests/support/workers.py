@@ -7,6 +7,7 @@ frameworks, and its tests never run at the same time. Other files go to whicheve
 from __future__ import annotations
 
 import itertools
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -143,6 +144,6 @@ class Scheduler:
             if not files:
                 node.shutdown()
                 return
-            tests = self._waiting.pop(min(sorted(files), key=_urgency))
+            tests = self._waiting.pop(min(sorted(files, key=os.path.basename), key=_urgency))
             self._sent[node] += tests
             node.send_runtest_some([collected.index(test) for test in tests])

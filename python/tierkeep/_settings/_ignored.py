@@ -1,6 +1,6 @@
 """Warns of the settings of `Checkpointer` that have no effect under an adapter.
 
-Each table maps settings to the reason. `tests/test_adapter_settings.py` checks that all other
+Each table maps settings to the reason. `test_adapter_settings.py` checks that all other
 settings have an effect.
 """
 

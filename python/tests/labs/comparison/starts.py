@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 import processes
 from agents import COMMAND
+from repository import LABS
 
 from comparison.plan import Interruption, Plan
 
@@ -105,7 +106,7 @@ class Node:
         request |= {name: str(self._root / name) for name in ("run", "out", "records")}
         request |= {"interruption": interruption, "wrapper": wrapper, "variables": added}
         source = f"import {self._plan.trainer}, comparison.probe; comparison.probe.main()"
-        process = processes.python(source, **self._variables)
+        process = processes.python(source, cwd=LABS, **self._variables)
         try:
             _, errors = process.communicate(json.dumps(request), timeout=120)
         except subprocess.TimeoutExpired:

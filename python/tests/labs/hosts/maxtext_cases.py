@@ -7,18 +7,18 @@ those of `maxtext/common/checkpointing.py`.
 import importlib.metadata
 import re
 import types
-from pathlib import Path
 
 import jax
 import jax.numpy as jnp
 import optax
 import pytest
 from orbax.checkpoint import v1 as ocp
+from repository import ROOT
 from test_jax import equal
 
 import tierkeep.orbax
 
-DOCS = Path(__file__).parents[3] / "docs" / "guides" / "frameworks.md"
+DOCS = ROOT / "docs" / "guides" / "frameworks.md"
 
 
 def maxtext(*, patched):

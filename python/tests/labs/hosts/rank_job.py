@@ -5,11 +5,12 @@ import subprocess
 import sys
 
 import ports
+from repository import python_path
 
 
 def job(script, *arguments, world, code=0):
     """Returns what the last rank has printed, and what all ranks have logged."""
-    place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(ports.reserve())}
+    place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(ports.reserve())} | python_path()
     ranks = [
         subprocess.Popen(
             [sys.executable, script, *arguments],

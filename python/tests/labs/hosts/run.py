@@ -1,6 +1,6 @@
 """Runs the trainers' own tests of saving and resuming, with tierkeep in place of their files.
 
-    python python/tests/hosts/run.py [HOST or HOST==VERSION ...]
+    python python/tests/labs/hosts/run.py [HOST or HOST==VERSION ...]
 
 Each version gets an environment in build/hosts, on top of the one that runs this. A test that
 fails runs again without tierkeep, to tell whose fault it is. Tests that `table.py` leaves out run
@@ -24,7 +24,8 @@ from sources import fetched
 from table import HOSTS
 
 HERE = Path(__file__).parent
-BUILD = HERE.parents[2] / "build" / "hosts"
+TESTS = HERE.parents[1]
+BUILD = TESTS.parents[1] / "build" / "hosts"
 
 OUTCOMES = ("passed", "skipped", "fails anyway", "left out", "failed")
 
@@ -48,7 +49,7 @@ def outcomes(host, python, root, tests, plugins, log):
     """Runs `tests` below `root`. Maps the id of each test to its outcome and the reason."""
     work = Path(tempfile.mkdtemp(prefix="tierkeep-hosts-"))
     ram = tempfile.mkdtemp(prefix="tierkeep-test-", dir="/dev/shm")
-    paths = [HERE, HERE.parent, os.environ.get("PYTHONPATH")]
+    paths = [HERE, HERE.parent, TESTS / "support", TESTS / "state", os.environ.get("PYTHONPATH")]
     env = {
         "PYTHONPATH": os.pathsep.join(str(path) for path in paths if path),
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",  # The host may have replaced their packages.
@@ -94,7 +95,7 @@ def judged(name, version):
     """The version of the tests, and a map from each test to one of OUTCOMES and the reason."""
     host = HOSTS[name]
     python, folder = environment(host, version), BUILD / f"{host.package}-{version}"
-    root, of = HERE.parent, "ours"
+    root, of = TESTS, "ours"
     if host.source is not None:
         root = folder / "source"
         of = fetched(host.source, host.package, version, root)

@@ -123,7 +123,7 @@ HOSTS = {
         "orbax-checkpoint",
         ("0.12.13", "0.12.12"),
         None,
-        ("hosts/orbax_cases.py",),
+        ("labs/hosts/orbax_cases.py",),
         left_out={
             "it waits for files of TensorStore": ("test_save_async",),
             "it loads outside tierkeep's context": ("test_custom_checkpointables",),
@@ -175,16 +175,18 @@ HOSTS = {
     ),
     "torch-2-ranks": TORCH._replace(variables={"HOSTS_RANKS": "2"}),
     "torch-4-ranks": TORCH._replace(variables={"HOSTS_RANKS": "4"}),
-    "torchtitan": Host("torchtitan", ("0.4.0", "0.3.0"), None, ("hosts/torchtitan_cases.py",)),
+    "torchtitan": Host("torchtitan", ("0.4.0", "0.3.0"), None, ("labs/hosts/torchtitan_cases.py",)),
     "habits": Host(
-        "lightning", ("2.6.6",), None, ("hosts/habits_cases.py",), needs=LIGHTNING.needs
+        "lightning", ("2.6.6",), None, ("labs/hosts/habits_cases.py",), needs=LIGHTNING.needs
     ),
-    "megatron": Host("megatron-core", ("0.16.1", "0.15.3"), None, ("hosts/megatron_cases.py",)),
+    "megatron": Host(
+        "megatron-core", ("0.16.1", "0.15.3"), None, ("labs/hosts/megatron_cases.py",)
+    ),
     "maxtext": Host(
         "maxtext",
         ("0.2.7",),
         None,
-        ("hosts/maxtext_cases.py",),
+        ("labs/hosts/maxtext_cases.py",),
         variables={"PIP_IGNORE_REQUIRES_PYTHON": "1"},
     ),
 }

@@ -2,14 +2,14 @@
 
 import os
 import signal
-from pathlib import Path
 
 import pytest
 from rank_job import job
+from repository import ROOT
 
 import tierkeep
 
-EXAMPLE = Path(__file__).parents[3] / "examples" / "torchtitan" / "train.py"
+EXAMPLE = ROOT / "examples" / "torchtitan" / "train.py"
 
 
 def train(folder, *arguments, world=2, code=0):

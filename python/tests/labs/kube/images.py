@@ -26,14 +26,14 @@ from chart import CHART, EXAMPLES, ROOT
 import tierkeep
 
 TOOLS = Path(sys.prefix, "kube").resolve()
-TESTS = Path(__file__).resolve().parents[1]
+LABS = Path(__file__).resolve().parents[1]
 AGENT = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "debug" / "tierkeep"
 
 
 def shared_folders() -> list[Path]:
     """Python and its packages. PyTorch is too large to copy, so trainers mount these at /host."""
     packages = [entry for entry in sys.path if entry.endswith("site-packages")]
-    folders = ["/usr", sys.prefix, sys.base_prefix, *site.getsitepackages(), *packages, TESTS]
+    folders = ["/usr", sys.prefix, sys.base_prefix, *site.getsitepackages(), *packages, LABS]
     folders += [Path(tierkeep.__file__).resolve().parents[1]]
     folders += [Path(tierkeep._tierkeep.__file__).resolve().parent]
     found = {Path(folder) for folder in folders if os.path.isdir(folder)}

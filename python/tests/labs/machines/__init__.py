@@ -20,9 +20,11 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from repository import ROOT
+
 import tierkeep
 
-BUILT = Path(__file__).parents[3] / "build/machines"
+BUILT = ROOT / "build/machines"
 #: The last byte of each guest's addresses.
 NUMBERS = {"server": 1, "a": 2, "b": 3}
 USER = 1000

@@ -1,0 +1,15 @@
+"""The folders of the repository that tests refer to."""
+
+import os
+from pathlib import Path
+
+ROOT = Path(__file__).parents[3]
+TESTS = ROOT / "python" / "tests"
+SUPPORT = TESTS / "support"
+LABS = TESTS / "labs"
+
+
+def python_path(*more: str | Path) -> dict[str, str]:
+    """The variable with which a new interpreter finds the helpers, the labs and `more`."""
+    folders = [SUPPORT, LABS, *more, os.environ.get("PYTHONPATH")]
+    return {"PYTHONPATH": os.pathsep.join(str(folder) for folder in folders if folder)}
