@@ -4,7 +4,8 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
     Peers,
-    inventory::{Inventory, PeersTier, TRAINER},
+    extension::Sign,
+    inventory::{Inventory, PeersTier},
 };
 use crate::{
     catalog::{
@@ -38,7 +39,7 @@ impl NodeAnswers {
         let answering = inventory.nodes().iter().chain([&me]).cloned().collect();
         let nodes = NodeLiveness {
             missing: roster.as_ref().map(|all| all.missing(&answering)).unwrap_or_default(),
-            training: inventory.named(TRAINER).map(|(_, node)| node.into()).collect(),
+            training: inventory.named(Sign::Trainer).map(|(_, node)| node.into()).collect(),
             silent: silent.into_iter().map(|(node, e)| (node, e.chain())).collect(),
             lost: peers.network.lost(),
             is_unsettled: !peers.network.is_settled(),

@@ -28,10 +28,10 @@ use self::report::checked_of;
 pub(crate) use self::{
     peers_tier::PeersTier,
     report::{check_reply, numbers, numbers_text, ranks_of, tier_report},
-    signs::{LiveLeader, deleted_after_name},
+    signs::LiveLeader,
 };
 use super::{
-    ANSWER_WITHIN, Peers, convert, key_of, parity::PARITY, remote_tier::PeerTier,
+    ANSWER_WITHIN, Peers, convert, extension::Sign, key_of, parity::PARITY, remote_tier::PeerTier,
     unexpected_answer, wire_key,
 };
 use crate::{
@@ -45,16 +45,6 @@ use crate::{
 /// The most nodes that are noted for one shard. Nodes that share a directory all report all shards in it, and
 /// thousands of nodes for each of thousands of ranks would take gigabytes.
 const HOLDERS_MAX: usize = 16;
-
-/// An agent lists this name among the files of its RAM if the run's directory was deleted on its node. There
-/// is no such file, and older agents ignore the name.
-pub(crate) const DELETED: &str = "_roster/deleted";
-
-/// The same if no rank of the run has a live trainer on its node.
-pub(crate) const NO_TRAINER: &str = "_roster/no-trainer";
-
-/// The same if one has. Older agents do not list this.
-pub(crate) const TRAINER: &str = "_roster/trainer";
 
 /// What other nodes have of a run.
 #[derive(Debug)]
@@ -214,7 +204,7 @@ impl Inventory {
     /// nothing by itself: a disk may have failed, or a node may have been replaced.
     pub(crate) fn is_deleted(&self) -> bool {
         let has_none = self.disk.records.keys().all(Vec::is_empty);
-        self.ram.files.contains_key(DELETED) && (has_none || self.has_only_leftovers())
+        self.ram.files.contains_key(Sign::Deleted.name()) && (has_none || self.has_only_leftovers())
     }
 
     /// Whether the newest attempt was deleted on all its nodes, and no disk has a shard. A holder of disk
@@ -227,9 +217,10 @@ impl Inventory {
             && self.disk.checkpoints.values().all(|found| found.shards.is_empty())
     }
 
-    /// Whether `node` has listed this small file in its RAM.
-    pub(crate) fn has_file(&self, node: &str, name: &str) -> bool {
-        self.ram.files.get(name).is_some_and(|all| all.iter().any(|at| self.nodes[*at] == node))
+    /// Whether `node` has listed `sign` in its RAM.
+    pub(crate) fn has_sign(&self, node: &str, sign: Sign) -> bool {
+        let listed = self.ram.files.get(sign.name());
+        listed.is_some_and(|all| all.iter().any(|at| self.nodes[*at] == node))
     }
 
     /// Whether `node` has any shard of `rank` in RAM.

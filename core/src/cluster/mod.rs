@@ -25,6 +25,7 @@ pub(crate) mod convert;
 pub mod decisions;
 #[cfg(test)]
 mod double;
+pub(crate) mod extension;
 pub(crate) mod fetch;
 pub(crate) mod inventory;
 pub(crate) mod members;

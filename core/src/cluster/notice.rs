@@ -1,8 +1,5 @@
 //! Short messages from a run's leader to other agents, other than the record of its attempt.
 //!
-//! A notice travels in a `Lead` request in place of the record, because relays of all releases pass that
-//! request on. An older agent refuses it as a record that it cannot read.
-//!
 //! # Invariants
 //!
 //! - A notice may be lost. The sender checks the result itself if it depends on one.
@@ -11,13 +8,10 @@ use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
-use tierkeep_proto::{
-    peer::{self as wire, request::Ask},
-    trainer::Failure,
-};
+use tierkeep_proto::trainer::Failure;
 
 use super::{
-    Peers, RunLocation, convert,
+    Peers, RunLocation, convert, extension,
     inventory::{Inventory, PeersTier},
     shared::ClusterState,
     start_news::{LeaderFetch, StartNews},
@@ -25,7 +19,7 @@ use super::{
 use crate::{
     catalog::{history::History, pointer::Pointer, retention},
     error::{Error, Result},
-    format::{paths::CheckpointKey, record},
+    format::paths::CheckpointKey,
     ids::Id,
     tier::{Tier, disk::DiskTier, memory::MemoryTier},
     util::clock::{Clock, SystemClock},
@@ -55,20 +49,9 @@ pub(crate) enum Notice {
     Pin { key: CheckpointKey, is_pinned: bool },
 }
 
-#[derive(Serialize, Deserialize)]
-struct Envelope {
-    format: u32,
-    notice: Notice,
-}
-
 impl Notice {
     pub(crate) fn failed(start: Id, error: &Error) -> Self {
         Self::Failed { start, failure: convert::failure(error).encode_to_vec() }
-    }
-
-    /// The notice in a request. `None`: it has an attempt record.
-    pub(crate) fn of(lead: &wire::Lead) -> Option<Self> {
-        record::open::<Envelope>(&lead.record, "a notice").ok().map(|envelope| envelope.notice)
     }
 
     /// Sends the notice to `nodes`, and waits for their answers. Failures are only logged.
@@ -85,11 +68,9 @@ impl Notice {
 
     /// The same, with the answer of each node. A failure has the node's name and the reason.
     pub(crate) fn answers_of(self, peers: &Peers, nodes: &[String]) -> Vec<Result<(), String>> {
-        let Ok(body) = serde_json::to_vec(&Envelope { format: record::FORMAT, notice: self })
-        else {
+        let Some(lead) = extension::notice(self) else {
             return nodes.iter().cloned().map(Err).collect();
         };
-        let lead = Ask::Lead(wire::Lead { record: record::seal(&body), relay: None });
         let answers = nodes.iter().zip(peers.ask_each(nodes, &lead, NOTICE_WITHIN));
         answers
             .map(|(node, answer)| answer.map(drop).map_err(|e| format!("{node} ({})", e.chain())))

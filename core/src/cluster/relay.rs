@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tierkeep_proto::peer::{Relay, Request, reply::Answer, request::Ask};
 
-use super::{ANSWER_WITHIN, ASKED_AT_ONCE, Peers, answer_of};
+use super::{ANSWER_WITHIN, ASKED_AT_ONCE, Peers, answer_of, extension::Extension};
 use crate::{error::Result, util::parallel::parallel_map};
 
 /// How many relays are asked at the same time: all of them, up to 16,000 nodes.
@@ -24,13 +24,12 @@ const WITHOUT_RELAY: usize = 8;
 /// How many nodes one relay may be asked for.
 pub(crate) const RELAYED_MAX: usize = 4096;
 
-/// The name of the `Decide` that asks an agent for its part of a health check.
-pub(crate) const HEALTH: &str = "health";
-
 /// True if a relay passes on this question.
 pub(crate) fn may_relay(ask: &Ask) -> bool {
-    matches!(ask, Ask::TakeInventory(_) | Ask::CheckShards(_) | Ask::Lead(_))
-        || matches!(ask, Ask::Decide(decide) if decide.name == HEALTH)
+    match ask {
+        Ask::Decide(decide) => matches!(Extension::decode(decide), Some(Extension::Health(_))),
+        _ => matches!(ask, Ask::TakeInventory(_) | Ask::CheckShards(_) | Ask::Lead(_)),
+    }
 }
 
 impl Peers {

@@ -17,14 +17,14 @@ use std::{
 };
 
 use super::{
-    IncomingShard,
+    IncomingShard, extension,
     replica_owner::{self, Note, ReplicaOwner},
 };
 use crate::{
     catalog::commit::publish_shard,
     error::{Error, Result},
     format::{manifest::decode, paths::CheckpointKey},
-    ids::{Id, Rank, Step},
+    ids::{Id, Rank},
     tier::{
         Created, Tier, find_record,
         memory::{
@@ -43,12 +43,6 @@ const SLOTS: usize = 2;
 
 /// The file with the random id of this memory. It is lost together with the memory.
 const STORE: &str = "_store";
-
-/// In the `keep` list of an offer of `key`, this asks the holder to use as few slots as the list allows.
-/// The released message cannot get new fields, and older agents ignore a step that they do not hold.
-pub(crate) fn one_slot_mark(key: &CheckpointKey) -> CheckpointKey {
-    CheckpointKey { step: Step(u64::MAX), ..key.clone() }
-}
 
 /// The replicas that this node holds for one rank of another node.
 #[derive(Debug)]
@@ -221,7 +215,7 @@ impl ReplicaStore {
             let over = old.attempt.number < attempt || old.step < key.step;
             over && keep.is_some_and(|keep| !keep.contains(old))
         };
-        if keep.is_some_and(|keep| keep.contains(&one_slot_mark(key))) {
+        if keep.is_some_and(|keep| keep.contains(&extension::one_slot_mark(key))) {
             self.pool.keep_one_free(&may_go)?;
         }
         let filling = self.pool.acquire(described.payload.length, Memory::AsWritten, &may_go)?;

@@ -9,23 +9,20 @@
 
 use std::{
     collections::BTreeMap,
+    path::Path,
     sync::{
         Arc, LazyLock, Mutex, Weak,
         atomic::{AtomicU64, Ordering},
     },
 };
 
-use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
+use tierkeep_proto::peer::reply::Answer;
 
-use super::Peers;
+use super::{Peers, extension::Extension};
 use crate::{
     tier::Source,
     util::{notify::locked, recent::Recent},
 };
-
-/// The names of the requests. They are sent as decisions of no attempt, which older agents refuse.
-const PARENT: &str = "fetch-parent";
-const PROGRESS: &str = "fetch-progress";
 
 /// How many nodes fetch from one node. Sending is several times as fast as receiving into new memory.
 const CHILDREN: usize = 4;
@@ -64,35 +61,34 @@ pub(crate) fn ask_parent(
     name: &str,
     holders: &[&str],
 ) -> Option<String> {
-    ask(peers, holders.first()?, PARENT, format!("{attempt}/{name} {}", holders.join(" ")))
+    let text = format!("{attempt}/{name} {}", holders.join(" "));
+    ask(peers, holders.first()?, Extension::FetchParent(&text))
 }
 
 /// The progress of `node` with the file `name`. `None` if it does not fetch that file now.
 pub(crate) fn ask_progress(peers: &Peers, node: &str, name: &str) -> Option<u64> {
-    ask(peers, node, PROGRESS, name.into())?.parse().ok()
+    ask(peers, node, Extension::FetchProgress(name))?.parse().ok()
 }
 
-fn ask(peers: &Peers, node: &str, name: &str, text: String) -> Option<String> {
-    let request = wire::Decide { name: name.into(), text: Some(text), ..Default::default() };
-    let Ok(Answer::Decided(answer)) = peers.ask(node, Ask::Decide(request)) else { return None };
+fn ask(peers: &Peers, node: &str, request: Extension<'_>) -> Option<String> {
+    let Ok(Answer::Decided(answer)) = peers.ask(node, request.encode(None)) else { return None };
     answer.text
 }
 
-pub(crate) fn is_request(request: &wire::Decide) -> bool {
-    [PARENT, PROGRESS].contains(&&*request.name)
+/// Answers [`ask_parent`] of the node `from`.
+pub(crate) fn answer_parent(ram_dir: &Path, from: &str, request: &str) -> Option<String> {
+    let holders: Vec<_> = request.split(' ').skip(1).collect();
+    parent(locked(&TREES).entry(key_in(ram_dir, request)), from, &holders)
 }
 
-/// Answers one of these requests of the node `from`.
-pub(crate) fn answer(ram_dir: String, from: &str, request: &wire::Decide) -> Answer {
-    let mut words = request.text().split(' ');
-    let key = (ram_dir, words.next().unwrap_or_default().to_owned());
-    let text = if request.name == PROGRESS {
-        let fetch = locked(&RUNNING).get(&key).and_then(Weak::upgrade);
-        fetch.map(|fetch| fetch.progress.load(Ordering::Relaxed).to_string())
-    } else {
-        parent(locked(&TREES).entry(key), from, &words.collect::<Vec<_>>())
-    };
-    Answer::Decided(wire::Decided { text })
+/// Answers [`ask_progress`].
+pub(crate) fn answer_progress(ram_dir: &Path, request: &str) -> Option<String> {
+    let fetch = locked(&RUNNING).get(&key_in(ram_dir, request)).and_then(Weak::upgrade);
+    fetch.map(|fetch| fetch.progress.load(Ordering::Relaxed).to_string())
+}
+
+fn key_in(ram_dir: &Path, request: &str) -> FetchKey {
+    (ram_dir.display().to_string(), request.split(' ').next().unwrap_or_default().into())
 }
 
 /// Adds `node` to `nodes`, and returns its parent. The nodes of a level get their children in turns.

@@ -27,7 +27,7 @@
 mod client;
 mod folder;
 mod holder;
-pub(crate) mod message;
+mod message;
 pub(super) mod new_steps;
 mod repair;
 mod rescue;

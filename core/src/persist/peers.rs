@@ -27,7 +27,7 @@ mod parity;
 mod pointers;
 mod repair;
 mod retain;
-pub(crate) mod room;
+mod room;
 mod source;
 
 use std::{

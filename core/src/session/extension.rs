@@ -1,5 +1,5 @@
 //! Requests to the owner of a rank that came after the trainer's protocol was released. Its messages cannot
-//! get new variants, so these travel as JSON in a `List` of the tier [`TIER`], which older agents refuse.
+//! get new variants, so these travel as JSON (`cluster::extension`), which older agents refuse.
 
 use std::{collections::BTreeSet, fs::File};
 
@@ -9,9 +9,6 @@ use crate::{
     catalog::{resume, timeline::experience::Experience},
     cluster::decisions::plans::{Intervals, Plan},
 };
-
-/// The number that takes the place of a tier.
-pub(crate) const TIER: i32 = 1000;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -11,13 +11,13 @@ use super::{
 use crate::{
     agent::protocol::query::{decode, encode},
     catalog::attempt::AttemptRecord,
-    cluster::decisions::plans::Depth,
+    cluster::{decisions::plans::Depth, extension::trainer_request},
     error::{Error, ErrorKind, Result},
     format::manifest::SlotDescription,
     persist::save::{Level, Save},
     session::{
         CancelCheck, FilledSlot, RunningAttempt, SlotLease,
-        extension::{self, Reply, Request},
+        extension::{Reply, Request},
     },
     tier::memory::map::SlotMap,
     util::{events::add, notify::locked},
@@ -224,7 +224,7 @@ impl RunningAttempt for AgentAttempt {
     }
 
     fn request(&self, request: Request) -> Result<Reply> {
-        let call = Call::List(wire::List { tier: extension::TIER, dir: encode(&request)? });
+        let call = trainer_request(encode(&request)?);
         let is_for_schedule = matches!(request, Request::Plan { .. } | Request::Promote { .. });
         let (answer, fds) = loop {
             if !self.wait_for_agent(!is_for_schedule, None)? {

@@ -13,9 +13,10 @@ use crate::{
         resume::{Fallback, Refusal, Request, Target},
         resume_point::skipped_tier,
     },
+    cluster::extension::trainer_request,
     config::Config,
     error::{ErrorKind, Result},
-    session::extension::{StartRequest, TIER},
+    session::extension::StartRequest,
 };
 
 pub(super) fn ask(
@@ -26,8 +27,7 @@ pub(super) fn ask(
     // The agent has shorter deadlines of its own, except when it fetches the shard from other nodes.
     let away = config.attempt_wait;
     let ask = |call| connection.ask_long(call, away + FETCH, away);
-    let ask_newer =
-        |it: StartRequest| ask(Call::List(wire::List { tier: TIER, dir: encode(&it)? }));
+    let ask_newer = |it: StartRequest| ask(trainer_request(encode(&it)?));
     let is_newer = match ask_newer(StartRequest::CanBegin) {
         Err(e) if e.kind() == ErrorKind::Unavailable => return Err(e),
         answer => answer.is_ok(),

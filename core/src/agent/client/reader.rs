@@ -30,7 +30,7 @@ use super::{Agent, default_sockets, find_agent};
 use crate::{
     agent::protocol::{
         operator_socket,
-        query::{DETAILS, Details, FolderId, Query, decode, folder_id},
+        query::{Details, FolderId, Query, decode, folder_id},
     },
     catalog::{
         attempt::Attempts, last_start::LastStart, nodes::names, pointer::Pointer,
@@ -39,6 +39,7 @@ use crate::{
     cluster::{
         Peers,
         answers::NodeAnswers,
+        extension::Sign,
         inventory::{Inventory, PeersTier},
         remote_tier::list_places,
     },
@@ -281,8 +282,9 @@ fn refusal(inventory: &Inventory, silent: &mut Vec<(String, Error)>) -> Option<E
 }
 
 fn details_of(inventory: &Inventory) -> Result<BTreeMap<String, Details>> {
-    let decoded =
-        inventory.named(DETAILS).map(|(text, node)| Ok((node.into(), decode(text.as_bytes())?)));
+    let decoded = inventory
+        .named(Sign::Details)
+        .map(|(text, node)| Ok((node.into(), decode(text.as_bytes())?)));
     let mut details: BTreeMap<String, Details> = decoded.collect::<Result<_>>()?;
     // In a shared folder, each agent also sees the locks of the other agents.
     let locks = details.values().flat_map(|node| node.start_locks.clone());

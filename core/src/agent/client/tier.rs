@@ -22,11 +22,11 @@ use super::{
 };
 use crate::{
     agent::protocol::{convert, query::encode},
-    cluster::remote_tier::InlineFile,
+    cluster::{extension::trainer_request, remote_tier::InlineFile},
     error::{Error, ErrorKind, Result},
     format::paths::CheckpointKey,
     ids::Rank,
-    session::extension::{FileRequest, StartRequest, TIER},
+    session::extension::{FileRequest, StartRequest},
     tier::{CheckedShards, Created, Entry, Payload, Receipt, Source, Tier, TierKind, directory},
     util::{buffer::AlignedBuf, notify::locked},
 };
@@ -61,7 +61,7 @@ impl AgentTier {
     }
 
     fn ask(&self, request: &StartRequest) -> Result<Answer> {
-        let call = Call::List(wire::List { tier: TIER, dir: encode(request)? });
+        let call = trainer_request(encode(request)?);
         Ok(self.connection.ask_long(call, FETCH, WAIT)?.0)
     }
 

@@ -1,7 +1,4 @@
 //! What readers ask the agents of all nodes besides files, and the answers, as JSON.
-//!
-//! A query travels in a `Lead` request, because relays of all releases pass that on. An older agent refuses
-//! it as a record that it cannot read.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,8 +10,12 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use crate::{
-    cluster::{ANSWER_WITHIN, Peers, unexpected_answer},
-    error::{Error, ErrorKind, Result},
+    cluster::{
+        ANSWER_WITHIN, Peers,
+        extension::{self, Unsupported},
+        unexpected_answer,
+    },
+    error::{Error, Result},
     format::paths::{ATTEMPTS, CheckpointKey},
     ids::AttemptRef,
     restore::view::Change,
@@ -22,11 +23,6 @@ use crate::{
 
 /// An agent sends the requests of its readers under this name, which no node can have.
 pub(crate) const READER: &str = "(a reader)";
-
-/// In an inventory for a reader, the name of one file is this prefix and [`Details`].
-pub(crate) const DETAILS: &str = "_details/";
-
-const QUERY: &[u8] = b"query ";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Query {
@@ -106,15 +102,11 @@ pub(crate) struct RunOnNode {
 impl Query {
     /// The query in a request, if it has one.
     pub(crate) fn of(ask: &Ask) -> Option<Result<Self>> {
-        let Ask::Lead(lead) = ask else { return None };
-        lead.record.strip_prefix(QUERY).map(decode)
+        extension::query_in(ask).map(decode)
     }
 
     pub(crate) fn as_request(&self) -> Result<Ask> {
-        Ok(Ask::Lead(wire::Lead {
-            record: [QUERY, encode(self)?.as_bytes()].concat(),
-            relay: None,
-        }))
+        Ok(extension::query(&encode(self)?))
     }
 
     /// The answers of `nodes`, in their order.
@@ -127,13 +119,9 @@ impl Query {
         let read = |(node, answer): (&String, Result<Answer>)| match answer {
             Ok(Answer::Decided(wire::Decided { text: Some(text) })) => decode(text.as_bytes()),
             Ok(_) => Err(unexpected_answer(node)),
-            Err(e)
-                if e.kind() == ErrorKind::Corrupt && e.chain().contains("from the other side") =>
-            {
-                Err(Error::invalid(
-                    "its agent is too old for this request: upgrade the agent on that node",
-                ))
-            }
+            Err(e) if Unsupported::of(&e) == Some(Unsupported::Query) => Err(Error::invalid(
+                "its agent is too old for this request: upgrade the agent on that node",
+            )),
             Err(e) => Err(e),
         };
         Ok(answers.map(read).collect())

@@ -9,13 +9,14 @@
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
-use tierkeep_proto::peer::{Decide, request::Ask};
-
 use super::{AgentServer, rank::HostedRank};
-use crate::util::{
-    clock::{Clock, Deadline},
-    failed_saves::Stage,
-    notify::locked,
+use crate::{
+    cluster::extension::Extension,
+    util::{
+        clock::{Clock, Deadline},
+        failed_saves::Stage,
+        notify::locked,
+    },
 };
 
 /// What a drain did for one rank.
@@ -38,9 +39,6 @@ pub struct Drained {
 /// How often a drain checks its progress.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// The name of the `Decide` that asks the leader to choose the newest step for disk.
-pub(super) const DRAIN: &str = "drain";
-
 const LEADER_WITHIN: Duration = Duration::from_secs(1);
 
 /// Flushes the ranks of one run. Only the leader chooses steps for disk, and it may be on another node.
@@ -50,12 +48,12 @@ fn flush(hosted_ranks: &[Arc<HostedRank>]) {
     let request = waiting.filter_map(|hosted| {
         let ((record, persister), storage) = (hosted.session.running()?, &hosted.session.storage);
         let peers = storage.peers.as_ref().filter(|_| persister.carrying().is_none())?;
-        Some((peers, record.attempt.dir()))
+        Some((peers, record.attempt))
     });
     for (peers, attempt) in request.take(1) {
         let leader =
             peers.cluster.led(&peers.location).filter(|led| led.node != peers.network.me());
-        let ask = Ask::Decide(Decide { attempt, name: DRAIN.into(), ..Decide::default() });
+        let ask = Extension::Drain.encode(Some(&attempt));
         if let Some(Err(e)) = leader.map(|led| peers.ask_within(&led.node, ask, LEADER_WITHIN)) {
             tracing::debug!("could not ask the leader to write the newest step: {}", e.chain());
         }

@@ -27,7 +27,7 @@ use crate::{
         nodes::ROSTER,
         survey::{InBucket, in_bucket, survey},
     },
-    cluster::{RunLocation, parity, relay::HEALTH},
+    cluster::{RunLocation, extension::Extension, parity},
     config::{self, Config, bucket::Bucket, job::agent_lock, real},
     error::{Context, Error, Result},
     tier::{
@@ -137,7 +137,9 @@ impl JobRun {
 fn is_about_node(ask: &Ask) -> bool {
     match ask {
         Ask::Relay(relay) => relay.request.iter().flat_map(|it| &it.ask).any(is_about_node),
-        Ask::Decide(decide) => decide.name == HEALTH && decide.text.is_some(),
+        Ask::Decide(decide) => {
+            matches!(Extension::decode(decide), Some(Extension::Health(Some(_))))
+        }
         _ => matches!(Query::of(ask), Some(Ok(Query::Runs { .. }))),
     }
 }

@@ -39,7 +39,9 @@ use crate::{
     },
     catalog::{attempt, nodes::ROSTER},
     cluster::{
-        IncomingShard, RunLocation, SMALL_BYTES, Ticket, key_of, parity,
+        IncomingShard, RunLocation, SMALL_BYTES, Ticket,
+        extension::{Extension, text_answer},
+        key_of, parity,
         replica::{OfferResult, ReplicaStore},
         replica_owner::ReplicaOwner,
         reply_of, shared_fetch,
@@ -51,7 +53,6 @@ use crate::{
         paths::{ATTEMPTS, AttemptDir, BAD, CheckpointKey, parse_payload_name, parse_step_dir},
     },
     ids::{Id, Rank},
-    persist::disk_replicas::message::request_in,
     tier::{
         Source, Tier, TierKind, disk::DiskTier, fallback::FallbackTier, find_record,
         memory::MemoryTier,
@@ -264,13 +265,9 @@ impl PeerService {
             Some(Ask::Forward(forward)) => self.forward(location, from, *forward),
             Some(Ask::Roster(roster)) => self.roster(location, &roster),
             Some(Ask::Holders(holders)) => self.holders(location, &holders),
-            Some(Ask::Decide(decide)) if shared_fetch::is_request(&decide) => Ok(
-                shared_fetch::answer(self.ram_dir(location).display().to_string(), from, &decide),
-            ),
-            Some(Ask::Decide(decide)) => match request_in(&decide) {
-                Some(request) => self.answer_disk_replicas(location, from, request),
-                None => self.decide(location, decide),
-            },
+            Some(Ask::Decide(decide)) => {
+                self.answer_decide(location, from, &decide).map(text_answer)
+            }
             Some(Ask::News(news)) => self.news(location, from, &news),
             Some(Ask::Relay(relay)) => self.relay(location, from, *relay),
             Some(Ask::TakeInventory(_)) => self.take_inventory(location, from == READER),
@@ -279,6 +276,38 @@ impl PeerService {
                 Err(Error::invalid("this agent is too old to understand the request: upgrade it"))
             }
         }
+    }
+
+    fn answer_decide(
+        &self,
+        location: &RunLocation,
+        from: &str,
+        decide: &wire::Decide,
+    ) -> Result<Option<String>> {
+        let extension = Extension::decode(decide);
+        if !extension.is_some_and(Extension::has_free_text) {
+            leader::check_decision(&decide.name, decide.text.as_deref())?;
+        }
+        let Some(extension) = extension else { return self.decide(location, decide) };
+        Ok(match extension {
+            Extension::Flush => self.flush(location, &decide.attempt).map(|()| None)?,
+            Extension::Drain => {
+                self.leader(location, &decide.attempt)?.0.flush_now();
+                None
+            }
+            Extension::EarlierProgress(step) => {
+                Some(self.earlier_progress(location, &decide.attempt, step)?.text())
+            }
+            Extension::Room => Some(self.room_for(location)?.to_string()),
+            Extension::Health(text) => Some(self.answer_health(location, text)?),
+            Extension::DiskReplicas(text) => Some(self.answer_disk_replicas(location, from, text)?),
+            Extension::FetchParent(text) => {
+                shared_fetch::answer_parent(&self.ram_dir(location), from, text)
+            }
+            Extension::FetchProgress(text) => {
+                shared_fetch::answer_progress(&self.ram_dir(location), text)
+            }
+        })
     }
 
     fn incoming(&self, ticket: &Ticket) -> Result<Arc<IncomingShard>> {

@@ -32,7 +32,6 @@ use std::{
     time::Duration,
 };
 
-pub(super) use self::evidence::FLUSH;
 use self::{
     evidence::Scope,
     order::Reason,

@@ -21,6 +21,7 @@ use crate::{
     agent::protocol::program,
     catalog::attempt::AttemptRecord,
     catalog::resume,
+    cluster::extension::trainer_request_in,
     error::{Context, Error, Result},
     format::{
         chunk::{CHUNK_BYTES, chunk_count},
@@ -30,10 +31,8 @@ use crate::{
     ids::Step,
     persist::save::Save,
     session::{
-        CloseMode, FilledSlot, RunningAttempt, Session,
-        extension::{self, StartRequest},
-        local::LocalAttempt,
-        start::failure,
+        CloseMode, FilledSlot, RunningAttempt, Session, extension::StartRequest,
+        local::LocalAttempt, start::failure,
     },
     tier::{Tier, TierKind, disk::DiskTier, memory::slot::Slot},
     util::{
@@ -177,12 +176,12 @@ impl Connection {
             Call::Read(read) if convert::tier_kind(read.tier)? == TierKind::Peer => {
                 other_ranks::read(self, hosted, &hosted.attempt()?.record, &read.name)
             }
-            Call::List(list) if list.tier == extension::TIER => {
-                match serde_json::from_str(&list.dir) {
+            Call::List(ref list) if let Some(json) = trainer_request_in(list) => {
+                match serde_json::from_str(json) {
                     Ok(StartRequest::CanBegin | StartRequest::CanStoreFiles) => done(),
                     Ok(StartRequest::File(request)) => files::answer(self, hosted, request),
                     Ok(StartRequest::Begin(request)) => begin(request),
-                    Err(_) => answer(hosted, &hosted.attempt()?, &list.dir),
+                    Err(_) => answer(hosted, &hosted.attempt()?, json),
                 }
             }
             Call::List(list) => {

@@ -1,20 +1,9 @@
 //! What an agent reports about a run besides its files.
-//!
-//! These facts travel as names among the files of its RAM. There are no such files, and older agents ignore
-//! the names.
 
 use std::collections::BTreeSet;
 
 use super::Inventory;
-use crate::{catalog::nodes::ROSTER, tier::TierKind};
-
-const LEADS: &str = "_roster/leads-";
-const DELETED_AFTER: &str = "_roster/deleted-after-";
-
-/// The name that says that the run's records were deleted on a node, after it took part in this attempt.
-pub(crate) fn deleted_after_name(attempt: &str) -> String {
-    format!("{DELETED_AFTER}{attempt}")
-}
+use crate::{catalog::nodes::ROSTER, cluster::extension::Sign, tier::TierKind};
 
 /// A leader whose trainer is alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,8 +18,8 @@ impl LiveLeader {
     /// The name in an inventory. No attempt has the number 0.
     pub(crate) fn name(self) -> String {
         match self {
-            Self::Starting => format!("{LEADS}0"),
-            Self::Running(number) => format!("{LEADS}{number}"),
+            Self::Starting => Sign::Leads.with(0),
+            Self::Running(number) => Sign::Leads.with(number),
         }
     }
 }
@@ -42,7 +31,7 @@ impl Inventory {
             0 => Some(LiveLeader::Starting),
             number => Some(LiveLeader::Running(number)),
         };
-        self.named(LEADS).filter_map(|(number, node)| Some((leader(number)?, node))).collect()
+        self.named(Sign::Leads).filter_map(|(number, node)| Some((leader(number)?, node))).collect()
     }
 
     /// The highest number of an attempt record on any node.
@@ -52,7 +41,7 @@ impl Inventory {
 
     /// The nodes that have seen the deletion of the run's records, each after its last attempt.
     pub(crate) fn deletions(&self) -> Vec<(&str, &str)> {
-        self.named(DELETED_AFTER).collect()
+        self.named(Sign::DeletedAfter).collect()
     }
 
     /// The nodes that have one of these files beside the roster on their disks.
@@ -71,11 +60,11 @@ impl Inventory {
         records.chain(shards).flatten().map(|node| &self.nodes[*node]).collect()
     }
 
-    /// What follows `prefix` in the names of files, once for each node that has the name.
-    pub(crate) fn named(&self, prefix: &'static str) -> impl Iterator<Item = (&str, &str)> {
+    /// The values of `sign`, each with a node that has listed it.
+    pub(crate) fn named(&self, sign: Sign) -> impl Iterator<Item = (&str, &str)> {
         let files = self.ram.files.iter().chain(&self.disk.files);
         let named =
-            files.filter_map(move |(name, nodes)| Some((name.strip_prefix(prefix)?, nodes)));
+            files.filter_map(move |(name, nodes)| Some((name.strip_prefix(sign.name())?, nodes)));
         named.flat_map(move |(rest, nodes)| {
             nodes.iter().map(move |node| (rest, self.nodes[*node].as_str()))
         })

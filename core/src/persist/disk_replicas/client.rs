@@ -17,7 +17,8 @@ use super::{
 };
 use crate::{
     catalog::commit::TierListing,
-    error::{Error, ErrorKind, Result},
+    cluster::extension::Unsupported,
+    error::{Error, Result},
     format::paths::CheckpointKey,
     ids::{AttemptRef, Rank},
     tier::Tier,
@@ -130,14 +131,11 @@ impl Client {
     }
 
     fn add_failure(&self, node: &str, error: &Error) {
-        // An older agent takes the request for a decision, and finds no leader or too long a text.
-        let why = error.chain();
-        let is_older = why.ends_with("is no decision")
-            || (error.kind() == ErrorKind::NotFound && why.starts_with("the leader of "));
-        let why = if is_older {
-            "its agent is too old for disk replicas: upgrade it".into()
-        } else {
-            why
+        let why = match Unsupported::of(error) {
+            Some(Unsupported::Extension) => {
+                "its agent is too old for disk replicas: upgrade it".into()
+            }
+            _ => error.chain(),
         };
         let mut failures = locked(&self.0);
         let pause = failures.get(node).map(|last| (2 * last.pause).clamp(PAUSE_MIN, PAUSE_MAX));

@@ -1,25 +1,22 @@
 //! What agents send each other about disk replicas: one request and one reply, as JSON.
 //!
-//! They travel as the text of a `Decide` without an attempt, because the released messages cannot get new
-//! fields. An older agent refuses that, and so holds no disk replicas.
+//! An older agent refuses the request, and so holds no disk replicas.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
+use tierkeep_proto::peer::{self as wire, reply::Answer};
 
 use crate::{
     catalog::{
         attempt::Attempts,
         disk_replicas::{Pins, Rules, Shards},
     },
-    cluster::{Peers, unexpected_answer},
+    cluster::{Peers, extension::Extension, unexpected_answer},
     error::{Error, Result},
     format::paths::CheckpointKey,
     ids::{AttemptRef, Id},
 };
-
-const TOPIC: &str = "disk-replicas";
 
 /// What a node's disk has of a run.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -109,21 +106,14 @@ pub(super) enum Progress {
 
 /// Sends a request to `node`.
 pub(super) fn ask(peers: &Peers, node: &str, request: &Request) -> Result<Reply> {
-    let text = Some(encode(request)?);
-    let decide = wire::Decide { name: TOPIC.into(), text, ..wire::Decide::default() };
-    match peers.ask(node, Ask::Decide(decide))? {
+    match peers.ask(node, Extension::DiskReplicas(&encode(request)?).encode(None))? {
         Answer::Decided(wire::Decided { text: Some(text) }) => decode(&text),
         _ => Err(unexpected_answer(node)),
     }
 }
 
-/// The request in `decide`, if it is about disk replicas.
-pub(crate) fn request_in(decide: &wire::Decide) -> Option<&str> {
-    decide.text.as_deref().filter(|_| decide.attempt.is_empty() && decide.name == TOPIC)
-}
-
 pub(super) fn encode(message: &impl Serialize) -> Result<String> {
-    serde_json::to_string(message).map_err(|e| Error::Bug(format!("{TOPIC}: {e}")))
+    serde_json::to_string(message).map_err(|e| Error::Bug(format!("disk-replicas: {e}")))
 }
 
 pub(super) fn decode<T: DeserializeOwned>(text: &str) -> Result<T> {

@@ -3,10 +3,6 @@
 
 use crate::{error::Result, persist::Persister};
 
-/// Followed by a step, the name of a decision that is not recorded: the leader's agent answers with the
-/// step's [`EarlierProgress`]. Older agents have no answer.
-pub(crate) const PROGRESS: &str = "earlier-";
-
 /// The state of the resumed step, or of a step of the backlog.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct EarlierProgress {

@@ -12,7 +12,7 @@ use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 use super::{OwnShard, PeerLane};
 use crate::{
     catalog::{commit::TierListing, copies::has_good_copy, survey::survey},
-    cluster::{convert, remote_tier::PeerTier, replica::one_slot_mark, unexpected_answer},
+    cluster::{convert, extension::one_slot_mark, remote_tier::PeerTier, unexpected_answer},
     error::Result,
     format::paths::{CheckpointKey, TOMBSTONE},
     ids::Rank,

@@ -9,17 +9,13 @@
 
 use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 
-use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
+use tierkeep_proto::peer::reply::Answer;
 
 use super::PeerLane;
 use crate::{
-    cluster::{inventory::numbers, shared::Protection},
+    cluster::{extension::Extension, inventory::numbers, shared::Protection},
     util::{notify::locked, size::human},
 };
-
-/// The name of a decision that is not recorded: any agent answers with the bytes of its RAM budget that the
-/// run can have. Older agents have no answer.
-pub(crate) const ROOM: &str = "ram-room";
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
@@ -153,9 +149,7 @@ impl PeerLane {
     fn room_of(&self, node: &str) -> Option<u64> {
         let mut rooms = locked(&self.node.rooms);
         if !rooms.contains_key(node) {
-            let attempt = self.context.record.attempt.dir();
-            let ask =
-                Ask::Decide(wire::Decide { attempt, name: ROOM.into(), text: None, remove: false });
+            let ask = Extension::Room.encode(Some(&self.context.record.attempt));
             let Ok(Answer::Decided(room)) = self.peers.ask_within(node, ask, ANSWER_WITHIN) else {
                 return None;
             };

@@ -20,6 +20,7 @@ use crate::{
     cluster::{
         IncomingShard, Peers, convert,
         decisions::Decisions,
+        extension::Extension,
         fetch::fetch,
         inventory::{Inventory, PeersTier},
         remote_tier::{PeerTier, list_places},
@@ -29,10 +30,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     format::{manifest::ShardManifest, paths::CheckpointKey},
     ids::Rank,
-    persist::{
-        earlier::progress::{EarlierProgress, PROGRESS},
-        only_slot::refusal,
-    },
+    persist::{earlier::progress::EarlierProgress, only_slot::refusal},
     restore::find::{Found, Wanted},
     restore::{
         copy::spill_shard,
@@ -99,9 +97,9 @@ impl KnownLocations<'_> {
         match (self, &storage.peers) {
             (Self::Here(seen), _) => seen.backlog.iter().any(|kept| kept.key == *key),
             (Self::Asked(node, _), Some(peers)) => {
-                let (attempt, name) = (record.attempt.dir(), format!("{PROGRESS}{step}"));
-                let ask = wire::Decide { attempt, name, text: None, remove: false };
-                match peers.ask(node, Ask::Decide(ask)) {
+                match peers
+                    .ask(node, Extension::EarlierProgress(step).encode(Some(&record.attempt)))
+                {
                     Ok(Answer::Decided(progress)) => {
                         EarlierProgress::parse(&progress.text.unwrap_or_default()).is_kept
                     }

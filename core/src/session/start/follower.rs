@@ -20,6 +20,7 @@ use crate::{
     },
     cluster::{
         ANSWER_WITHIN, Peers, convert,
+        extension::probe_leader,
         inventory::numbers_text,
         key_of,
         shared::{LeaderInfo, ask_who_leads},
@@ -125,7 +126,9 @@ fn join(
     foreign.extend(history.foreign_in(own[1])?);
     let fits = check_same_job(storage, led).and_then(|()| check_history(storage, led, &foreign));
     // The record may be that of a dead start, which says nothing about this one.
-    if (fits.is_err() || !foreign.is_empty()) && !is_alive(peers, led) {
+    if (fits.is_err() || !foreign.is_empty())
+        && !probe_leader(peers, &led.node, &led.record.attempt)
+    {
         return Ok(None);
     }
     fits?;
@@ -196,14 +199,6 @@ fn check_history(
         storage.config.home().display(),
         led.node,
     )))
-}
-
-/// Whether the trainer that recorded this attempt still runs. Agents of all releases check that first when a
-/// rank asks to join, and only then refuse a rank that no job has.
-fn is_alive(peers: &Peers, led: &LeaderInfo) -> bool {
-    let (attempt, nonce) = (led.record.attempt.dir(), vec![0; 16]);
-    let join = wire::Join { attempt, rank: u32::MAX, nonce, known: String::new() };
-    peers.ask(&led.node, Ask::Join(join)).is_err_and(|e| e.kind() == ErrorKind::Invalid)
 }
 
 /// The error of this start's leader, if it has failed. For the arguments, see [`StartNews::take_error`].

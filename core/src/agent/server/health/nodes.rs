@@ -1,21 +1,20 @@
 //! What agents report for a check besides their files.
 //!
-//! The reports travel as JSON in the answer to a `Decide` without an attempt, because the released messages
-//! cannot get new fields. An older agent refuses that request. Its shards count all the same.
+//! The reports travel as JSON. An older agent refuses the request. Its shards count all the same.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
+use tierkeep_proto::peer::{self as wire, reply::Answer};
 
 use super::{ANSWER_WITHIN, known_runs::RawLocation, run_id};
 use crate::{
     agent::server::{peers::PeerService, rank::HostedRank},
     cluster::{
         ChunkSink, Chunks, Network, Peers, RunLocation, Ticket,
+        extension::Extension,
         inventory::{Inventory, PeersTier},
         placement::Node,
-        relay::HEALTH,
         unexpected_answer,
     },
     error::{Error, ErrorKind, Result},
@@ -80,9 +79,9 @@ impl RunReport {
 fn ask<'a, T: DeserializeOwned + Default>(
     peers: &Peers,
     nodes: &'a [String],
-    text: Option<String>,
+    text: Option<&str>,
 ) -> impl Iterator<Item = (String, Result<T>)> + use<'a, T> {
-    let ask = Ask::Decide(wire::Decide { name: HEALTH.into(), text, ..Default::default() });
+    let ask = Extension::Health(text).encode(None);
     nodes.iter().zip(peers.ask_each(nodes, &ask, ANSWER_WITHIN)).map(|(node, answer)| {
         let report = match answer {
             Ok(Answer::Decided(wire::Decided { text: Some(text) })) => {
@@ -105,14 +104,14 @@ impl PeerService {
         let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         let location = RunLocation { destination: "/health".into(), uid, gid, groups: Vec::new() };
         let peers = Peers { network: network.clone(), location, cluster: self.cluster.clone() };
-        ask(&peers, nodes, Some(NODE.into())).collect()
+        ask(&peers, nodes, Some(NODE)).collect()
     }
 
     pub(in crate::agent::server) fn answer_health(
         &self,
         location: &RunLocation,
         request: Option<&str>,
-    ) -> Result<Answer> {
+    ) -> Result<String> {
         let text = match request {
             None => serde_json::to_string(&self.run_report(location)),
             Some(NODE) => serde_json::to_string(&NodeReport {
@@ -126,8 +125,7 @@ impl PeerService {
                 )));
             }
         };
-        let text = text.map_err(|e| Error::Bug(format!("{HEALTH}: {e}")))?;
-        Ok(Answer::Decided(wire::Decided { text: Some(text) }))
+        text.map_err(|e| Error::Bug(format!("health: {e}")))
     }
 
     /// The runs that this node has or had a part of.

@@ -3,8 +3,6 @@
 
 use std::{path::PathBuf, sync::Arc};
 
-use tierkeep_proto::peer::{self as wire, reply::Answer};
-
 use crate::{
     agent::server::{AgentServer, NodeState},
     cluster::{Peers, RunLocation},
@@ -50,15 +48,14 @@ impl NodeState {
         location: &RunLocation,
         from: &str,
         request: &str,
-    ) -> Result<Answer> {
+    ) -> Result<String> {
         let run = self.disk_replicas_of(location).ok_or_else(|| {
             Error::invalid(format!(
                 "this agent keeps no disk replicas in {}",
                 location.destination.display()
             ))
         })?;
-        let text = run.answer(from, request, |newest| self.check_attempt(location, newest))?;
-        Ok(Answer::Decided(wire::Decided { text: Some(text) }))
+        run.answer(from, request, |newest| self.check_attempt(location, newest))
     }
 
     /// Starts the checks that are due, each on a thread of its own. Touches no disk.

@@ -9,10 +9,8 @@ use crate::{
     catalog::availability::check_in,
     cluster::{
         Peers, RunLocation,
-        inventory::{
-            DELETED, LiveLeader, NO_TRAINER, TRAINER, check_reply, deleted_after_name, ranks_of,
-            tier_report,
-        },
+        extension::Sign,
+        inventory::{LiveLeader, check_reply, ranks_of, tier_report},
         key_of,
         relay::{RELAYED_MAX, may_relay},
         reply_of,
@@ -32,20 +30,22 @@ impl PeerService {
         // First, so that the answer has all that a leader has saved if it is not reported any more.
         let mut signs: Vec<String> = self.live_leaders(location).map(LiveLeader::name).collect();
         let mut deleted = deleted_after(&self.ram_dir(location), &self.home(location));
-        signs.extend((!self.may_have_trainer(location)).then(|| NO_TRAINER.into()));
-        signs.extend((!self.live_ranks_of(location).is_empty()).then(|| TRAINER.into()));
+        signs.extend((!self.may_have_trainer(location)).then(|| Sign::NoTrainer.name().into()));
+        signs.extend(
+            (!self.live_ranks_of(location).is_empty()).then(|| Sign::Trainer.name().into()),
+        );
         let mut tiers = Vec::new();
         for kind in [TierKind::Ram, TierKind::Disk] {
             let Some(tier) = self.tier_of(location, kind) else { continue };
             let mut tier =
                 wire::TierInventory { tier: convert::tier(kind).into(), ..tier_report(&*tier)? };
             if kind == TierKind::Ram && Origin::was_deleted(&self.ram_dir(location)) {
-                tier.files.push(DELETED.into());
+                tier.files.push(Sign::Deleted.name().into());
             }
             if kind == TierKind::Ram {
                 tier.files.append(&mut signs);
             }
-            tier.files.extend(deleted.take().as_deref().map(deleted_after_name));
+            tier.files.extend(deleted.take().map(|attempt| Sign::DeletedAfter.with(attempt)));
             tiers.push(tier);
         }
         if is_for_reader {

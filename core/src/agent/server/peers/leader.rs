@@ -12,12 +12,13 @@ use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 use crate::{
     agent::{
         protocol::convert,
-        server::{drain::DRAIN, peers::PeerService, ram::FLUSH, rank::HostedRank},
+        server::{peers::PeerService, rank::HostedRank},
     },
     catalog::attempt::{self, AttemptRecord, StartInfo},
     cluster::{
         RunLocation,
         decisions::local::{DecisionUpdate, LocalDecisions, as_report},
+        extension::notice_in,
         inventory::{LiveLeader, numbers},
         notice::Notice,
         shared::LeaderInfo,
@@ -25,7 +26,7 @@ use crate::{
     error::{Error, Result},
     format::paths::AttemptDir,
     ids::Id,
-    persist::{earlier::progress::PROGRESS, peers::room::ROOM},
+    persist::earlier::progress::EarlierProgress,
 };
 
 /// How long one request may wait for new decisions.
@@ -44,7 +45,7 @@ impl PeerService {
         from: String,
         lead: wire::Lead,
     ) -> Result<Answer> {
-        if let Some(notice) = Notice::of(&lead) {
+        if let Some(notice) = notice_in::<Notice>(&lead) {
             notice.clone().receive(
                 &self.cluster,
                 location,
@@ -180,56 +181,43 @@ impl PeerService {
         Ok(self.cluster.local_decisions(&hosted.session.storage.config, &record))
     }
 
-    pub(in crate::agent::server) fn decide(
+    /// Reads, records or removes a decision. Returns the text that counts.
+    pub(super) fn decide(
         &self,
         location: &RunLocation,
-        decide: wire::Decide,
-    ) -> Result<Answer> {
-        let name = &decide.name;
-        check_decision(name, decide.text.as_deref())?;
-        if name == FLUSH {
-            return self.flush(location, &decide.attempt);
-        }
-        if name == DRAIN {
-            self.leader(location, &decide.attempt)?.0.flush_now();
-            return Ok(Answer::Decided(wire::Decided { text: None }));
-        }
-        if name == crate::cluster::relay::HEALTH {
-            return self.answer_health(location, decide.text.as_deref());
-        }
-        if name == ROOM {
-            let text = Some(self.room_for(location)?.to_string());
-            return Ok(Answer::Decided(wire::Decided { text }));
-        }
-        if let Some(step) = name.strip_prefix(PROGRESS).and_then(|step| step.parse().ok()) {
-            let running = self.leader(location, &decide.attempt)?.0.session.running();
-            let (_, persister) = running.ok_or_else(|| {
-                Error::invalid("this job has ended, so its agent accepts no more requests for it")
-            })?;
-            let text = Some(persister.earlier_progress(step)?.text());
-            return Ok(Answer::Decided(wire::Decided { text }));
-        }
+        decide: &wire::Decide,
+    ) -> Result<Option<String>> {
+        let wire::Decide { attempt, name, text, remove } = decide;
         // An agent of release 0.1 sends each report as a decision.
-        if let Some(((topic, rank), text)) = as_report(name).zip(decide.text.clone()) {
+        if let Some(((topic, rank), text)) = as_report(name).zip(text.clone()) {
             let entries =
                 vec![wire::Reported { topic: topic.into(), text, ranks: rank.to_string() }];
-            self.report(location, &wire::Report { attempt: decide.attempt, entries })?;
-            return Ok(Answer::Decided(wire::Decided { text: decide.text }));
+            self.report(location, &wire::Report { attempt: attempt.clone(), entries })?;
+            return Ok(decide.text.clone());
         }
-        let decisions = self.local_decisions(location, &decide.attempt)?;
-        let text = match (decide.text, decide.remove) {
-            (_, true) => {
-                decisions.remove(name)?;
-                None
-            }
-            (Some(text), false) => Some(decisions.record(name, &text)?),
-            (None, false) => decisions.get(name)?,
-        };
-        Ok(Answer::Decided(wire::Decided { text }))
+        let decisions = self.local_decisions(location, attempt)?;
+        match (text, remove) {
+            (_, true) => decisions.remove(name).map(|()| None),
+            (Some(text), false) => decisions.record(name, text).map(Some),
+            (None, false) => decisions.get(name),
+        }
+    }
+
+    pub(super) fn earlier_progress(
+        &self,
+        location: &RunLocation,
+        attempt: &str,
+        step: u64,
+    ) -> Result<EarlierProgress> {
+        let running = self.leader(location, attempt)?.0.session.running();
+        let (_, persister) = running.ok_or_else(|| {
+            Error::invalid("this job has ended, so its agent accepts no more requests for it")
+        })?;
+        persister.earlier_progress(step)
     }
 
     /// Another node needs the memory of a job that has ended, so its newest step goes to disk now.
-    fn flush(&self, location: &RunLocation, attempt: &str) -> Result<Answer> {
+    pub(super) fn flush(&self, location: &RunLocation, attempt: &str) -> Result<()> {
         let (hosted, _) = self.leader(location, attempt)?;
         // A flush would create the directory of a deleted run again.
         let has_ended = hosted.trainer().is_none() && self.home(location).exists();
@@ -241,7 +229,7 @@ impl PeerService {
             )
         })?;
         persister.flush_now();
-        Ok(Answer::Decided(wire::Decided { text: None }))
+        Ok(())
     }
 
     pub(super) fn report(&self, location: &RunLocation, report: &wire::Report) -> Result<Answer> {
@@ -324,7 +312,7 @@ fn update_answer(update: DecisionUpdate) -> Answer {
     })
 }
 
-fn check_decision(name: &str, text: Option<&str>) -> Result<()> {
+pub(super) fn check_decision(name: &str, text: Option<&str>) -> Result<()> {
     let good = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     let is_text = |text: &str| (1..=TEXT_BYTES_MAX).contains(&text.len()) && !text.contains('\0');
     match (1..=NAME_BYTES_MAX).contains(&name.len())

@@ -19,7 +19,7 @@ use tierkeep_proto::peer::{self as wire, reply::Answer};
 use super::PeerService;
 use crate::{
     agent::{
-        protocol::query::{DETAILS, Details, Query, RunOnNode, Scope, encode, folder_id},
+        protocol::query::{Details, Query, RunOnNode, Scope, encode, folder_id},
         server::{process::UserIds, users::on_own_thread},
     },
     catalog::{
@@ -30,7 +30,10 @@ use crate::{
         survey::survey,
         timeline,
     },
-    cluster::RunLocation,
+    cluster::{
+        RunLocation,
+        extension::{Sign, text_answer},
+    },
     error::{Error, ErrorKind, Result},
     format::paths::ATTEMPTS,
     restore::{reader::Reader, removal, view::Change},
@@ -60,7 +63,7 @@ impl PeerService {
                 encode(&self.remove(location, &removal, is_late)?)?
             }
         };
-        Ok(Answer::Decided(wire::Decided { text: Some(text) }))
+        Ok(text_answer(Some(text)))
     }
 
     pub(super) fn as_owner<T: Send>(
@@ -146,7 +149,7 @@ impl PeerService {
             }
         }
         if let Some(first) = tiers.first_mut() {
-            first.files.push(format!("{DETAILS}{}", encode(&details)?));
+            first.files.push(Sign::Details.with(encode(&details)?));
         }
         Ok(())
     }

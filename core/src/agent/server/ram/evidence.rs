@@ -30,7 +30,8 @@ use crate::{
     cluster::{
         ANSWER_WITHIN, Peers, convert,
         decisions::{Decisions, local::LocalDecisions},
-        inventory::{Inventory, NO_TRAINER, PeersTier, numbers},
+        extension::{Extension, Sign},
+        inventory::{Inventory, PeersTier, numbers},
         notice::delete_pointers,
         parity::Stem,
         replica::ReplicaStore,
@@ -38,14 +39,10 @@ use crate::{
     error::Result,
     format::paths::CheckpointKey,
     ids::Rank,
-    persist::earlier::progress::{EarlierProgress, PROGRESS},
+    persist::earlier::progress::EarlierProgress,
     restore::origin::Origin,
     tier::{Tier, TierKind, disk::DiskTier, memory::MemoryTier, object::address::is_url},
 };
-
-/// The name of a decision that is not recorded: it asks the leader of a job whose trainers are gone to write
-/// its newest step to disk. Older agents record it, without effect.
-pub(in crate::agent::server) const FLUSH: &str = "flush";
 
 /// A request for memory waits for the answers, so a silent node gets less time than other requests give it.
 const REQUEST_WITHIN: Duration = Duration::from_secs(1);
@@ -206,7 +203,7 @@ impl Evidence {
         let led =
             peers.cluster.led(&peers.location).filter(|led| led.record.attempt == newest.attempt);
         if let Some(led) = led {
-            return match ask_leader(peers, format!("{PROGRESS}{}", key.step.0))? {
+            return match ask_leader(peers, Extension::EarlierProgress(key.step.0))? {
                 Ok(decided) => Some(EarlierProgress::parse(&decided.text.unwrap_or_default())),
                 // A leader that has closed has freed its slots. Otherwise its agent is restarting.
                 Err(e) => (e.is_not_found()
@@ -262,7 +259,8 @@ impl Evidence {
 
     /// Asks the leader of the newest attempt to write its newest step to disk. False if it cannot be asked.
     pub(super) fn ask_to_flush(&self) -> bool {
-        let answer = self.others.as_ref().and_then(|(peers, _)| ask_leader(peers, FLUSH.into()));
+        let answer =
+            self.others.as_ref().and_then(|(peers, _)| ask_leader(peers, Extension::Flush));
         answer.is_some_and(|answer| answer.is_ok())
     }
 
@@ -273,7 +271,7 @@ impl Evidence {
         // Older agents do not report their trainers. A live rank has a shard in RAM, unless it has
         // resumed from a disk and saved nothing since.
         let is_running = !inventory.live_leaders().is_empty() || self.has_in_ram(node, rank);
-        let may_train = is_running && !inventory.has_file(node, NO_TRAINER);
+        let may_train = is_running && !inventory.has_sign(node, Sign::NoTrainer);
         peers.members().alive.contains(node) && (!has_answered || may_train)
     }
 
@@ -281,7 +279,7 @@ impl Evidence {
     pub(super) fn may_be_led(&self) -> bool {
         let Some((peers, inventory)) = &self.others else { return false };
         peers.cluster.led(&peers.location).is_some_and(|led| {
-            inventory.nodes().contains(&led.node) && !inventory.has_file(&led.node, NO_TRAINER)
+            inventory.nodes().contains(&led.node) && !inventory.has_sign(&led.node, Sign::NoTrainer)
         })
     }
 
@@ -388,14 +386,13 @@ fn has_all_of_job(peers: &Peers, inventory: &Arc<Inventory>) -> Result<bool> {
     Ok(roster.is_some_and(|all| !all.missing(&answering).iter().any(|node| alive.contains(node))))
 }
 
-/// Asks the leader for the decision `name`. `None`: no live node is known to lead.
-fn ask_leader(peers: &Peers, name: String) -> Option<Result<wire::Decided>> {
+/// Sends `request` to the leader. `None`: no live node is known to lead.
+fn ask_leader(peers: &Peers, request: Extension<'_>) -> Option<Result<wire::Decided>> {
     let led = peers
         .cluster
         .led(&peers.location)
         .filter(|led| peers.members().alive.contains(&led.node))?;
-    let ask = wire::Decide { attempt: led.record.attempt.dir(), name, text: None, remove: false };
-    match peers.ask_within(&led.node, Ask::Decide(ask), REQUEST_WITHIN) {
+    match peers.ask_within(&led.node, request.encode(Some(&led.record.attempt)), REQUEST_WITHIN) {
         Ok(Answer::Decided(decided)) => Some(Ok(decided)),
         Ok(_) => None,
         Err(e) => Some(Err(e)),
