@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! trainer -socket-> AgentServer -> Connection -> HostedRank (its LocalSession, the slots being filled)
-//! other agent -network-> PeerService -> ReplicaStore (the replicas of one rank of another node)
+//! other agent -network-> PeerService -> Replicas -> ReplicaStore (for one rank of another node)
 //! ```
 //!
 //! Both services share a `NodeState`: the settings, the users, the table of ranks and the cluster.
@@ -27,6 +27,7 @@ mod files;
 #[doc(hidden)]
 pub mod health;
 mod job;
+mod local_run;
 mod maintenance;
 mod news;
 mod notify;
@@ -38,11 +39,14 @@ mod rank;
 mod rank_slot;
 mod readers;
 mod recover;
+mod replicas;
 mod reported;
 mod requests;
+mod run_folders;
 mod shares;
 mod status;
 mod tenants;
+mod transfers;
 mod users;
 mod workers;
 
@@ -59,12 +63,15 @@ use std::{
 
 use self::{
     connection::Connection,
-    peers::PeerService,
+    local_run::LocalRun,
+    peers::{PeerService, later_attempts::LaterAttempts, prefetch::Prefetcher, repair::Repairs},
     process::{Peer, UserIds},
     ram::RamManager,
     rank::HostedRank,
     rank_slot::RankEntry,
+    replicas::Replicas,
     shares::RunsInRam,
+    transfers::Transfers,
     users::Users,
 };
 pub use self::{
@@ -72,13 +79,13 @@ pub use self::{
     job::JobWork,
     peers::leader::Listener,
     peers::{
-        Outgoing,
         overview::{Held, RunAcross},
         prefetch::{Prefetched, RankPrefetched},
     },
     shares::{ShareView, Shares},
     status::{PeersView, RankView},
     tenants::{Identify, NAMESPACE, Tenancy, Tenant},
+    transfers::Outgoing,
     users::UID,
 };
 pub use crate::persist::bucket::ToBucket;
@@ -131,6 +138,10 @@ pub struct Settings {
 pub struct AgentServer {
     node: Arc<NodeState>,
     peer_service: Arc<PeerService>,
+    replicas: Arc<Replicas>,
+    repairs: Arc<Repairs>,
+    later_attempts: Arc<LaterAttempts>,
+    prefetcher: Prefetcher,
     clock: SystemClock,
     connected: AtomicUsize,
     readers: AtomicUsize,
@@ -159,6 +170,7 @@ struct NodeState {
     /// Set once live trainers have had time to reconnect, and the other ranks are being recovered.
     has_recovered: AtomicBool,
     cluster: Arc<ClusterState>,
+    transfers: Transfers,
     disk_replicas: DiskReplicas,
     removals: peers::removal::Removals,
     health: health::HealthState,
@@ -230,14 +242,20 @@ impl AgentServer {
             ram: RamManager::default(),
             has_recovered: AtomicBool::new(false),
             cluster: Arc::default(),
+            transfers: Transfers::default(),
             disk_replicas: DiskReplicas::default(),
             removals: Default::default(),
             health: health::HealthState::default(),
             network: OnceLock::new(),
             _locks: locks,
         });
+        let replicas = Arc::new(Replicas { node: node.clone(), stores: Mutex::default() });
         let host = Self {
-            peer_service: Arc::new(PeerService::new(node.clone())),
+            peer_service: Arc::new(PeerService { node: node.clone(), replicas: replicas.clone() }),
+            repairs: Arc::new(Repairs::new(replicas.clone())),
+            later_attempts: Arc::new(LaterAttempts::new(replicas.clone())),
+            prefetcher: Prefetcher::new(replicas.clone()),
+            replicas,
             node,
             clock,
             connected: AtomicUsize::new(0),
@@ -248,7 +266,7 @@ impl AgentServer {
             leaving: Mutex::default(),
             without_leader: Mutex::default(),
         };
-        host.node.ram.attach(&host.peer_service);
+        host.node.ram.attach(&host.replicas);
         Ok((Arc::new(host), listener))
     }
 
@@ -347,8 +365,8 @@ impl AgentServer {
         let ground = SessionMode::Agent { budget: budget.into(), disk_quotas, start, nonce, peers };
         // Replicas that this node holds for the rank become the rank's own shards.
         let place = (crate::config::real(&config.destination), config.rank);
-        self.peer_service.wait_for_prefetch(&place, config.lock_wait);
-        self.peer_service.release_replicas(&place, &config.ram_dir());
+        self.prefetcher.wait_for(&place, config.lock_wait);
+        self.replicas.release(&place, &config.ram_dir());
         // An older session of this rank has ended by now, so there is nothing to take over from.
         let mut session = LocalSession::open(config, ground, &|tier| tier, &|_| Ok(()))?;
         session.storage.disk_replicas =
@@ -446,6 +464,10 @@ impl AgentServer {
 }
 
 impl NodeState {
+    fn run<'a>(&'a self, location: &'a RunLocation) -> LocalRun<'a> {
+        LocalRun { node: self, location }
+    }
+
     fn rank_entries(&self) -> Vec<((PathBuf, u32), Arc<RankEntry>)> {
         locked(&self.rank_entries)
             .iter()

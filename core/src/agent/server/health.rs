@@ -31,7 +31,7 @@ use std::{
 
 pub use self::report::{Finding, Health, Level, RunHealth, ShardPlace, Survives, Survivor};
 use self::{findings::Situation, known_runs::KnownRuns, locate::Located, nodes::RunReport};
-use super::{AgentServer, peers::PeerService};
+use super::{NodeState, local_run::LocalRun, replicas::Replicas};
 use crate::{
     catalog::{
         nodes::Roster,
@@ -87,74 +87,67 @@ struct RestingRuns {
     results: BTreeMap<RunId, (Duration, Option<RunHealth>)>,
 }
 
-impl AgentServer {
-    /// Checks the runs in `scope`, for which it asks all live agents. A check that `is_periodic` may reuse
-    /// results for runs that are only on disks.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn health(&self, scope: Scope, is_periodic: bool) -> Health {
-        let service = &self.peer_service;
-        let network = service.network_or_self();
-        let alive = alive(&*network);
-        let (mut locations, mut findings) = (service.known_locations(), Vec::new());
-        let mut certificates = BTreeMap::new();
-        certificates.extend(network.certificate_expiry().map(|at| (network.me(), at)));
-        let mut silent = BTreeMap::new();
-        if scope == Scope::Cluster {
-            for (node, report) in service.ask_nodes(&network, &alive) {
-                match report {
-                    Ok(report) => {
-                        certificates.extend(report.certificate_expiry.map(|at| (node, at)));
-                        locations
-                            .extend(report.runs.iter().filter_map(|location| location.location()));
-                    }
-                    Err(e) => drop(silent.insert(node, e.chain())),
+pub(super) fn check(
+    replicas: &Replicas,
+    network: &Arc<dyn Network>,
+    scope: Scope,
+    is_periodic: bool,
+) -> Health {
+    let (node, alive) = (&*replicas.node, alive(&**network));
+    let (mut locations, mut findings) = (nodes::known_locations(replicas), Vec::new());
+    let mut certificates = BTreeMap::new();
+    certificates.extend(network.certificate_expiry().map(|at| (network.me(), at)));
+    let mut silent = BTreeMap::new();
+    if scope == Scope::Cluster {
+        for (name, report) in nodes::ask_nodes(node, network, &alive) {
+            match report {
+                Ok(report) => {
+                    certificates.extend(report.certificate_expiry.map(|at| (name, at)));
+                    locations.extend(report.runs.iter().filter_map(|location| location.location()));
                 }
+                Err(e) => drop(silent.insert(name, e.chain())),
             }
         }
-        locations.sort_by_key(run_id);
-        locations.dedup_by_key(|location| run_id(location));
-        let check = Check { service, network: &network, alive: &alive, silent: Mutex::new(silent) };
-        check.expire_results(is_periodic);
-        let runs = parallel_map(RUNS_AT_ONCE, &locations, |location| {
-            // A thread that has acted as one user cannot act as another.
-            let run =
-                std::thread::scope(|threads| threads.spawn(|| check.run(location, scope)).join());
-            run.unwrap_or_else(|_| Some(findings::unchecked(location, "the check has panicked")))
-        });
-        let mut runs: Vec<RunHealth> = runs.into_iter().flatten().collect();
-        runs.sort_by_key(|run| (std::cmp::Reverse(run.level), !run.is_running));
-        let mut lost: BTreeSet<String> = network.lost().into_iter().collect();
-        lost.extend(runs.iter().flat_map(|run| run.lost_nodes.clone()));
-        let now = self.clock.unix_ms();
-        findings.extend(findings::of_certificates(&certificates, now));
-        let is_new =
-            |new: &Finding| runs.iter().flat_map(|run| &run.findings).all(|it| it.text != new.text);
-        findings.extend(findings::of_silent_nodes(&locked(&check.silent)).filter(is_new));
-        let levels = runs.iter().map(|run| run.level).chain(findings.iter().map(|one| one.level));
-        Health {
-            checked_unix_ms: now,
-            level: levels.max().unwrap_or_default(),
-            lost_nodes: lost.into_iter().collect(),
-            certificate_expires_unix_ms: network.certificate_expiry(),
-            findings,
-            runs,
-        }
+    }
+    locations.sort_by_key(run_id);
+    locations.dedup_by_key(|location| run_id(location));
+    let check = Check { node, network, alive: &alive, silent: Mutex::new(silent) };
+    check.expire_results(&replicas.locations(), is_periodic);
+    let runs = parallel_map(RUNS_AT_ONCE, &locations, |location| {
+        // A thread that has acted as one user cannot act as another.
+        let run = std::thread::scope(|threads| threads.spawn(|| check.run(location, scope)).join());
+        run.unwrap_or_else(|_| Some(findings::unchecked(location, "the check has panicked")))
+    });
+    let mut runs: Vec<RunHealth> = runs.into_iter().flatten().collect();
+    runs.sort_by_key(|run| (std::cmp::Reverse(run.level), !run.is_running));
+    let mut lost: BTreeSet<String> = network.lost().into_iter().collect();
+    lost.extend(runs.iter().flat_map(|run| run.lost_nodes.clone()));
+    let now = node.clock.unix_ms();
+    findings.extend(findings::of_certificates(&certificates, now));
+    let is_new =
+        |new: &Finding| runs.iter().flat_map(|run| &run.findings).all(|it| it.text != new.text);
+    findings.extend(findings::of_silent_nodes(&locked(&check.silent)).filter(is_new));
+    let levels = runs.iter().map(|run| run.level).chain(findings.iter().map(|one| one.level));
+    Health {
+        checked_unix_ms: now,
+        level: levels.max().unwrap_or_default(),
+        lost_nodes: lost.into_iter().collect(),
+        certificate_expires_unix_ms: network.certificate_expiry(),
+        findings,
+        runs,
     }
 }
 
-impl PeerService {
-    /// True on the leader's node and on the job's first live nodes. Others take over if few are left.
-    pub(super) fn is_monitor(&self, location: &RunLocation, alive: &[String]) -> bool {
-        let ram = MemoryTier::reader(&self.ram_dir(location));
-        let disk = DiskTier::reader(&self.home(location));
-        let Ok(Some(roster)) = Roster::newest(&[&ram, &disk]) else { return true };
-        let live = roster.nodes().filter(|node| alive.binary_search(node).is_ok());
-        let first: Vec<&String> = live.take(MONITORS).collect();
-        first.len() < MONITORS
-            || self.network.get().is_some_and(|network| first.contains(&&network.me()))
-            || self.hosted_of(location).any(|hosted| hosted.session.storage.config.leads())
-    }
+/// True on the leader's node and on the job's first live nodes. Others take over if few are left.
+pub(super) fn is_monitor(run: LocalRun<'_>, alive: &[String]) -> bool {
+    let ram = MemoryTier::reader(&run.ram_dir());
+    let disk = DiskTier::reader(&run.home());
+    let Ok(Some(roster)) = Roster::newest(&[&ram, &disk]) else { return true };
+    let live = roster.nodes().filter(|node| alive.binary_search(node).is_ok());
+    let first: Vec<&String> = live.take(MONITORS).collect();
+    first.len() < MONITORS
+        || run.node.network.get().is_some_and(|network| first.contains(&&network.me()))
+        || nodes::hosted_of(run).any(|hosted| hosted.session.storage.config.leads())
 }
 
 fn run_id(location: &RunLocation) -> RunId {
@@ -169,7 +162,7 @@ pub(super) fn alive(network: &dyn Network) -> Vec<String> {
 
 /// One check of several runs.
 struct Check<'a> {
-    service: &'a PeerService,
+    node: &'a NodeState,
     network: &'a Arc<dyn Network>,
     alive: &'a [String],
     /// Live nodes that could not be reached, with the reasons. Later runs do not wait for them again.
@@ -177,9 +170,9 @@ struct Check<'a> {
 }
 
 impl Check<'_> {
-    fn expire_results(&self, is_periodic: bool) {
-        let (in_ram, now) = (self.service.locations(), self.service.clock.monotonic());
-        let mut resting = locked(&self.service.health.resting);
+    fn expire_results(&self, in_ram: &[RunLocation], is_periodic: bool) {
+        let now = self.node.clock.monotonic();
+        let mut resting = locked(&self.node.health.resting);
         if !is_periodic || resting.alive != self.alive {
             *resting = RestingRuns { alive: self.alive.to_vec(), results: BTreeMap::new() };
         }
@@ -190,9 +183,9 @@ impl Check<'_> {
 
     /// `None` if the run is outside `scope`, or does not exist any more.
     fn run(&self, location: &RunLocation, scope: Scope) -> Option<RunHealth> {
-        let resting = &self.service.health.resting;
-        let checked = self.service.act_as(location).and_then(|()| {
-            if scope == Scope::Monitored && !self.service.is_monitor(location, self.alive) {
+        let resting = &self.node.health.resting;
+        let checked = self.node.act_as(location).and_then(|()| {
+            if scope == Scope::Monitored && !is_monitor(self.node.run(location), self.alive) {
                 return Ok(None);
             }
             if let Some((_, run)) = locked(resting).results.get(&run_id(location)) {
@@ -211,7 +204,7 @@ impl Check<'_> {
                 !run.is_running && run.level == Level::Ok && is_on_disks
             };
             if run.as_ref().is_none_or(is_resting) && locked(&self.silent).is_empty() {
-                let now = self.service.clock.monotonic();
+                let now = self.node.clock.monotonic();
                 locked(resting).results.insert(run_id(location), (now, run.clone()));
             }
             Ok(run)
@@ -238,15 +231,16 @@ impl Check<'_> {
     }
 
     fn assess(&self, location: &RunLocation) -> Result<Option<RunHealth>> {
-        let (service, network) = (self.service, self.network.clone());
-        let peers = Peers { network, location: location.clone(), cluster: service.cluster.clone() };
+        let network = self.network.clone();
+        let peers =
+            Peers { network, location: location.clone(), cluster: self.node.cluster.clone() };
         let mut silent = locked(&self.silent).clone();
         let asked: Vec<_> =
             self.alive.iter().filter(|n| !silent.contains_key(*n)).cloned().collect();
-        let begun = service.clock.monotonic();
+        let begun = self.node.clock.monotonic();
         let (inventory, failed) = Inventory::take_within(&peers, &asked, ANSWER_WITHIN);
         silent.extend(failed.into_iter().map(|(node, e)| (node, e.chain())));
-        if service.clock.monotonic() >= begun + ANSWER_WITHIN {
+        if self.node.clock.monotonic() >= begun + ANSWER_WITHIN {
             locked(&self.silent).extend(silent.clone());
         }
         let report = RunReport::collect(&peers, inventory.nodes());
@@ -261,7 +255,7 @@ impl Check<'_> {
             return Ok(Some(findings::without_nodes(location, pointer)));
         }
         if !report.is_running && (is_empty || inventory.is_deleted()) {
-            service.health.known.is_gone(location);
+            self.node.health.known.is_gone(location);
             return Ok(None);
         }
         let located = Located::find(&inventory, report.is_on_file_server)?;
@@ -271,7 +265,7 @@ impl Check<'_> {
         times.retain(|_, time| time.is_some());
         let mut survivor = |key: &Option<_>| {
             let key = key.as_ref()?;
-            let read = || service.saved_at(location, &inventory, key);
+            let read = || nodes::saved_at(self.node.run(location), &inventory, key);
             let saved_unix_ms = *times.entry(Clone::clone(key)).or_insert_with(read);
             Some(Survivor { step: key.step.0, attempt: key.attempt.number, saved_unix_ms })
         };
@@ -313,7 +307,7 @@ impl Check<'_> {
             silent: &silent,
             leaving: &self.network.leaving(),
             has_peers: self.alive.len() > 1,
-            now: service.clock.unix_ms(),
+            now: self.node.clock.unix_ms(),
         };
         run.findings = situation.findings();
         if let Some(finding) =

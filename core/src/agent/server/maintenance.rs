@@ -24,24 +24,24 @@ use crate::{
 impl AgentServer {
     /// Maintains all ranks until the agent stops.
     pub(super) fn maintain(self: &Arc<Self>) {
-        self.peer_service.recover_replicas();
-        RamManager::recover(&self.peer_service);
+        self.replicas.recover();
+        RamManager::recover(&self.replicas);
         let mut worked = true;
         let mut grace = Some(Deadline::after(&self.clock, LEFT_AFTER));
         while !self.is_ending() {
             let seen = self.node.changed.seen();
             if grace.is_none() {
                 self.node.has_recovered.store(true, Ordering::Release);
-                self.node.ram.check_idle_runs(&self.peer_service);
+                self.node.ram.check_idle_runs(&self.replicas);
             }
             if grace.take_if(|grace| grace.left(&self.clock).is_none()).is_some() {
                 self.recover_ranks();
             }
             self.recover_led_ranks();
-            self.peer_service.end_transfers();
-            self.peer_service.pass_on_removals();
-            self.peer_service.repair_ranks();
-            self.peer_service.ask_new_nodes();
+            self.node.transfers.end_expired();
+            self.node.removals.pass_on(&self.node);
+            self.repairs.start();
+            self.later_attempts.ask_new_nodes();
             self.node.check_disk_replicas();
             self.take_leave();
             self.node.hosted_ranks().iter().for_each(|hosted| self.node.health.known.note(hosted));

@@ -37,7 +37,7 @@ use self::{
     order::Reason,
     run::{Allocation, Assessment, Eviction},
 };
-use super::{NodeState, peers::PeerService};
+use super::{NodeState, replicas::Replicas};
 use crate::{
     cluster::{Peers, RunLocation},
     error::{Context, Result},
@@ -80,7 +80,7 @@ pub(super) struct RamManager {
     runs: Mutex<HashMap<RunKey, TrackedRun>>,
     /// Locked while a request evicts, so that two requests do not both evict for the same shortage.
     evicting: Mutex<()>,
-    service: OnceLock<Weak<PeerService>>,
+    replicas: OnceLock<Weak<Replicas>>,
 }
 
 /// A run that has a directory in the RAM tier.
@@ -120,7 +120,8 @@ impl TrackedRun {
 /// One run, as the manager knew it at one moment.
 #[derive(Clone, Debug)]
 struct RunMemory {
-    service: Arc<PeerService>,
+    node: Arc<NodeState>,
+    replicas: Arc<Replicas>,
     key: RunKey,
     location: RunLocation,
     ram_dir: PathBuf,
@@ -135,30 +136,26 @@ impl fmt::Display for RunMemory {
 }
 
 impl RunMemory {
-    fn new(service: &Arc<PeerService>, key: &RunKey, run: &TrackedRun) -> Self {
+    fn new(replicas: &Arc<Replicas>, key: &RunKey, run: &TrackedRun) -> Self {
         let (location, ram_dir) = (run.location.clone(), run.ram_dir.clone());
         let (active, writing) = (run.active, run.writing.clone());
-        Self { service: service.clone(), key: key.clone(), location, ram_dir, active, writing }
+        let (node, replicas) = (replicas.node.clone(), replicas.clone());
+        Self { node, replicas, key: key.clone(), location, ram_dir, active, writing }
     }
 
     fn act_as_user(&self) -> Result<()> {
-        self.service.act_as(&self.location)
+        self.node.act_as(&self.location)
     }
 
     fn peers(&self) -> Option<Peers> {
-        let network = self.service.network.get()?.clone();
-        Some(Peers {
-            network,
-            location: self.location.clone(),
-            cluster: self.service.cluster.clone(),
-        })
+        self.node.run(&self.location).peers().ok()
     }
 }
 
 /// Who asks for memory.
 #[derive(Clone, Debug)]
 pub(super) struct Requester {
-    service: Weak<PeerService>,
+    replicas: Weak<Replicas>,
     run: RunKey,
     /// True for a rank of this node, false for replicas and prefetched shards.
     is_session: bool,
@@ -166,18 +163,18 @@ pub(super) struct Requester {
 
 impl Evictor for Requester {
     fn make_room(&self, retry: &mut dyn FnMut() -> Option<Shortage>) -> Option<String> {
-        let service = self.service.upgrade()?;
+        let replicas = self.replicas.upgrade()?;
         let wait = if self.is_session { SESSION_WAIT } else { PEER_WAIT };
-        let (deadline, mut pause) = (Deadline::after(&service.clock, wait), RETRY_MIN);
+        let (deadline, mut pause) = (Deadline::after(&replicas.node.clock, wait), RETRY_MIN);
         let mut scope = Scope::Near;
         loop {
-            let left = service.ram.evict_for(&service, self, scope, retry)?;
+            let left = replicas.node.ram.evict_for(&replicas, self, scope, retry)?;
             let may_help = !left.last_copies.is_empty() && !left.is_copying && !left.is_pending;
-            match deadline.left(&service.clock) {
+            match deadline.left(&replicas.node.clock) {
                 Some(_) if scope == Scope::Near && (may_help || left.needs_all) => {
                     scope = Scope::All
                 }
-                Some(time) if left.is_pending => service.clock.pause(pause.min(time)),
+                Some(time) if left.is_pending => replicas.node.clock.pause(pause.min(time)),
                 _ => return left.into_sentence(),
             }
             pause = (2 * pause).min(RETRY_MAX);
@@ -207,13 +204,13 @@ impl Remainder {
 
 impl RamManager {
     /// Lets the manager reach the replicas.
-    pub(super) fn attach(&self, service: &Arc<PeerService>) {
-        let _ = self.service.set(Arc::downgrade(service));
+    pub(super) fn attach(&self, replicas: &Arc<Replicas>) {
+        let _ = self.replicas.set(Arc::downgrade(replicas));
     }
 
     pub(super) fn requester(&self, location: &RunLocation, is_session: bool) -> Requester {
-        let service = self.service.get().cloned().unwrap_or_default();
-        Requester { service, run: key_of(location), is_session }
+        let replicas = self.replicas.get().cloned().unwrap_or_default();
+        Requester { replicas, run: key_of(location), is_session }
     }
 
     /// Records that a run is active on this node.
@@ -246,11 +243,11 @@ impl RamManager {
     }
 
     /// Finds the runs that earlier agents have left in RAM.
-    pub(super) fn recover(service: &Arc<PeerService>) {
-        for dir in service.run_dirs() {
-            let service = service.clone();
+    pub(super) fn recover(replicas: &Arc<Replicas>) {
+        for dir in replicas.node.run_dirs() {
+            let replicas = replicas.clone();
             spawn(move || {
-                if let Err(e) = service.ram.track_dir(&service, &dir) {
+                if let Err(e) = replicas.node.ram.track_dir(&replicas.node, &dir) {
                     tracing::warn!("could not find the run of {}: {}", dir.display(), e.chain());
                 }
             });
@@ -271,9 +268,9 @@ impl RamManager {
     }
 
     /// Starts the checks of idle runs that are due, each on a thread of its own. Touches no disk.
-    pub(super) fn check_idle_runs(&self, service: &Arc<PeerService>) {
-        let (turn, pause_min) = turns(service);
-        let (now, entries) = (service.clock.monotonic(), service.rank_entries());
+    pub(super) fn check_idle_runs(&self, replicas: &Arc<Replicas>) {
+        let (turn, pause_min) = turns(&replicas.node);
+        let (now, entries) = (replicas.node.clock.monotonic(), replicas.node.rank_entries());
         let hosted: Vec<_> =
             entries.iter().filter_map(|((dir, _), entry)| Some((dir, entry.seen()?))).collect();
         for (key, run) in locked(&self.runs).iter_mut() {
@@ -288,12 +285,12 @@ impl RamManager {
                 Some(_) if is_first => (Scope::Local, Duration::ZERO),
                 _ => (Scope::All, turn),
             };
-            let is_due = now >= run.due(service.idle(), turn, pause_min);
+            let is_due = now >= run.due(replicas.node.idle(), turn, pause_min);
             if !is_due || run.records.is_some() || Arc::strong_count(&run.threads[0]) > 1 {
                 continue;
             }
             run.checked = Some(now);
-            let (memory, thread) = (RunMemory::new(service, key, run), run.threads[0].clone());
+            let (memory, thread) = (RunMemory::new(replicas, key, run), run.threads[0].clone());
             spawn(move || {
                 let _thread = thread;
                 if let Err(e) = memory.free_idle(scope) {
@@ -306,7 +303,7 @@ impl RamManager {
     /// Evicts in order, until `retry` reports no shortage. Then returns `None`.
     fn evict_for(
         &self,
-        service: &Arc<PeerService>,
+        replicas: &Arc<Replicas>,
         requester: &Requester,
         scope: Scope,
         retry: &mut dyn FnMut() -> Option<Shortage>,
@@ -314,14 +311,14 @@ impl RamManager {
         let _evicting = locked(&self.evicting);
         let mut shortage = retry()?;
         let (mut left, mut holdings) = (Remainder::default(), Vec::new());
-        for (memory, found) in self.assess(service, requester, scope, &shortage) {
+        for (memory, found) in self.assess(replicas, requester, scope, &shortage) {
             left.is_pending |= found.is_writing || self.may_await(&memory, found.awaits);
             left.is_copying |= found.is_copying;
             left.needs_all |= found.needs_all;
             left.last_copies.extend(found.last_copies(&memory));
             holdings.extend(found.holdings.into_iter().map(|holding| (memory.clone(), holding)));
         }
-        holdings.extend(self.records(service, &shortage));
+        holdings.extend(self.records(replicas, &shortage));
         // Before anything goes that exists nowhere else, wait for what is about to.
         let may_go = |reason: Reason| {
             reason != Reason::LastCopy && (!left.is_pending || reason < Reason::Fallback)
@@ -356,13 +353,13 @@ impl RamManager {
     /// What each run holds that counts for `shortage`. Leaves out runs that do not answer in time.
     fn assess(
         &self,
-        service: &Arc<PeerService>,
+        replicas: &Arc<Replicas>,
         requester: &Requester,
         scope: Scope,
         shortage: &Shortage,
     ) -> Vec<(RunMemory, Assessment)> {
         let (done, assessed) = mpsc::channel();
-        let (now, pause_min) = (service.clock.monotonic(), turns(service).1);
+        let (now, pause_min) = (replicas.node.clock.monotonic(), turns(&replicas.node).1);
         for (key, run) in locked(&self.runs).iter_mut() {
             let hangs = Arc::strong_count(&run.threads[1]) > 1;
             if hangs || run.records.is_some() || !shortage.counts(&run.ram_dir) {
@@ -373,7 +370,7 @@ impl RamManager {
             if scope == Scope::All {
                 run.asked_all = Some(now);
             }
-            let (memory, thread) = (RunMemory::new(service, key, run), run.threads[1].clone());
+            let (memory, thread) = (RunMemory::new(replicas, key, run), run.threads[1].clone());
             let (done, requester) = (done.clone(), requester.clone());
             spawn(move || {
                 let found = memory.assess(scope, Some(&requester));
@@ -385,14 +382,15 @@ impl RamManager {
             });
         }
         drop(done);
-        let deadline = Deadline::after(&service.clock, THREAD_WAIT);
-        std::iter::from_fn(|| assessed.recv_timeout(deadline.left(&service.clock)?).ok()).collect()
+        let deadline = Deadline::after(&replicas.node.clock, THREAD_WAIT);
+        std::iter::from_fn(|| assessed.recv_timeout(deadline.left(&replicas.node.clock)?).ok())
+            .collect()
     }
 
     /// Whether a request may wait for an attempt of this run to copy its shards. An attempt that has not
     /// done so in time makes no later request wait.
     fn may_await(&self, memory: &RunMemory, attempt: Option<u32>) -> bool {
-        let (mut runs, now) = (locked(&self.runs), memory.service.clock.monotonic());
+        let (mut runs, now) = (locked(&self.runs), memory.node.clock.monotonic());
         let Some((run, attempt)) = runs.get_mut(&memory.key).zip(attempt) else { return false };
         run.awaited.take_if(|(awaited, _)| *awaited != attempt);
         now < run.awaited.get_or_insert((attempt, now)).1 + SESSION_WAIT / 2
@@ -401,10 +399,10 @@ impl RamManager {
     /// The records of runs that have nothing else here, if they are enough to end the shortage.
     fn records(
         &self,
-        service: &Arc<PeerService>,
+        replicas: &Arc<Replicas>,
         shortage: &Shortage,
     ) -> Vec<(RunMemory, Allocation)> {
-        let (runs, now) = (locked(&self.runs), service.clock.monotonic());
+        let (runs, now) = (locked(&self.runs), replicas.node.clock.monotonic());
         let may_go = |run: &TrackedRun| {
             run.records.is_some()
                 && now >= run.active + RECORDS_FOR
@@ -414,7 +412,9 @@ impl RamManager {
         if found().filter_map(|(_, run)| run.records).sum::<u64>() < shortage.bytes {
             return Vec::new();
         }
-        found().map(|(key, run)| (RunMemory::new(service, key, run), Allocation::RECORDS)).collect()
+        found()
+            .map(|(key, run)| (RunMemory::new(replicas, key, run), Allocation::RECORDS))
+            .collect()
     }
 
     /// Runs `change`, unless the run has been active since `memory` was made. The run cannot become active

@@ -211,12 +211,8 @@ impl Connection {
                 wire::Request { from: READER.into(), site: Some(location.wire()), ask: Some(ask) };
             return on_own_thread(|| Ok(vec![self.host.answer(request)]));
         }
-        let answers = self.host.peer_service.peers_of(&location)?.ask_each_for(
-            READER,
-            nodes,
-            &ask,
-            ANSWER_WITHIN,
-        );
+        let answers =
+            self.host.node.run(&location).peers()?.ask_each_for(READER, nodes, &ask, ANSWER_WITHIN);
         Ok(answers.into_iter().map(reply_of).collect())
     }
 

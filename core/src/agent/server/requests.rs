@@ -233,7 +233,8 @@ impl Connection {
         let (start, nonce) = (convert::id(&open.start)?, convert::id(&open.nonce)?);
         let mut rank_entry = host.node.rank_entry(&config);
         let mut taken = rank_entry.lock_for_trainer();
-        while open.back.is_none() && host.node.is_being_removed(&config) && !self.is_over() {
+        while open.back.is_none() && host.node.removals.is_being_removed(&config) && !self.is_over()
+        {
             drop(taken);
             host.clock.pause(Duration::from_millis(50));
             rank_entry = host.node.rank_entry(&config);

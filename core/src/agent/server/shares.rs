@@ -70,7 +70,7 @@ impl AgentServer {
     /// How much of each share of a tier is in use, for all runs with ranks or replicas on this node. Blocks
     /// as long as a disk hangs.
     pub fn shares(&self, tier: TierKind) -> Vec<ShareView> {
-        let quotas = self.peer_service.locations();
+        let quotas = self.replicas.locations();
         let quotas = quotas.iter().flat_map(|location| self.node.quotas(location));
         let quotas: BTreeMap<String, Quota> = quotas
             .filter(|quota| quota.tier == tier)

@@ -147,10 +147,11 @@ impl AgentServer {
     pub fn peers(&self) -> Option<PeersView> {
         let network = self.node.network.get()?;
         let number = |n: usize| u64::try_from(n).unwrap_or(u64::MAX);
-        let replica_stores: Vec<_> = locked(&self.peer_service.replica_stores)
+        let replica_stores: Vec<_> = locked(&self.replicas.stores)
             .values()
             .map(|(_, replica_store)| replica_store.clone())
             .collect();
+        let counters = &self.node.transfers.counters;
         let sum = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         Some(PeersView {
             nodes_alive: number(network.nodes().len()),
@@ -159,10 +160,10 @@ impl AgentServer {
                 replica_stores.iter().map(|replica_store| replica_store.held().len()).sum(),
             ),
             held_bytes: replica_stores.iter().map(|replica_store| replica_store.bytes()).sum(),
-            received_bytes: sum(&self.peer_service.transfer_counters.received_bytes),
-            given_bytes: sum(&self.peer_service.transfer_counters.given_bytes),
-            healed_bytes: sum(&self.peer_service.transfer_counters.repaired_bytes),
-            offers_refused: sum(&self.peer_service.transfer_counters.offers_refused),
+            received_bytes: sum(&counters.received_bytes),
+            given_bytes: sum(&counters.given_bytes),
+            healed_bytes: sum(&counters.repaired_bytes),
+            offers_refused: sum(&counters.offers_refused),
         })
     }
 }

@@ -2,25 +2,27 @@
 //!
 //! The reports travel as JSON. An older agent refuses the request. Its shards count all the same.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tierkeep_proto::peer::{self as wire, reply::Answer};
 
 use super::{ANSWER_WITHIN, known_runs::RawLocation, run_id};
 use crate::{
-    agent::server::{peers::PeerService, rank::HostedRank},
+    agent::server::{
+        NodeState, local_run::LocalRun, rank::HostedRank, replicas::Replicas,
+        run_folders::runs_of_tenants,
+    },
     cluster::{
-        ChunkSink, Chunks, Network, Peers, RunLocation, Ticket,
+        Network, Peers, RunLocation,
         extension::Extension,
         inventory::{Inventory, PeersTier},
-        placement::Node,
         unexpected_answer,
     },
     error::{Error, ErrorKind, Result},
     format::{manifest::head::Head, paths::CheckpointKey},
     ids::Rank,
-    tier::{Source, Tier, TierKind, read_record},
+    tier::{Tier, TierKind, read_record},
     util::{failed_saves::FailedSaves, failed_saves::Stage, mount, sys},
 };
 
@@ -94,144 +96,95 @@ fn ask<'a, T: DeserializeOwned + Default>(
     })
 }
 
-impl PeerService {
-    pub(super) fn ask_nodes(
-        &self,
-        network: &Arc<dyn Network>,
-        nodes: &[String],
-    ) -> Vec<(String, Result<NodeReport>)> {
-        // Every request names a run, although this one is about none.
-        let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-        let location = RunLocation { destination: "/health".into(), uid, gid, groups: Vec::new() };
-        let peers = Peers { network: network.clone(), location, cluster: self.cluster.clone() };
-        ask(&peers, nodes, Some(NODE)).collect()
-    }
-
-    pub(in crate::agent::server) fn answer_health(
-        &self,
-        location: &RunLocation,
-        request: Option<&str>,
-    ) -> Result<String> {
-        let text = match request {
-            None => serde_json::to_string(&self.run_report(location)),
-            Some(NODE) => serde_json::to_string(&NodeReport {
-                certificate_expiry: self.network.get().and_then(|it| it.certificate_expiry()),
-                runs: self.known_locations().into_iter().map(RawLocation::of).collect(),
-            }),
-            Some(other) => {
-                return Err(Error::invalid(format!(
-                    "another agent requested an unknown type of status report, {other:?}: run the \
-                     same version of tierkeep on all nodes"
-                )));
-            }
-        };
-        text.map_err(|e| Error::Bug(format!("health: {e}")))
-    }
-
-    /// The runs that this node has or had a part of.
-    pub(in crate::agent::server) fn known_locations(&self) -> Vec<RunLocation> {
-        let alive = self.network.get().map(|it| super::alive(&**it)).unwrap_or_default();
-        let mut locations = [
-            self.locations(),
-            self.health.known.locations(&alive),
-            self.disk_replicas.locations(),
-            self.runs_of_tenants(),
-        ]
-        .concat();
-        locations.sort_by_key(run_id);
-        locations.dedup_by_key(|location| run_id(location));
-        locations
-    }
-
-    pub(super) fn hosted_of(
-        &self,
-        location: &RunLocation,
-    ) -> impl Iterator<Item = Arc<HostedRank>> {
-        self.hosted_ranks()
-            .into_iter()
-            .filter(|hosted| run_id(&hosted.location()) == run_id(location))
-    }
-
-    fn run_report(&self, location: &RunLocation) -> RunReport {
-        let mut report = RunReport::default();
-        let node = self.network.get().map_or_else(sys::host, |network| network.me());
-        for hosted in self.hosted_of(location) {
-            self.health.known.note(&hosted);
-            report.is_running |= hosted.has_live_trainer();
-            let Some((record, _)) = hosted.session.running() else { continue };
-            let (rank, attempt) = (hosted.session.storage.config.rank, record.attempt.number);
-            let failure =
-                |(stage, saves)| Failure { node: node.clone(), rank, attempt, stage, saves };
-            report.failures.extend(hosted.failed_saves().into_iter().map(failure));
-        }
-        if let Some(known) = self.health.known.get(location) {
-            (report.started_unix_ms, report.bucket) = (known.started_unix_ms, known.bucket);
-            report.uploads.extend(known.upload);
-            report.is_on_file_server = mount::is_on_file_server(&self.home(location));
-        }
-        report
-    }
-
-    /// When a checkpoint was saved: as a rank of this node remembers it, or from a manifest.
-    pub(super) fn saved_at(
-        &self,
-        location: &RunLocation,
-        inventory: &Arc<Inventory>,
-        key: &CheckpointKey,
-    ) -> Option<u64> {
-        self.hosted_of(location).find_map(|hosted| hosted.saved_at(key)).or_else(|| {
-            let name = key.manifest(Rank(*inventory.places(key).keys().next()?));
-            let read = |tier: &dyn Tier| read_record(tier, &name).ok();
-            let local = |kind| read(&*self.tier_of(location, kind)?);
-            let manifest = match self.network.get() {
-                Some(_) => PeersTier::both(inventory).iter().find_map(|tier| read(tier)),
-                None => [TierKind::Ram, TierKind::Disk].into_iter().find_map(local),
-            };
-            Some(Head::of(&manifest?).meta.saved_unix_ms).filter(|time| *time > 0)
-        })
-    }
-
-    pub(super) fn network_or_self(self: &Arc<Self>) -> Arc<dyn Network> {
-        self.network.get().cloned().unwrap_or_else(|| Arc::new(Loopback(self.clone())))
-    }
+pub(super) fn ask_nodes(
+    node: &NodeState,
+    network: &Arc<dyn Network>,
+    nodes: &[String],
+) -> Vec<(String, Result<NodeReport>)> {
+    // Every request names a run, although this one is about none.
+    let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+    let location = RunLocation { destination: "/health".into(), uid, gid, groups: Vec::new() };
+    let peers = Peers { network: network.clone(), location, cluster: node.cluster.clone() };
+    ask(&peers, nodes, Some(NODE)).collect()
 }
 
-/// A cluster of one, so that an agent without peers is checked by the same code.
-#[derive(Debug)]
-struct Loopback(Arc<PeerService>);
+pub(in crate::agent::server) fn answer(
+    replicas: &Replicas,
+    run: LocalRun<'_>,
+    request: Option<&str>,
+) -> Result<String> {
+    let text = match request {
+        None => serde_json::to_string(&run_report(run)),
+        Some(NODE) => serde_json::to_string(&NodeReport {
+            certificate_expiry: run.node.network.get().and_then(|it| it.certificate_expiry()),
+            runs: known_locations(replicas).into_iter().map(RawLocation::of).collect(),
+        }),
+        Some(other) => {
+            return Err(Error::invalid(format!(
+                "another agent requested an unknown type of status report, {other:?}: run the \
+                     same version of tierkeep on all nodes"
+            )));
+        }
+    };
+    text.map_err(|e| Error::Bug(format!("health: {e}")))
+}
 
-impl Network for Loopback {
-    fn me(&self) -> String {
-        sys::host()
-    }
+/// The runs that this node has or had a part of.
+pub(in crate::agent::server) fn known_locations(replicas: &Replicas) -> Vec<RunLocation> {
+    let node = &*replicas.node;
+    let alive = node.network.get().map(|it| super::alive(&**it)).unwrap_or_default();
+    let mut locations = [
+        replicas.locations(),
+        node.health.known.locations(&alive),
+        node.disk_replicas.locations(),
+        runs_of_tenants(node),
+    ]
+    .concat();
+    locations.sort_by_key(run_id);
+    locations.dedup_by_key(|location| run_id(location));
+    locations
+}
 
-    fn nodes(&self) -> Vec<Node> {
-        vec![Node { name: self.me(), domains: Vec::new() }]
-    }
+pub(super) fn hosted_of(run: LocalRun<'_>) -> impl Iterator<Item = Arc<HostedRank>> {
+    run.node
+        .hosted_ranks()
+        .into_iter()
+        .filter(move |hosted| run_id(&hosted.location()) == run_id(run.location))
+}
 
-    fn is_settled(&self) -> bool {
-        true
+fn run_report(run: LocalRun<'_>) -> RunReport {
+    let mut report = RunReport::default();
+    let node = run.node.network.get().map_or_else(sys::host, |network| network.me());
+    for hosted in hosted_of(run) {
+        run.node.health.known.note(&hosted);
+        report.is_running |= hosted.has_live_trainer();
+        let Some((record, _)) = hosted.session.running() else { continue };
+        let (rank, attempt) = (hosted.session.storage.config.rank, record.attempt.number);
+        let failure = |(stage, saves)| Failure { node: node.clone(), rank, attempt, stage, saves };
+        report.failures.extend(hosted.failed_saves().into_iter().map(failure));
     }
+    if let Some(known) = run.node.health.known.get(run.location) {
+        (report.started_unix_ms, report.bucket) = (known.started_unix_ms, known.bucket);
+        report.uploads.extend(known.upload);
+        report.is_on_file_server = mount::is_on_file_server(&run.home());
+    }
+    report
+}
 
-    fn lost(&self) -> Vec<String> {
-        Vec::new()
-    }
-
-    fn leaving(&self) -> std::collections::BTreeSet<String> {
-        Default::default()
-    }
-
-    fn ask(&self, _: &str, request: wire::Request, _: Duration) -> Result<wire::Reply> {
-        // The calling thread acts as the run's user already.
-        let location = RunLocation::of(request.site.unwrap_or_default())?;
-        Ok(wire::Reply { answer: Some(self.0.answer_one(&location, &request.from, request.ask)?) })
-    }
-
-    fn push(&self, _: &str, _: &Ticket, _: &dyn Source, _: &Chunks<'_>) -> Result<()> {
-        Err(Error::invalid("this agent has no peers: start it with --gossip"))
-    }
-
-    fn pull(&self, _: &str, _: &Ticket, _: &dyn ChunkSink, _: &Chunks<'_>) -> Result<()> {
-        Err(Error::invalid("this agent has no peers: start it with --gossip"))
-    }
+/// When a checkpoint was saved: as a rank of this node remembers it, or from a manifest.
+pub(super) fn saved_at(
+    run: LocalRun<'_>,
+    inventory: &Arc<Inventory>,
+    key: &CheckpointKey,
+) -> Option<u64> {
+    hosted_of(run).find_map(|hosted| hosted.saved_at(key)).or_else(|| {
+        let name = key.manifest(Rank(*inventory.places(key).keys().next()?));
+        let read = |tier: &dyn Tier| read_record(tier, &name).ok();
+        let local = |kind| read(&*run.tier(kind)?);
+        let manifest = match run.node.network.get() {
+            Some(_) => PeersTier::both(inventory).iter().find_map(|tier| read(tier)),
+            None => [TierKind::Ram, TierKind::Disk].into_iter().find_map(local),
+        };
+        Some(Head::of(&manifest?).meta.saved_unix_ms).filter(|time| *time > 0)
+    })
 }

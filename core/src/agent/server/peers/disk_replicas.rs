@@ -55,7 +55,7 @@ impl NodeState {
                 location.destination.display()
             ))
         })?;
-        run.answer(from, request, |newest| self.check_attempt(location, newest))
+        run.answer(from, request, |newest| self.removals.check_attempt(location, newest))
     }
 
     /// Starts the checks that are due, each on a thread of its own. Touches no disk.

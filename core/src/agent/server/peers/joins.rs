@@ -7,10 +7,11 @@
 
 use tierkeep_proto::peer::{self as wire, reply::Answer};
 
+use super::leader::Leader;
 use crate::{
-    agent::{protocol::convert, server::peers::PeerService},
+    agent::{protocol::convert, server::local_run::LocalRun},
     catalog::{attempt, nodes::Roster},
-    cluster::{RunLocation, decisions::claims::Claim, inventory::numbers, wire_key},
+    cluster::{decisions::claims::Claim, inventory::numbers, wire_key},
     error::{Error, Result},
     ids::Rank,
     session::{all_joined_name, start::KnownReplicas},
@@ -20,109 +21,97 @@ use crate::{
 /// costs two syncs.
 const CLAIM_FILES_MAX: u32 = 256;
 
-impl PeerService {
-    pub(super) fn admit(
-        &self,
-        location: &RunLocation,
-        joins: &wire::Joins,
-        is_older: bool,
-    ) -> Result<wire::Admitted> {
-        let (hosted, record) = self.leader(location, &joins.attempt)?;
-        if hosted.trainer().is_none() || hosted.has_lost_trainer(&self.clock) {
-            return Err(Error::NotFound {
-                what: format!("a running lead rank (usually rank 0) of {}", joins.attempt),
-            });
+pub(super) fn admit(
+    run: LocalRun<'_>,
+    joins: &wire::Joins,
+    is_older: bool,
+) -> Result<wire::Admitted> {
+    let leader = Leader { run, attempt: &joins.attempt };
+    let (hosted, record) = leader.find()?;
+    if hosted.trainer().is_none() || hosted.has_lost_trainer(&run.node.clock) {
+        return Err(Error::NotFound {
+            what: format!("a running lead rank (usually rank 0) of {}", joins.attempt),
+        });
+    }
+    let (storage, leading) = (&hosted.session.storage, hosted.session.leading());
+    let (attempt, world) = (&record.attempt, storage.config.world);
+    let (known, decisions) = (numbers(&joins.known)?, leader.decisions()?);
+    let mut claims = Vec::new();
+    for wire::Claim { rank, nonce, node } in &joins.claims {
+        if *rank >= world {
+            return Err(Error::invalid(format!(
+                "{} does not exist in a job of {world} ranks",
+                Rank(*rank)
+            )));
         }
-        let (storage, leading) = (&hosted.session.storage, hosted.session.leading());
-        let (attempt, world) = (&record.attempt, storage.config.world);
-        let (known, decisions) =
-            (numbers(&joins.known)?, self.local_decisions(location, &joins.attempt)?);
-        let mut claims = Vec::new();
-        for wire::Claim { rank, nonce, node } in &joins.claims {
-            if *rank >= world {
-                return Err(Error::invalid(format!(
-                    "{} does not exist in a job of {world} ranks",
-                    Rank(*rank)
-                )));
-            }
-            claims.push(Claim { rank: *rank, writer: convert::id(nonce)?, node, is_older });
-        }
-        let check = |claim: &Claim<'_>, is_granted: bool| {
-            let rank = Rank(claim.rank);
-            if !is_granted {
-                let why = format!(
-                    "another process has already joined {attempt} as {rank}: restart all ranks of the \
+        claims.push(Claim { rank: *rank, writer: convert::id(nonce)?, node, is_older });
+    }
+    let check = |claim: &Claim<'_>, is_granted: bool| {
+        let rank = Rank(claim.rank);
+        if !is_granted {
+            let why = format!(
+                "another process has already joined {attempt} as {rank}: restart all ranks of the \
                      job together"
-                );
-                return Err(Error::Fenced { why });
-            }
-            leading.add_node(claim.node);
-            match world <= CLAIM_FILES_MAX {
-                true => attempt::claim(&*storage.disk, attempt, rank, &claim.writer),
-                false => Ok(()),
-            }
-        };
-        let admission = |(claim, is_granted)| wire::Admission {
-            failure: check(claim, is_granted).err().as_ref().map(convert::failure),
-            holders: leading.elsewhere.holders.get(&claim.rank).cloned().unwrap_or_default(),
-            places: places(&leading.elsewhere, claim.rank),
-        };
-        let ranks = claims.iter().zip(decisions.claim(&claims)?).map(admission).collect();
-        if world > CLAIM_FILES_MAX && decisions.joined()? >= world as usize {
-            storage.disk.create(&all_joined_name(attempt), b"")?;
+            );
+            return Err(Error::Fenced { why });
         }
-        if Roster::is_due_at_once(&record) {
-            hosted.session.roster(attempt.number, &decisions)?;
+        leading.add_node(claim.node);
+        match world <= CLAIM_FILES_MAX {
+            true => attempt::claim(&*storage.disk, attempt, rank, &claim.writer),
+            false => Ok(()),
         }
-        let stored = hosted.session.stored_records()?;
-        let lacks =
-            stored.records.iter().filter(|(number, _)| known.binary_search(number).is_err());
-        let records = lacks.map(|(_, bytes)| bytes.clone()).collect();
-        Ok(wire::Admitted {
-            records: Some(wire::Records { records, joined: stored.joined.clone() }),
-            fallback: leading.elsewhere.fallback.as_ref().map(wire_key),
-            ranks,
-        })
+    };
+    let admission = |(claim, is_granted)| wire::Admission {
+        failure: check(claim, is_granted).err().as_ref().map(convert::failure),
+        holders: leading.elsewhere.holders.get(&claim.rank).cloned().unwrap_or_default(),
+        places: places(&leading.elsewhere, claim.rank),
+    };
+    let ranks = claims.iter().zip(decisions.claim(&claims)?).map(admission).collect();
+    if world > CLAIM_FILES_MAX && decisions.joined()? >= world as usize {
+        storage.disk.create(&all_joined_name(attempt), b"")?;
     }
+    if Roster::is_due_at_once(&record) {
+        hosted.session.roster(attempt.number, &decisions)?;
+    }
+    let stored = hosted.session.stored_records()?;
+    let lacks = stored.records.iter().filter(|(number, _)| known.binary_search(number).is_err());
+    let records = lacks.map(|(_, bytes)| bytes.clone()).collect();
+    Ok(wire::Admitted {
+        records: Some(wire::Records { records, joined: stored.joined.clone() }),
+        fallback: leading.elsewhere.fallback.as_ref().map(wire_key),
+        ranks,
+    })
+}
 
-    /// The same for one rank, as agents of release 0.1 ask.
-    pub(super) fn join(
-        &self,
-        location: &RunLocation,
-        from: &str,
-        join: wire::Join,
-    ) -> Result<Answer> {
-        let wire::Join { attempt, rank, nonce, known } = join;
-        let claims = vec![wire::Claim { rank, nonce, node: from.into() }];
-        let wire::Admitted { records, fallback, mut ranks } =
-            self.admit(location, &wire::Joins { attempt, known, claims }, true)?;
-        let wire::Admission { failure, holders, .. } = ranks.pop().unwrap_or_default();
-        Ok(failure
-            .map_or(Answer::Joined(wire::Joined { records, holders, fallback }), Answer::Failure))
-    }
+/// The same for one rank, as agents of release 0.1 ask.
+pub(super) fn join(run: LocalRun<'_>, from: &str, join: wire::Join) -> Result<Answer> {
+    let wire::Join { attempt, rank, nonce, known } = join;
+    let claims = vec![wire::Claim { rank, nonce, node: from.into() }];
+    let wire::Admitted { records, fallback, mut ranks } =
+        admit(run, &wire::Joins { attempt, known, claims }, true)?;
+    let wire::Admission { failure, holders, .. } = ranks.pop().unwrap_or_default();
+    Ok(failure.map_or(Answer::Joined(wire::Joined { records, holders, fallback }), Answer::Failure))
+}
 
-    pub(super) fn roster(&self, location: &RunLocation, roster: &wire::Roster) -> Result<Answer> {
-        let (hosted, record) = self.leader(location, &roster.attempt)?;
-        let decisions = self.local_decisions(location, &roster.attempt)?;
-        if roster.by_node {
-            return hosted.session.roster(record.attempt.number, &decisions).map(Answer::Ranks);
-        }
-        let mut ranks = Vec::new();
-        decisions.each_claim(|claim| {
-            ranks.push(wire::RankAt { rank: claim.rank, node: claim.node.into() })
-        })?;
-        Ok(Answer::Ranks(wire::Ranks { ranks, ..Default::default() }))
+pub(super) fn roster(run: LocalRun<'_>, roster: &wire::Roster) -> Result<Answer> {
+    let leader = Leader { run, attempt: &roster.attempt };
+    let (hosted, record) = leader.find()?;
+    let decisions = leader.decisions()?;
+    if roster.by_node {
+        return hosted.session.roster(record.attempt.number, &decisions).map(Answer::Ranks);
     }
+    let mut ranks = Vec::new();
+    decisions.each_claim(|claim| {
+        ranks.push(wire::RankAt { rank: claim.rank, node: claim.node.into() })
+    })?;
+    Ok(Answer::Ranks(wire::Ranks { ranks, ..Default::default() }))
+}
 
-    pub(super) fn holders(
-        &self,
-        location: &RunLocation,
-        holders: &wire::Holders,
-    ) -> Result<Answer> {
-        let (hosted, _) = self.leader(location, &holders.attempt)?;
-        let places = places(&hosted.session.leading().elsewhere, holders.rank);
-        Ok(Answer::Places(wire::Places { places }))
-    }
+pub(super) fn holders(run: LocalRun<'_>, holders: &wire::Holders) -> Result<Answer> {
+    let leader = Leader { run, attempt: &holders.attempt };
+    let (hosted, _) = leader.find()?;
+    let places = places(&hosted.session.leading().elsewhere, holders.rank);
+    Ok(Answer::Places(wire::Places { places }))
 }
 
 /// Where the shard of `rank` was when the leader chose the resume point.

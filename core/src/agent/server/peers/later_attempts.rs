@@ -14,16 +14,20 @@ use std::{
     time::Duration,
 };
 
-use super::PeerService;
 use crate::{
-    agent::server::health::alive,
+    agent::server::{
+        NodeState,
+        health::{alive, is_monitor, nodes::known_locations},
+        local_run::LocalRun,
+        replicas::Replicas,
+    },
     catalog::{
         attempt::{self, AttemptRecord, Attempts, StartInfo},
         pointer::Pointer,
         survey::survey,
     },
     cluster::{
-        Network, Peers, RunLocation,
+        Network, Peers,
         inventory::{Inventory, PeersTier},
     },
     error::Result,
@@ -38,49 +42,44 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(30);
 
 /// The live nodes that were asked since they appeared.
 #[derive(Debug, Default)]
-pub(super) struct AskedNodes(Mutex<Asked>);
-
-#[derive(Debug, Default)]
 struct Asked {
     nodes: BTreeSet<String>,
     /// `Duration::MAX` while a thread asks.
     next: Duration,
 }
 
-impl PeerService {
-    /// Stores `record` on this node's disk if it abandons steps of the run that the disk has.
-    pub(super) fn keep_rollback(
-        &self,
-        location: &RunLocation,
-        record: &AttemptRecord,
-        bytes: &[u8],
-    ) -> Result<()> {
-        if is_rollback(record) {
-            keep_later(&DiskTier::reader(&self.home(location)), record, bytes)?;
-        }
-        Ok(())
+#[derive(Debug)]
+pub(in crate::agent::server) struct LaterAttempts {
+    node: Arc<NodeState>,
+    replicas: Arc<Replicas>,
+    asked: Mutex<Asked>,
+}
+
+impl LaterAttempts {
+    pub(in crate::agent::server) fn new(replicas: Arc<Replicas>) -> Self {
+        Self { node: replicas.node.clone(), replicas, asked: Mutex::default() }
     }
 
     /// Asks the nodes that have appeared since the last call, on a thread of its own.
     pub(in crate::agent::server) fn ask_new_nodes(self: &Arc<Self>) {
-        let Some(network) = self.network.get().filter(|it| it.is_settled()).cloned() else {
+        let Some(network) = self.node.network.get().filter(|it| it.is_settled()).cloned() else {
             return;
         };
-        let (members, mut asked) = (self.cluster.members(&*network), locked(&self.asked.0));
+        let (members, mut asked) = (self.node.cluster.members(&*network), locked(&self.asked));
         asked.nodes.retain(|node| members.alive.contains(node));
         let new = members.neighbours().filter(|node| !asked.nodes.contains(*node));
         let new: Vec<String> = new.map(String::from).collect();
-        if new.is_empty() || self.clock.monotonic() < asked.next {
+        if new.is_empty() || self.node.clock.monotonic() < asked.next {
             return;
         }
         asked.nodes.extend(new.clone());
-        let host = self.clone();
+        let this = self.clone();
         let work = move || {
-            let silent = host.ask_for_all_runs(&network, &new);
-            let mut asked = locked(&host.asked.0);
+            let silent = this.ask_for_all_runs(&network, &new);
+            let mut asked = locked(&this.asked);
             asked.nodes.retain(|node| !silent.contains(node));
             let pause = if silent.is_empty() { PAUSE } else { PAUSE_AFTER_FAILURE };
-            asked.next = host.clock.monotonic() + pause;
+            asked.next = this.node.clock.monotonic() + pause;
         };
         match std::thread::Builder::new().name("tierkeep-ask".into()).spawn(work) {
             Ok(_) => asked.next = Duration::MAX,
@@ -91,14 +90,14 @@ impl PeerService {
     /// Returns the nodes that did not answer.
     fn ask_for_all_runs(&self, network: &Arc<dyn Network>, nodes: &[String]) -> BTreeSet<String> {
         let (alive, mut silent) = (alive(&**network), BTreeSet::new());
-        for location in self.known_locations() {
-            let (network, cluster) = (network.clone(), self.cluster.clone());
+        for location in known_locations(&self.replicas) {
+            let (network, cluster) = (network.clone(), self.node.cluster.clone());
             let peers = Peers { network, location, cluster };
             let ask = || {
-                self.act_as(&peers.location)?;
-                let is_over = self.live_ranks_of(&peers.location).is_empty();
-                match is_over && self.is_monitor(&peers.location, &alive) {
-                    true => self.learn_from(&peers, nodes),
+                self.node.act_as(&peers.location)?;
+                let run = self.node.run(&peers.location);
+                match run.live_ranks().is_empty() && is_monitor(run, &alive) {
+                    true => learn_from(&self.node, &peers, nodes),
                     false => Ok(Vec::new()),
                 }
             };
@@ -115,37 +114,44 @@ impl PeerService {
         }
         silent
     }
+}
 
-    /// Stores what `nodes` have of later attempts than this node's disk. Returns those that did not answer.
-    fn learn_from(&self, peers: &Peers, nodes: &[String]) -> Result<Vec<String>> {
-        let disk = DiskTier::reader(&self.home(&peers.location));
-        let Some(own) = newest_record(&disk)? else { return Ok(Vec::new()) };
-        let (inventory, silent) = Inventory::take(peers, nodes);
-        // Records may have come without their steps.
-        let saved = survey(&[&disk])?.iter().map(|found| found.key.attempt.number).max();
-        if inventory.newest_attempt() > saved {
-            let [rams, disks] = PeersTier::both(&inventory);
-            let attempts = Attempts::load(&[&disks, &rams])?;
-            if let Some(pointer) = pointer_after(own.run_id, saved, &attempts, &inventory)? {
-                pointer.keep(&disk)?;
-            }
-            for record in attempts.records() {
-                let number = record.attempt.number;
-                // A fresh start is no rollback if the nodes with the run's steps were away.
-                let is_meant =
-                    attempts.start_info(&record.attempt).is_some_and(|it| !it.took_newest);
-                let starts_over =
-                    is_meant && record.parent.is_none() && attempts.joined().contains(&number);
-                if number > own.attempt.number && (starts_over || is_rollback(record)) {
-                    let (_, bytes) = attempt::read(&[&disks, &rams], number)?;
-                    if keep_later(&disk, record, &bytes)? && starts_over {
-                        attempt::join_number(&disk, number)?;
-                    }
+/// Stores `record` on this node's disk if it abandons steps of the run that the disk has.
+pub(super) fn keep_rollback(run: LocalRun<'_>, record: &AttemptRecord, bytes: &[u8]) -> Result<()> {
+    if is_rollback(record) {
+        keep_later(&DiskTier::reader(&run.home()), record, bytes)?;
+    }
+    Ok(())
+}
+
+/// Stores what `nodes` have of later attempts than this node's disk. Returns those that did not answer.
+fn learn_from(node: &NodeState, peers: &Peers, nodes: &[String]) -> Result<Vec<String>> {
+    let disk = DiskTier::reader(&node.home(&peers.location));
+    let Some(own) = newest_record(&disk)? else { return Ok(Vec::new()) };
+    let (inventory, silent) = Inventory::take(peers, nodes);
+    // Records may have come without their steps.
+    let saved = survey(&[&disk])?.iter().map(|found| found.key.attempt.number).max();
+    if inventory.newest_attempt() > saved {
+        let [rams, disks] = PeersTier::both(&inventory);
+        let attempts = Attempts::load(&[&disks, &rams])?;
+        if let Some(pointer) = pointer_after(own.run_id, saved, &attempts, &inventory)? {
+            pointer.keep(&disk)?;
+        }
+        for record in attempts.records() {
+            let number = record.attempt.number;
+            // A fresh start is no rollback if the nodes with the run's steps were away.
+            let is_meant = attempts.start_info(&record.attempt).is_some_and(|it| !it.took_newest);
+            let starts_over =
+                is_meant && record.parent.is_none() && attempts.joined().contains(&number);
+            if number > own.attempt.number && (starts_over || is_rollback(record)) {
+                let (_, bytes) = attempt::read(&[&disks, &rams], number)?;
+                if keep_later(&disk, record, &bytes)? && starts_over {
+                    attempt::join_number(&disk, number)?;
                 }
             }
         }
-        Ok(silent.into_iter().map(|(node, _)| node).collect())
     }
+    Ok(silent.into_iter().map(|(name, _)| name).collect())
 }
 
 fn is_rollback(record: &AttemptRecord) -> bool {

@@ -1,17 +1,17 @@
 //! The status of a run over all nodes: which node has which step of each rank, and what would be left
 //! without one of the nodes.
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::path::PathBuf;
 
 use crate::{
     agent::server::{
         health::{alive, locate::Located, survival::survival},
-        peers::PeerService,
+        local_run::LocalRun,
+        replicas::Replicas,
     },
-    cluster::{Peers, RunLocation, inventory::Inventory},
-    error::{Error, Result},
+    cluster::inventory::Inventory,
+    error::Result,
     tier::TierKind,
-    util::notify::locked,
 };
 
 /// A run, as all nodes together have it.
@@ -42,49 +42,31 @@ pub struct Held {
     pub step: u64,
 }
 
-impl PeerService {
-    pub(super) fn across(&self) -> Vec<RunAcross> {
-        let locations = self.locations();
-        let all: Vec<_> = std::thread::scope(|scope| {
-            // Each run needs a thread of its own, which acts as the run's user.
-            let look = |location| scope.spawn(move || self.run_across(location));
-            let looks: Vec<_> = locations.iter().map(look).collect();
-            looks.into_iter().filter_map(|look| look.join().ok()).collect()
-        });
-        let warn_on_error =
-            |run: Result<_>| run.inspect_err(|e| tracing::warn!("{}", e.chain())).ok();
-        all.into_iter().filter_map(warn_on_error).collect()
-    }
+pub(super) fn across(replicas: &Replicas) -> Vec<RunAcross> {
+    let locations = replicas.locations();
+    let all: Vec<_> = std::thread::scope(|scope| {
+        // Each run needs a thread of its own, which acts as the run's user.
+        let look = |location| scope.spawn(move || run_across(replicas.node.run(location)));
+        let looks: Vec<_> = locations.iter().map(look).collect();
+        looks.into_iter().filter_map(|look| look.join().ok()).collect()
+    });
+    let warn_on_error = |run: Result<_>| run.inspect_err(|e| tracing::warn!("{}", e.chain())).ok();
+    all.into_iter().filter_map(warn_on_error).collect()
+}
 
-    /// The runs that have ranks or replicas on this node.
-    pub(in crate::agent::server) fn locations(&self) -> Vec<RunLocation> {
-        let mut locations: BTreeMap<(PathBuf, u32), RunLocation> = BTreeMap::new();
-        let mut add = |location: RunLocation| {
-            locations.entry((location.destination.clone(), location.uid)).or_insert(location);
-        };
-        self.hosted_ranks().iter().for_each(|hosted| add(hosted.location()));
-        locked(&self.replica_stores).values().for_each(|(location, _)| add(location.clone()));
-        locations.into_values().collect()
-    }
-
-    fn run_across(&self, location: &RunLocation) -> Result<RunAcross> {
-        let network = self.network.get();
-        let network = network
-            .ok_or_else(|| Error::invalid("this agent has no peers: start it with --gossip"))?;
-        self.act_as(location)?;
-        let cluster = self.cluster.clone();
-        let peers = Peers { network: network.clone(), location: location.clone(), cluster };
-        let (inventory, silent) = Inventory::take(&peers, &alive(&**network));
-        let claims = survival(&Located::find(&inventory, false)?.checkpoints, None);
-        let without = |node: &String| (node.clone(), claims.without(node).map(|key| key.step.0));
-        Ok(RunAcross {
-            destination: location.destination.clone(),
-            newest: claims.process.as_ref().map(|key| key.step.0),
-            held: held(&inventory),
-            without: inventory.nodes().iter().map(without).collect(),
-            trouble: silent.into_iter().map(|(node, e)| format!("{node}: {}", e.chain())).collect(),
-        })
-    }
+fn run_across(run: LocalRun<'_>) -> Result<RunAcross> {
+    let peers = run.peers()?;
+    run.node.act_as(run.location)?;
+    let (inventory, silent) = Inventory::take(&peers, &alive(&*peers.network));
+    let claims = survival(&Located::find(&inventory, false)?.checkpoints, None);
+    let without = |node: &String| (node.clone(), claims.without(node).map(|key| key.step.0));
+    Ok(RunAcross {
+        destination: run.location.destination.clone(),
+        newest: claims.process.as_ref().map(|key| key.step.0),
+        held: held(&inventory),
+        without: inventory.nodes().iter().map(without).collect(),
+        trouble: silent.into_iter().map(|(node, e)| format!("{node}: {}", e.chain())).collect(),
+    })
 }
 
 fn held(inventory: &Inventory) -> Vec<Held> {

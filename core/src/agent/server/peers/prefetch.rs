@@ -10,13 +10,14 @@
 //!   that, the prefetch writes nothing to the rank's slots any more.
 
 use std::{
+    collections::HashSet,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use crate::{
-    agent::server::peers::PeerService,
+    agent::server::{NodeState, replicas::Replicas},
     catalog::{
         attempt,
         commit::TierListing,
@@ -76,7 +77,19 @@ struct PrefetchTarget {
     ram: MemoryTier,
 }
 
-impl PeerService {
+#[derive(Debug)]
+pub(in crate::agent::server) struct Prefetcher {
+    node: Arc<NodeState>,
+    replicas: Arc<Replicas>,
+    /// Ranks that are expected on this node, and whose shards are being fetched.
+    ranks: Mutex<HashSet<(PathBuf, u32)>>,
+}
+
+impl Prefetcher {
+    pub(in crate::agent::server) fn new(replicas: Arc<Replicas>) -> Self {
+        Self { node: replicas.node.clone(), replicas, ranks: Mutex::default() }
+    }
+
     pub(super) fn prefetch(
         &self,
         destination: &Path,
@@ -84,16 +97,16 @@ impl PeerService {
         ranks: &[u32],
         within: Duration,
     ) -> Result<Prefetched> {
-        let network = self.network.get().cloned();
+        let network = self.node.network.get().cloned();
         let network = network
             .ok_or_else(|| Error::invalid("this agent has no peers: start it with --gossip"))?;
         let own = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         let (uid, gid) = user.unwrap_or(own);
         let location = RunLocation::new(destination.to_path_buf(), uid, gid, Vec::new())?;
-        let peers = Peers { network, location, cluster: self.cluster.clone() };
+        let peers = Peers { network, location, cluster: self.node.cluster.clone() };
         // `prefetch_as` makes its thread act as the run's user, so that thread must serve nobody else
         // later.
-        let deadline = Deadline::after(&self.clock, within);
+        let deadline = Deadline::after(&self.node.clock, within);
         std::thread::scope(|scope| {
             let work = scope.spawn(|| self.prefetch_as(&peers, ranks, &deadline));
             work.join().unwrap_or_else(|_| Err(Error::Bug("a prefetch panicked".into())))
@@ -101,13 +114,13 @@ impl PeerService {
     }
 
     fn prefetch_as(&self, peers: &Peers, ranks: &[u32], deadline: &Deadline) -> Result<Prefetched> {
-        self.act_as(&peers.location)?;
+        self.node.act_as(&peers.location)?;
         while !peers.network.is_settled() {
-            if deadline.left(&self.clock).is_none() {
+            if deadline.left(&self.node.clock).is_none() {
                 let who = "this agent has not discovered all of them yet";
                 return Err(deadline.passed("all agents of the cluster", who));
             }
-            self.clock.pause(LOOK);
+            self.node.clock.pause(LOOK);
         }
         let (chosen, silent) = self.choose(peers)?;
         let Some(chosen) = chosen else {
@@ -115,10 +128,10 @@ impl PeerService {
         };
         let one = |rank: &u32| {
             let place = (crate::config::real(&peers.location.destination), *rank);
-            locked(&self.prefetching).insert(place.clone());
+            locked(&self.ranks).insert(place.clone());
             let came = self.prefetch_one(peers, &chosen, Rank(*rank));
-            locked(&self.prefetching).remove(&place);
-            self.changed.notify();
+            locked(&self.ranks).remove(&place);
+            self.node.changed.notify();
             match came {
                 Ok(bytes) => RankPrefetched { rank: *rank, bytes, trouble: None },
                 Err(e) => RankPrefetched { rank: *rank, bytes: 0, trouble: Some(e.chain()) },
@@ -133,11 +146,11 @@ impl PeerService {
     fn choose(&self, peers: &Peers) -> Result<(Option<PrefetchTarget>, Vec<String>)> {
         let (remotes, silent) = list_all(peers);
         let silent = silent.into_iter().map(|(node, e)| format!("{node}: {}", e.chain())).collect();
-        let dir = self.ram_dir(&peers.location);
-        self.ram.touch(self, &peers.location);
-        let budget = self.budget(&peers.location, false)?;
+        let dir = self.node.ram_dir(&peers.location);
+        self.node.ram.touch(&self.node, &peers.location);
+        let budget = self.node.budget(&peers.location, false)?;
         let ram = MemoryTier::open(&dir, budget)?;
-        let disk = DiskTier::reader(&self.home(&peers.location));
+        let disk = DiskTier::reader(&self.node.home(&peers.location));
         let own: [&dyn Tier; 2] = [&ram, &disk];
         let answers = NodeAnswers::new(peers.clone(), Inventory::of_others(peers), &own)?;
         let (mut sources, inventory) = (answers.sources(), answers.inventory.clone());
@@ -162,7 +175,7 @@ impl PeerService {
     /// Fetches the shard of one rank. Returns the bytes that were fetched.
     fn prefetch_one(&self, peers: &Peers, chosen: &PrefetchTarget, rank: Rank) -> Result<u64> {
         let PrefetchTarget { key, run_id, remotes, inventory, ram } = chosen;
-        let disk = DiskTier::reader(&self.home(&peers.location));
+        let disk = DiskTier::reader(&self.node.home(&peers.location));
         for tier in [ram as &dyn Tier, &disk] {
             if TierListing::of(tier, key)?.manifests.contains(&rank) {
                 return Ok(0);
@@ -179,7 +192,7 @@ impl PeerService {
             return Err(Error::NotFound { what: format!("{rank}'s shard of {key}") });
         };
         let holders: Vec<_> = good.iter().map(|copy| remotes[copy.tier].clone()).collect();
-        let (_, replica_store) = self.replica_store(&peers.location, rank)?;
+        let (_, replica_store) = self.replicas.store(&peers.location, rank)?;
         // This replica has no owner yet. If the rank does not come to this node, its owner releases the
         // replica later.
         let offered = replica_store.offer(key, first.bytes.to_vec(), None, None)?;
@@ -195,19 +208,15 @@ impl PeerService {
 
     /// Called when a rank comes to this node. Waits for a prefetch of its shard to end, for at most
     /// `within`.
-    pub(in crate::agent::server) fn wait_for_prefetch(
-        &self,
-        place: &(PathBuf, u32),
-        within: Duration,
-    ) {
-        let deadline = Deadline::after(&self.clock, within);
+    pub(in crate::agent::server) fn wait_for(&self, place: &(PathBuf, u32), within: Duration) {
+        let deadline = Deadline::after(&self.node.clock, within);
         loop {
-            let seen = self.changed.seen();
-            if !locked(&self.prefetching).contains(place) {
+            let seen = self.node.changed.seen();
+            if !locked(&self.ranks).contains(place) {
                 return;
             }
-            let Some(left) = deadline.left(&self.clock) else { return };
-            self.changed.wait(seen, left);
+            let Some(left) = deadline.left(&self.node.clock) else { return };
+            self.node.changed.wait(seen, left);
         }
     }
 }

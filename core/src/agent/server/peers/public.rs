@@ -1,12 +1,21 @@
-//! The public methods of [`AgentServer`] that its `PeerService` implements.
+//! The public methods of [`AgentServer`] for other agents and for the status of the cluster.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
 use tierkeep_proto::peer as wire;
 
-use super::{Outgoing, leader::Listener, overview::RunAcross, prefetch::Prefetched};
+use super::{
+    leader::Listener,
+    loopback::Loopback,
+    overview::{self, RunAcross},
+    prefetch::Prefetched,
+};
 use crate::{
-    agent::server::AgentServer,
+    agent::server::{
+        AgentServer,
+        health::{self, Health, Scope},
+        transfers::Outgoing,
+    },
     cluster::{IncomingShard, Ticket},
     error::Result,
 };
@@ -28,7 +37,7 @@ impl AgentServer {
     /// # Errors
     /// There is no such transfer, or it has ended.
     pub fn incoming(&self, ticket: &Ticket) -> Result<Arc<IncomingShard>> {
-        self.peer_service.incoming(ticket)
+        self.node.transfers.incoming(ticket)
     }
 
     /// The file that is read under this ticket.
@@ -36,7 +45,7 @@ impl AgentServer {
     /// # Errors
     /// There is no such transfer, or it has ended.
     pub fn outgoing(&self, ticket: &Ticket) -> Result<Arc<Outgoing>> {
-        self.peer_service.outgoing(ticket)
+        self.node.transfers.outgoing(ticket)
     }
 
     /// Fetches the shards that `ranks` of the run at `destination` would resume from. `user`: the user
@@ -51,13 +60,23 @@ impl AgentServer {
         ranks: &[u32],
         within: Duration,
     ) -> Result<Prefetched> {
-        self.peer_service.prefetch(destination, user, ranks, within)
+        self.prefetcher.prefetch(destination, user, ranks, within)
     }
 
     /// The runs that have ranks or replicas on this node, as all nodes together have them. Asks every
     /// live agent.
     #[must_use]
     pub fn across(&self) -> Vec<RunAcross> {
-        self.peer_service.across()
+        overview::across(&self.replicas)
+    }
+
+    /// Checks the runs in `scope`, for which it asks all live agents. A check that `is_periodic` may reuse
+    /// results for runs that are only on disks.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn health(&self, scope: Scope, is_periodic: bool) -> Health {
+        let loopback = || Arc::new(Loopback(self.peer_service.clone())) as _;
+        let network = self.node.network.get().cloned().unwrap_or_else(loopback);
+        health::check(&self.replicas, &network, scope, is_periodic)
     }
 }

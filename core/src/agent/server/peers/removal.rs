@@ -23,11 +23,10 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tierkeep_proto::peer::request::Ask;
 
-use super::PeerService;
 use crate::{
     agent::{
         protocol::query::{Query, Removal, decode, encode},
-        server::NodeState,
+        server::{NodeState, local_run::LocalRun, replicas::Replicas},
     },
     catalog::{attempt::Attempts, pointer::Pointer},
     cluster::{RunLocation, convert::record_of, key_of},
@@ -121,35 +120,31 @@ impl Removals {
             .flat_map(|it| it.removal.attempts.clone())
             .collect()
     }
-}
 
-impl NodeState {
     /// Begins or ends a hold. When this returns, a trainer has its rank or will wait. The calling thread acts
     /// as the run's owner.
-    pub(super) fn hold_starts(&self, location: &RunLocation, id: Id, is_on: bool) {
-        let (dir, now) = (real(&location.destination), self.clock.monotonic());
-        let ended = locked(&self.removals.held).extract_if(.., |hold| hold.1 == id).next();
+    pub(super) fn hold_starts(&self, run: LocalRun<'_>, id: Id, is_on: bool) {
+        let (dir, now) = (real(&run.location.destination), run.node.clock.monotonic());
+        let ended = locked(&self.held).extract_if(.., |hold| hold.1 == id).next();
         ended.into_iter().for_each(|(.., gate)| gate.open());
         if is_on {
-            let gate = Gate::close(&self.home(location), &self.ram_dir(location));
-            locked(&self.removals.held).push((dir.clone(), id, now + HELD_MAX, gate));
-            let ranks = self.rank_entries().into_iter().filter(|(place, _)| place.0 == dir);
+            let gate = Gate::close(&run.home(), &run.ram_dir());
+            locked(&self.held).push((dir.clone(), id, now + HELD_MAX, gate));
+            let ranks = run.node.rank_entries().into_iter().filter(|(place, _)| place.0 == dir);
             ranks.for_each(|(_, entry)| drop(entry.lock_for_trainer()));
         }
     }
 
-    /// Whether a job that starts with this run has to wait for `tierkeep rm`.
-    pub(in crate::agent::server) fn is_being_removed(&self, config: &Config) -> bool {
-        let dir = real(&config.destination);
-        Gate::is_closed(config) || locked(&self.removals.held).iter().any(|hold| hold.0 == dir)
-    }
-
     /// Refuses a request that would store a part of a removed run.
-    pub(super) fn check_not_removed(&self, location: &RunLocation, ask: &Ask) -> Result<()> {
-        let removed = self.removals.of(location);
+    pub(super) fn check_not_removed(&self, run: LocalRun<'_>, ask: &Ask) -> Result<()> {
+        let removed = self.of(run.location);
         // A job may have resumed one of these attempts from the bucket or a backup.
-        let is_over =
-            || self.cluster.led(location).is_none_or(|led| removed.contains(&led.record.attempt));
+        let is_over = || {
+            run.node
+                .cluster
+                .led(run.location)
+                .is_none_or(|led| removed.contains(&led.record.attempt))
+        };
         let is_removed = match ask {
             _ if removed.is_empty() => false,
             Ask::Offer(offer) => {
@@ -163,47 +158,42 @@ impl NodeState {
             }
             _ => false,
         };
-        if is_removed { Err(was_removed(location)) } else { Ok(()) }
+        if is_removed { Err(was_removed(run.location)) } else { Ok(()) }
     }
 
     /// The same for a node whose disk has no newer attempt than `newest`.
     pub(super) fn check_attempt(&self, location: &RunLocation, newest: AttemptRef) -> Result<()> {
-        if self.removals.of(location).contains(&newest) {
-            Err(was_removed(location))
-        } else {
-            Ok(())
-        }
+        if self.of(location).contains(&newest) { Err(was_removed(location)) } else { Ok(()) }
     }
-}
 
-fn was_removed(location: &RunLocation) -> Error {
-    Error::Fenced {
-        why: format!("{} was removed with `tierkeep rm`", location.destination.display()),
+    /// Whether a job that starts with this run has to wait for `tierkeep rm`.
+    pub(in crate::agent::server) fn is_being_removed(&self, config: &Config) -> bool {
+        let dir = real(&config.destination);
+        Gate::is_closed(config) || locked(&self.held).iter().any(|hold| hold.0 == dir)
     }
-}
 
-impl PeerService {
     /// The calling thread acts as the agent.
     pub(super) fn remove(
         &self,
-        location: &RunLocation,
+        replicas: &Replicas,
+        run: LocalRun<'_>,
         removal: &Removal,
         is_late: bool,
     ) -> Result<()> {
-        let _removing = locked(&self.removals.removing);
+        let _removing = locked(&self.removing);
         let id = Id::random()?;
-        let removed = self.as_owner(location, || {
-            if is_late && !self.has_missed(location, removal)? {
-                self.removals.add(location, removal);
+        let removed = run.as_owner(|| {
+            if is_late && !has_missed(run, removal)? {
+                self.add(run.location, removal);
                 return Ok(());
             }
             // A late removal comes without a hold.
-            self.hold_starts(location, id, true);
-            let deleted = self.delete_run(location, removal);
-            self.hold_starts(location, id, false);
+            self.hold_starts(run, id, true);
+            let deleted = self.delete_run(replicas, run, removal);
+            self.hold_starts(run, id, false);
             deleted
         });
-        if let Err(e) = self.removals.store() {
+        if let Err(e) = self.store() {
             tracing::warn!(
                 "could not record which runs were removed, so the agent will forget them when it \
                  restarts: {}",
@@ -213,90 +203,60 @@ impl PeerService {
         removed
     }
 
-    /// Whether this node still has the run as it was before `removal`.
-    fn has_missed(&self, location: &RunLocation, removal: &Removal) -> Result<bool> {
-        let (home, ram_dir) = (self.home(location), self.ram_dir(location));
-        let disk = DiskTier::reader(&home);
-        let newest = match Attempts::load(&[&disk, &MemoryTier::reader(&ram_dir)])?.newest() {
-            Some(record) => Some(record.attempt),
-            None => Pointer::newest(&[&disk], |_| true)?.pop().map(|at| at.checkpoint.attempt),
-        };
-        if !newest.is_some_and(|newest| removal.attempts.contains(&newest)) {
-            return Ok(false);
-        }
-        let steps = entries(&home)
-            .chain(entries(&ram_dir))
-            .filter(|(name, _)| parse_step_dir(name).is_some());
-        let files =
-            steps.chain(entries(&home.join(ATTEMPTS)).filter(|(name, _)| name.ends_with(".json")));
-        let changed = files.filter_map(|(_, path)| fs::metadata(path).ok());
-        let changed = changed
-            .map(|meta| (meta.ctime() * 1000 + meta.ctime_nsec() / 1_000_000).unsigned_abs());
-        let is_unchanged = changed.max() <= Some(removal.unix_ms);
-        if !is_unchanged {
-            tracing::info!(
-                "{} was removed on other nodes, but has changed on this node since then, so this \
-                 node keeps it",
-                home.display()
-            );
-        }
-        Ok(is_unchanged)
-    }
-
-    fn delete_run(&self, location: &RunLocation, removal: &Removal) -> Result<()> {
-        let (dir, home, ram_dir) =
-            (real(&location.destination), self.home(location), self.ram_dir(location));
+    fn delete_run(&self, replicas: &Replicas, run: LocalRun<'_>, removal: &Removal) -> Result<()> {
+        let (dir, home, ram_dir) = (real(&run.location.destination), run.home(), run.ram_dir());
         let in_use = || Error::Shared {
             kind: ErrorKind::Fenced,
-            message: format!("a job uses {}: stop it first", location.destination.display()),
+            message: format!("a job uses {}: stop it first", run.location.destination.display()),
         };
-        let mut ranks = self.rank_entries();
+        let mut ranks = run.node.rank_entries();
         ranks.retain(|(place, _)| place.0 == dir);
         let mut taken: Vec<_> = ranks.iter().map(|(_, entry)| entry.lock_for_trainer()).collect();
-        if self.is_in_use(location) {
+        if run.is_in_use() {
             return Err(in_use());
         }
         for slot in &mut taken {
-            slot.take_if(|hosted| hosted.who.uid == location.uid)
+            slot.take_if(|hosted| hosted.who.uid == run.location.uid)
                 .inspect(|hosted| hosted.end(CloseMode::Now));
         }
         drop(taken);
-        ranks.iter().for_each(|(place, entry)| self.forget(place, entry));
+        ranks.iter().for_each(|(place, entry)| run.node.forget(place, entry));
         // A job may run without this agent. The ranks that have just ended had locks here too.
         if !held_locks(&home.join("_locks")).is_empty() {
             return Err(in_use());
         }
-        self.removals.add(location, removal);
-        let stores = locked(&self.replica_stores).clone().into_iter();
-        for (place, _) in stores.filter(|(place, (of, _))| place.0 == dir && of.uid == location.uid)
+        self.add(run.location, removal);
+        let stores = locked(&replicas.stores).clone().into_iter();
+        for (place, _) in
+            stores.filter(|(place, (of, _))| place.0 == dir && of.uid == run.location.uid)
         {
-            self.release_replicas(&place, &ram_dir);
+            replicas.release(&place, &ram_dir);
         }
-        self.disk_replicas.remove(location)?;
-        self.cluster.forget(location);
-        self.ram.forget(location);
-        tracing::info!("removing {}", location.destination.display());
+        run.node.disk_replicas.remove(run.location)?;
+        run.node.cluster.forget(run.location);
+        run.node.ram.forget(run.location);
+        tracing::info!("removing {}", run.location.destination.display());
         // A job's own agents end with it, so they cannot pass the removal on later.
-        let last = removal.attempts.last().filter(|_| self.job.is_some());
+        let last = removal.attempts.last().filter(|_| run.node.job.is_some());
         removal::delete_files(&home, &ram_dir, last)?;
-        self.end_transfers_of_deleted_files();
+        run.node.transfers.end_for_deleted_files();
         Ok(())
     }
 
     /// Ends expired holds. Passes removals on to the successors that lack them, on a thread of its own.
-    pub(in crate::agent::server) fn pass_on_removals(self: &Arc<Self>) {
-        locked(&self.removals.held).retain(|(_, _, until, _)| self.clock.monotonic() < *until);
-        let (mut due, mut known) = (locked(&self.removals.due), locked(&self.removals.known));
-        known.retain(|it| self.clock.unix_ms().abs_diff(it.removal.unix_ms) < REMEMBERED_MS);
-        let Some(network) = self.network.get().filter(|_| !known.is_empty()) else { return };
-        let (members, me) = (self.cluster.members(&**network), network.me());
-        let (before, after): (Vec<_>, Vec<_>) = members.alive.iter().partition(|node| **node <= me);
-        let others = after.into_iter().chain(before).filter(|node| **node != me);
+    pub(in crate::agent::server) fn pass_on(&self, node: &Arc<NodeState>) {
+        locked(&self.held).retain(|(_, _, until, _)| node.clock.monotonic() < *until);
+        let (mut due, mut known) = (locked(&self.due), locked(&self.known));
+        known.retain(|it| node.clock.unix_ms().abs_diff(it.removal.unix_ms) < REMEMBERED_MS);
+        let Some(network) = node.network.get().filter(|_| !known.is_empty()) else { return };
+        let (members, me) = (node.cluster.members(&**network), network.me());
+        let (before, after): (Vec<_>, Vec<_>) = members.alive.iter().partition(|name| **name <= me);
+        let others = after.into_iter().chain(before).filter(|name| **name != me);
         let successors: BTreeSet<String> = others.take(SUCCESSORS).cloned().collect();
         let mut work = Vec::new();
         for it in known.iter_mut() {
-            it.informed.retain(|node| successors.contains(node));
-            if it.informed != successors && self.clock.monotonic() >= *due {
+            it.informed.retain(|name| successors.contains(name));
+            if it.informed != successors && node.clock.monotonic() >= *due {
                 let (destination, (uid, gid, groups)) = (it.destination.clone(), it.user.clone());
                 let nodes = Vec::from_iter(&successors - &it.informed);
                 work.push((
@@ -309,13 +269,13 @@ impl PeerService {
         if work.is_empty() {
             return;
         }
-        let service = self.clone();
+        let node = node.clone();
         let pass_on = move || {
-            let failed = work
-                .iter()
-                .filter(|(location, removal, nodes)| !service.inform(location, removal, nodes));
+            let failed = work.iter().filter(|(location, removal, nodes)| {
+                !node.removals.inform(node.run(location), removal, nodes)
+            });
             let pause = if failed.count() > 0 { RETRY_AFTER } else { Duration::ZERO };
-            *locked(&service.removals.due) = service.clock.monotonic() + pause;
+            *locked(&node.removals.due) = node.clock.monotonic() + pause;
         };
         if std::thread::Builder::new().name("tierkeep-remove".into()).spawn(pass_on).is_ok() {
             *due = Duration::MAX;
@@ -323,21 +283,54 @@ impl PeerService {
     }
 
     /// True if all `nodes` have taken the removal.
-    fn inform(&self, location: &RunLocation, removal: &Removal, nodes: &[String]) -> bool {
+    fn inform(&self, run: LocalRun<'_>, removal: &Removal, nodes: &[String]) -> bool {
         let query = Query::Remove { removal: removal.clone(), is_late: true };
-        let answers = self
-            .peers_of(location)
-            .and_then(|peers| query.ask::<()>(&peers, nodes))
-            .unwrap_or_default();
+        let answers =
+            run.peers().and_then(|peers| query.ask::<()>(&peers, nodes)).unwrap_or_default();
         let informed = Vec::from_iter(
             nodes.iter().zip(answers).filter_map(|(node, it)| it.ok().map(|()| node)),
         );
-        for it in locked(&self.removals.known)
+        for it in locked(&self.known)
             .iter_mut()
-            .filter(|it| it.is_of(location) && it.removal == *removal)
+            .filter(|it| it.is_of(run.location) && it.removal == *removal)
         {
             it.informed.extend(informed.iter().copied().cloned());
         }
         informed.len() == nodes.len()
+    }
+}
+
+/// Whether this node still has the run as it was before `removal`.
+fn has_missed(run: LocalRun<'_>, removal: &Removal) -> Result<bool> {
+    let (home, ram_dir) = (run.home(), run.ram_dir());
+    let disk = DiskTier::reader(&home);
+    let newest = match Attempts::load(&[&disk, &MemoryTier::reader(&ram_dir)])?.newest() {
+        Some(record) => Some(record.attempt),
+        None => Pointer::newest(&[&disk], |_| true)?.pop().map(|at| at.checkpoint.attempt),
+    };
+    if !newest.is_some_and(|newest| removal.attempts.contains(&newest)) {
+        return Ok(false);
+    }
+    let steps =
+        entries(&home).chain(entries(&ram_dir)).filter(|(name, _)| parse_step_dir(name).is_some());
+    let files =
+        steps.chain(entries(&home.join(ATTEMPTS)).filter(|(name, _)| name.ends_with(".json")));
+    let changed = files.filter_map(|(_, path)| fs::metadata(path).ok());
+    let changed =
+        changed.map(|meta| (meta.ctime() * 1000 + meta.ctime_nsec() / 1_000_000).unsigned_abs());
+    let is_unchanged = changed.max() <= Some(removal.unix_ms);
+    if !is_unchanged {
+        tracing::info!(
+            "{} was removed on other nodes, but has changed on this node since then, so this \
+                 node keeps it",
+            home.display()
+        );
+    }
+    Ok(is_unchanged)
+}
+
+fn was_removed(location: &RunLocation) -> Error {
+    Error::Fenced {
+        why: format!("{} was removed with `tierkeep rm`", location.destination.display()),
     }
 }

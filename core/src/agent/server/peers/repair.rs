@@ -12,12 +12,17 @@
 //! - No replica of the rank is deleted to make room, neither here nor on the node that receives one.
 //! - The search for such ranks touches no disk. The repair does, on a thread of its own.
 
-use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, HashMap},
+    path::PathBuf,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use crate::{
-    agent::server::peers::PeerService,
+    agent::server::{NodeState, replicas::Replicas},
     cluster::{
         Peers, RunLocation,
         replica::ReplicaStore,
@@ -43,7 +48,7 @@ const ASKED_MAX: usize = 3;
 
 /// The repair of one rank whose node is lost.
 #[derive(Debug)]
-pub(in crate::agent::server) struct Repair {
+struct Repair {
     /// When the next try may start.
     next: Duration,
     /// The other nodes that have a replica. Set as soon as there are enough.
@@ -59,28 +64,47 @@ struct LostRank {
     owner: ReplicaOwner,
 }
 
-impl PeerService {
+/// The ranks of lost nodes whose replicas this node has to repair.
+#[derive(Debug)]
+pub(in crate::agent::server) struct Repairs {
+    node: Arc<NodeState>,
+    replicas: Arc<Replicas>,
+    ranks: Mutex<HashMap<(PathBuf, u32), Repair>>,
+    /// The thread that repairs holds a clone, so that there is only one such thread.
+    token: Arc<()>,
+}
+
+impl Repairs {
+    pub(in crate::agent::server) fn new(replicas: Arc<Replicas>) -> Self {
+        Self {
+            node: replicas.node.clone(),
+            replicas,
+            ranks: Mutex::default(),
+            token: Arc::default(),
+        }
+    }
+
     /// Finds ranks whose nodes are lost, and repairs their replicas on a thread of its own. Only one
     /// such thread runs at a time.
-    pub(in crate::agent::server) fn repair_ranks(self: &Arc<Self>) {
-        let Some(network) = self.network.get().filter(|network| network.is_settled()) else {
+    pub(in crate::agent::server) fn start(self: &Arc<Self>) {
+        let Some(network) = self.node.network.get().filter(|network| network.is_settled()) else {
             return;
         };
-        if Arc::strong_count(&self.repair_token) > 1 {
+        if Arc::strong_count(&self.token) > 1 {
             return; // A repair is running.
         }
-        let members = self.cluster.members(&**network);
+        let members = self.node.cluster.members(&**network);
         let lost_ranks = self.lost_ranks(&members.alive, &members.staying);
         if lost_ranks.is_empty() {
             return;
         }
-        let (host, turn) = (self.clone(), self.repair_token.clone());
+        let (this, turn) = (self.clone(), self.token.clone());
         let work = move || {
             let _turn = turn;
             for lost_rank in &lost_ranks {
-                if !host.is_led_elsewhere(lost_rank, &members.alive) || host.lacks_ranks(lost_rank)
+                if !this.is_led_elsewhere(lost_rank, &members.alive) || this.lacks_ranks(lost_rank)
                 {
-                    host.repair_rank(lost_rank);
+                    this.repair_rank(lost_rank);
                 }
             }
         };
@@ -91,11 +115,11 @@ impl PeerService {
 
     /// The ranks whose next try is due, newest step first.
     fn lost_ranks(&self, alive: &BTreeSet<String>, staying: &BTreeSet<String>) -> Vec<LostRank> {
-        let now = self.clock.monotonic();
-        let mut repairs = locked(&self.repairs);
+        let now = self.node.clock.monotonic();
+        let mut repairs = locked(&self.ranks);
         let mut due = Vec::new();
         let mut known = BTreeSet::new();
-        for (place, (location, replica_store)) in locked(&self.replica_stores).iter() {
+        for (place, (location, replica_store)) in locked(&self.replicas.stores).iter() {
             let lost = |owner: &ReplicaOwner| owner.replicas > 0 && !alive.contains(&owner.node);
             let Some(owner) = replica_store.owner().filter(lost) else { continue };
             let is_replaced = self.has_new_leader(place, location, &owner, alive) == Some(true)
@@ -138,7 +162,7 @@ impl PeerService {
         owner: &ReplicaOwner,
         alive: &BTreeSet<String>,
     ) -> Option<bool> {
-        let led = self.cluster.led_at(&place.0, location.uid)?;
+        let led = self.node.cluster.led_at(&place.0, location.uid)?;
         Some(led.record.attempt.number > owner.attempt && alive.contains(&led.node))
     }
 
@@ -147,11 +171,9 @@ impl PeerService {
     fn is_led_elsewhere(&self, lost_rank: &LostRank, alive: &BTreeSet<String>) -> bool {
         let LostRank { place, location, owner, .. } = lost_rank;
         let led = || self.has_new_leader(place, location, owner, alive);
-        let Some(network) = self.network.get().filter(|_| led().is_none()) else {
+        let Some(peers) = self.node.run(location).peers().ok().filter(|_| led().is_none()) else {
             return led() == Some(true);
         };
-        let (network, cluster) = (network.clone(), self.cluster.clone());
-        let peers = Peers { network, location: location.clone(), cluster };
         for node in peers.others().iter().take(ASKED_MAX) {
             if let Err(e) = ask_who_leads(&peers, &node.name) {
                 tracing::debug!(
@@ -171,24 +193,21 @@ impl PeerService {
         location: &RunLocation,
         store: &ReplicaStore,
     ) -> bool {
-        let parent = self.cluster.led_at(&place.0, location.uid).and_then(|led| led.record.parent);
+        let parent =
+            self.node.cluster.led_at(&place.0, location.uid).and_then(|led| led.record.parent);
         parent.is_some_and(|parent| store.held().contains(&parent.key()))
     }
 
     /// Whether the newest attempt resumes from a step that is held for `lost`, and still waits for ranks.
     fn lacks_ranks(&self, lost: &LostRank) -> bool {
         let LostRank { place, location, replica_store, .. } = lost;
-        let Some((network, led)) =
-            self.network.get().zip(self.cluster.led_at(&place.0, location.uid))
-        else {
-            return false;
-        };
+        let Ok(peers) = self.node.run(location).peers() else { return false };
+        let Some(led) = peers.cluster.led_at(&place.0, location.uid) else { return false };
         let savers = led.record.savers.len();
         if savers == 1 || !self.holds_resumed(place, location, replica_store) {
             return false;
         }
-        let (network, cluster) = (network.clone(), self.cluster.clone());
-        let peers = Peers { network, location: location.clone(), cluster };
+
         let ask = Ask::Roster(wire::Roster { attempt: led.record.attempt.dir(), by_node: true });
         match peers.ask_leader(&led.node, ask) {
             // An older agent names the node of each rank.
@@ -200,7 +219,7 @@ impl PeerService {
     fn repair_rank(&self, lost_rank: &LostRank) {
         let LostRank { place, location, replica_store, owner } = lost_rank;
         let (run, rank) = (location.destination.display(), Rank(place.1));
-        let repaired = self.act_as(location).and_then(|()| self.send_replicas(lost_rank));
+        let repaired = self.node.act_as(location).and_then(|()| self.send_replicas(lost_rank));
         match repaired {
             Ok(copies) if copies.len() >= owner.replicas => {
                 let all: Vec<&str> = copies.iter().map(String::as_str).collect();
@@ -211,7 +230,7 @@ impl PeerService {
                     owner.node,
                     all.join(" and ")
                 );
-                let mut repairs = locked(&self.repairs);
+                let mut repairs = locked(&self.ranks);
                 if let Some(one) = repairs.get_mut(place) {
                     one.copies = Some(copies);
                 }
@@ -231,9 +250,8 @@ impl PeerService {
     fn send_replicas(&self, lost_rank: &LostRank) -> Result<BTreeSet<String>> {
         let LostRank { place, location, replica_store, owner } = lost_rank;
         let rank = Rank(place.1);
-        let Some(network) = self.network.get() else { return Ok(BTreeSet::new()) };
-        let (network, cluster) = (network.clone(), self.cluster.clone());
-        let peers = Peers { network, location: location.clone(), cluster };
+        let Ok(peers) = self.node.run(location).peers() else { return Ok(BTreeSet::new()) };
+
         let held = replica_store.held();
         let mut first = None;
         for key in &held {
@@ -279,7 +297,7 @@ impl PeerService {
             manifest: &bytes,
             payload: &manifest.payload,
             source: &*source,
-            arrived: &|bytes| add(&self.transfer_counters.repaired_bytes, bytes),
+            arrived: &|bytes| add(&self.node.transfers.counters.repaired_bytes, bytes),
             attempt: owner.attempt,
             replicas: owner.replicas,
             owner: Some(&owner.node),

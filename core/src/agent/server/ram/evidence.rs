@@ -107,7 +107,7 @@ impl Evidence {
             runs_on: BTreeMap::new(),
             is_on_two_disks: false,
             earlier,
-            disk: DiskTier::reader(&run.service.home(&run.location)),
+            disk: DiskTier::reader(&run.node.home(&run.location)),
             is_bucket_only: run.location.destination.to_str().is_some_and(is_url),
             others: None,
         };

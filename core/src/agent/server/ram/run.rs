@@ -116,7 +116,7 @@ impl RunMemory {
 
     /// The ranks of this node, with or without a trainer.
     pub(super) fn sessions(&self) -> Vec<Arc<HostedRank>> {
-        let entries = self.service.rank_entries().into_iter();
+        let entries = self.node.rank_entries().into_iter();
         let of_run = entries.filter(|((dir, _), _)| *dir == self.key.0);
         of_run.filter_map(|(_, entry)| entry.seen()).filter(|at| at.who.uid == self.key.1).collect()
     }
@@ -126,23 +126,23 @@ impl RunMemory {
         let holdings = self.assess(scope, None)?.holdings.into_iter();
         for holding in holdings.filter(|holding| holding.reason.goes_when_idle()) {
             // A new job may have started while the other nodes were asked.
-            if self.service.ram.if_unchanged(self, |_| ()).is_some() {
+            if self.node.ram.if_unchanged(self, |_| ()).is_some() {
                 self.evict(&holding)?;
             }
         }
-        self.service.drop_empty_stores();
+        self.replicas.drop_empty_stores();
         Ok(())
     }
 
     /// Finds what the run holds, with its places in the eviction order. Without `requester` the run is idle.
     pub(super) fn assess(&self, scope: Scope, requester: Option<&Requester>) -> Result<Assessment> {
         self.act_as_user()?;
-        let (service, history) = (&self.service, self.history());
+        let (replicas, history) = (&self.replicas, self.history());
         let number = history.number();
         self.hand_over(|attempt| attempt < number);
         let (live, gone): (Vec<_>, Vec<_>) =
             self.sessions().into_iter().partition(|hosted| hosted.trainer().is_some());
-        let mut stores = service.adopt_stores(&self.location, !live.is_empty())?;
+        let mut stores = replicas.adopt_stores(&self.location, !live.is_empty())?;
         let is_own = requester.is_some_and(|requester| requester.run == self.key);
         // A live job's replicas need no question to other nodes, unless some may give way to the job itself.
         let is_current = |owner: &ReplicaOwner| owner.attempt >= number;
@@ -167,7 +167,7 @@ impl RunMemory {
             Evidence::gather(self, history, (scope, requester.is_some()), &stores, &parity)?;
         if evidence.is_deleted && !gone.is_empty() {
             self.hand_over(|_| true); // A flush would create the directory again.
-            stores = service.adopt_stores(&self.location, !live.is_empty())?;
+            stores = replicas.adopt_stores(&self.location, !live.is_empty())?;
         }
 
         let is_copying = is_own && evidence.is_copy_pending();
@@ -197,7 +197,7 @@ impl RunMemory {
             let sent_in = owner.as_ref().map_or(0, |owner| owner.attempt);
             let holder = Holder::Store(rank, store.clone(), owner);
             if !is_live {
-                service.end_stalled_arrivals(&(self.key.0.clone(), rank));
+                self.node.transfers.end_stalled_arrivals(&(self.key.0.clone(), rank));
                 let holder = holder.clone();
                 found.holdings.push(Allocation { reason: Reason::Empty, key: None, holder });
             }
@@ -297,7 +297,7 @@ impl RunMemory {
     /// The newest attempt, from the records in RAM and from the leader's announcement.
     fn history(&self) -> History {
         let stored = Attempts::load(&[&self.ram()]).ok().and_then(|all| all.newest().cloned());
-        let led = self.service.cluster.led(&self.location).map(|led| led.record.clone());
+        let led = self.node.cluster.led(&self.location).map(|led| led.record.clone());
         let newest = match (stored, led) {
             (Some(stored), Some(led))
                 if led.run_id == stored.run_id && led.attempt.number > stored.attempt.number =>
@@ -313,7 +313,7 @@ impl RunMemory {
     fn hand_over(&self, is_over: impl Fn(u32) -> bool) {
         for hosted in self.sessions() {
             let place = (self.key.0.clone(), hosted.session.storage.config.rank);
-            self.service.leave_to_replicas(&self.location, &place, &is_over);
+            self.replicas.leave_to_replicas(&self.location, &place, &is_over);
         }
     }
 
@@ -340,13 +340,13 @@ impl RunMemory {
 
     /// Notes if only records are left, so that the run is not checked any more.
     fn note_if_empty(&self) -> Result<()> {
-        if self.service.has_ranks_of(&self.location)? || !parity::held(&self.ram())?.is_empty() {
+        if self.replicas.has_ranks_of(&self.location)? || !parity::held(&self.ram())?.is_empty() {
             return Ok(());
         }
         let bytes = bytes_below(&self.ram_dir).at("count the files below", &self.ram_dir)?;
         // A trainer without an agent may use the directory at any time.
         let is_ours = bytes > 0 && !self.ram_dir.join(LIVE).exists();
-        self.service.ram.if_unchanged(self, |runs| match runs.get_mut(&self.key) {
+        self.node.ram.if_unchanged(self, |runs| match runs.get_mut(&self.key) {
             Some(run) if is_ours => run.records = Some(bytes),
             _ => drop(runs.remove(&self.key)),
         });
@@ -356,7 +356,7 @@ impl RunMemory {
     /// Frees `holding`, unless it has come into use since it was assessed. If it has to go to disk first and
     /// cannot, returns why it stays.
     pub(super) fn evict(&self, holding: &Allocation) -> Result<Eviction> {
-        let (service, key, mut reason) = (&self.service, holding.key.as_ref(), holding.reason);
+        let (key, mut reason) = (holding.key.as_ref(), holding.reason);
         // The session itself decides about its slots.
         if reason.needs_disk() && !matches!(holding.holder, Holder::Session(_)) {
             let Ok(_writing) = self.writing.try_lock() else { return Ok(Eviction::Writing) };
@@ -384,10 +384,10 @@ impl RunMemory {
                     runs.remove(&self.key);
                     std::fs::remove_dir_all(&self.ram_dir).at("delete", &self.ram_dir)
                 };
-                service.ram.if_unchanged(self, remove).transpose()?.is_some()
+                self.node.ram.if_unchanged(self, remove).transpose()?.is_some()
             }
         };
-        service.end_transfers_of_deleted_files();
+        self.node.transfers.end_for_deleted_files();
         let why = reason.text();
         if is_freed && reason.may_lose_step() {
             tracing::warn!("{self}: freed {holding}, which may be its last copy, because {why}");
@@ -404,18 +404,18 @@ impl RunMemory {
                 "parity data is stored in RAM only, and cannot be written to disk",
             ));
         };
-        let (home, rank) = (self.service.home(&self.location), Rank(*rank));
+        let (home, rank) = (self.node.home(&self.location), Rank(*rank));
         // A write would create the directory of a deleted run again.
         if self.location.destination.to_str().is_some_and(is_url) || !home.exists() {
             return Err(Error::invalid("the run has no directory on this node's disk"));
         }
-        let quotas = self.service.disk_quotas(&self.location);
+        let quotas = self.node.disk_quotas(&self.location);
         let disk = node_disk::writer(&home)?.within(quotas);
         spill_shard(Arc::new(self.ram()), &disk, key, rank)
     }
 
     fn evict_slot(&self, rank: u32, key: Option<&CheckpointKey>, reason: Reason) -> Result<bool> {
-        let Some(entry) = self.service.entry_at(&(self.key.0.clone(), rank)) else {
+        let Some(entry) = self.node.entry_at(&(self.key.0.clone(), rank)) else {
             return Ok(false);
         };
         // No trainer takes the rank while the entry is locked.

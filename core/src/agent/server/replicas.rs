@@ -13,16 +13,16 @@
 //!   reads it as that user.
 
 use std::{
+    collections::{BTreeMap, HashMap},
     os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Mutex},
 };
 
 use tierkeep_proto::peer as wire;
 
-use super::Transfer;
+use super::{NodeState, rank::HostedRank, recover};
 use crate::{
-    agent::server::{peers::PeerService, rank::HostedRank, recover},
     catalog::survey::{CheckpointListing, survey},
     cluster::{
         RunLocation,
@@ -38,24 +38,45 @@ use crate::{
     util::{lock, notify::locked},
 };
 
-impl PeerService {
+/// The run that a rank of another node belongs to, and the replicas that this node holds for that rank.
+type RemoteRank = (RunLocation, Arc<ReplicaStore>);
+
+#[derive(Debug)]
+pub(super) struct Replicas {
+    pub(super) node: Arc<NodeState>,
+    /// By the run's directory and the rank.
+    pub(super) stores: Mutex<HashMap<(PathBuf, u32), RemoteRank>>,
+}
+
+impl Replicas {
+    /// The runs that have ranks or replicas on this node.
+    pub(super) fn locations(&self) -> Vec<RunLocation> {
+        let mut locations: BTreeMap<(PathBuf, u32), RunLocation> = BTreeMap::new();
+        let mut add = |location: RunLocation| {
+            locations.entry((location.destination.clone(), location.uid)).or_insert(location);
+        };
+        self.node.hosted_ranks().iter().for_each(|hosted| add(hosted.location()));
+        locked(&self.stores).values().for_each(|(location, _)| add(location.clone()));
+        locations.into_values().collect()
+    }
+
     /// Whether this agent owns the rank.
     fn owns(&self, place: &(PathBuf, u32)) -> bool {
-        let rank_entry = self.entry_at(place);
+        let rank_entry = self.node.entry_at(place);
         // A rank that another thread is opening or closing counts as owned.
         rank_entry
             .is_some_and(|rank_entry| rank_entry.try_lock().is_none_or(|taken| taken.is_some()))
     }
 
     /// The store for replicas of a rank of another node. Creates it if there is none.
-    pub(in crate::agent::server) fn replica_store(
+    pub(super) fn store(
         &self,
         location: &RunLocation,
         rank: Rank,
     ) -> Result<((PathBuf, u32), Arc<ReplicaStore>)> {
         let place = (crate::config::real(&location.destination), rank.0);
-        self.ram.touch(self, location);
-        let newest = self.cluster.led(location).map(|led| led.record.attempt.number);
+        self.node.ram.touch(&self.node, location);
+        let newest = self.node.cluster.led(location).map(|led| led.record.attempt.number);
         self.leave_to_replicas(location, &place, &|attempt| Some(attempt) < newest);
         self.open_store(location, place)
     }
@@ -66,8 +87,8 @@ impl PeerService {
         place: (PathBuf, u32),
     ) -> Result<((PathBuf, u32), Arc<ReplicaStore>)> {
         let (rank, ram_dir, budget) =
-            (Rank(place.1), self.ram_dir(location), self.budget(location, false)?);
-        let mut replica_stores = locked(&self.replica_stores);
+            (Rank(place.1), self.node.ram_dir(location), self.node.budget(location, false)?);
+        let mut replica_stores = locked(&self.stores);
         if self.owns(&place) {
             return Err(Error::Fenced {
                 why: format!(
@@ -93,12 +114,13 @@ impl PeerService {
 
     /// All stores of a run, with their ranks. First gives a store to the files that nobody owns. With
     /// `has_trainer`, a payload without a manifest may be one that a restore is writing.
-    pub(in crate::agent::server) fn adopt_stores(
+    pub(super) fn adopt_stores(
         &self,
         location: &RunLocation,
         has_trainer: bool,
     ) -> Result<Vec<(u32, Arc<ReplicaStore>)>> {
-        let (dir, ram_dir) = (crate::config::real(&location.destination), self.ram_dir(location));
+        let (dir, ram_dir) =
+            (crate::config::real(&location.destination), self.node.ram_dir(location));
         let ram = MemoryTier::reader(&ram_dir);
         let found = survey(&[&ram])?;
         self.drop_empty_stores();
@@ -108,11 +130,11 @@ impl PeerService {
             let is_written = has_trainer
                 && listings
                     .any(|at| at.payloads.contains_key(&rank) && !at.manifests.contains(&rank));
-            let is_hosted = self.entry_at(&place).is_some_and(|entry| entry.seen().is_some());
-            if is_hosted || is_written || self.may_reconnect(location, rank) {
+            let is_hosted = self.node.entry_at(&place).is_some_and(|entry| entry.seen().is_some());
+            if is_hosted || is_written || self.node.may_reconnect(location, rank) {
                 continue;
             }
-            let known = locked(&self.replica_stores).get(&place).map(|(_, store)| store.clone());
+            let known = locked(&self.stores).get(&place).map(|(_, store)| store.clone());
             if let Some(store) = known {
                 // A restore may have fetched this rank's shard for another rank.
                 let has = |at: &&CheckpointListing| at.listings[0].manifests.contains(&rank);
@@ -120,7 +142,7 @@ impl PeerService {
                     store.adopt_again()?;
                 }
             } else if !lock::live_lock(&ram_dir, rank).exists()
-                && !lock::is_held(&lock::rank_lock(&self.home(location), rank))?
+                && !lock::is_held(&lock::rank_lock(&self.node.home(location), rank))?
             {
                 match self.open_store(location, place) {
                     Ok(_) | Err(Error::Fenced { .. }) => {} // The rank may have come meanwhile.
@@ -128,73 +150,36 @@ impl PeerService {
                 }
             }
         }
-        let stores = locked(&self.replica_stores);
+        let stores = locked(&self.stores);
         let of_run =
             stores.iter().filter(|(place, (of, _))| place.0 == dir && of.uid == location.uid);
         Ok(of_run.map(|(place, (_, store))| (place.1, store.clone())).collect())
     }
 
-    /// Checks that the slots which live ranks of this node have yet to create still fit. A replica can go to
-    /// another node, and a slot cannot.
-    pub(super) fn check_room_for_own_slots(&self, location: &RunLocation) -> Result<()> {
-        let missing = |hosted: &Arc<HostedRank>| {
-            let storage = &hosted.session.storage;
-            let (bytes, made) = (storage.pool.bytes(), storage.pool.inodes().len() as u64);
-            let is_saving = storage.config.saves() && hosted.trainer().is_some();
-            let to_make = (storage.config.slots as u64).saturating_sub(made);
-            let needs_memory = is_saving && storage.pool.budget().overflow().is_none();
-            bytes.checked_div(made).filter(|_| needs_memory).map_or(0, |size| size * to_make)
-        };
-        match self.hosted_ranks().iter().map(missing).sum() {
-            0 => Ok(()),
-            bytes => {
-                let budget = self.budget(location, false)?.with_quotas(Arc::default());
-                budget.check(bytes, "the remaining slots of this node's own ranks")
-            }
-        }
-    }
-
-    /// The bytes of the budget that a run can have: what other live jobs on this node need is left out.
-    pub(super) fn room_for(&self, location: &RunLocation) -> Result<u64> {
-        let ram_dir = self.ram_dir(location);
-        let needs = |hosted: &Arc<HostedRank>| {
-            let storage = &hosted.session.storage;
-            let size = storage.pool.bytes().checked_div(storage.pool.inodes().len() as u64)?;
-            let is_other = hosted.trainer().is_some() && storage.config.ram_dir() != ram_dir;
-            is_other.then(|| {
-                size * (storage.config.slots + storage.config.replica_slots() * storage.replicas())
-                    as u64
-            })
-        };
-        let others = self.hosted_ranks().iter().filter_map(needs).sum();
-        let budget = self.budget(location, false)?;
-        Ok(budget.within_quotas(budget.capacity()?.saturating_sub(others)))
-    }
-
     /// Forgets the stores that have no memory, unless a request is using them.
-    pub(in crate::agent::server) fn drop_empty_stores(&self) {
+    pub(super) fn drop_empty_stores(&self) {
         let is_used = |store: &Arc<ReplicaStore>| Arc::strong_count(store) > 1 || store.bytes() > 0;
-        locked(&self.replica_stores).retain(|_, (_, store)| is_used(store));
+        locked(&self.stores).retain(|_, (_, store)| is_used(store));
     }
 
     /// Whether the run has a session, a store or a shard on this node.
-    pub(in crate::agent::server) fn has_ranks_of(&self, location: &RunLocation) -> Result<bool> {
+    pub(super) fn has_ranks_of(&self, location: &RunLocation) -> Result<bool> {
         let dir = crate::config::real(&location.destination);
-        let has_store = locked(&self.replica_stores).keys().any(|place| place.0 == dir);
+        let has_store = locked(&self.stores).keys().any(|place| place.0 == dir);
         Ok(has_store
-            || self.rank_entries().iter().any(|(place, _)| place.0 == dir && self.owns(place))
-            || !ranks_in(&MemoryTier::reader(&self.ram_dir(location)))?.is_empty())
+            || self.node.rank_entries().iter().any(|(place, _)| place.0 == dir && self.owns(place))
+            || !ranks_in(&MemoryTier::reader(&self.node.ram_dir(location)))?.is_empty())
     }
 
     /// Ends the session of a rank whose trainer is dead, if its attempt `is_over`. Its shards stay, and
     /// become replicas.
-    pub(in crate::agent::server) fn leave_to_replicas(
+    pub(super) fn leave_to_replicas(
         &self,
         location: &RunLocation,
         place: &(PathBuf, u32),
         is_over: &dyn Fn(u32) -> bool,
     ) {
-        let Some(rank_entry) = self.entry_at(place) else { return };
+        let Some(rank_entry) = self.node.entry_at(place) else { return };
         rank_entry.end_recovery_if(is_over);
         let has_ended = |hosted: &HostedRank| {
             let running = hosted.session.running();
@@ -207,7 +192,7 @@ impl PeerService {
         // If another thread is opening or closing the rank, it has a trainer.
         let Some(mut taken) = rank_entry.try_lock() else { return };
         let Some(hosted) = taken.clone().filter(|hosted| has_ended(hosted)) else { return };
-        hosted.check_trainer(&self.clock);
+        hosted.check_trainer(&self.node.clock);
         if hosted.trainer().is_some() {
             return; // The trainer finds out about the newer attempt itself.
         }
@@ -221,31 +206,26 @@ impl PeerService {
         );
         *taken = None;
         drop(taken);
-        self.forget(place, &rank_entry);
+        self.node.forget(place, &rank_entry);
     }
 
     /// Called when the rank itself comes to this node. Its replicas here become its own shards.
-    pub(in crate::agent::server) fn release_replicas(
-        &self,
-        place: &(PathBuf, u32),
-        ram_dir: &Path,
-    ) {
-        let replica_store = locked(&self.replica_stores).remove(place);
+    pub(super) fn release(&self, place: &(PathBuf, u32), ram_dir: &Path) {
+        let replica_store = locked(&self.stores).remove(place);
         replica_store.iter().for_each(|(_, replica_store)| replica_store.end());
         // Delete the file also if this agent has never read it.
         if let Err(e) = replica_owner::forget(&MemoryTier::reader(ram_dir), Rank(place.1)) {
             tracing::warn!("{}: {}", Rank(place.1), e.chain());
         }
-        let theirs = |t: &Transfer| matches!(t, Transfer::In { place: p, .. } if p == place);
-        locked(&self.transfers).open.retain(|_, (transfer, _)| !theirs(transfer));
+        self.node.transfers.end_arrivals(place);
     }
 
     /// Finds out for whom earlier agents held replicas. Reads each file on a thread of its own.
-    pub(in crate::agent::server) fn recover_replicas(self: &Arc<Self>) {
-        for file in recover::files_in(self, NOTES) {
-            let host = self.clone();
+    pub(super) fn recover(self: &Arc<Self>) {
+        for file in recover::files_in(&self.node, NOTES) {
+            let replicas = self.clone();
             let know = move || {
-                if let Err(e) = host.recover_store(&file) {
+                if let Err(e) = replicas.recover_store(&file) {
                     let file = file.display();
                     tracing::warn!(
                         "{file}: could not recover the replicas that this file lists: {}",
@@ -260,7 +240,7 @@ impl PeerService {
     }
 
     fn recover_store(&self, file: &Path) -> Result<()> {
-        let (who, bytes) = self.read_as_its_user(file)?;
+        let (who, bytes) = self.node.read_as_its_user(file)?;
         let name = file.display().to_string();
         let note = Note::open(&bytes, &name)?;
         let rank = Rank(note.rank);
@@ -270,15 +250,15 @@ impl PeerService {
             gid: who.gid,
             groups: who.groups,
         })?;
-        let ram_dir = self.ram_dir(&location);
+        let ram_dir = self.node.ram_dir(&location);
         if file != ram_dir.join(replica_owner::name(rank)) {
             return Err(Error::damaged(name, "it is stored in the wrong directory"));
         }
-        let lock = lock::rank_lock(&self.home(&location), rank);
+        let lock = lock::rank_lock(&self.node.home(&location), rank);
         if ram_dir.join(recover::name(rank.0)).exists() || lock::is_held(&lock)? {
             return Ok(()); // The rank is on this node now, and owns the slots.
         }
-        let (_, replica_store) = self.replica_store(&location, rank)?;
+        let (_, replica_store) = self.store(&location, rank)?;
         if !replica_store.held().is_empty() {
             replica_store.recall(note.owner);
         }
