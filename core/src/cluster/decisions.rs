@@ -13,6 +13,7 @@
 //! - Two ranks that ask the same question get the same answer.
 //! - A job with a single rank records no decisions.
 
+mod backlog;
 pub(crate) mod claims;
 pub(crate) mod heartbeats;
 pub(crate) mod local;
@@ -21,16 +22,25 @@ pub(crate) mod plans;
 mod progress;
 mod reports;
 pub(crate) mod remote;
+mod retention;
+mod store;
 mod topic;
-mod worth;
+mod topology;
 
 use std::{path::Path, sync::Arc, time::Duration};
 
 use self::{
+    backlog::Backlog,
+    heartbeats::Heartbeats,
     local::LocalDecisions,
     node::NodeView,
+    plans::Plans,
+    progress::Progress,
     remote::RemoteDecisions,
-    topic::{Expiry, Name, Topic, has_expired, step_of},
+    retention::Retention,
+    store::{Backend, Store},
+    topic::{Expiry, Topic},
+    topology::Topology,
 };
 use crate::{
     config::Config,
@@ -46,23 +56,16 @@ const PASS: &str = "pass";
 const COMPLETE: &str = "whole";
 
 /// The decisions of one start of the job.
+// Its own methods are about a step's way through the tiers. Each field has a further set of topics.
 #[derive(Debug)]
 pub struct Decisions {
-    at: Backend,
-    /// The ranks run on several nodes and do not see each other's shards.
-    spread: bool,
-    /// Set on a running rank, if the ranks share a directory.
-    node: Option<NodeView>,
-}
-
-#[derive(Debug)]
-enum Backend {
-    /// The job has a single rank, so there is nobody to agree with.
-    Nobody,
-    /// The decisions lie in a directory that this process can read.
-    Here(Arc<LocalDecisions>),
-    /// The agent of another node keeps the decisions.
-    Home(RemoteDecisions),
+    store: Arc<Store>,
+    pub(crate) progress: Progress,
+    pub(crate) heartbeats: Heartbeats,
+    pub(crate) topology: Topology,
+    pub(crate) plans: Plans,
+    pub(crate) retention: Retention,
+    pub(crate) backlog: Backlog,
 }
 
 /// How far a rank's own shard of a step is. With agents, only the leader receives these reports.
@@ -130,54 +133,64 @@ impl Decisions {
     /// `lone`, none are recorded.
     #[must_use]
     pub fn new(shared: &Path, attempt: &AttemptRef, lone: bool) -> Self {
-        let decisions = || Arc::new(LocalDecisions::new(LocalDecisions::dir(shared, attempt)));
-        let at = if lone { Backend::Nobody } else { Backend::Here(decisions()) };
-        Self { at, spread: false, node: None }
+        Self::with(Store {
+            at: Backend::in_directory(shared, attempt, lone),
+            spread: false,
+            node: None,
+        })
     }
 
     /// The same for a running rank, which shares its reads and reports with the others of its node.
     pub(crate) fn of_rank(config: &Config, attempt: &AttemptRef) -> Self {
-        let mut all = Self::new(&config.home(), attempt, config.is_lone());
-        if let Backend::Here(shared) = &all.at {
-            all.node = Some(NodeView::join(shared.clone(), config, attempt));
-        }
-        all
-    }
-
-    /// Set once it is known that the ranks of a shared directory are on several nodes.
-    fn view(&self) -> Option<&NodeView> {
-        self.node.as_ref().filter(|node| node.spans_nodes())
+        let at = Backend::in_directory(&config.home(), attempt, config.is_lone());
+        let node = match &at {
+            Backend::Here(shared) => Some(NodeView::join(shared.clone(), config, attempt)),
+            _ => None,
+        };
+        Self::with(Store { at, spread: false, node })
     }
 
     /// Decisions for ranks on several nodes. This node is the leader's and keeps them.
     pub(crate) fn spread_from(decisions: Arc<LocalDecisions>) -> Self {
-        Self { at: Backend::Here(decisions), spread: true, node: None }
+        Self::with(Store { at: Backend::Here(decisions), spread: true, node: None })
     }
 
     /// Decisions for ranks on several nodes. The agent of another node keeps them.
     pub(crate) fn at_home(home: RemoteDecisions) -> Self {
-        Self { at: Backend::Home(home), spread: true, node: None }
+        Self::with(Store { at: Backend::Home(home), spread: true, node: None })
+    }
+
+    fn with(store: Store) -> Self {
+        let store = Arc::new(store);
+        Self {
+            progress: Progress { store: store.clone() },
+            heartbeats: Heartbeats { store: store.clone() },
+            topology: Topology { store: store.clone() },
+            plans: Plans { store: store.clone() },
+            retention: Retention { store: store.clone() },
+            backlog: Backlog { store: store.clone() },
+            store,
+        }
     }
 
     /// True if the ranks run on several nodes and do not see each other's shards.
     pub(crate) fn is_spread(&self) -> bool {
-        self.spread
+        self.store.spread
+    }
+
+    /// The decisions of a job on several nodes, if this node keeps them.
+    pub(crate) fn kept_here(&self) -> Option<&LocalDecisions> {
+        self.store.kept_here()
     }
 
     /// For the leader: records that the shards of all ranks at `step` are on disk.
-    ///
-    /// # Errors
-    /// The directory did not answer.
     pub(crate) fn seal(&self, step: u64) -> Result<()> {
-        self.record(&Topic::Sealed.at(step), COMPLETE).map(drop)
+        self.store.record(&Topic::Sealed.at(step), COMPLETE).map(drop)
     }
 
     /// Whether the leader has recorded that `step` is sealed on disk.
-    ///
-    /// # Errors
-    /// The directory did not answer.
     pub(crate) fn was_sealed(&self, step: u64) -> Result<bool> {
-        Ok(self.get(&Topic::Sealed.at(step))?.is_some())
+        Ok(self.store.get(&Topic::Sealed.at(step))?.is_some())
     }
 
     /// Whether all ranks save `step`. The first rank that asks decides, by its `proposal`.
@@ -189,7 +202,7 @@ impl Decisions {
             Saving::Save => "save",
             Saving::Skip => "skip",
         };
-        match self.record(&Topic::Saving.at(step), word)?.as_deref() {
+        match self.store.record(&Topic::Saving.at(step), word)?.as_deref() {
             None => Ok(proposal),
             Some("save") => Ok(Saving::Save),
             Some("skip") => Ok(Saving::Skip),
@@ -199,12 +212,12 @@ impl Decisions {
 
     /// Whether `step` is due by the clock. The first rank that asks decides, by its `proposal`. A save that
     /// the user asks for explicitly does not depend on this.
-    ///
-    /// # Errors
-    /// The directory did not answer.
     pub(crate) fn due(&self, step: u64, proposal: bool) -> Result<bool> {
         let word = if proposal { "save" } else { "skip" };
-        Ok(self.record(&Topic::Due.at(step), word)?.map_or(proposal, |recorded| recorded == "save"))
+        Ok(self
+            .store
+            .record(&Topic::Due.at(step), word)?
+            .map_or(proposal, |recorded| recorded == "save"))
     }
 
     /// Records `seen` as the outcome of `step` in RAM, and returns the outcome that counts: if another rank
@@ -214,8 +227,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn in_ram(&self, step: u64, seen: StepOutcome) -> Result<StepOutcome> {
-        let recorded = self.record(&Topic::InRam.at(step), &seen.word())?;
-        Ok(recorded.map_or(seen, |word| StepOutcome::of(&word)))
+        self.store.record_outcome(&Topic::InRam.at(step), seen)
     }
 
     /// Whether `step` was saved, if a rank has decided that.
@@ -223,7 +235,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn was_saving(&self, step: u64) -> Result<Option<Saving>> {
-        let recorded = self.get(&Topic::Saving.at(step))?;
+        let recorded = self.store.get(&Topic::Saving.at(step))?;
         Ok(recorded.map(|word| if word == "skip" { Saving::Skip } else { Saving::Save }))
     }
 
@@ -232,7 +244,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn was_in_ram(&self, step: u64) -> Result<Option<StepOutcome>> {
-        Ok(self.get(&Topic::InRam.at(step))?.map(|word| StepOutcome::of(&word)))
+        self.store.outcome(&Topic::InRam.at(step))
     }
 
     /// Records the digest of the replicated tensors that `rank` holds at `step` (`replicated::words`).
@@ -241,11 +253,11 @@ impl Decisions {
     /// The directory did not answer.
     pub fn record_digest(&self, step: u64, rank: u32, words: &str) -> Result<()> {
         let (name, text) = (Topic::Digest.at(step).with(rank), format!("!{words}"));
-        let recorded = self.record(&name, &text)?;
+        let recorded = self.store.record(&name, &text)?;
         if recorded.is_some_and(|recorded| recorded != text) {
             // An earlier save of this step failed and is tried again. Nobody has relied on the old digest.
-            self.remove(&name)?;
-            self.record(&name, &text)?;
+            self.store.remove(&name)?;
+            self.store.record(&name, &text)?;
         }
         Ok(())
     }
@@ -255,8 +267,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn recorded_digest(&self, step: u64, rank: u32) -> Result<Option<String>> {
-        let recorded = self.get(&Topic::Digest.at(step).with(rank))?;
-        Ok(recorded.map(|text| reason_in(&text)))
+        self.progress.digest(step, rank)
     }
 
     /// For the leader: records that `step` is the next one on this lane. False: a rank
@@ -265,7 +276,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn choose(&self, lane: Lane, step: u64) -> Result<bool> {
-        let recorded = self.record(&Topic::Chosen(lane).at(step), CARRY)?;
+        let recorded = self.store.record(&Topic::Chosen(lane).at(step), CARRY)?;
         Ok(recorded.is_none_or(|word| word == CARRY))
     }
 
@@ -275,7 +286,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn skip_step(&self, lane: Lane, step: u64) -> Result<bool> {
-        let recorded = self.record(&Topic::Chosen(lane).at(step), PASS)?;
+        let recorded = self.store.record(&Topic::Chosen(lane).at(step), PASS)?;
         Ok(recorded.is_none_or(|word| word == PASS))
     }
 
@@ -284,7 +295,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn was_step_skipped(&self, lane: Lane, step: u64) -> Result<bool> {
-        Ok(self.get(&Topic::Chosen(lane).at(step))?.as_deref() == Some(PASS))
+        Ok(self.store.get(&Topic::Chosen(lane).at(step))?.as_deref() == Some(PASS))
     }
 
     /// The newest step that the leader has chosen for this lane.
@@ -292,10 +303,10 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn chosen(&self, lane: Lane) -> Result<Option<u64>> {
-        let mut steps = self.steps(Topic::Chosen(lane))?;
+        let mut steps = self.store.steps(Topic::Chosen(lane))?;
         steps.sort_unstable();
         for step in steps.into_iter().rev() {
-            if self.get(&Topic::Chosen(lane).at(step))?.as_deref() == Some(CARRY) {
+            if self.store.get(&Topic::Chosen(lane).at(step))?.as_deref() == Some(CARRY) {
                 return Ok(Some(step));
             }
         }
@@ -307,7 +318,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn give_up(&self, step: u64, why: &str) -> Result<()> {
-        self.record(&Topic::FailedOnDisk.at(step), &reason(why)).map(drop)
+        self.store.record(&Topic::FailedOnDisk.at(step), &reason(why)).map(drop)
     }
 
     /// For the leader: deletes the record that `step` failed on disk, so that it may be copied once more.
@@ -315,7 +326,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn try_again(&self, step: u64) -> Result<()> {
-        self.remove(&Topic::FailedOnDisk.at(step))
+        self.store.remove(&Topic::FailedOnDisk.at(step))
     }
 
     /// Why the copy of `step` to disk failed, if it did.
@@ -323,7 +334,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn gave_up(&self, step: u64) -> Result<Option<String>> {
-        let found = self.get(&Topic::FailedOnDisk.at(step))?;
+        let found = self.store.get(&Topic::FailedOnDisk.at(step))?;
         Ok(found.map(|text| reason_in(&text)))
     }
 
@@ -332,7 +343,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn copy(&self, step: u64) -> Result<()> {
-        self.record(&Topic::ChosenForPeers.at(step), CARRY).map(drop)
+        self.store.record(&Topic::ChosenForPeers.at(step), CARRY).map(drop)
     }
 
     /// The newest step that the leader has chosen for other nodes.
@@ -340,7 +351,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn copied(&self) -> Result<Option<u64>> {
-        Ok(self.steps(Topic::ChosenForPeers)?.into_iter().max())
+        Ok(self.store.steps(Topic::ChosenForPeers)?.into_iter().max())
     }
 
     /// Records `seen` as the outcome of `step` on other nodes, and returns the outcome that counts: if
@@ -349,8 +360,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn on_peers(&self, step: u64, seen: StepOutcome) -> Result<StepOutcome> {
-        let recorded = self.record(&Topic::OnPeers.at(step), &seen.word())?;
-        Ok(recorded.map_or(seen, |word| StepOutcome::of(&word)))
+        self.store.record_outcome(&Topic::OnPeers.at(step), seen)
     }
 
     /// The outcome that [`on_peers`](Self::on_peers) has recorded, if any rank has.
@@ -358,14 +368,14 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn was_on_peers(&self, step: u64) -> Result<Option<StepOutcome>> {
-        Ok(self.get(&Topic::OnPeers.at(step))?.map(|word| StepOutcome::of(&word)))
+        self.store.outcome(&Topic::OnPeers.at(step))
     }
 
     /// The newest step that is recorded as complete on other nodes.
     pub(crate) fn newest_on_peers(&self) -> Result<Option<u64>> {
         let is_complete =
             |step: &u64| matches!(self.was_on_peers(*step), Ok(Some(StepOutcome::Whole)));
-        Ok(self.steps(Topic::OnPeers)?.into_iter().rfind(is_complete))
+        Ok(self.store.steps(Topic::OnPeers)?.into_iter().rfind(is_complete))
     }
 
     /// Deletes the decisions about other nodes for steps before `step`.
@@ -373,7 +383,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn forget_copies_before(&self, step: u64) -> Result<()> {
-        self.forget(&[Expiry::Peers], step)
+        self.store.forget(&[Expiry::Peers], step)
     }
 
     /// Records `seen` as the outcome of `step` in the bucket, and returns the outcome that counts: if
@@ -382,8 +392,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn in_bucket(&self, step: u64, seen: StepOutcome) -> Result<StepOutcome> {
-        let recorded = self.record(&Topic::InBucket.at(step), &seen.word())?;
-        Ok(recorded.map_or(seen, |word| StepOutcome::of(&word)))
+        self.store.record_outcome(&Topic::InBucket.at(step), seen)
     }
 
     /// The outcome that [`in_bucket`](Self::in_bucket) has recorded, if any rank has.
@@ -391,7 +400,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn was_in_bucket(&self, step: u64) -> Result<Option<StepOutcome>> {
-        Ok(self.get(&Topic::InBucket.at(step))?.map(|word| StepOutcome::of(&word)))
+        self.store.outcome(&Topic::InBucket.at(step))
     }
 
     /// Deletes the decisions about the bucket for steps before `step`.
@@ -399,7 +408,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn forget_sent_before(&self, step: u64) -> Result<()> {
-        self.forget(&[Expiry::Bucket], step)
+        self.store.forget(&[Expiry::Bucket], step)
     }
 
     /// The step after which all ranks stop. If none is recorded, records `proposal`, unless that is `None`.
@@ -408,22 +417,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn stop(&self, proposal: Option<u64>) -> Result<Option<u64>> {
-        let recorded = match (&self.at, proposal) {
-            (Backend::Nobody, proposal) => return Ok(proposal),
-            (_, Some(step)) => self.record(&Topic::Stop.name(), &step.to_string())?,
-            (Backend::Here(_), None) => {
-                self.view().inspect(|node| node.before_stop_check());
-                self.get(&Topic::Stop.name())?
-            }
-            // Ask the leader's agent instead of the copy here, so that ranks which ask one
-            // after the other agree.
-            (Backend::Home(home), None) => home.ask_for(&Topic::Stop.name())?,
-        };
-        let step = |text: String| {
-            let step = text.parse();
-            step.map_err(|_| Error::damaged("a decision", format!("unexpected value {text:?}")))
-        };
-        recorded.map(step).transpose()
+        self.store.stop(proposal)
     }
 
     /// The checkpoint that a run without own checkpoints begins with. The first rank that asks
@@ -432,7 +426,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn init(&self, proposal: &str) -> Result<String> {
-        Ok(self.record(&Topic::Init.name(), proposal)?.unwrap_or_else(|| proposal.to_owned()))
+        Ok(self.store.record(&Topic::Init.name(), proposal)?.unwrap_or_else(|| proposal.to_owned()))
     }
 
     /// Deletes the decisions about steps before `step`. The decision where the job stops is kept.
@@ -440,100 +434,12 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn forget_before(&self, step: u64) -> Result<()> {
-        self.forget(&[Expiry::Disk, Expiry::Seal], step)
+        self.store.forget(&[Expiry::Disk, Expiry::Seal], step)
     }
 
     /// The same, but what is recorded about sealed and kept steps stays.
     pub(crate) fn forget_saves_before(&self, step: u64) -> Result<()> {
-        self.forget(&[Expiry::Disk], step)
-    }
-
-    fn forget(&self, passed: &[Expiry], step: u64) -> Result<()> {
-        let is_old = |name: &str| has_expired(name, passed, step);
-        if let Some(local) = self.kept_here() {
-            local.forget_topics(is_old)?;
-        }
-        let old = |names: Vec<String>| names.into_iter().filter(|name| is_old(name));
-        match &self.at {
-            Backend::Nobody => Ok(()),
-            Backend::Here(local) => old(local.names("")?).try_for_each(|name| local.forget(&name)),
-            Backend::Home(home) => old(home.names("")).try_for_each(|name| home.remove(&name)),
-        }
-    }
-
-    /// The recorded names that add something to `name`, sorted.
-    fn names(&self, name: &Name) -> Result<Vec<String>> {
-        let prefix = &*name.with("");
-        match (&self.at, self.view_of(name)) {
-            (_, Some(node)) => Ok(node
-                .snapshot()?
-                .texts
-                .keys()
-                .filter(|it| it.starts_with(prefix))
-                .cloned()
-                .collect()),
-            (Backend::Nobody, _) => Ok(Vec::new()),
-            (Backend::Here(local), _) => local.names(prefix),
-            (Backend::Home(home), _) => Ok(home.names(prefix)),
-        }
-    }
-
-    /// Snapshots leave out the digests, which only the leader reads.
-    fn view_of(&self, name: &Name) -> Option<&NodeView> {
-        self.view().filter(|_| Topic::of(name) != Some(Topic::Digest))
-    }
-
-    fn steps(&self, topic: Topic) -> Result<Vec<u64>> {
-        Ok(self.names(&topic.name())?.iter().filter_map(|name| Some(step_of(name)?.0)).collect())
-    }
-
-    /// The recorded text, if there is one.
-    fn get(&self, name: &Name) -> Result<Option<String>> {
-        if let Some(node) = self.view_of(name) {
-            match node.snapshot()?.texts.get(&**name) {
-                Some(None) => {}
-                known => return Ok(known.cloned().flatten()),
-            }
-        }
-        match &self.at {
-            Backend::Nobody => Ok(None),
-            Backend::Here(local) => local.get(name),
-            Backend::Home(home) => Ok(home.get(name)),
-        }
-    }
-
-    /// Records `text`, and returns the text that counts: if somebody recorded another one before, that one.
-    /// `None`: the job has a single rank, so nothing is recorded.
-    fn record(&self, name: &Name, text: &str) -> Result<Option<String>> {
-        match &self.at {
-            Backend::Nobody => Ok(None),
-            Backend::Here(local) => {
-                local.record(name, text).inspect(|_| self.was_changed(name)).map(Some)
-            }
-            Backend::Home(home) => home.record(name, text).map(Some),
-        }
-    }
-
-    fn remove(&self, name: &Name) -> Result<()> {
-        match &self.at {
-            Backend::Nobody => Ok(()),
-            Backend::Here(local) => local.remove(name).inspect(|()| self.was_changed(name)),
-            Backend::Home(home) => home.remove(name),
-        }
-    }
-
-    fn was_changed(&self, name: &Name) {
-        match (&self.node, Topic::of(name)) {
-            // Every rank records these, and none reads them back.
-            (
-                Some(node),
-                Some(Topic::Due | Topic::Plan | Topic::Saving | Topic::Digest | Topic::Report(_)),
-            ) => {
-                node.expect_news();
-            }
-            (Some(node), _) => node.outdate(),
-            (None, _) => {}
-        }
+        self.store.forget(&[Expiry::Disk], step)
     }
 }
 

@@ -41,7 +41,7 @@ pub(super) fn meter(
     let seen = AtomicUsize::new(0);
     move |bytes| {
         if meter.add(bytes) {
-            match context.decisions.beat(step, towards, seen.load(Ordering::Relaxed)) {
+            match context.decisions.heartbeats.beat(step, towards, seen.load(Ordering::Relaxed)) {
                 Ok(heartbeats) => {
                     seen.store(heartbeats, Ordering::Relaxed);
                     extend(context, step, towards, heartbeats);
@@ -69,7 +69,7 @@ pub(super) fn time_left(
     let clock = &*context.clock;
     let last = locked(&context.extensions)[towards as usize].filter(|last| last.step == step);
     deadline.left(clock).max(last.and_then(|last| last.deadline.left(clock))).or_else(|| {
-        let heartbeats = context.decisions.heartbeats(step, towards).ok()?;
+        let heartbeats = context.decisions.heartbeats.count(step, towards).ok()?;
         (heartbeats > last.map_or(0, |last| last.heartbeats)).then(|| {
             extend(context, step, towards, heartbeats);
             lane(context, towards).0

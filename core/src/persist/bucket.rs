@@ -445,7 +445,7 @@ impl BucketLane {
         };
         let (decisions, config) = (&self.context.decisions, &self.context.config);
         if done && !reported {
-            decisions.report_progress(step, config.rank, RankProgress::InBucket)?;
+            decisions.progress.report(step, config.rank, RankProgress::InBucket)?;
             if let Some(now) = locked(&self.state).now.as_mut().filter(|now| now.step == step) {
                 now.reported = true;
             }
@@ -470,7 +470,7 @@ impl BucketLane {
     /// For the leader: seals the checkpoint if every rank has uploaded its shard. `None`: not yet.
     fn seal_if_complete(&self, step: u64, deadline: &Deadline) -> Result<Option<StepOutcome>> {
         let (decisions, savers) = (&self.context.decisions, &self.context.config.savers);
-        let missing = decisions.ranks_missing(step, RankProgress::InBucket, savers)?;
+        let missing = decisions.progress.ranks_missing(step, RankProgress::InBucket, savers)?;
         let is_late =
             activity::time_left(&self.context, step, RankProgress::InBucket, deadline).is_none();
         let done = match missing.is_empty() {
@@ -541,7 +541,7 @@ impl BucketLane {
         let decisions = &self.context.decisions;
         let forgotten = decisions
             .forget_sent_before(step)
-            .and_then(|()| decisions.forget_marks_before(step))
+            .and_then(|()| decisions.retention.forget_marks_before(step))
             // Without a disk tier, nothing else deletes the decisions about steps in RAM.
             .and_then(|()| {
                 if self.context.is_bucket_only() { decisions.forget_before(step) } else { Ok(()) }

@@ -215,7 +215,7 @@ impl PersistContext {
             let pause = match found {
                 Ok(Turn::Moved) => continue,
                 Ok(Turn::Waits) if self.decisions.is_spread() => POLL_SPREAD,
-                Ok(Turn::Waits) if self.decisions.spans_nodes() => {
+                Ok(Turn::Waits) if self.decisions.topology.spans_nodes() => {
                     (waited / 8).min(POLL_MAX).max(poll_interval(&self.config))
                 }
                 Ok(Turn::Waits) => poll_interval(&self.config),
@@ -237,7 +237,7 @@ impl PersistContext {
 
     /// Called at each save: finds out whether other nodes use the run's directory.
     pub(super) fn look_for_other_nodes(&self) -> Result<()> {
-        if self.decisions.look_for_other_nodes()? {
+        if self.decisions.topology.look_for_other_nodes()? {
             self.disk.set_shared();
         }
         Ok(())

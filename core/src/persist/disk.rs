@@ -307,7 +307,8 @@ impl DiskLane {
         let disk = &*self.context.disk;
         let rank = Rank(shard.identity.rank);
         // A listing names the files of all ranks. Without it, a second write finds its own bytes.
-        let lists = !(self.context.is_own(&shard.key) && self.context.decisions.spans_nodes());
+        let lists =
+            !(self.context.is_own(&shard.key) && self.context.decisions.topology.spans_nodes());
         if !(lists && TierListing::of(disk, &shard.key)?.has(rank)) {
             lists.then(|| drop_shard(disk, &shard.key, rank)).transpose()?;
             let begun = self.context.clock.monotonic();
@@ -336,7 +337,7 @@ impl DiskLane {
             add(&counters.disk_ns, u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
         }
         shard.save.reach(Level::Disk, true);
-        self.context.decisions.expect_news();
+        self.context.decisions.topology.expect_news();
         Ok(())
     }
 
@@ -419,7 +420,8 @@ impl DiskLane {
         if !config.leads() {
             return Ok(false);
         }
-        let missing = decisions.ranks_missing(step, RankProgress::OnDisk, &config.savers)?;
+        let missing =
+            decisions.progress.ranks_missing(step, RankProgress::OnDisk, &config.savers)?;
         if !missing.is_empty() {
             return self.wait_for(step, &missing, deadline);
         }
@@ -447,7 +449,7 @@ impl DiskLane {
     /// directory yet, so it is synced here before anybody learns of the seal.
     pub(super) fn is_sealed(&self, key: &CheckpointKey) -> Result<bool> {
         let (disk, decisions) = (&*self.context.disk, &self.context.decisions);
-        if decisions.spans_nodes()
+        if decisions.topology.spans_nodes()
             && self.context.is_own(key)
             && decisions.was_sealed(key.step.0)?
         {
@@ -511,7 +513,7 @@ impl DiskLane {
             if let Some(before) = before.filter(|before| *before < step) {
                 decisions.forget_before(before)?;
                 if self.bucket.is_none() {
-                    decisions.forget_marks_before(before)?;
+                    decisions.retention.forget_marks_before(before)?;
                 }
             }
             self.retain();

@@ -80,7 +80,7 @@ impl Persister {
     /// `is_past`: the saving ranks have gone on, and may have deleted their decisions about the step.
     fn is_sealed(&self, key: &CheckpointKey, is_past: bool) -> Result<bool> {
         let decisions = &self.context.decisions;
-        let is_recorded = decisions.relies_on_leader()? && self.context.is_own(key);
+        let is_recorded = decisions.topology.relies_on_leader()? && self.context.is_own(key);
         Ok((is_recorded && decisions.was_sealed(key.step.0)?)
             || ((is_past || !is_recorded) && self.disk.is_sealed(key)?))
     }
@@ -176,7 +176,9 @@ impl Persister {
                 self.context.skip_disk(save, newer);
                 return Ok(true);
             }
-            Some(same) if same == step && !self.context.decisions.relies_on_leader()? => {
+            Some(same)
+                if same == step && !self.context.decisions.topology.relies_on_leader()? =>
+            {
                 let listing = TierListing::of(&*self.context.disk, &key)?;
                 let missing = listing.missing(&self.context.config.savers);
                 if !missing.is_empty() {

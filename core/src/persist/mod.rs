@@ -419,7 +419,7 @@ impl Persister {
             }
             if shard.reported {
                 // A report that stays is deleted with the step's other decisions.
-                let _ = self.context.decisions.forget_in_ram(step.0);
+                let _ = self.context.decisions.progress.forget_in_ram(step.0);
             }
             moved = true;
         }

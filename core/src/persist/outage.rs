@@ -112,7 +112,7 @@ impl Persister {
             call(&context.config.home(), ask).is_ok()
                 && (waited.min(idle()) < STUCK_AFTER || !self.disk.is_writing())
         });
-        self.ask("the agent of rank 0", || context.decisions.leader_answers());
+        self.ask("the agent of rank 0", || context.decisions.topology.leader_answers());
         if let Some(peers) = &self.peers {
             for node in peers.awaited_nodes() {
                 let is_replaced = || !peers.awaited_nodes().contains(&node);

@@ -487,14 +487,14 @@ impl PeerLane {
         // If the ranks run on several nodes, only the leader sees how far the others are.
         let judges = config.leads() || !decisions.is_spread();
         let missing = match judges {
-            true => decisions.ranks_missing(step, RankProgress::Held, &config.savers)?,
+            true => decisions.progress.ranks_missing(step, RankProgress::Held, &config.savers)?,
             false => self.context.others(),
         };
         if missing.is_empty() {
             if let Some(why) = self.context.why_incomplete(step, RankProgress::Held)? {
                 return decisions.on_peers(step, StepOutcome::GivenUp(why)).map(Some);
             }
-            let digests = decisions.parity_digests(step)?;
+            let digests = decisions.progress.parity_digests(step)?;
             let why = "the nodes disagree about their parity groups: give all ranks the same \
                        `redundancy`";
             let outcome = match digests_match(digests.iter().map(String::as_str)) {

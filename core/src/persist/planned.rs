@@ -17,13 +17,13 @@ impl Persister {
     /// The plan that all ranks follow.
     pub(crate) fn plan(&self, proposal: Plan) -> Result<Plan> {
         let context = &self.context;
-        let plan = context.decisions.plan(proposal, context.config.leads())?;
+        let plan = context.decisions.plans.decide(proposal, context.config.leads())?;
         let reason = match plan.save {
             Some(Depth::Ram) => Reason::OnlyRam,
             Some(Depth::Disk) => Reason::NoUpload,
             Some(Depth::Bucket) | None => return Ok(plan),
         };
-        context.decisions.record_mark(plan.step, reason.word())?;
+        context.decisions.retention.record_mark(plan.step, reason.word())?;
         context.kept.add(plan.step, reason);
         Ok(plan)
     }
@@ -38,8 +38,8 @@ impl Persister {
             return Ok(()); // No node could upload the lost one's shards.
         }
         let context = self.context.clone();
-        let record = move || context.decisions.record_mark(step, Reason::Promoted.word());
-        if self.decisions().is_spread() && !self.decisions().leader_answers() {
+        let record = move || context.decisions.retention.record_mark(step, Reason::Promoted.word());
+        if self.decisions().is_spread() && !self.decisions().topology.leader_answers() {
             // Its node may be lost, and the other nodes then store the step without it.
             let thread = std::thread::Builder::new().name("tierkeep-decide".into());
             thread.spawn(record).with_context(|| "start a thread".into())?;

@@ -164,7 +164,7 @@ impl RamShards {
         if !is_spread && self.sees_all_shards() {
             return Ok(());
         }
-        decisions.resend_reports()?;
+        decisions.progress.resend_reports()?;
         let unreported: Vec<(u64, String)> = {
             let state = self.lock();
             let open = state.shards.values().filter(|s| s.published && !s.reported);
@@ -176,7 +176,7 @@ impl RamShards {
         for (step, digest) in unreported {
             // In a shared directory, the digest was recorded before the shard was published.
             let has_digest = is_spread && (!digest.is_empty() || !config.replicated.is_empty());
-            decisions.report_in_ram(step, config.rank, has_digest.then_some(&digest))?;
+            decisions.progress.report_in_ram(step, config.rank, has_digest.then_some(&digest))?;
             if let Some(shard) = self.lock().shards.get_mut(&step) {
                 shard.reported = true;
             }

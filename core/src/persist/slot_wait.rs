@@ -45,7 +45,7 @@ impl Persister {
         ];
         for ((step, towards), before) in steps.into_iter().zip(&mut received.beats) {
             if let Ok(Some(step)) = step
-                && let Ok(count @ 1..) = decisions.heartbeats(step, towards)
+                && let Ok(count @ 1..) = decisions.heartbeats.count(step, towards)
                 && before.replace((step, count)) != Some((step, count))
             {
                 self.context.event_log.note_progress(clock);
@@ -125,7 +125,7 @@ impl<'a> SlotWait<'a> {
         if self.since(at) >= context.config.stragglers_wait / 4
             && context.event_log.progress_at() > Some(at)
         {
-            let count = context.decisions.beat(self.step, RankProgress::InRam, seen);
+            let count = context.decisions.heartbeats.beat(self.step, RankProgress::InRam, seen);
             self.own = (count.unwrap_or(seen), context.clock.monotonic());
         }
     }
@@ -138,8 +138,8 @@ impl<'a> SlotWait<'a> {
         let context = &self.persister.context;
         let step =
             self.persister.shards.lock().shards.iter().find(|it| !it.1.complete).map(|it| *it.0);
-        let count =
-            step.and_then(|step| context.decisions.heartbeats(step, RankProgress::InRam).ok());
+        let count = step
+            .and_then(|step| context.decisions.heartbeats.count(step, RankProgress::InRam).ok());
         let Some(count) = count.filter(|count| *count > self.theirs.0) else { return true };
         self.theirs = (count, context.clock.monotonic());
         context.event_log.note_progress(&*context.clock);

@@ -306,7 +306,8 @@ impl HostedRank {
     pub(super) fn announce_close(&self) {
         let Some((_, persister)) = self.session.running() else { return };
         if persister.decisions().is_spread()
-            && let Err(e) = persister.decisions().announce_close(self.session.storage.config.rank)
+            && let Err(e) =
+                persister.decisions().progress.announce_close(self.session.storage.config.rank)
         {
             tracing::debug!("{}: {}", self.name(), e.chain());
         }
@@ -319,7 +320,7 @@ impl HostedRank {
         let Some(kept) = decisions.kept_here().filter(|_| config.leads()) else { return false };
         let mut ranks = vec![config.rank];
         let joined = kept.each_claim(|claim| ranks.push(claim.rank));
-        !joined.and_then(|()| decisions.all_closed(ranks.into_iter())).unwrap_or(false)
+        !joined.and_then(|()| decisions.progress.all_closed(ranks.into_iter())).unwrap_or(false)
     }
 
     /// True if this rank has led ranks on other nodes, and all of them have closed.

@@ -5,23 +5,32 @@
 //! - The number of a step's heartbeats grows while any rank makes progress.
 //! - Ranks that beat at the same time choose the same name, so that number does not grow with the job.
 
+use std::sync::Arc;
+
 use tierkeep_proto::peer::{self as wire, request::Ask};
 
-use super::{COMPLETE, Decisions, RankProgress, topic::Topic};
+use super::{COMPLETE, RankProgress, store::Store, topic::Topic};
 use crate::{cluster::Peers, error::Result, ids::AttemptRef};
 
-impl Decisions {
-    pub(crate) fn heartbeats(&self, step: u64, towards: RankProgress) -> Result<usize> {
-        Ok(self.names(&Topic::Heartbeat(towards).at(step))?.len())
+#[derive(Debug)]
+pub(crate) struct Heartbeats {
+    pub(super) store: Arc<Store>,
+}
+
+impl Heartbeats {
+    pub(crate) fn count(&self, step: u64, towards: RankProgress) -> Result<usize> {
+        Ok(self.store.names(&Topic::Heartbeat(towards).at(step))?.len())
     }
 
     /// Records a heartbeat, unless another rank has done so since there were `seen`. Returns their number.
     pub(crate) fn beat(&self, step: u64, towards: RankProgress, seen: usize) -> Result<usize> {
-        let count = self.heartbeats(step, towards)?;
+        let count = self.count(step, towards)?;
         if count > seen {
             return Ok(count);
         }
-        self.record(&Topic::Heartbeat(towards).at(step).with(count), COMPLETE).map(|_| count + 1)
+        self.store
+            .record(&Topic::Heartbeat(towards).at(step).with(count), COMPLETE)
+            .map(|_| count + 1)
     }
 }
 

@@ -7,9 +7,11 @@
 //! - The leader keeps the last [`PLANS_KEPT`] plans. A rank that is almost that far behind gets the newest
 //!   one, and does not begin a second chain.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
-use super::{Decisions, topic::Topic};
+use super::{store::Store, topic::Topic};
 use crate::error::{Error, Result};
 
 const PLANS_KEPT: u64 = 128;
@@ -42,24 +44,29 @@ fn encode(value: &impl Serialize) -> Result<String> {
     serde_json::to_string(value).map_err(|e| Error::Bug(format!("could not encode a plan: {e}")))
 }
 
-impl Decisions {
+#[derive(Debug)]
+pub(crate) struct Plans {
+    pub(super) store: Arc<Store>,
+}
+
+impl Plans {
     /// The plan that counts. If `proposal` stops the job and comes too late, the next plan does.
-    pub(crate) fn plan(&self, mut proposal: Plan, leads: bool) -> Result<Plan> {
+    pub(crate) fn decide(&self, mut proposal: Plan, leads: bool) -> Result<Plan> {
         if proposal.stops {
-            self.stop(Some(proposal.step))?;
+            self.store.stop(Some(proposal.step))?;
         }
-        if self.get(&Topic::Stop.name())?.is_some() {
+        if self.store.get(&Topic::Stop.name())?.is_some() {
             (proposal.stops, proposal.save) = (true, Some(Depth::Bucket));
         }
-        let numbers = self.steps(Topic::Plan)?;
+        let numbers = self.store.steps(Topic::Plan)?;
         let is_far = |newest: &u64| newest.saturating_sub(proposal.number) > PLANS_KEPT * 3 / 4;
         let number = numbers.last().copied().filter(is_far).unwrap_or(proposal.number);
-        let Some(text) = self.record(&Topic::Plan.at(number), &encode(&proposal)?)? else {
+        let Some(text) = self.store.record(&Topic::Plan.at(number), &encode(&proposal)?)? else {
             return Ok(proposal);
         };
         if leads && number.is_multiple_of(16) {
             for old in numbers.iter().filter(|old| number.saturating_sub(**old) > PLANS_KEPT) {
-                let _ = self.remove(&Topic::Plan.at(*old)); // A later plan tries again.
+                let _ = self.store.remove(&Topic::Plan.at(*old)); // A later plan tries again.
             }
         }
         serde_json::from_str(&text)
@@ -68,22 +75,25 @@ impl Decisions {
 
     /// For the leader: records the intervals by which all ranks make their proposals.
     pub(crate) fn set_intervals(&self, number: u64, intervals: &Intervals) -> Result<()> {
-        self.record(&Topic::Intervals.at(number), &encode(intervals)?)?;
-        let mut older = self.steps(Topic::Intervals)?.into_iter().filter(|old| *old < number);
-        older.try_for_each(|old| self.remove(&Topic::Intervals.at(old)))
+        self.store.record(&Topic::Intervals.at(number), &encode(intervals)?)?;
+        let mut older = self.store.steps(Topic::Intervals)?.into_iter().filter(|old| *old < number);
+        older.try_for_each(|old| self.store.remove(&Topic::Intervals.at(old)))
     }
 
     /// `None` if they cannot be read at the moment.
     pub(crate) fn intervals(&self) -> Option<Intervals> {
-        let newest = self.steps(Topic::Intervals).ok()?.pop()?;
-        serde_json::from_str(&self.get(&Topic::Intervals.at(newest)).ok()??).ok()
+        let newest = self.store.steps(Topic::Intervals).ok()?.pop()?;
+        serde_json::from_str(&self.store.get(&Topic::Intervals.at(newest)).ok()??).ok()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::{AttemptRef, Id};
+    use crate::{
+        cluster::decisions::Decisions,
+        ids::{AttemptRef, Id},
+    };
 
     #[test]
     fn old_plans_are_deleted_and_a_rank_that_needs_one_gets_the_newest() {
@@ -91,9 +101,9 @@ mod tests {
         let all = Decisions::new(dir.path(), &AttemptRef { number: 1, id: Id([1; 16]) }, false);
         let plan =
             |number, save| Plan { number, step: number, save, stops: false, next: number + 1 };
-        (0..=160).for_each(|number| _ = all.plan(plan(number, None), true).unwrap());
-        assert_eq!(all.steps(Topic::Plan).unwrap()[0], 160 - PLANS_KEPT);
-        assert_eq!(all.plan(plan(100, Some(Depth::Disk)), false).unwrap(), plan(100, None));
-        assert_eq!(all.plan(plan(3, Some(Depth::Disk)), false).unwrap(), plan(160, None));
+        (0..=160).for_each(|number| _ = all.plans.decide(plan(number, None), true).unwrap());
+        assert_eq!(all.store.steps(Topic::Plan).unwrap()[0], 160 - PLANS_KEPT);
+        assert_eq!(all.plans.decide(plan(100, Some(Depth::Disk)), false).unwrap(), plan(100, None));
+        assert_eq!(all.plans.decide(plan(3, Some(Depth::Disk)), false).unwrap(), plan(160, None));
     }
 }

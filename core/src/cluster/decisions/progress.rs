@@ -3,13 +3,16 @@
 //! In a shared directory each report is a decision of its own, `<topic>-<ranks>`. With agents, reports
 //! travel in the background, and the leader's agent keeps them (`reports`).
 
-use std::collections::{BTreeMap, HashSet};
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::Arc,
+};
 
 use super::{
-    Backend, COMPLETE, Decisions, RankProgress, StepOutcome,
-    local::LocalDecisions,
+    COMPLETE, RankProgress, StepOutcome,
     node::NodeView,
     reason_in,
+    store::{Backend, Store},
     topic::{Name, Topic, step_of},
 };
 use crate::{error::Result, format::ranks};
@@ -17,54 +20,47 @@ use crate::{error::Result, format::ranks};
 /// Ends a report about a step that other ranks saved: it covers the adopted shards too (`persist::earlier`).
 const ADOPTED: &str = "+adopted";
 
-impl Decisions {
-    /// The decisions of a job on several nodes, if this node keeps them.
-    pub(crate) fn kept_here(&self) -> Option<&LocalDecisions> {
-        match &self.at {
-            Backend::Here(local) if self.spread => Some(local),
-            _ => None,
-        }
-    }
+#[derive(Debug)]
+pub(crate) struct Progress {
+    pub(super) store: Arc<Store>,
+}
 
-    /// False if another node keeps the decisions, and its agent does not answer.
-    pub(crate) fn leader_answers(&self) -> bool {
-        let Backend::Home(remote) = &self.at else { return true };
-        remote.ask_for(&Topic::Stop.name()).is_ok() && !remote.is_silent()
-    }
-
+impl Progress {
     /// Reports a text under each of these topics, in their order.
-    fn report(&self, rank: u32, entries: Vec<(Name, String)>) -> Result<()> {
-        if let Backend::Home(remote) = &self.at {
+    fn send(&self, rank: u32, entries: Vec<(Name, String)>) -> Result<()> {
+        if let Backend::Home(remote) = &self.store.at {
             let entries = entries.into_iter().map(|(name, text)| (name.to_string(), text));
             return remote.report(rank, entries.collect());
         }
-        entries.iter().try_for_each(|(topic, text)| match self.kept_here() {
+        entries.iter().try_for_each(|(topic, text)| match self.store.kept_here() {
             Some(local) => local.report(topic, &[rank], text),
-            None => self.record(&topic.with(rank), text).map(drop),
+            None => self.store.record(&topic.with(rank), text).map(drop),
         })
     }
 
     /// Reports to the leader how far the shard of `rank` is at `step`.
-    pub(crate) fn report_progress(&self, step: u64, rank: u32, what: RankProgress) -> Result<()> {
-        self.report(rank, vec![(Topic::Report(what).at(step), COMPLETE.into())])
+    pub(crate) fn report(&self, step: u64, rank: u32, what: RankProgress) -> Result<()> {
+        self.send(rank, vec![(Topic::Report(what).at(step), COMPLETE.into())])
     }
 
     /// Reports that the shard is in RAM, with the digest of the rank's replicated tensors.
     pub(crate) fn report_in_ram(&self, step: u64, rank: u32, digest: Option<&str>) -> Result<()> {
-        if let Some(node) = &self.node {
+        if let Some(node) = &self.store.node {
             return node.report_in_ram(step); // The digest was recorded before the shard was published.
         }
         let digest = digest.map(|digest| (Topic::Digest.at(step), format!("!{digest}")));
         let in_ram = (Topic::Report(RankProgress::InRam).at(step), COMPLETE.into());
-        self.report(rank, digest.into_iter().chain([in_ram]).collect())
+        self.send(rank, digest.into_iter().chain([in_ram]).collect())
     }
 
     /// In a shared directory: deletes such reports, after the step's outcome in RAM was recorded. All nodes
     /// list the directory often, so it must not grow by one entry for each node and step.
     pub(crate) fn forget_in_ram(&self, step: u64) -> Result<()> {
-        let (Backend::Here(local), Some(node)) = (&self.at, &self.node) else { return Ok(()) };
+        let (Backend::Here(local), Some(node)) = (&self.store.at, &self.store.node) else {
+            return Ok(());
+        };
         if node.leads || !node.spans_nodes() {
-            let reports = self.names(&Topic::Report(RankProgress::InRam).at(step))?;
+            let reports = self.store.names(&Topic::Report(RankProgress::InRam).at(step))?;
             reports.iter().try_for_each(|name| local.forget(name))?;
         }
         node.forget_in_ram(step)
@@ -74,53 +70,20 @@ impl Decisions {
     /// before any rank had noticed that.
     pub(crate) fn complete_in_ram(&self, savers: &[u32]) -> Result<BTreeMap<u64, bool>> {
         let mut reports = BTreeMap::<u64, HashSet<u32>>::new();
-        for name in self.names(&Topic::Report(RankProgress::InRam).name())? {
+        for name in self.store.names(&Topic::Report(RankProgress::InRam).name())? {
             if let Some((step, of)) = step_of(&name) {
                 reports.entry(step).or_default().extend(ranks::parse(of).into_iter().flatten());
             }
         }
         reports.retain(|_, ranks| ranks.len() >= savers.len());
         let mut complete: BTreeMap<u64, bool> = reports.keys().map(|step| (*step, false)).collect();
-        for step in self.steps(Topic::InRam)? {
-            match self.was_in_ram(step)? {
+        for step in self.store.steps(Topic::InRam)? {
+            match self.store.outcome(&Topic::InRam.at(step))? {
                 Some(StepOutcome::Whole) => complete.insert(step, true),
                 _ => complete.remove(&step),
             };
         }
         Ok(complete)
-    }
-
-    /// In a shared directory: records that some rank does not share the leader's RAM.
-    pub(crate) fn record_several_nodes(&self) -> Result<()> {
-        self.record(&Topic::SeveralNodes.name(), COMPLETE).map(drop)
-    }
-
-    /// Whether [`record_several_nodes`](Self::record_several_nodes) was called.
-    pub(crate) fn has_several_nodes(&self) -> Result<bool> {
-        Ok(self.get(&Topic::SeveralNodes.name())?.is_some())
-    }
-
-    /// Called at each save. Returns whether the ranks share a directory, and are on several nodes.
-    pub(crate) fn look_for_other_nodes(&self) -> Result<bool> {
-        self.node.as_ref().map_or(Ok(()), NodeView::look_for_other_nodes)?;
-        self.expect_news();
-        Ok(self.spans_nodes())
-    }
-
-    /// The last answer to that.
-    pub(crate) fn spans_nodes(&self) -> bool {
-        self.view().is_some()
-    }
-
-    /// This rank has done something that the leader will answer soon.
-    pub(crate) fn expect_news(&self) {
-        self.node.iter().for_each(NodeView::expect_news);
-    }
-
-    /// Whether this rank leaves it to the leader to look at other ranks' files in a shared directory. That
-    /// ends when a newer start has deleted the decisions.
-    pub(crate) fn relies_on_leader(&self) -> Result<bool> {
-        Ok(self.view().is_some_and(|node| !node.leads) && self.has_several_nodes()?)
     }
 
     /// Reports that all shards that `rank` is in charge of are copied. `parity` is the digest of the layout,
@@ -133,7 +96,7 @@ impl Decisions {
         has_other_savers: bool,
     ) -> Result<()> {
         let end = if has_other_savers { ADOPTED } else { "" };
-        self.report(
+        self.send(
             rank,
             vec![(Topic::Report(what).at(step), format!("{}{end}", parity.unwrap_or(COMPLETE)))],
         )
@@ -141,7 +104,7 @@ impl Decisions {
 
     /// For the leader: the ranks whose report covers their own shard only.
     pub(crate) fn ranks_without_adopted(&self, step: u64, what: RankProgress) -> Result<Vec<u32>> {
-        let Some(local) = self.kept_here() else { return Ok(Vec::new()) };
+        let Some(local) = self.store.kept_here() else { return Ok(Vec::new()) };
         local.topic(&Topic::Report(what).at(step), |recorded| {
             recorded
                 .iter()
@@ -153,7 +116,7 @@ impl Decisions {
 
     /// For the leader: the digests of [`report_copied`](Self::report_copied), one for each rank.
     pub(crate) fn parity_digests(&self, step: u64) -> Result<Vec<String>> {
-        let Some(local) = self.kept_here() else { return Ok(Vec::new()) };
+        let Some(local) = self.store.kept_here() else { return Ok(Vec::new()) };
         local.topic(&Topic::Report(RankProgress::Held).at(step), |held| {
             held.iter()
                 .map(|(_, text)| text.trim_end_matches(ADOPTED))
@@ -168,9 +131,9 @@ impl Decisions {
     /// # Errors
     /// The leader's agent still does not answer.
     pub(crate) fn resend_reports(&self) -> Result<()> {
-        match &self.at {
+        match &self.store.at {
             Backend::Home(remote) => remote.resend_reports(),
-            _ => self.node.as_ref().map_or(Ok(()), NodeView::report_late),
+            _ => self.store.node.as_ref().map_or(Ok(()), NodeView::report_late),
         }
     }
 
@@ -182,12 +145,12 @@ impl Decisions {
         ranks: &[u32],
     ) -> Result<Vec<u32>> {
         let (topic, ranks) = (Topic::Report(what).at(step), ranks.iter().copied());
-        if let Some(local) = self.kept_here() {
+        if let Some(local) = self.store.kept_here() {
             return local.topic(&topic, |recorded| {
                 ranks.filter(|rank| recorded.text(*rank).is_none()).collect()
             });
         }
-        if matches!(self.at, Backend::Nobody) {
+        if matches!(self.store.at, Backend::Nobody) {
             return Ok(Vec::new());
         }
         let recorded = self.recorded_by(&topic)?;
@@ -196,37 +159,58 @@ impl Decisions {
 
     /// The ranks that have reported in a shared directory.
     fn recorded_by(&self, topic: &Name) -> Result<HashSet<u32>> {
-        let names = self.names(topic)?;
+        let names = self.store.names(topic)?;
         Ok(names.iter().filter_map(|name| ranks::parse(step_of(name)?.1)).flatten().collect())
+    }
+
+    pub(super) fn digest(&self, step: u64, rank: u32) -> Result<Option<String>> {
+        Ok(self.store.get(&Topic::Digest.at(step).with(rank))?.map(|text| reason_in(&text)))
     }
 
     /// The digests that `ranks` have reported for `step`. Ranks without one are left out.
     pub(crate) fn all_digests(&self, step: u64, ranks: &[u32]) -> Result<Vec<String>> {
-        if let Some(local) = self.kept_here() {
+        if let Some(local) = self.store.kept_here() {
             return local.topic(&Topic::Digest.at(step), |recorded| {
                 ranks.iter().filter_map(|rank| recorded.text(*rank)).map(reason_in).collect()
             });
         }
         let recorded = self.recorded_by(&Topic::Digest.at(step))?;
         let recorded = ranks.iter().filter(|rank| recorded.contains(rank));
-        recorded.filter_map(|rank| self.recorded_digest(step, *rank).transpose()).collect()
+        recorded.filter_map(|rank| self.digest(step, *rank).transpose()).collect()
     }
 
     /// Reports that `rank` has closed, so that it will not ask the leader for anything more.
     pub(crate) fn announce_close(&self, rank: u32) -> Result<()> {
         let name = Topic::Closed.name();
-        match &self.at {
+        match &self.store.at {
             // Try only once. Closing does not wait for a leader's agent that is gone.
             Backend::Home(remote) => {
                 remote.try_report(rank, &vec![(name.to_string(), COMPLETE.into())])
             }
-            _ => self.report(rank, vec![(name, COMPLETE.into())]),
+            _ => self.send(rank, vec![(name, COMPLETE.into())]),
         }
     }
 
     /// For the leader of a job on several nodes: whether all of `ranks` have closed.
     pub(crate) fn all_closed(&self, mut ranks: impl Iterator<Item = u32>) -> Result<bool> {
-        let Some(local) = self.kept_here() else { return Ok(false) };
+        let Some(local) = self.store.kept_here() else { return Ok(false) };
         local.topic(&Topic::Closed.name(), |closed| ranks.all(|rank| closed.text(rank).is_some()))
+    }
+
+    /// With agents: records for the report that a rank has restored from `tier`.
+    pub(crate) fn add_restore_source(&self, tier: &str) {
+        let name = Topic::RestoreSource.name().with(tier);
+        if self.store.spread && matches!(self.store.get(&name), Ok(None)) {
+            let _ = self.store.record(&name, COMPLETE);
+        }
+    }
+
+    pub(crate) fn restore_sources(&self) -> Vec<String> {
+        let names = self
+            .store
+            .spread
+            .then(|| self.store.names(&Topic::RestoreSource.name()).ok())
+            .flatten();
+        names.iter().flatten().filter_map(|name| Some(name.split_once('-')?.1.into())).collect()
     }
 }

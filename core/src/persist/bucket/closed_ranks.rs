@@ -25,13 +25,13 @@ impl BucketLane {
         let (context, key) = (&self.context, self.context.key_of(step));
         for &rank in missing.iter().filter(|rank| **rank != context.config.rank) {
             let has_closed = match context.decisions.is_spread() {
-                true => context.decisions.all_closed(std::iter::once(rank))?,
+                true => context.decisions.progress.all_closed(std::iter::once(rank))?,
                 false => !is_held(&rank_lock(&context.config.home(), Rank(rank)))?,
             };
             if has_closed {
                 let shards = context.shards_of(step, &[rank])?;
                 shards.into_iter().try_for_each(|shard| self.send_shard(&key, Rank(shard)))?;
-                context.decisions.report_progress(step, rank, RankProgress::InBucket)?;
+                context.decisions.progress.report(step, rank, RankProgress::InBucket)?;
                 context.notifier.notify();
             }
         }

@@ -42,7 +42,7 @@ impl DiskLane {
     /// would read the manifests of all.
     pub(super) fn waits_for_leader(&self, step: u64, deadline: &Deadline) -> Result<bool> {
         let (decisions, clock) = (&self.context.decisions, &*self.context.clock);
-        if !decisions.relies_on_leader()? || decisions.was_sealed(step)? {
+        if !decisions.topology.relies_on_leader()? || decisions.was_sealed(step)? {
             return Ok(false);
         }
         let (mut state, now) = (locked(&self.state), clock.monotonic());

@@ -61,7 +61,7 @@ impl DiskLane {
     /// Checks for a newer start of the job. If there is one, this start completes no checkpoint any more.
     pub(in crate::persist) fn check_fence(&self) -> Result<()> {
         let (disk, own) = (&*self.context.disk, self.context.record.attempt);
-        if self.context.decisions.relies_on_leader()? {
+        if self.context.decisions.topology.relies_on_leader()? {
             return Ok(());
         }
         // Look at the names first: this check runs often, and there is almost never a newer start.

@@ -52,7 +52,7 @@ impl DiskLane {
     /// Lets the next start recognise a deletion of `key`. Of nodes that share a folder, only the leader's
     /// does, to spare the file server.
     pub(super) fn note_seal(&self, key: &CheckpointKey) {
-        if self.context.config.leads() || !self.context.decisions.spans_nodes() {
+        if self.context.config.leads() || !self.context.decisions.topology.spans_nodes() {
             self.seal_notes().add(key);
         }
     }
@@ -72,7 +72,7 @@ impl DiskLane {
         if self.mark_on_other_disk(key) {
             return Ok(());
         }
-        if self.context.decisions.is_non_finite(key.step.0)? {
+        if self.context.decisions.retention.is_non_finite(key.step.0)? {
             mark_non_finite(disk, key, &[])?;
         }
         mark_complete(disk, key)
@@ -83,7 +83,7 @@ impl DiskLane {
     pub(super) fn report_non_finite(&self, step: u64) -> Result<()> {
         let has_non_finite = locked(&self.state).now.as_ref().is_some_and(|now| now.has_non_finite);
         match has_non_finite {
-            true => self.context.decisions.record_non_finite(step),
+            true => self.context.decisions.retention.record_non_finite(step),
             false => Ok(()),
         }
     }
@@ -122,7 +122,7 @@ impl DiskLane {
     /// Otherwise this disk would keep a checkpoint whose other copy is deleted.
     pub(in crate::persist) fn retain_after_decision(&self) -> Result<bool> {
         let Some(upto) = locked(&self.state).decided_upto else { return Ok(false) };
-        if self.context.decisions.kept()?.is_none_or(|(newest, _)| newest <= upto) {
+        if self.context.decisions.retention.kept()?.is_none_or(|(newest, _)| newest <= upto) {
             return Ok(false);
         }
         locked(&self.state).decided_upto = None;
@@ -207,11 +207,13 @@ impl DiskLane {
             }
             let keys = kept_for_content(holds(rules, facts));
             match newest {
-                Some(step) if decisions.is_spread() => (step, decisions.record_kept(step, &keys)?),
+                Some(step) if decisions.is_spread() => {
+                    (step, decisions.retention.record_kept(step, &keys)?)
+                }
                 _ => (newest.unwrap_or(Step(0)), keys),
             }
         } else {
-            decisions.kept()?.unwrap_or((Step(0), BTreeSet::new()))
+            decisions.retention.kept()?.unwrap_or((Step(0), BTreeSet::new()))
         };
         facts.hold(Hold::Best, keys.clone());
         // The newest step of a decision may have got its metric since.

@@ -27,7 +27,7 @@ impl BacklogStep {
             let disk = if step.for_disk { " disk" } else { "" };
             let bucket = if step.for_bucket { " bucket" } else { "" };
             let text = format!("{} {}{disk}{bucket}", step.key.attempt, step.reason.word());
-            decisions.record_backlog(step.key.step.0, &text)
+            decisions.backlog.record(step.key.step.0, &text)
         })
     }
 
@@ -49,7 +49,7 @@ impl Persister {
             Vec::from_iter(locked(&self.context.earlier.backlog).steps.values().cloned());
         if !self.context.config.saves() {
             steps.extend(
-                self.context.decisions.backlog()?.into_iter().filter_map(BacklogStep::parse),
+                self.context.decisions.backlog.steps()?.into_iter().filter_map(BacklogStep::parse),
             );
         }
         Ok(steps.into_iter().map(|step| step.key).collect())
@@ -60,7 +60,7 @@ impl PersistContext {
     /// Records the steps that this rank has `found` as the leader, and reads those that are recorded.
     pub(in crate::persist) fn load_backlog(&self, found: Vec<BacklogStep>) -> Result<()> {
         BacklogStep::record_all(&found, &self.decisions)?;
-        let recorded = self.decisions.backlog()?.into_iter().filter_map(BacklogStep::parse);
+        let recorded = self.decisions.backlog.steps()?.into_iter().filter_map(BacklogStep::parse);
         for step in found.into_iter().chain(recorded) {
             let number = step.key.step.0;
             self.kept.add(number, step.reason);

@@ -69,7 +69,12 @@ impl PersistContext {
         parity: Option<&str>,
     ) -> Result<()> {
         let has_other_savers = self.other_savers(step)?.is_some();
-        self.decisions.report_copied((step, what), self.config.rank, parity, has_other_savers)
+        self.decisions.progress.report_copied(
+            (step, what),
+            self.config.rank,
+            parity,
+            has_other_savers,
+        )
     }
 
     /// For the leader, after all ranks have reported `step`: why shards may be missing all the same.
@@ -81,7 +86,7 @@ impl PersistContext {
         if self.other_savers(step)?.is_none() {
             return Ok(None);
         }
-        let older = self.decisions.ranks_without_adopted(step, what)?;
+        let older = self.decisions.progress.ranks_without_adopted(step, what)?;
         Ok((!older.is_empty()).then(|| {
             format!(
                 "other ranks saved this step, and the agent of {} is too old to copy their shards: \

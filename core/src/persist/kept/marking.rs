@@ -22,7 +22,7 @@ use crate::{
 impl PersistContext {
     /// Reads the marks that other ranks have recorded.
     pub(in crate::persist) fn read_marks(&self) -> Result<()> {
-        for (step, word) in self.decisions.marks()? {
+        for (step, word) in self.decisions.retention.marks()? {
             if let Some(reason) = Reason::of(&word) {
                 self.kept.add(step, reason);
             }
@@ -32,7 +32,7 @@ impl PersistContext {
 
     /// Marks `step` for all ranks. If that fails, the step is saved like any other.
     fn mark(&self, step: u64, reason: Reason) {
-        if let Err(e) = self.decisions.record_mark(step, reason.word()) {
+        if let Err(e) = self.decisions.retention.record_mark(step, reason.word()) {
             tracing::warn!("could not record that step {step} must not be skipped: {}", e.chain());
             return;
         }

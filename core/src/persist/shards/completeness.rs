@@ -48,14 +48,15 @@ impl RamShards {
                 return Ok(list()?.missing(savers));
             }
             // Read the reports first: then a reported shard that is not listed is on another node.
-            let unreported = decisions.ranks_missing(key.step.0, RankProgress::InRam, savers)?;
+            let unreported =
+                decisions.progress.ranks_missing(key.step.0, RankProgress::InRam, savers)?;
             let listing = list()?;
             self.has_seen_all.fetch_or(listing.missing(savers).is_empty(), Ordering::Relaxed);
             return Ok(listing.missing(&unreported));
         }
         // The leader's record decides. Until it exists, any of the other ranks may be missing.
         match self.context.config.leads() {
-            true => decisions.ranks_missing(key.step.0, RankProgress::InRam, savers),
+            true => decisions.progress.ranks_missing(key.step.0, RankProgress::InRam, savers),
             false => Ok(self.context.others()),
         }
     }
@@ -85,7 +86,7 @@ impl RamShards {
         if let Some(recorded) = decisions.was_in_ram(key.step.0)? {
             return Ok(Some(recorded));
         }
-        if !missing.is_empty() || decisions.relies_on_leader()? {
+        if !missing.is_empty() || decisions.topology.relies_on_leader()? {
             return Ok(None);
         }
         let mut seen = StepOutcome::Whole;
@@ -125,7 +126,7 @@ impl RamShards {
     /// which tensors are replicated, every rank has to.
     fn has_equal_digests(&self, step: u64) -> Result<bool> {
         let (decisions, savers) = (&self.context.decisions, &self.context.config.savers);
-        let recorded = decisions.all_digests(step, savers)?;
+        let recorded = decisions.progress.all_digests(step, savers)?;
         let all = recorded.len() == savers.len() || self.context.config.replicated.is_empty();
         if all && self.has_remote_shards() && recorded.iter().any(|words| words == TOO_MUCH) {
             // No node can read the manifests of all others, so nothing proves a difference either.

@@ -165,10 +165,11 @@ impl RunningAttempt for LocalAttempt {
             Request::Plan { proposal, intervals } => {
                 let (decisions, leads) =
                     (self.persister.decisions(), self.session.storage.config.leads());
-                intervals.map_or(Ok(()), |new| decisions.set_intervals(proposal.number, &new))?;
+                intervals
+                    .map_or(Ok(()), |new| decisions.plans.set_intervals(proposal.number, &new))?;
                 return Ok(Reply {
                     plan: Some(self.persister.plan(proposal)?),
-                    intervals: if leads { None } else { decisions.intervals() },
+                    intervals: if leads { None } else { decisions.plans.intervals() },
                     experience: self
                         .session
                         .recorder()

@@ -47,7 +47,7 @@ impl LocalSession {
         };
         self.recorder().inspect(|recorder| recorder.restored_from(tier));
         if tier != TierKind::Ram {
-            persister.decisions().add_restore_source(&tier.to_string());
+            persister.decisions().progress.add_restore_source(&tier.to_string());
         }
     }
 

@@ -74,7 +74,7 @@ pub(super) fn take_over(
     // The persister records it again, and reports an error.
     let is_recorded = BacklogStep::record_all(&backlog, &decisions).is_ok();
     if is_recorded && record.parent.is_some() && storage.peers.is_some() {
-        let _ = decisions.end_backlog(); // Without it, the agent takes every earlier step for a kept one.
+        let _ = decisions.backlog.end(); // Without it, the agent takes every earlier step for a kept one.
     }
     backlog
 }

@@ -217,7 +217,7 @@ impl Starter for Round<'_> {
     }
 
     fn has_several_nodes(&self, attempt: &AttemptRecord) -> Result<bool> {
-        rescue::decisions_of(self.storage, attempt).has_several_nodes()
+        rescue::decisions_of(self.storage, attempt).topology.has_several_nodes()
     }
 
     fn was_sealed(&self, attempt: &AttemptRecord, step: u64) -> Result<bool> {

@@ -108,7 +108,7 @@ impl KnownLocations<'_> {
             }
             _ => {
                 let backlog =
-                    Decisions::new(&storage.config.home(), &record.attempt, false).backlog();
+                    Decisions::new(&storage.config.home(), &record.attempt, false).backlog.steps();
                 !backlog.is_ok_and(|all| all.iter().all(|(kept, _)| *kept != step))
             }
         }

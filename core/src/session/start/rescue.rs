@@ -57,7 +57,7 @@ pub(super) fn record_other_node(storage: &RankStorage, record: &AttemptRecord) -
         Err(e) => e.is_not_found(),
     };
     match is_other_node {
-        true => decisions_of(storage, record).record_several_nodes(),
+        true => decisions_of(storage, record).topology.record_several_nodes(),
         false => Ok(()),
     }
 }
@@ -82,7 +82,7 @@ pub(super) fn lead(
     let applies = storage.peers.is_none() && !matches!(target, Target::Fresh | Target::New);
     let (Some(last), true) = (attempts.newest(), applies) else { return Ok(None) };
     let (decisions, mut skipped) = (decisions_of(storage, last), Vec::new());
-    match decisions.has_several_nodes() {
+    match decisions.topology.has_several_nodes() {
         Ok(true) => {}
         Err(e) if fallback < Fallback::AnyStep => return Err(e.with_hint(Hint::AcceptOlder)),
         _ => return Ok(None),
@@ -112,7 +112,7 @@ fn candidates(
 ) -> Result<Vec<CheckpointKey>> {
     let in_bucket = matches!(last.parent_in_bucket, Some(InBucket::Sealed | InBucket::Complete));
     let parent = last.parent.filter(|_| !in_bucket).map(|parent| (parent.key(), true));
-    let own = decisions.complete_in_ram(&last.savers)?.into_iter().rev();
+    let own = decisions.progress.complete_in_ram(&last.savers)?.into_iter().rev();
     let own = own.map(|(step, known)| (CheckpointKey::new(Step(step), &last.attempt), known));
     let is_wanted = |key: &CheckpointKey| match target {
         Target::Replace(step) => key.step.0 < step,

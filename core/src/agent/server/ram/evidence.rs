@@ -214,7 +214,7 @@ impl Evidence {
         // A leader on this node restores its shard before it announces the attempt.
         let here = LocalDecisions::sole([self.disk.root(), &run.ram_dir], &newest.attempt, 0);
         let here = Decisions::spread_from(Arc::new(here));
-        here.has_complete_backlog().ok()?.then(|| recorded_in(&here, key))?
+        here.backlog.is_complete().ok()?.then(|| recorded_in(&here, key))?
     }
 
     /// The same for an agent that knows no other ones.
@@ -374,7 +374,7 @@ impl Evidence {
 
 /// What the leader has recorded about `key` at its start.
 fn recorded_in(decisions: &Decisions, key: &CheckpointKey) -> Option<EarlierProgress> {
-    let is_kept = decisions.backlog().ok()?.iter().any(|(step, _)| *step == key.step.0);
+    let is_kept = decisions.backlog.steps().ok()?.iter().any(|(step, _)| *step == key.step.0);
     Some(EarlierProgress { is_kept, ..EarlierProgress::default() })
 }
 
