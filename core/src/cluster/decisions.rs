@@ -214,10 +214,8 @@ impl Decisions {
     /// the user asks for explicitly does not depend on this.
     pub(crate) fn due(&self, step: u64, proposal: bool) -> Result<bool> {
         let word = if proposal { "save" } else { "skip" };
-        Ok(self
-            .store
-            .record(&Topic::Due.at(step), word)?
-            .map_or(proposal, |recorded| recorded == "save"))
+        let recorded = self.store.record(&Topic::Due.at(step), word)?;
+        Ok(recorded.map_or(proposal, |recorded| recorded == "save"))
     }
 
     /// Records `seen` as the outcome of `step` in RAM, and returns the outcome that counts: if another rank

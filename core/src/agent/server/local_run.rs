@@ -58,13 +58,8 @@ impl LocalRun<'_> {
     /// The run's ranks on this node.
     pub(super) fn ranks(self) -> Vec<Arc<HostedRank>> {
         let real = crate::config::real(&self.location.destination);
-        let of_it = self
-            .node
-            .rank_entries()
-            .into_iter()
-            .filter(|((destination, _), _)| *destination == real);
-        let rank_entries = of_it.map(|(_, rank_entry)| rank_entry);
-        rank_entries.filter_map(|rank_entry| rank_entry.seen()).collect()
+        let of_it = self.node.rank_entries().into_iter().filter(|((dir, _), _)| *dir == real);
+        of_it.filter_map(|(_, rank_entry)| rank_entry.seen()).collect()
     }
 
     /// Those of them whose trainers are alive.

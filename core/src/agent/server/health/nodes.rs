@@ -122,7 +122,7 @@ pub(in crate::agent::server) fn answer(
         Some(other) => {
             return Err(Error::invalid(format!(
                 "another agent requested an unknown type of status report, {other:?}: run the \
-                     same version of tierkeep on all nodes"
+                 same version of tierkeep on all nodes"
             )));
         }
     };
@@ -146,10 +146,8 @@ pub(in crate::agent::server) fn known_locations(replicas: &Replicas) -> Vec<RunL
 }
 
 pub(super) fn hosted_of(run: LocalRun<'_>) -> impl Iterator<Item = Arc<HostedRank>> {
-    run.node
-        .hosted_ranks()
-        .into_iter()
-        .filter(move |hosted| run_id(&hosted.location()) == run_id(run.location))
+    let all = run.node.hosted_ranks().into_iter();
+    all.filter(move |hosted| run_id(&hosted.location()) == run_id(run.location))
 }
 
 fn run_report(run: LocalRun<'_>) -> RunReport {

@@ -63,7 +63,7 @@ pub(super) fn relay(run: LocalRun<'_>, from: &str, relay: wire::Relay) -> Result
     let mut ask = ask.ok_or_else(|| {
         Error::invalid(
             "another agent sent a request that this agent cannot pass on to other \
-                 nodes: run the same version of tierkeep on all nodes",
+             nodes: run the same version of tierkeep on all nodes",
         )
     })?;
     if relay.nodes.len() > RELAYED_MAX {

@@ -51,7 +51,7 @@ pub(super) fn admit(
         if !is_granted {
             let why = format!(
                 "another process has already joined {attempt} as {rank}: restart all ranks of the \
-                     job together"
+                 job together"
             );
             return Err(Error::Fenced { why });
         }

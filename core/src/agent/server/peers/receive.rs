@@ -82,7 +82,7 @@ pub(super) fn finish(replicas: &Replicas, ticket: &[u8]) -> Result<Answer> {
     let Transfer::In { place, incoming } = replicas.node.transfers.get(&ticket)? else {
         return Err(Error::invalid(
             "another agent tried to upload data in a transfer that was opened for \
-                 download: run the same version of tierkeep on all nodes",
+             download: run the same version of tierkeep on all nodes",
         ));
     };
     let replica_store =

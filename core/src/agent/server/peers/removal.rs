@@ -139,12 +139,8 @@ impl Removals {
     pub(super) fn check_not_removed(&self, run: LocalRun<'_>, ask: &Ask) -> Result<()> {
         let removed = self.of(run.location);
         // A job may have resumed one of these attempts from the bucket or a backup.
-        let is_over = || {
-            run.node
-                .cluster
-                .led(run.location)
-                .is_none_or(|led| removed.contains(&led.record.attempt))
-        };
+        let led = || run.node.cluster.led(run.location);
+        let is_over = || led().is_none_or(|led| removed.contains(&led.record.attempt));
         let is_removed = match ask {
             _ if removed.is_empty() => false,
             Ask::Offer(offer) => {
@@ -322,7 +318,7 @@ fn has_missed(run: LocalRun<'_>, removal: &Removal) -> Result<bool> {
     if !is_unchanged {
         tracing::info!(
             "{} was removed on other nodes, but has changed on this node since then, so this \
-                 node keeps it",
+             node keeps it",
             home.display()
         );
     }

@@ -207,7 +207,6 @@ impl Repairs {
         if savers == 1 || !self.holds_resumed(place, location, replica_store) {
             return false;
         }
-
         let ask = Ask::Roster(wire::Roster { attempt: led.record.attempt.dir(), by_node: true });
         match peers.ask_leader(&led.node, ask) {
             // An older agent names the node of each rank.
@@ -251,7 +250,6 @@ impl Repairs {
         let LostRank { place, location, replica_store, owner } = lost_rank;
         let rank = Rank(place.1);
         let Ok(peers) = self.node.run(location).peers() else { return Ok(BTreeSet::new()) };
-
         let held = replica_store.held();
         let mut first = None;
         for key in &held {
