@@ -31,7 +31,7 @@ mod without_disk;
 use std::sync::{Arc, Mutex};
 
 pub use self::progress::ToBucket;
-use self::progress::{AGAIN_MAX, BucketProgress, BucketTransfer};
+use self::progress::{AGAIN, BucketProgress, BucketTransfer};
 use super::{
     activity,
     context::{PersistContext, Turn, closed},

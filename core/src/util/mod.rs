@@ -1,5 +1,6 @@
 //! Helpers that know nothing about checkpoints: files, locks, clocks, events, threads.
 
+pub(crate) mod backoff;
 pub mod buffer;
 pub(crate) mod meter;
 #[doc(hidden)]

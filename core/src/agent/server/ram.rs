@@ -44,6 +44,7 @@ use crate::{
     restore::origin::Origin,
     tier::memory::budget::{COPY_PENDING, Evictor, Shortage},
     util::{
+        backoff::Backoff,
         clock::{Clock, Deadline},
         notify::locked,
     },
@@ -62,8 +63,7 @@ const SESSION_WAIT: Duration = Duration::from_secs(20);
 const PEER_WAIT: Duration = Duration::from_secs(5);
 
 /// Pause between two tries of such a request, at first and at most.
-const RETRY_MIN: Duration = Duration::from_millis(20);
-const RETRY_MAX: Duration = Duration::from_secs(1);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
 /// How long a request waits for the thread that accesses a run's files.
 const THREAD_WAIT: Duration = Duration::from_secs(5);
@@ -165,7 +165,7 @@ impl Evictor for Requester {
     fn make_room(&self, retry: &mut dyn FnMut() -> Option<Shortage>) -> Option<String> {
         let replicas = self.replicas.upgrade()?;
         let wait = if self.is_session { SESSION_WAIT } else { PEER_WAIT };
-        let (deadline, mut pause) = (Deadline::after(&replicas.node.clock, wait), RETRY_MIN);
+        let (deadline, mut pause) = (Deadline::after(&replicas.node.clock, wait), RETRY.min);
         let mut scope = Scope::Near;
         loop {
             let left = replicas.node.ram.evict_for(&replicas, self, scope, retry)?;
@@ -177,7 +177,7 @@ impl Evictor for Requester {
                 Some(time) if left.is_pending => replicas.node.clock.pause(pause.min(time)),
                 _ => return left.into_sentence(),
             }
-            pause = (2 * pause).min(RETRY_MAX);
+            pause = RETRY.after(pause);
         }
     }
 }

@@ -33,6 +33,7 @@ use crate::{
     error::{Context, Error, ErrorKind, Result},
     ids::Id,
     util::{
+        backoff::Backoff,
         clock::{Deadline, SharedClock},
         notify::{Notifier, locked},
     },
@@ -42,9 +43,8 @@ use crate::{
 const AWAY: Duration = Duration::from_secs(30);
 /// How long training waits for it.
 const SOON: Duration = Duration::from_secs(1);
-/// Pause between two tries. If nobody waits for the answer, it doubles each time, up to [`AGAIN_MAX`].
-const AGAIN: Duration = Duration::from_millis(200);
-const AGAIN_MAX: Duration = Duration::from_secs(2);
+/// Pause between two tries. If nobody waits for the answer, it doubles each time.
+const AGAIN: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(2));
 /// Pause between two looks whether another rank has started the feed.
 const LOCKED: Duration = Duration::from_millis(5);
 /// How long the leader's agent waits for a change before it answers that there is none.
@@ -144,7 +144,7 @@ impl RemoteDecisions {
                 let is_needed =
                     || is_silent.strong_count() > 0 && !is_awaited.load(Ordering::Acquire);
                 while is_needed() && line.try_decide(&Topic::Stop.name(), None, false).is_err() {
-                    line.clock.pause(AGAIN_MAX);
+                    line.clock.pause(AGAIN.max);
                 }
                 is_silent.upgrade().inspect(|it| it.store(false, Ordering::Release));
             };
@@ -218,7 +218,7 @@ impl DecisionFeed {
 
     /// Locks `begun`. `None`: another rank is still asking the leader's agent.
     fn lock_begun(&self, is_awaited: &AtomicBool) -> Option<MutexGuard<'_, bool>> {
-        let deadline = Deadline::after(&*self.clock, AGAIN);
+        let deadline = Deadline::after(&*self.clock, AGAIN.min);
         loop {
             match self.begun.try_lock() {
                 Ok(begun) => return Some(begun),
@@ -244,7 +244,7 @@ impl DecisionFeed {
         line.listen(&mut known, Duration::ZERO)?;
         let (listening, clock) = (Arc::downgrade(line), line.clock.clone());
         let listen = move || {
-            let mut pause = AGAIN;
+            let mut pause = AGAIN.min;
             // The thread ends after the last rank of this node has dropped the feed.
             while let Some(line) = listening.upgrade() {
                 let received = line.listen(&mut known, NEWS_WAIT);
@@ -257,10 +257,10 @@ impl DecisionFeed {
                 }
                 drop(line);
                 match received {
-                    Ok(()) => pause = AGAIN,
+                    Ok(()) => pause = AGAIN.min,
                     Err(_) => {
                         clock.pause(pause);
-                        pause = (2 * pause).min(AGAIN_MAX);
+                        pause = AGAIN.after(pause);
                     }
                 }
             }
@@ -284,7 +284,7 @@ impl DecisionFeed {
                         && !is_awaited.load(Ordering::Acquire)
                         && deadline.left(&*self.clock).is_some() =>
                 {
-                    self.clock.pause(AGAIN);
+                    self.clock.pause(AGAIN.min);
                 }
                 other => return other,
             }

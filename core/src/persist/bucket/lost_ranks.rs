@@ -14,12 +14,11 @@ use crate::{
     format::paths::{CheckpointKey, SEAL},
     ids::Rank,
     persist::{earlier::in_charge::assign, save::Level},
-    util::notify::locked,
+    util::{backoff::Backoff, notify::locked},
 };
 
-/// The pause between two tries doubles from the first to the second.
-const PAUSE_MIN: Duration = Duration::from_millis(500);
-const PAUSE_MAX: Duration = Duration::from_secs(8);
+/// The pause between two tries.
+const PAUSE: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(8));
 
 impl BucketLane {
     /// The step that got to the bucket without the ranks of a lost node.
@@ -50,7 +49,7 @@ impl BucketLane {
         let mut state = locked(&self.state);
         if let Err(e) = sent {
             tracing::debug!("{key} is not in the bucket yet: {}", e.chain());
-            state.rescue.pause = (2 * state.rescue.pause).clamp(PAUSE_MIN, PAUSE_MAX);
+            state.rescue.pause = PAUSE.after(state.rescue.pause);
             state.rescue.not_before = context.clock.monotonic() + state.rescue.pause;
             return;
         }

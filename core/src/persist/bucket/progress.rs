@@ -10,12 +10,14 @@ use std::{
     time::Duration,
 };
 
-use crate::{catalog::holds::Metas, persist::save::Save, util::clock::Deadline};
+use crate::{
+    catalog::holds::Metas,
+    persist::save::Save,
+    util::{backoff::Backoff, clock::Deadline},
+};
 
-/// First pause before a failed upload is tried again. Each further pause is twice as long,
-/// up to [`AGAIN_MAX`].
-const AGAIN: Duration = Duration::from_secs(1);
-pub(super) const AGAIN_MAX: Duration = Duration::from_secs(30);
+/// The pause before a failed upload is tried again.
+pub(super) const AGAIN: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The step that is being uploaded to the bucket.
 #[derive(Debug)]
@@ -44,7 +46,7 @@ impl BucketTransfer {
             own_done,
             reported,
             not_before: Duration::ZERO,
-            pause: AGAIN,
+            pause: AGAIN.min,
         }
     }
 }

@@ -7,7 +7,7 @@
 
 use std::path::PathBuf;
 
-use super::{AGAIN_MAX, BucketLane, BucketTransfer, is_worth_retrying};
+use super::{AGAIN, BucketLane, BucketTransfer, is_worth_retrying};
 use crate::{
     catalog::{commit::publish_shard, survey::has_manifest},
     cluster::decisions::RankProgress,
@@ -97,7 +97,7 @@ impl BucketLane {
         let clock = self.context.clock.monotonic();
         if let Some(now) = locked(&self.state).now.as_mut().filter(|now| now.step == step) {
             now.not_before = clock + now.pause;
-            now.pause = (2 * now.pause).min(AGAIN_MAX);
+            now.pause = AGAIN.after(now.pause);
         }
         self.warn_away(step, "the upload waits for the bucket, and tierkeep retries", e);
     }

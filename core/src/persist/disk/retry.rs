@@ -11,12 +11,11 @@ use std::time::Duration;
 use super::{DiskLane, DiskTransfer};
 use crate::{
     cluster::decisions::Lane,
-    util::{clock::Deadline, notify::locked},
+    util::{backoff::Backoff, clock::Deadline, notify::locked},
 };
 
-/// The pause between two tries doubles from the first of these to the second.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The pause between two tries.
+const PAUSE: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// How long a try that nobody has asked for waits for other ranks. They may have closed.
 const RANKS_WITHIN: Duration = Duration::from_secs(30);
@@ -79,7 +78,7 @@ impl DiskLane {
         let (now, is_kept) = (self.context.clock.monotonic(), self.is_kept_in_ram(step));
         let is_due = {
             let retry = &mut locked(&self.state).retry;
-            let pause = if retry.is_asked_for { retry.pause } else { retry.pause.max(PAUSE_MIN) };
+            let pause = if retry.is_asked_for { retry.pause } else { retry.pause.max(PAUSE.min) };
             let is_time = now >= *retry.not_before.get_or_insert(now + pause);
             let was_recorded = std::mem::replace(&mut retry.was_recorded, is_recorded);
             !is_recorded && (was_recorded || (is_time && (is_kept || retry.is_asked_for)))
@@ -99,7 +98,7 @@ impl DiskLane {
         let may_begin = !context.config.leads() || context.decisions.try_again(step).is_ok();
         let _shards = self.shards.lock(); // No slot is reused meanwhile.
         let state = &mut *locked(&self.state);
-        let pause = (2 * state.retry.pause).clamp(PAUSE_MIN, PAUSE_MAX);
+        let pause = PAUSE.after(state.retry.pause);
         state.retry = Retry { step: Some(step), not_before: None, pause, ..state.retry };
         if may_begin {
             let wait = if state.retry.is_asked_for { Duration::MAX } else { RANKS_WITHIN };

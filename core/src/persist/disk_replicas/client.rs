@@ -23,6 +23,7 @@ use crate::{
     ids::{AttemptRef, Rank},
     tier::Tier,
     util::{
+        backoff::Backoff,
         clock::{Clock, SystemClock},
         notify::locked,
     },
@@ -36,8 +37,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(60);
 
 /// A node is left out for this long after its second failure in a row, and twice as long after each further
 /// one.
-const PAUSE_MIN: Duration = Duration::from_secs(10);
-const PAUSE_MAX: Duration = Duration::from_secs(600);
+const PAUSE: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
 
 /// The nodes whose last try to store a replica has failed.
 #[derive(Debug, Default)]
@@ -138,7 +138,7 @@ impl Client {
             _ => error.chain(),
         };
         let mut failures = locked(&self.0);
-        let pause = failures.get(node).map(|last| (2 * last.pause).clamp(PAUSE_MIN, PAUSE_MAX));
+        let pause = failures.get(node).map(|last| PAUSE.after(last.pause));
         let pause = pause.unwrap_or_default();
         failures
             .insert(node.into(), Failure { why, pause, until: SystemClock.monotonic() + pause });

@@ -35,6 +35,7 @@ use crate::{
     error::{Error, Result},
     format::paths::{CheckpointKey, ranks},
     util::{
+        backoff::Backoff,
         clock::{Clock, SystemClock},
         notify::locked,
         parallel::parallel_map,
@@ -47,9 +48,8 @@ const REPAIR_AFTER: Duration = Duration::from_secs(10);
 /// A node without ranks keeps its replicas for so long after the run's folder was deleted on the job's nodes.
 const DELETE_AFTER: Duration = Duration::from_secs(60);
 
-/// The pause between two checks doubles from the first to the second while nothing happens.
-const PAUSE_MIN: Duration = Duration::from_secs(5);
-const PAUSE_MAX: Duration = Duration::from_secs(300);
+/// The pause between two checks doubles while nothing happens.
+const PAUSE: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
 
 /// For so long after its last request, a job of other nodes may still have newer steps in their RAM.
 const RUNNING_FOR: Duration = Duration::from_secs(24 * 3600);
@@ -106,7 +106,7 @@ impl Repair {
 
     pub(super) fn postpone(&self) {
         let mut state = locked(&self.0);
-        (state.is_running, state.due) = (false, SystemClock.monotonic() + PAUSE_MIN);
+        (state.is_running, state.due) = (false, SystemClock.monotonic() + PAUSE.min);
     }
 
     /// A check is due whenever `node` comes or goes.
@@ -129,7 +129,7 @@ impl Repair {
     pub(super) fn was_active(&self, is_urgent: bool) {
         let mut state = locked(&self.0);
         let now = *state.active_at.insert(SystemClock.monotonic());
-        let due = if is_urgent { Duration::ZERO } else { now + PAUSE_MIN };
+        let due = if is_urgent { Duration::ZERO } else { now + PAUSE.min };
         (state.due, state.pause) = (state.due.min(due), Duration::ZERO);
     }
 
@@ -164,9 +164,9 @@ pub(super) fn check(run: &Arc<RunReplicas>) {
                 state.is_running = false;
                 return;
             }
-            state.pause = (2 * state.pause).clamp(PAUSE_MIN, PAUSE_MAX);
+            state.pause = PAUSE.after(state.pause);
             (state.due, state.is_rescuing) = (now + state.pause, false);
-            (std::mem::take(&mut state.greets), state.pause == PAUSE_MAX)
+            (std::mem::take(&mut state.greets), state.pause == PAUSE.max)
         };
         let checked =
             Check::begin(run, greets).and_then(|check| check.map_or(Ok(()), |c| c.finish(is_idle)));

@@ -25,7 +25,7 @@ use crate::{
     format::paths::CheckpointKey,
     persist::{activity, save::Level},
     tier::memory::budget::is_temporary,
-    util::{clock::Deadline, events::add, files::sweep_dead, notify::locked},
+    util::{backoff::Backoff, clock::Deadline, events::add, files::sweep_dead, notify::locked},
 };
 
 impl PeerLane {
@@ -47,7 +47,8 @@ impl PeerLane {
         deadline: &Deadline,
     ) -> Result<Option<String>> {
         let clock = &*self.context.clock;
-        let (mut patience, mut pause) = (None, AGAIN / 32);
+        let backoff = Backoff::new(AGAIN / 32, AGAIN);
+        let (mut patience, mut pause) = (None, backoff.min);
         loop {
             let made = match self.protection() {
                 Ok(Protection::Copies) => return Ok(None),
@@ -81,7 +82,7 @@ impl PeerLane {
                 return Err(trouble);
             }
             clock.pause(pause);
-            pause = AGAIN.min(2 * pause);
+            pause = backoff.after(pause);
         }
     }
 

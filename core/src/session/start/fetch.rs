@@ -47,11 +47,11 @@ use crate::{
         },
         payload::ObservedPayload,
     },
-    util::{clock::Deadline, events::add, notify::locked},
+    util::{backoff::Backoff, clock::Deadline, events::add, notify::locked},
 };
 
-/// The longest pause before all nodes are asked again.
-const AGAIN_MAX: Duration = Duration::from_secs(4);
+/// The pause before all nodes are asked again.
+const PAUSE: Backoff = Backoff::new(AGAIN, Duration::from_secs(4));
 
 /// Tiers of other nodes, and the nodes that did not answer.
 type ListedTiers = (Vec<Arc<PeerTier>>, Vec<(String, Error)>);
@@ -152,7 +152,7 @@ pub(super) fn fetch_shard(
     patience: Duration,
 ) -> Result<bool> {
     let deadline = Deadline::after(&*storage.clock, patience);
-    let (mut pause, mut is_first) = (AGAIN, true);
+    let (mut pause, mut is_first) = (PAUSE.min, true);
     loop {
         let mut tried = Ok(false);
         let known = seen.places(peers, record, rank);
@@ -191,7 +191,7 @@ pub(super) fn fetch_shard(
         }
         storage.check_closed()?;
         storage.clock.pause(pause);
-        pause = (2 * pause).min(AGAIN_MAX);
+        pause = PAUSE.after(pause);
         if TierListing::of(&*storage.ram, key)?.manifests.contains(&rank) {
             return Ok(true); // Another rank of this node has fetched it.
         }

@@ -31,13 +31,13 @@ use crate::{
     format::paths::CheckpointKey,
     ids::{AttemptRef, Rank},
     session::context::RankStorage,
+    util::backoff::Backoff,
 };
 
 /// Pause between two requests for the leader, at first and at most. Requests are a fallback: the
 /// leader's agent sends its record to all agents, and this one misses it only if it was away at that
 /// moment.
-const ASK_PAUSE: Duration = Duration::from_millis(250);
-const ASK_PAUSE_MAX: Duration = Duration::from_secs(2);
+const ASK_PAUSE: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
 
 /// When another agent is asked for the leader, and which one.
 #[derive(Debug, Default)]
@@ -53,8 +53,7 @@ pub(super) struct LeaderPoll {
 }
 
 /// Pause between two tries to join an attempt, at first and at most.
-const JOIN_PAUSE: Duration = Duration::from_millis(20);
-const JOIN_PAUSE_MAX: Duration = Duration::from_secs(1);
+const JOIN_PAUSE: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
 impl LeaderPoll {
     /// True if a leader had other settings than this rank.
@@ -69,8 +68,8 @@ impl LeaderPoll {
 
     fn refuse(&mut self, attempt: AttemptRef, now: Duration) {
         let same = self.refused.is_some_and(|(refused, _)| refused == attempt);
-        let pause = if same { 2 * self.refused_pause } else { JOIN_PAUSE };
-        self.refused_pause = pause.min(JOIN_PAUSE_MAX);
+        self.refused_pause =
+            if same { JOIN_PAUSE.after(self.refused_pause) } else { JOIN_PAUSE.min };
         self.refused = Some((attempt, now + self.refused_pause));
     }
 }
@@ -281,7 +280,7 @@ fn leader(
     let node = members.neighbours().nth((first + asking.asked) % others)?;
     let _ = ask_who_leads(peers, node); // The next agent may know.
     asking.asked += 1;
-    asking.pause = (2 * asking.pause).clamp(ASK_PAUSE, ASK_PAUSE_MAX);
+    asking.pause = ASK_PAUSE.after(asking.pause);
     asking.next = now + asking.pause;
     peers.cluster.led(&peers.location).filter(ours)
 }
