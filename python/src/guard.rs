@@ -11,8 +11,7 @@ use pyo3::{
 
 use crate::{
     address::ByAddress,
-    tree::is_sharded,
-    types::{Torch, types},
+    types::{Torch, is_sharded, types},
 };
 
 /// The parameters and the state of guarded optimizers, by the identity of the tensor object. Another

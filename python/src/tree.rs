@@ -24,10 +24,13 @@ mod sharded;
 mod attributes;
 mod walk;
 
-use std::collections::{HashMap, HashSet};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
 
 use pyo3::{
-    intern,
+    ffi, intern,
     prelude::*,
     types::{PyDict, PyList, PyTuple},
 };
@@ -37,21 +40,20 @@ use tierkeep::state::{
     value::Value,
 };
 
+pub(crate) use self::form::{Form, form_of};
 use self::{
+    attributes::Attributes,
     form::CachedTensor,
+    limits::Usage,
     pack::{Packed, Sizes},
     sharded::KnownSharded,
-    walk::Walk,
-};
-pub(crate) use self::{
-    form::{Form, form_of},
-    sharded::is_sharded,
 };
 use crate::{
     address::ByAddress,
     device::OnDevice,
     errors::{invalid, unstorable},
     guard::Owned,
+    types::{Numpy, Torch, Types},
 };
 
 /// The options of a walk.
@@ -102,6 +104,46 @@ impl Cache {
             self.sharded.clear();
         }
     }
+}
+
+/// The state of one walk.
+struct Walk<'a, 'py> {
+    py: Python<'py>,
+    types: &'py Types,
+    torch: Option<&'py Torch>,
+    numpy: Option<&'py Numpy>,
+    options: &'a WalkOptions<'a>,
+    cache: &'a mut Cache,
+    /// The escaped path of the current value. Empty at the root.
+    path: String,
+    /// The number of levels from the root to the current value, both included.
+    depth: usize,
+    /// The containers around the current value, by identity.
+    open: Vec<*mut ffi::PyObject>,
+    /// True inside a key of a dict or a set.
+    hashed: bool,
+    /// True while the walk is at a JAX array, which gives access to its own memory.
+    lends: bool,
+    /// True inside the state of a `torch.nn.Module`. There a `Parameter` is stored as a plain tensor, as
+    /// PyTorch does.
+    in_module: bool,
+    usage: Usage,
+    packed: Packed,
+    tensor_bytes: usize,
+    /// True inside a registered node of a JAX pytree.
+    in_node: bool,
+    /// True inside the state of any object.
+    in_object: bool,
+    attributes: Attributes,
+    tensors: Vec<Tensor>,
+    forms: Vec<Arc<Form>>,
+    /// `by_start`: the last tensor that begins at an address. `before`: for each tensor, the previous one
+    /// that begins at the same address.
+    by_start: HashMap<usize, usize, ByAddress>,
+    before: Vec<Option<usize>>,
+    hold: Vec<Py<PyAny>>,
+    keep: Vec<Py<PyAny>>,
+    on_device: Vec<OnDevice>,
 }
 
 /// The result of a walk.

@@ -4,6 +4,7 @@
 //! other scripts the import would take most of their start.
 
 use pyo3::{
+    intern,
     prelude::*,
     sync::PyOnceLock,
     types::{PyDict, PyModule, PyType},
@@ -256,4 +257,9 @@ pub(crate) fn numpy_dtypes(py: Python<'_>) -> PyResult<Bound<'_, PyDict>> {
         names.set_item(dtype.name(), numpy)?;
     }
     Ok(names)
+}
+
+/// True if the tensor is cut into boxes.
+pub(crate) fn is_sharded(tensor: &Bound<'_, PyAny>) -> PyResult<bool> {
+    tensor.get_type().hasattr(intern!(tensor.py(), "__create_chunk_list__"))
 }

@@ -1,4 +1,4 @@
-//! Which file of the core, and of the agent, imports which.
+//! Which file of the core, the agent and the Python extension imports which.
 //!
 //! A folder imports only folders that stand below it, so that whoever reads one need not know what is above.
 //! `cargo test -p tierkeep-tidy imports -- --nocapture` prints the folders, their sizes and circles.
@@ -73,7 +73,16 @@ fn files_have_no_import_cycles() {
 
 #[test]
 fn the_agent_crate_has_no_import_cycles() {
-    let files = Graph::of(&root().join("node-agent/src"));
+    assert_no_cycles("node-agent/src");
+}
+
+#[test]
+fn the_python_extension_has_no_import_cycles() {
+    assert_no_cycles("python/src");
+}
+
+fn assert_no_cycles(folder: &str) {
+    let files = Graph::of(&root().join(folder));
     let mut folders = Graph { imports: BTreeMap::new() };
     for (from, to) in &files.imports {
         folders
@@ -83,7 +92,7 @@ fn the_agent_crate_has_no_import_cycles() {
             .extend(to.iter().map(|to| to[..1].to_vec()));
     }
     let cycles = [files.circles(), folders.circles()].concat();
-    assert!(cycles.is_empty(), "modules of node-agent that import each other: {cycles:#?}");
+    assert!(cycles.is_empty(), "modules of {folder} that import each other: {cycles:#?}");
 }
 
 fn floor(folder: &str) -> Option<usize> {

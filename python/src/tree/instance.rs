@@ -8,7 +8,7 @@ use pyo3::{
 };
 use tierkeep::state::{path::Key, value::Value};
 
-use super::{form_of, leaf::name_of, walk::Walk};
+use super::{Walk, form_of, leaf::name_of};
 use crate::types::imported;
 
 impl<'py> Walk<'_, 'py> {

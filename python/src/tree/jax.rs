@@ -8,7 +8,7 @@ use pyo3::{
 };
 use tierkeep::state::value::{Lib, TensorRef, Value};
 
-use super::walk::Walk;
+use super::Walk;
 use crate::types::{ml_dtype, numpy_dtype};
 
 /// A function of `tierkeep._jax`.

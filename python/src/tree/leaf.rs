@@ -7,7 +7,7 @@ use pyo3::{
 };
 use tierkeep::state::value::Value;
 
-use super::walk::Walk;
+use super::Walk;
 
 /// Converts an object whose type is exactly one of Python's own. `None` for all others. The error says
 /// why it cannot be stored.

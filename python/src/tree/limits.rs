@@ -9,7 +9,7 @@ use tierkeep::state::{
     value::{VALUE_BYTES_MAX, Value},
 };
 
-use super::walk::Walk;
+use super::Walk;
 use crate::address::ByAddress;
 
 /// The maximum number of values in one tree. Strs that are keys or members of sets do not count.

@@ -20,7 +20,7 @@ use tierkeep::state::{
     value::{VALUE_DEPTH_MAX, Value},
 };
 
-use super::{leaf, limits::VALUES_MAX, walk::Walk};
+use super::{Walk, leaf, limits::VALUES_MAX};
 
 /// A shorter value costs less in the manifest than a reference does.
 pub(super) const PACKED_BYTES_MIN: usize = 512;

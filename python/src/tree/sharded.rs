@@ -16,7 +16,7 @@ use tierkeep::state::{
     value::{GlobalTensor, Lib, TensorRef, Value},
 };
 
-use super::{form::Form, walk::Walk};
+use super::{Walk, form::Form};
 use crate::types::Torch;
 
 /// A cut tensor as an earlier walk has found it.
@@ -48,11 +48,6 @@ struct Box<'py> {
     offset: Vec<u64>,
     local: Bound<'py, PyAny>,
     ranks: Vec<u32>,
-}
-
-/// True if the tensor is cut into boxes.
-pub(crate) fn is_sharded(tensor: &Bound<'_, PyAny>) -> PyResult<bool> {
-    tensor.get_type().hasattr(intern!(tensor.py(), "__create_chunk_list__"))
 }
 
 impl<'py> Walk<'_, 'py> {

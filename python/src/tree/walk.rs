@@ -3,7 +3,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use pyo3::{
-    ffi, intern,
+    intern,
     prelude::*,
     sync::critical_section::with_critical_section,
     types::{PyBytes, PyDict, PyFrozenSet, PyList, PySet, PyString, PyTuple},
@@ -16,64 +16,24 @@ use tierkeep::state::{
 };
 
 use super::{
-    Cache, WalkOptions, Walked,
+    Cache, Walk, WalkOptions, Walked,
     attributes::Attributes,
     form::{CachedTensor, Form, form_of},
     leaf,
     limits::{Usage, VALUES_MAX},
     pack::{PACKED_BYTES_MIN, Packed},
-    sharded::{KnownSharded, is_sharded},
+    sharded::KnownSharded,
 };
 use crate::{
     address::ByAddress,
     device::OnDevice,
     errors::unstorable,
-    types::{Numpy, Torch, Types, types},
+    types::{is_sharded, types},
 };
 
 /// Smaller tensors are copied at once, because that takes less time than keeping their memory alive. Such
 /// tensors are frequent: an optimizer has a step counter for each parameter.
 const LATE_BYTES_MIN: u64 = 1024;
-
-/// The state of one walk.
-pub(super) struct Walk<'a, 'py> {
-    pub(super) py: Python<'py>,
-    pub(super) types: &'py Types,
-    pub(super) torch: Option<&'py Torch>,
-    pub(super) numpy: Option<&'py Numpy>,
-    pub(super) options: &'a WalkOptions<'a>,
-    pub(super) cache: &'a mut Cache,
-    /// The escaped path of the current value. Empty at the root.
-    path: String,
-    /// The number of levels from the root to the current value, both included.
-    pub(super) depth: usize,
-    /// The containers around the current value, by identity.
-    open: Vec<*mut ffi::PyObject>,
-    /// True inside a key of a dict or a set.
-    pub(super) hashed: bool,
-    /// True while the walk is at a JAX array, which gives access to its own memory.
-    pub(super) lends: bool,
-    /// True inside the state of a `torch.nn.Module`. There a `Parameter` is stored as a plain tensor, as
-    /// PyTorch does.
-    pub(super) in_module: bool,
-    pub(super) usage: Usage,
-    pub(super) packed: Packed,
-    tensor_bytes: usize,
-    /// True inside a registered node of a JAX pytree.
-    pub(super) in_node: bool,
-    /// True inside the state of any object.
-    pub(super) in_object: bool,
-    attributes: Attributes,
-    tensors: Vec<Tensor>,
-    forms: Vec<Arc<Form>>,
-    /// `by_start`: the last tensor that begins at an address. `before`: for each tensor, the previous one
-    /// that begins at the same address.
-    by_start: HashMap<usize, usize, ByAddress>,
-    before: Vec<Option<usize>>,
-    pub(super) hold: Vec<Py<PyAny>>,
-    keep: Vec<Py<PyAny>>,
-    on_device: Vec<OnDevice>,
-}
 
 impl<'a, 'py> Walk<'a, 'py> {
     pub(super) fn new(
