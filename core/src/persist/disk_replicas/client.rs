@@ -17,11 +17,13 @@ use super::{
 };
 use crate::{
     catalog::commit::TierListing,
-    error::{Error, ErrorKind, Result},
+    cluster::extension::Unsupported,
+    error::{Error, Result},
     format::paths::CheckpointKey,
     ids::{AttemptRef, Rank},
     tier::Tier,
     util::{
+        backoff::Backoff,
         clock::{Clock, SystemClock},
         notify::locked,
     },
@@ -35,8 +37,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(60);
 
 /// A node is left out for this long after its second failure in a row, and twice as long after each further
 /// one.
-const PAUSE_MIN: Duration = Duration::from_secs(10);
-const PAUSE_MAX: Duration = Duration::from_secs(600);
+const PAUSE: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
 
 /// The nodes whose last try to store a replica has failed.
 #[derive(Debug, Default)]
@@ -130,17 +131,14 @@ impl Client {
     }
 
     fn add_failure(&self, node: &str, error: &Error) {
-        // An older agent takes the request for a decision, and finds no leader or too long a text.
-        let why = error.chain();
-        let is_older = why.ends_with("is no decision")
-            || (error.kind() == ErrorKind::NotFound && why.starts_with("the leader of "));
-        let why = if is_older {
-            "its agent is too old for disk replicas: upgrade it".into()
-        } else {
-            why
+        let why = match Unsupported::of(error) {
+            Some(Unsupported::Extension) => {
+                "its agent is too old for disk replicas: upgrade it".into()
+            }
+            _ => error.chain(),
         };
         let mut failures = locked(&self.0);
-        let pause = failures.get(node).map(|last| (2 * last.pause).clamp(PAUSE_MIN, PAUSE_MAX));
+        let pause = failures.get(node).map(|last| PAUSE.after(last.pause));
         let pause = pause.unwrap_or_default();
         failures
             .insert(node.into(), Failure { why, pause, until: SystemClock.monotonic() + pause });

@@ -20,6 +20,7 @@ use crate::{
     cluster::{
         IncomingShard, Peers, convert,
         decisions::Decisions,
+        extension::Extension,
         fetch::fetch,
         inventory::{Inventory, PeersTier},
         remote_tier::{PeerTier, list_places},
@@ -29,10 +30,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     format::{manifest::ShardManifest, paths::CheckpointKey},
     ids::Rank,
-    persist::{
-        earlier::progress::{EarlierProgress, PROGRESS},
-        only_slot::refusal,
-    },
+    persist::{earlier::progress::EarlierProgress, only_slot::refusal},
     restore::find::{Found, Wanted},
     restore::{
         copy::spill_shard,
@@ -49,11 +47,11 @@ use crate::{
         },
         payload::ObservedPayload,
     },
-    util::{clock::Deadline, events::add, notify::locked},
+    util::{backoff::Backoff, clock::Deadline, events::add, notify::locked},
 };
 
-/// The longest pause before all nodes are asked again.
-const AGAIN_MAX: Duration = Duration::from_secs(4);
+/// The pause before all nodes are asked again.
+const PAUSE: Backoff = Backoff::new(AGAIN, Duration::from_secs(4));
 
 /// Tiers of other nodes, and the nodes that did not answer.
 type ListedTiers = (Vec<Arc<PeerTier>>, Vec<(String, Error)>);
@@ -99,9 +97,9 @@ impl KnownLocations<'_> {
         match (self, &storage.peers) {
             (Self::Here(seen), _) => seen.backlog.iter().any(|kept| kept.key == *key),
             (Self::Asked(node, _), Some(peers)) => {
-                let (attempt, name) = (record.attempt.dir(), format!("{PROGRESS}{step}"));
-                let ask = wire::Decide { attempt, name, text: None, remove: false };
-                match peers.ask(node, Ask::Decide(ask)) {
+                match peers
+                    .ask(node, Extension::EarlierProgress(step).encode(Some(&record.attempt)))
+                {
                     Ok(Answer::Decided(progress)) => {
                         EarlierProgress::parse(&progress.text.unwrap_or_default()).is_kept
                     }
@@ -110,7 +108,7 @@ impl KnownLocations<'_> {
             }
             _ => {
                 let backlog =
-                    Decisions::new(&storage.config.home(), &record.attempt, false).backlog();
+                    Decisions::new(&storage.config.home(), &record.attempt, false).backlog.steps();
                 !backlog.is_ok_and(|all| all.iter().all(|(kept, _)| *kept != step))
             }
         }
@@ -154,7 +152,7 @@ pub(super) fn fetch_shard(
     patience: Duration,
 ) -> Result<bool> {
     let deadline = Deadline::after(&*storage.clock, patience);
-    let (mut pause, mut is_first) = (AGAIN, true);
+    let (mut pause, mut is_first) = (PAUSE.min, true);
     loop {
         let mut tried = Ok(false);
         let known = seen.places(peers, record, rank);
@@ -193,7 +191,7 @@ pub(super) fn fetch_shard(
         }
         storage.check_closed()?;
         storage.clock.pause(pause);
-        pause = (2 * pause).min(AGAIN_MAX);
+        pause = PAUSE.after(pause);
         if TierListing::of(&*storage.ram, key)?.manifests.contains(&rank) {
             return Ok(true); // Another rank of this node has fetched it.
         }
