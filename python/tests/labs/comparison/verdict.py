@@ -55,6 +55,8 @@ def compare(plan: Plan) -> Verdict:
         start.all("written first")[-1:] not in ([], start.all("written")[-1:]) for start in starts
     ):
         warnings = [text for text in warnings if "follows last.ckpt, which is older" not in text]
+    if any(_may_lose_steps(plan, start) for start in starts):
+        warnings = [text for text in warnings if "but no tier has it now" not in text]
     if not undisturbed.all("written"):  # It stops early, before its first checkpoint.
         warnings = [text for text in warnings if "found no new step" not in text]
     failures += [f"warning: {text}" for text in warnings if not _NOTICES.search(text)]
@@ -153,9 +155,14 @@ def _lost_steps(plan: Plan, starts: list[Start]) -> Iterator[str]:
                 safe = 0  # With `save_total_limit=1`, the Trainer ends with only its best step.
         elif every := plan.options["every"]:
             safe = max([safe, *(step for step in steps if step % every == 0)])
-        has_closed = plan.way == "folder" and start.interruption.how != "SIGKILL"
-        if start.interruption.wipes and not has_closed and start.code not in (0, 143):
-            safe = 0  # The steps may have been only in RAM.
+        if _may_lose_steps(plan, start):
+            safe = 0
+
+
+def _may_lose_steps(plan: Plan, start: Start) -> bool:
+    """Whether the node was wiped while the start's steps may have been only in RAM."""
+    has_closed = plan.way == "folder" and start.interruption.how != "SIGKILL"
+    return start.interruption.wipes and not has_closed and start.code not in (0, 143)
 
 
 def _lost_files(node: Node, last: Start) -> Iterator[str]:
