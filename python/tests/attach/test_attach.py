@@ -30,7 +30,8 @@ if get("STARTUP"):
 rows = list(torch.randn(8, 4, generator=torch.manual_seed(int(get("DATA", 0)))))
 torch.manual_seed(int(get("WEIGHTS", 0)))
 layers = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Dropout(), torch.nn.Linear(4, 1))
-layers.config = type("Config", (), {"name_or_path": get("NAME", "org/base")})
+layers.config = type("Config", (), {"name_or_path": get("NAME", "org/base")})()
+layers.config.heads = int(get("HEADS", 2))
 if get("ALPHA"):
     layers.peft_config = {"a": type("Lora", (), {"lora_alpha": get("ALPHA")})}
 
@@ -129,7 +130,9 @@ def test_other_model_or_data_is_not_resumed(trainer: str, run: Path) -> None:
         "model": start(trainer, run, NAME="org/chat", WEIGHTS=1),
     }.items():
         assert result.code == 1 and f"the {kind} has changed" in result.log, result.log
-    assert start(trainer, run, NAME="/moved").weights == expected
+    moved = start(trainer, run, NAME="/moved", HEADS=4)
+    assert moved.weights == expected and moved.log.count("has changed") == 1, moved.log
+    assert f"the setting heads has changed: {run} has 2, this job has 4" in moved.log
     unseeded = start(trainer, run, WEIGHTS=1, DATA=1, TIERKEEP_CHECK_STATE=0)
     assert unseeded.weights == expected
     assert "data set has changed" in unseeded.log and "model has changed" not in unseeded.log
@@ -174,10 +177,21 @@ def test_data_sets_are_recognised_without_running_their_code() -> None:
         def __init__(self, rows: torch.Tensor) -> None:
             self.rows, self.encodings = range(len(rows)), {"input_ids": rows.tolist()}
 
+    class Files(Rows):
+        def __init__(self, rows: torch.Tensor) -> None:
+            self.rows = [f"{round(rows[at, 0].item())}.txt" for at in torch.randperm(len(rows))]
+
+    class Chats(Rows):
+        def __init__(self, rows: torch.Tensor) -> None:
+            texts = [str(round(value)) for value in rows[:, 0].tolist()]
+            self.rows = [{"chat": [{"text": text}], "cache": torch.rand(1)} for text in texts]
+
     rows, data = torch.arange(4000.0).view(-1, 2), torch.utils.data
     for make in (
         Rows,
         Encoded,
+        Files,
+        Chats,
         lambda x: data.random_split(data.TensorDataset(x) + Rows(x), [0.5, 0.5])[0],
         lambda x: [{"x": row, "handle": object()} for row in x],
     ):

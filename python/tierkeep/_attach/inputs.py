@@ -6,6 +6,7 @@ Nothing here draws random numbers, calls a collective, or runs the data set's tr
 from __future__ import annotations
 
 import hashlib
+import heapq
 import logging
 import os
 import sys
@@ -26,9 +27,16 @@ logger = logging.getLogger("tierkeep")
 _ROWS, _TENSORS, _VALUES = 512, 4, 64
 #: Fewer rows are read if they are large.
 _CHARACTERS = 1 << 20
+#: Begins the inputs that a user may change on purpose, so a difference only causes a warning.
+_SETTING = "setting "
 
 
-def of_model(model: Any) -> list[str]:
+def of_model(model: Any) -> Inputs:
+    """The descriptions of a model before its training."""
+    return {"model": _origin(model), "adapter": _adapters(model), **_settings(model)}
+
+
+def _origin(model: Any) -> list[str]:
     """The name and the initial weights. A model that was moved keeps its weights, and one without
     a seed keeps its name.
     """
@@ -43,13 +51,27 @@ def of_model(model: Any) -> list[str]:
     return [source, _digest(map(_sample, loaded[len(loaded) // 3 :][:_TENSORS]))]
 
 
-def of_adapters(model: Any) -> list[str]:
+def _adapters(model: Any) -> list[str]:
     """The settings of PEFT that give the same weights another meaning."""
     owners = (getattr(module, "peft_config", None) for module in model.modules())
     configs: Any = next((one for one in owners if isinstance(one, dict)), {})
     names = ("lora_alpha", "use_rslora", "alpha_pattern")
     settings = ((name, getattr(one, name, None)) for one in configs.values() for name in names)
     return [", ".join(f"{name}={value}" for name, value in settings if value) or "none"]
+
+
+def _settings(model: Any) -> Inputs:
+    """The numbers and names in its config and in Lightning's hyperparameters, without paths."""
+    configs = (getattr(module, "config", None) for module in model.modules())
+    config = next((vars(one) for one in configs if hasattr(one, "name_or_path")), {})
+    hparams = getattr(model, "hparams", None)
+    found = {}
+    for name, value in {**config, **(hparams if isinstance(hparams, Mapping) else {})}.items():
+        text = value.__name__ if isinstance(value, type) else value
+        is_plain = text.isidentifier() if isinstance(text, str) else isinstance(text, int | float)
+        if is_plain and not str(name).startswith("_"):
+            found[f"{_SETTING}{name}"] = [str(text)]
+    return found
 
 
 def of_data(data: Any) -> list[str]:
@@ -69,7 +91,9 @@ def check(saved: Inputs | None, live: Inputs) -> None:
         if set(before) & set(now):
             continue
         change = f"the {kind} has changed: {_attach.run()} has {before[0]}, this job has {now[0]}"
-        if switch("TIERKEEP_CHECK_STATE", default=True):
+        if kind.startswith(_SETTING):
+            change += ". It resumes anyway: give a new experiment a run path of its own"
+        elif switch("TIERKEEP_CHECK_STATE", default=True):
             command = "reset" if "://" in _attach.run() else "rm"
             raise MismatchError(
                 f"{change}. Give a new experiment a run path of its own, or start this run over "
@@ -92,12 +116,24 @@ def _rows(data: Any, is_inner: bool = False) -> Iterator[Any]:
     elif isinstance(data, list | tuple) or _is_array(data):
         yield from (data[index] for index in _spread(len(data), _ROWS))
     elif not is_inner:
-        # Not its lists: they may be caches, or file names in the order of this node's disk.
         for part in getattr(data, "__dict__", {}).values():
             if isinstance(shape := getattr(part, "shape", None), tuple) and len(data) in shape[:1]:
                 yield from _rows(part, is_inner=True)
             elif isinstance(part, Mapping) and "input_ids" in part:  # The output of a tokenizer.
                 yield from _rows(part["input_ids"], is_inner=True)
+            elif isinstance(part, list) and len(part) == len(data) > 0:
+                # Only strings count, because other values may be caches.
+                if isinstance(part[0], str):  # File names may have the order of this node's disk.
+                    yield from heapq.nsmallest(_ROWS, (one for one in part if isinstance(one, str)))
+                elif isinstance(part[0], Mapping):
+                    yield from map(_strings, _rows(part))
+
+
+def _strings(value: Any) -> list[str]:
+    if isinstance(value, Mapping | list):
+        items = value.values() if isinstance(value, Mapping) else value
+        return [text for item in items for text in _strings(item)]
+    return [value] if isinstance(value, str) else []
 
 
 def _spread(length: int, count: int) -> range:

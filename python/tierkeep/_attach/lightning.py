@@ -17,7 +17,7 @@ class AttachedCallback(CheckpointCallback):
 
     def __init__(self, model: Any) -> None:
         super().__init__(**_attach.options(model), stop_on_sigterm=True)
-        self._inputs = {"model": inputs.of_model(model), "adapter": inputs.of_adapters(model)}
+        self._inputs = inputs.of_model(model)
         self._is_checked = False
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:

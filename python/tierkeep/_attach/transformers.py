@@ -19,11 +19,8 @@ class AttachedCallback(CheckpointCallback):
 
     def __init__(self, trainer: Any) -> None:
         super().__init__(**_attach.options(trainer.model))
-        self._inputs = {
-            "model": inputs.of_model(trainer.model),
-            "adapter": inputs.of_adapters(trainer.model),
-            "data set": inputs.of_data(trainer.train_dataset),
-        }
+        self._inputs = inputs.of_model(trainer.model)
+        self._inputs["data set"] = inputs.of_data(trainer.train_dataset)
 
     def resume_path(self, trainer: Any, requested: Any) -> Any:
         """What replaces the script's `resume_from_checkpoint`."""
