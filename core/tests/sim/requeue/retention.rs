@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use tierkeep::{
     catalog::survey::survey,
+    checkpointer::Checkpointer,
     config::best::Mode,
     format::paths::step_dir,
     ids::Step,
@@ -80,6 +81,9 @@ impl Run {
         self.trial.bucket.deny(Denial::Read, None);
         self.save_to_all_tiers()?;
         os::sleep(Duration::from_secs(2)); // Failed uploads are repeated.
+        if self.trial.setup.disks != Disks::None && self.trial.dice.once_in(2) {
+            self.preempt_with_queued_uploads()?;
+        }
         (0..2).try_for_each(|_| self.save_to_all_tiers().map(drop))?;
         let last = self.next(|_| true);
         self.save(last, None, Level::Ram)?;
@@ -214,6 +218,28 @@ impl Run {
         self.saves.pop();
         self.lost_on_disk = self.saves.len();
         self.start_on_new_nodes()
+    }
+
+    /// The last step goes first, so the next start uploads the queue while it deletes.
+    fn preempt_with_queued_uploads(&mut self) -> Outcome<()> {
+        happens!("PreemptedWithQueue");
+        self.trial
+            .bucket
+            .set_health(Health { down_until: os::now() + UPLOAD_WAIT / 2, refusals: 0 });
+        for _ in 0..5 {
+            self.save(self.next(|step| step % OBJECT_KEEP_EVERY == 0), None, Level::Disk)?;
+        }
+        let last = self.next(|_| true);
+        let end = move |ckpt: &Checkpointer| {
+            ckpt.end_with(last);
+            Ok(true)
+        };
+        all(self.trial.job.each(end))?;
+        self.save(last, None, Level::Disk)?;
+        all(self.trial.job.close(SAVE_WITHIN))?;
+        self.trial.job.kill();
+        self.start()?;
+        self.save_to_all_tiers().map(drop)
     }
 
     fn next(&self, fits: impl Fn(u64) -> bool) -> u64 {
