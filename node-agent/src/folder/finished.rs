@@ -5,7 +5,8 @@
 //! - Nothing here reads a file, a clock or the network. So all nodes reach the same verdict, and a quiet
 //!   folder is no evidence.
 //! - A finished step has its marker, a part on each node that writes, and the files of all ranks.
-//! - A marker counts once. If a file changes after it was read, the step needs a new marker.
+//! - A marker counts once. If a file changes after it was read, the step needs a new marker, unless it is
+//!   the last one of a command that has succeeded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,6 +45,9 @@ pub(super) struct Facts<'a> {
     pub(super) has_number: bool,
     /// The trainer has begun a later step. So it has left this one, but may be deleting it.
     pub(super) has_successor: bool,
+    /// The command has succeeded, and this is its last step. Its name has a number, so none of its files is
+    /// left from an earlier step.
+    pub(super) is_final: bool,
     /// How many files the step before it had.
     pub(super) usual_files: usize,
     /// The number of the command's ranks, or 0. Only the nodes that run them know it.
@@ -102,9 +106,15 @@ fn time(entry: &Entry) -> i64 {
 
 impl Observed<'_> {
     pub(super) fn part(&self, facts: &Facts<'_>) -> Part {
-        let problem = self.marked_ns.and_then(|marked| self.mixed_versions(facts, marked));
+        let marked_ns = self.marked_ns.filter(|_| !facts.is_final);
+        let problem = marked_ns.and_then(|marked| self.mixed_versions(facts, marked));
+        // If files were only deleted from the last step, its checkpoint has the rest, and stays complete.
+        let differs = |old: &Listing| match facts.is_final {
+            true => self.entries.iter().any(|(name, now)| old.get(name) != Some(now)),
+            false => old != self.entries,
+        };
         Part {
-            is_changed: problem.is_some() || self.old.is_none_or(|old| old.0 != self.entries),
+            is_changed: problem.is_some() || self.old.is_none_or(|old| differs(old.0)),
             problem,
             files: count_files(self.own),
             digest: digest(Vec::from_iter(self.entries.iter().map(|it| (it.0, it.1.bytes())))),
@@ -164,7 +174,7 @@ pub(super) fn judge(facts: &Facts<'_>, parts: &[Part]) -> Verdict {
     let is_new = |node: usize| {
         markers[node].is_some() && facts.old_markers.is_none_or(|old| old[node] != markers[node])
     };
-    let is_rewritten = parts.iter().any(|part| part.is_rewritten);
+    let is_rewritten = !facts.is_final && parts.iter().any(|part| part.is_rewritten);
     let mut writers = Vec::new();
     for (node, part) in parts.iter().enumerate() {
         let owner = facts.owners[node];

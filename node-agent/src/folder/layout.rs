@@ -364,6 +364,20 @@ impl Folder {
         self.outdated = found.map(|file| version_of(&file)).collect();
     }
 
+    /// Lets the saved step `name` count as marked although an earlier start has marked it. `was_renamed`:
+    /// a rename was its only marker.
+    pub(super) fn renew_marker(&mut self, name: &str, was_renamed: bool) {
+        for (file, pointer) in self.pointers(name) {
+            let path = self.path.join(file);
+            if let Ok(found) = path.symlink_metadata()
+                && Pointer::read(&path) == Some(pointer)
+            {
+                self.outdated.remove(&version_of(&found));
+            }
+        }
+        self.renamed.extend(was_renamed.then(|| name.to_owned()));
+    }
+
     fn read_events(&mut self) {
         let Some(events) = &self.events else { return };
         // Repeated, because the folder may be a new one. Without a watch, no rename counts as a marker.

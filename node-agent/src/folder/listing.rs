@@ -120,6 +120,15 @@ pub(super) fn last_modified_ns(listing: &Listing) -> i64 {
     listing.values().filter_map(Entry::modified_ns).max().unwrap_or(0)
 }
 
+/// Whether a file at or below `path` was last modified at `time_ns` or earlier. Stops at the first one.
+pub(super) fn has_file_from(path: &Path, time_ns: i64) -> bool {
+    let mut children = [path].into_iter().flat_map(fs::read_dir).flatten().flatten();
+    match Entry::at(path) {
+        Some(Entry::Dir) => children.any(|child| has_file_from(&child.path(), time_ns)),
+        other => other.and_then(|it| it.modified_ns()).is_some_and(|time| time <= time_ns),
+    }
+}
+
 /// The files of `listing` that existed at `marked_ns`, and were modified later.
 pub(super) fn straddling<'a>(
     folder: &Path,

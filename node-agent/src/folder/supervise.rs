@@ -75,7 +75,8 @@ pub(crate) fn run(cli: &Cli, args: &Run, folder: &Path) -> Result<i32> {
 fn unsaved() -> i32 {
     error(format_args!(
         "the command has succeeded, but its newest files may be only in the folder. Keep that: \
-         `tierkeep put` saves a complete step by hand. The exit code is {FAILED}"
+         `tierkeep put` saves a complete step by hand, into another RUN if this one has reached that \
+         step. The exit code is {FAILED}"
     ));
     FAILED
 }
@@ -202,6 +203,9 @@ fn watch(watcher: &mut Watcher<'_>, child: &Child, id: &str, may_restart: bool) 
             let phase = if has_succeeded { Phase::Succeeded } else { Phase::Interrupted };
             while watcher.save_next(phase, is_stopping)? {
                 has_saved = true;
+            }
+            if !has_failed {
+                watcher.check_last_step(has_saved)?;
             }
             let _ = is_recorded || watcher.record_start(id).is_ok();
             if has_succeeded && watcher.rank.owns_folder() {

@@ -53,6 +53,16 @@ impl Unsaved {
         self.has_refused || !self.pending.is_empty()
     }
 
+    /// Reports that the trainer has written `name`, which is below the checkpoint `newest`.
+    pub(super) fn refuse(&mut self, name: &str, newest: u64) {
+        self.has_refused = true;
+        error(format_args!(
+            "{name} is NOT saved, because the run is already at step {newest}: make the command \
+             resume from $TIERKEEP_RESUME_FROM, give another RUN, or start over with `tierkeep rm` \
+             (in a bucket, `tierkeep reset`)"
+        ));
+    }
+
     /// The Trainer ends by deleting its last step if it keeps only one, and another is the best.
     pub(super) fn forget_deleted(&mut self, exists: impl Fn(&str) -> bool) {
         self.pending.retain(|name, step| step.is_renamed || exists(name));
@@ -104,12 +114,7 @@ impl Unsaved {
                     ));
                 }
             } else if is_behind {
-                self.has_refused = true;
-                error(format_args!(
-                    "{name} is NOT saved, because the run is already at step {newest}: make the \
-                     command resume from $TIERKEEP_RESUME_FROM, give another RUN, or start over with \
-                     `tierkeep rm` (in a bucket, `tierkeep reset`)"
-                ));
+                self.refuse(name, newest);
             } else if !is_step {
                 if is_model(name) || self.stranger.as_ref().is_none_or(|it| !is_model(it)) {
                     self.stranger = Some(name.clone());

@@ -17,8 +17,8 @@ use super::{
     finished::{Facts, Observed, Part, Phase, Verdict, judge},
     layout::{Candidate, Folder, is_best, is_last, rank_files},
     listing::{
-        FirstUse, Listing, check_closed, check_formats, cpu_time, is_users, last_modified_ns, list,
-        straddling,
+        CLOCK_TICK_MS, FirstUse, Listing, check_closed, check_formats, cpu_time, has_file_from,
+        is_users, last_modified_ns, list, parent, straddling,
     },
     messages::{Result, error, failure, info, warn},
     metrics::best_steps,
@@ -91,6 +91,8 @@ pub(super) struct Watcher<'a> {
     first_use: Option<FirstUse>,
     /// The command may not have resumed from the newest checkpoint, which has no number of its own.
     pub(super) is_unread: bool,
+    /// When the command was started.
+    started_ns: i64,
     /// When to look again for changes in the newest step.
     recheck_at: Duration,
     /// The last read was too slow for the trainer.
@@ -115,6 +117,7 @@ impl<'a> Watcher<'a> {
             short: None,
             first_use: None,
             is_unread: false,
+            started_ns: 0,
             recheck_at: Duration::ZERO,
             is_behind: false,
             survey_cost: Duration::ZERO,
@@ -190,6 +193,7 @@ impl<'a> Watcher<'a> {
         (self.unsaved, self.baselines, self.short, self.world_size) = Default::default();
         let steps = self.survey(0)?;
         (self.first_use, self.is_unread) = (None, false);
+        self.started_ns = (SystemClock.unix_ms() - CLOCK_TICK_MS).cast_signed() * 1_000_000;
         self.folder.outdate_markers();
         self.folder.former_names.clear();
         self.unsaved.known_names = self.folder.names().keys().cloned().collect();
@@ -221,6 +225,11 @@ impl<'a> Watcher<'a> {
     /// Saves one finished step. Returns false if there was none.
     pub(super) fn save_next(&mut self, phase: Phase, hurries: bool) -> Result<bool> {
         let first = self.newest.as_ref().map_or(0, |newest| newest.number);
+        if let Some(Newest { name, .. }) = &self.newest
+            && let Some(old) = self.baselines.get(name).filter(|_| self.is_final(name, phase))
+        {
+            self.folder.renew_marker(name, old.markers.iter().all(Option::is_none));
+        }
         let mut steps = self.survey(first)?;
         if self.newest.is_none() && self.world_size.is_none() && !steps.is_empty() {
             self.record_world_size(child::world_size(&self.tag));
@@ -264,6 +273,40 @@ impl<'a> Watcher<'a> {
         let is_saved = self.save_first(&steps, phase)?;
         self.unsaved.report(self.args.warn_after);
         Ok(is_saved)
+    }
+
+    fn is_final(&self, name: &str, phase: Phase) -> bool {
+        phase == Phase::Succeeded && self.folder.number_in(name).is_some()
+    }
+
+    /// Refuses a lower step that the command has written after the newest checkpoint, even under an old name.
+    /// All nodes call this together, after the last save. `has_saved`: this start has saved a step.
+    pub(super) fn check_last_step(&mut self, has_saved: bool) -> Result<()> {
+        let Some(Newest { number, name, .. }) = &self.newest else { return Ok(()) };
+        let (folder, number) = (&self.folder, *number);
+        let saved_ns = self.baselines.get(name).map_or(0, |it| last_modified_ns(&it.index.entries));
+        let since_ns = saved_ns.max(self.started_ns);
+        // Some scripts shrink their older files after a save.
+        let may_shrink =
+            has_saved && folder.candidate(name).is_some_and(|it| it.number == Some(number));
+        let is_later = |step: &Candidate| {
+            let is_marked_later = step.marked_ns > Some(since_ns);
+            (is_marked_later || !has_file_from(&folder.path.join(&step.name), since_ns))
+                && list(&folder.path, &step.name).is_ok_and(|it| last_modified_ns(&it) > since_ns)
+        };
+        // Steps in other directories, and best models, are stored as other files.
+        let names = folder.names().keys().filter(|_| self.rank.group.rank == 0);
+        let last = names
+            .filter(|it| parent(it) == parent(name) && !is_best(it))
+            .filter_map(|it| folder.candidate(it))
+            .filter(|it| it.number.is_some_and(|it| it < number) && !(it.is_file && may_shrink))
+            .filter(is_later)
+            .max_by_key(|it| it.number);
+        let last = self.rank.group.gather(last)?.swap_remove(0);
+        if let Some(step) = last.filter(|_| !self.unsaved.has_last_step()) {
+            self.unsaved.refuse(&step.name, number);
+        }
+        Ok(())
     }
 
     /// Listing a saved step again gets a thousandth of the time.
@@ -360,6 +403,7 @@ impl<'a> Watcher<'a> {
             has_one_writer: self.has_one_writer(step),
             has_number: step.number.is_some(),
             has_successor: sighting.has_successor,
+            is_final: self.is_final(&step.name, phase) && !sighting.has_successor,
             world_size: self.world_size.unwrap_or(0),
             is_stopping: child::is_stopping(),
             usual_files: self.newest.as_ref().map_or(0, |last| match self.short {

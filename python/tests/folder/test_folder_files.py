@@ -437,3 +437,43 @@ def test_files_come_back_through_an_agent_that_alone_has_access(out, tmp_path, a
         end(job)
         end(start_pod("step-2"))
         assert read(out) == step(2)
+
+
+@pytest.mark.parametrize("deletes", [True, False])
+def test_a_lower_last_step_fails_the_job_although_its_name_is_not_new(run, out, deletes):
+    write(out, step(3) | step(5))
+    (job,) = start(run, [out], *DONE, resumes="step-5")
+    if deletes:
+        shutil.rmtree(out / "step-5")
+    write(out, step(3, weights="trained anew"))
+    end(job, is_saved=False)
+    assert "step-3 is NOT saved, because the run is already at step 5" in job.log
+
+
+def test_older_steps_may_be_edited_after_the_last_save(run, out):
+    write(out, step(3))
+    (job,) = start(run, [out], *DONE, resumes="step-3")
+    write(out, step(5))
+    job.expect("saved step-5")
+    write(out, {"step-3/scores": "s"})
+    end(job)
+
+
+@pytest.mark.parametrize("marker", ["--done=DONE", "--latest=newest", "--restarts=0"])
+def test_a_rewritten_last_step_is_saved_when_the_command_succeeds(run, out, marker):
+    flags = ("--steps=step-{step}", marker)
+    (job,) = start(run, [out], *flags)
+    write(out.parent, step(5))
+    (out.parent / "step-5").rename(out / "step-5")
+    write(out, {"newest": "step-5"})
+    job.expect("saved step-5")
+    for text in ("in the start that saved it", "in a later start"):
+        write(out, {"step-5/weights": text})
+        end(job)
+        shutil.rmtree(out)
+        end(*start(run, [out], *flags, resumes="step-5"))
+        (job,) = start(run, [out], *flags, resumes="step-5")
+        assert read(out)["step-5/weights"] == text
+    (out / "step-5/weights").unlink()
+    end(job)
+    assert "saved step-5" not in job.log
