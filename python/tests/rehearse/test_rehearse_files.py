@@ -72,6 +72,12 @@ if hasattr(torch.jit, "save"):  # Only older releases have it.
     torch.jit.save(torch.jit.script(torch.nn.ReLU()), "best.pt")
     torch.jit.trace(torch.nn.ReLU(), tensors["w"]).save("best.pt")
 tensors["w"].numpy().tofile("best.pt")
+torch.UntypedStorage.from_file("best.pt", True, 4).fill_(1)
+torch.serialization.save(obj=tensors, f="best.pt")
+torch.PyTorchFileWriter("best.pt").write_end_of_file()
+with torch.profiler.profile() as profile:
+    torch.ones(1)
+profile.export_chrome_trace("best.pt")
 """
 
 

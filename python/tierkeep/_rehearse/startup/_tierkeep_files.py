@@ -48,11 +48,15 @@ _FUNCTIONS: dict[str, dict[str, list[tuple[int, str, str]]]] = {
     "torch": {
         "save": [(1, "f", "write")],
         "load": [(0, "f", "read")],
-        "from_file": [(0, "filename", "update")],
+        "from_file": [(0, "filename", "map")],
+        "UntypedStorage.from_file": [(0, "filename", "map")],
+        "PyTorchFileWriter.__init__": [(1, "file_name", "write")],
         "ScriptModule.save": [(1, "filename", "write")],
         "ScriptModule._save_for_mobile": [(1, "filename", "write")],
         "ScriptFunction.save": [(1, "filename", "write")],
     },
+    "torch.serialization": {"save": [(1, "f", "write")], "load": [(0, "f", "read")]},
+    "torch.autograd.profiler": {"profile.export_chrome_trace": [(1, "path", "write")]},
     "torch.export": {"save": [(1, "f", "write")]},
     **{
         name: {"serialize_file": [(1, "filename", "write")], "safe_open": [(0, "filename", "read")]}
@@ -151,6 +155,8 @@ class _Protected:
                 continue
             if use == "open":
                 use = _use_of(args[1] if args[1:] else kwargs.get("flags", kwargs.get("mode", "r")))
+            elif use == "map":
+                use = "update" if (args[1] if args[1:] else kwargs.get("shared")) else "read"
             fd = kwargs.get("dir_fd", kwargs.get(f"{name}_dir_fd"))
             path = os.path.join("" if fd is None else f"/proc/self/fd/{fd}", os.fsdecode(path))
             if copy := _redirected(path, use):
