@@ -26,6 +26,25 @@ EXAMPLES = ROOT / "examples"
 TORCHRUN = ["--", Path(sys.executable).with_name("torchrun"), "--standalone", "--nproc-per-node=2"]
 SAVE = "ckpt.step(step, state)"
 RESUME = "found.step + 1 if found else 1"
+AMPLIFIED = ("(weights - ", "(np.sin(3e3 * weights) - ")
+STOPPER = """
+class Stopper:
+    def __init__(self):
+        self.best = np.inf
+    def __call__(self, loss):
+        self.best = min(loss, self.best)
+        return loss > 2 * self.best
+stop = Stopper()
+"""
+CLOSURE = """
+def schedule(n=0):
+    def rate():
+        nonlocal n
+        n += 1
+        return 1 if n < 99 else 0.5
+    return rate
+rate = schedule()
+"""
 
 
 def long(*values: object) -> object:
@@ -112,6 +131,30 @@ def test_exact_script_passes_beside_its_real_run(tmp_path: Path, ram: Path, hub:
             "unproven",
             "--ignore m",
         ),
+        *(
+            long(("state = {", f"{before}\nstate = {{", SAVE, f"{use}; {SAVE}"), *rest)
+            for before, use, *rest in [
+                ("x = np.random.rand(2)", "step > 99 and np.save('x', x)", "unproven", "ignore x"),
+                ("x = np.random.rand(2); np.sum(x)", "pass", "exact", "`x`"),
+                ("x = np.inf", "x = x if step < 99 else min(x, 1.0)", "unproven", "ignore x"),
+                (STOPPER, "stop(1 / step) and sys.exit()", "unproven", "ignore stop.best"),
+                (CLOSURE, "weights *= rate()", "unproven", "ignore rate.n"),
+                (CLOSURE, "print(rate())", "exact", "`rate.n`"),
+                ("a = b = 0", "a += 1; b += 1; weights += a + b", "incomplete", "variable `b`"),
+                ("x = (n for n in range(999))", "weights += next(x)", "incomplete", "variable `x`"),
+            ]
+        ),
+        long(
+            ("    for step", "    x = 0\n    for step", SAVE, f"x += 1; weights += x; {SAVE}"),
+            "incomplete",
+            "variable `x`",
+        ),
+        long(
+            (SAVE, f"weights[0] *= 1 + 3e-16 * (step == 22 and not found); {SAVE}"),
+            "within_noise",
+            "agree",
+        ),
+        long((SAVE, f"weights *= 1 + 1e-9 * (not found); {SAVE}"), "incomplete", "differs"),
         long((SAVE, "break"), "unproven", "never saved"),
         long((SAVE, f"{SAVE}; break"), "unproven", "nothing to compare"),
         long((SAVE, "input()"), "unproven", "stdin"),
@@ -138,6 +181,8 @@ def test_verdict(
         ((', "momentum": momentum', ""), "incomplete", "variable `momentum`"),
         long(("    for step", "    momentum *= 0.9\n    for step"), "incomplete", "resets"),
         long(("1e-7", "1"), "nondeterministic", "more than rounding"),
+        long(AMPLIFIED, "within_noise", "agree"),
+        long((*AMPLIFIED, ', "momentum": momentum', ""), "incomplete", "variable `momentum`"),
     ],
 )
 def test_verdict_with_rounding_noise(
@@ -146,6 +191,14 @@ def test_verdict_with_rounding_noise(
     result = rehearse(tmp_path, ram, *python(changed(NOISY, *changes)))
     assert result["verdict"] == verdict
     assert words in str([result["summary"], result["causes"]])
+
+
+@pytest.mark.long
+def test_notes_skip_clocks_and_shorten_lists(tmp_path: Path, ram: Path) -> None:
+    timed = f"state['t'] = [time.time() - t0] * 9; t0 = time.time(); {SAVE}"
+    script = changed(NUMPY, "state = {", "t0 = time.time(); state = {'t': [0.0] * 9, ", SAVE, timed)
+    notes = rehearse(tmp_path, ram, *python(script))["notes"]
+    assert notes[1:] == ["not compared, because they differ at every start: `t/*`"]
 
 
 @pytest.mark.long
@@ -181,7 +234,13 @@ def test_kernels_are_deterministic_if_they_can_be(tmp_path: Path, ram: Path) -> 
         ("x = loss\nif False: save(x)", "looped"),
         ("pass\nif False: load(x)\nwhile False: x = collect(); save(x)", "harmless"),
         ("for x, rows in enumerate(data):\n  if x == 9 and dry_run: break", "harmless"),
-        ("train(x)", None),
+        ("x += 1; row = {'x': x}; table.writerow(row.values())", "harmless"),
+        ("x.append(loss)\nif False: np.savetxt('losses', x)", "harmless"),
+        ("if due: x = 1\n else: x = 2\n train(x)", "harmless"),
+        ("with autocast: x = forward()\n x.backward()", "harmless"),
+        ("update()\ndef update():\n global x; x = min(x, loss); save(x)", "looped"),
+        ("train(x)", "read"),
+        ("pass\nif False: build(x)", None),
     ],
 )
 def test_role_of_a_variable(body: str, role: str | None, tmp_path: Path) -> None:

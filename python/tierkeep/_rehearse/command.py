@@ -17,7 +17,7 @@ from typing import Any
 
 from tierkeep import _tierkeep
 from tierkeep._rehearse import scratch
-from tierkeep._rehearse.start import Start
+from tierkeep._rehearse.start import Key, Start
 from tierkeep._rehearse.verdict import Comparison, Verdict
 
 _STARTS_MAX = 4
@@ -140,14 +140,12 @@ class _Rehearsal:
         sources = ["ram", *["disk"] * bool(caches or not is_bucket), *["bucket"] * is_bucket]
         starts = [first]
         for source in sources[len(self.starts) - _STARTS_MAX :]:
-            if source != "ram":
-                with contextlib.suppress(FileNotFoundError):
-                    shutil.rmtree(plan.ram_dir)
-            for place in caches if source == "bucket" else ():
-                shutil.rmtree(place["root"])
             starts.append(self._resume(first, plan, source))
-        common = [key for key in keys if all(key in start.states for start in starts)]
-        result = Comparison(starts, common, self._task["ignore"]).verdict() if common else None
+        common, comparison = self._compare(starts, keys)
+        if comparison and comparison.may_be_rare_noise and len(self.starts) < _STARTS_MAX:
+            starts.append(self._resume(first, plan, sources[-1]))
+            common, comparison = self._compare(starts, keys)
+        result = comparison.verdict() if comparison else None
         if result is None or (common != keys and result.passes):
             step = next(key[0] for key in keys if key not in common)
             why = "the script counts steps differently after a resume, or saves by the clock"
@@ -165,6 +163,10 @@ class _Rehearsal:
             )
         return result
 
+    def _compare(self, starts: list[Start], keys: list[Key]) -> tuple[list[Key], Comparison | None]:
+        common = [key for key in keys if all(key in start.states for start in starts)]
+        return common, Comparison(starts, common, self._task["ignore"]) if common else None
+
     def _train(self, at: int | None) -> Start:
         os.makedirs(self._folder, mode=0o700)
         scratch.copies(self._folder).mkdir(mode=0o700, exist_ok=True)
@@ -173,6 +175,12 @@ class _Rehearsal:
         return start
 
     def _resume(self, first: Start, plan: scratch.Plan, source: str) -> Start:
+        faster = [plan.ram_dir] * (source != "ram")
+        if source == "bucket":
+            faster += (one["root"] for one in scratch.registered(self._folder) if one["is_cache"])
+        for folder in faster:
+            with contextlib.suppress(FileNotFoundError):
+                shutil.rmtree(folder)
         start, checkpoint = Start(plan._replace(number=len(self.starts)), source), plan.at or 0
         wanted = {key for key in first.states if key[0] > checkpoint}
 

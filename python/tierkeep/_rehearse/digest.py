@@ -211,13 +211,30 @@ def loader_iterators() -> list[Any]:
 
 
 def variables() -> dict[str, Any]:
-    """The script's variables, and the attributes of instances of its own classes."""
+    """The script's variables, and those in its own closures and instances of its own classes."""
     found = dict(_variables.variables())
+    found |= dict(_cells(found))
     for name, value in _variables.reachable(list(found.items()), _is_of_script):
         if _is_of_script(value):
             members = _variables.attributes(value).items()
             found.update((f"{name}.{key}", member) for key, member in members)
     return {name: value for name, value in found.items() if not _is_bookkeeping(value)}
+
+
+def _cells(known: dict[str, Any]) -> Iterator[tuple[str, Any]]:
+    """The variables that the script's functions enclose, unless they are `known`."""
+    for frame in _variables.script_frames():
+        named = (*frame.f_globals.items(), *_variables._locals(frame))  # noqa: SLF001
+        for name, function in named:
+            if type(function) is not types.FunctionType or not function.__closure__:
+                continue
+            if _is_script_module(str(function.__globals__.get("__name__"))):
+                for key, cell in zip(
+                    function.__code__.co_freevars, function.__closure__, strict=True
+                ):
+                    with contextlib.suppress(ValueError):  # The cell is empty.
+                        if known.get(key, cell) is not cell.cell_contents:
+                            yield f"{name}.{key}", cell.cell_contents
 
 
 def _is_bookkeeping(value: Any) -> bool:
@@ -233,11 +250,13 @@ def first_epochs() -> dict[str, str]:
 
 def _is_of_script(value: Any) -> bool:
     name = str(type(value).__module__)
-    if name in ("__main__", "types", "argparse"):
-        return True
+    return name in ("types", "argparse") or _is_script_module(name)
+
+
+def _is_script_module(name: str) -> bool:
     is_library = "-packages/" in str(getattr(sys.modules.get(name), "__file__", "-packages/"))
     is_standard = name.partition(".")[0] in sys.stdlib_module_names
-    return not (is_library or is_standard or _variables.is_ours(value))
+    return name == "__main__" or not (is_library or is_standard or name.startswith("tierkeep."))
 
 
 def of_variables() -> dict[str, Digest]:

@@ -285,7 +285,7 @@ def install() -> None:
     @wrap(Restorer, "restore")
     def restore(original: Any, restorer: Restorer, found: Found | None, *args: Any) -> Any:
         restored = original(restorer, found, *args)
-        report("variables", values=digest.of_variables())
+        report("variables", values=digest.of_variables(), names=list(digest.variables()))
         if found is not None:
             report("restored", step=found.step, tensors=digest.of_restored(restored.state))
         return restored

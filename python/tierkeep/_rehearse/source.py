@@ -18,7 +18,7 @@ from tierkeep._state import _variables
 
 _LOGS = re.compile(
     r"print|(\b|_)log(ger|ging|s)?(\b|_)|wandb|plt\.|\.add_scalar|\.set_(postfix|description)"
-    r"|\.(write|flush|display)$|^json\.dump$",
+    r"|\.(write(rows?|lines|_text)?|flush|display|plot|savetxt|to_csv)$|^json\.dump$",
     re.IGNORECASE,
 )
 _COLLECTS = ("append", "extend", "add", "update", "reset", "clear")
@@ -37,12 +37,20 @@ class _Flow:
         self.looped: set[_Name] = set()
         self._carried: set[_Name] = set()
         self._locals: set[_Name] = set()
+        #: The names that a loop or another function reads, and those that functions update.
+        self.read: set[_Name] = set()
+        self._updated: set[_Name] = set()
         tree = ast.parse(text)
+        self._cells = {n for one in ast.walk(tree) if type(one) is ast.Nonlocal for n in one.names}
         #: The results of other functions go to callers that are not in this file.
         self._called = {name for _, name in self._names("<module>", tree)}
         self._visit(tree, "<module>", set(), None)
         self.used = self._sources(_EFFECT) | self._sources(_LOG)
         self.needed = self._sources(_EFFECT) - (self.looped - self._carried)
+        # A function that computes a value from its old one is presumably called by a loop.
+        for name in self._updated:
+            if any(name in self._inputs.get(one, ()) for one in self._sources(name)):
+                self.looped.add(name)
 
     def _sources(self, name: _Name) -> set[_Name]:
         found = {name}
@@ -51,6 +59,8 @@ class _Flow:
         return found
 
     def key(self, scope: str, name: str) -> _Name:
+        if name in self._cells:  # It is named like an attribute of its function.
+            return ".", name
         return (scope, name) if (scope, name) in self._locals else ("<module>", name)
 
     def _names(self, scope: str, *trees: ast.AST) -> set[_Name]:
@@ -76,7 +86,12 @@ class _Flow:
             self._inputs.setdefault(target, set()).update(read | guards)
         if fresh is not None:
             self.looped |= targets
+            self.read |= read
             fresh |= targets
+        elif scope != "<module>":
+            self.read |= {one for one in read if one[0] != scope}
+        if scope not in ("<module>", "__init__"):
+            self._updated |= {one for one in targets if one[0] in ("<module>", ".")}
         if isinstance(node, ast.FunctionDef) and scope == "<module>":
             scope, nodes = node.name, list(ast.walk(node))
             own = {n.id for n in nodes if isinstance(n, ast.Name) and type(n.ctx) is ast.Store}
@@ -85,10 +100,13 @@ class _Flow:
         elif isinstance(node, ast.For | ast.While):
             fresh = self._targets(node.target, scope) if isinstance(node, ast.For) else set()
             self.looped |= fresh
+        assigned = {}
         for block in ("body", "orelse", "handlers", "finalbody", "cases"):
-            assigned = copy.copy(fresh)
+            assigned[block] = fresh if isinstance(node, ast.With) else copy.copy(fresh)
             for child in getattr(node, block, ()):
-                self._visit(child, scope, read | guards, assigned)
+                self._visit(child, scope, read | guards, assigned[block])
+        if fresh is not None and isinstance(node, ast.If):
+            fresh |= (assigned["body"] or set()) & (assigned["orelse"] or set())
 
     def _targets(self, node: ast.AST, scope: str) -> set[_Name]:
         """The names that a simple statement, or an assignment to `node`, changes."""
@@ -123,11 +141,12 @@ def _flow(file: str) -> _Flow:
 
 def roles(names: Iterable[str]) -> dict[str, list[str]]:
     """Classifies variables of the calling functions. "harmless": it only feeds logs, or the loop
-    assigns it before each use. "looped": any other that a loop assigns.
+    assigns it before each use. "looped": any other that a loop assigns. "read": any other that a
+    loop may read.
     """
     codes = [frame.f_code for frame in _variables.script_frames()]
     scopes = [(_flow(code.co_filename), code.co_name) for code in codes]
-    found: dict[str, list[str]] = {"harmless": [], "looped": []}
+    found: dict[str, list[str]] = {"harmless": [], "looped": [], "read": []}
     for name in names:
         root, *attributes = re.sub(r"\[.*?\]", "", name).split(".")
         parts = [[(flow, flow.key(scope, root)) for flow, scope in scopes]]
@@ -137,4 +156,6 @@ def roles(names: Iterable[str]) -> dict[str, list[str]]:
             found["harmless"].append(name)
         elif any(key in flow.looped for flow, key in parts[-1]):
             found["looped"].append(name)
+        elif any(key in flow.read for flow, key in parts[-1]):
+            found["read"].append(name)
     return found

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator
 from fnmatch import fnmatchcase
 
 from tierkeep._rehearse.digest import EPOCH, Digest
-from tierkeep._rehearse.noise import Row, levels
+from tierkeep._rehearse.noise import SHARE_MIN, Row, levels, shares
 from tierkeep._rehearse.start import Key, Start
 
 #: These shape the rest of the run, even if no weight differs within a few steps.
@@ -22,10 +22,11 @@ _TRAINS = ("optimizer", "scheduler", "gradient scaler")
 _HAS_STATE = (*_TRAINS, "module", "object")
 _RANDOM = ("random state", "random number generator")
 _TENSOR = re.compile(r"<\w+\[[^>]*>")
+_FLOAT = re.compile(r"-?(\d+\.\d+(e.*)?|inf)")
 #: The parts of the Trainer's and Lightning's states with timings and the names of log folders.
 _LOGS = ("*/log_history", "*callbacks/ModelCheckpoint*", "*callbacks/Timer")
-#: More noise than this within its first steps is no rounding, and could hide an omission.
-_NOISE_MAX, _NOISE_STEPS = 0.05, 3
+#: More noise than this in its first step is no rounding. Later, training may have amplified it.
+_NOISE_MAX = 0.05
 _ABSENT = "absent"
 
 
@@ -100,23 +101,30 @@ class Comparison:
         self._first = starts[0].states
         self._checkpoint = min(self._first)[0]
         self._saved = [one for key, one in self._first.items() if key[0] == self._checkpoint]
-        self._harmless, self._looped = (
+        self._harmless, self._looped, self._read = (
             {name for event in starts[0].events("roles") for name in event[role]}
-            for role in ("harmless", "looped")
+            for role in ("harmless", "looped", "read")
         )
         #: Variables that only the loop assigns, such as the loss, do not exist at the restore.
-        self._carried = {n for event in starts[1].events("variables") for n in event["values"]}
+        self._carried = {n for event in starts[1].events("variables") for n in event["names"]}
         rows = list(self._compare())
         self._all = [row for row in rows if not self._ignores(row.path)]
         self._noise = levels(self._all)
-        self._is_too_noisy = max(self._noise[:_NOISE_STEPS], default=0) > _NOISE_MAX
+        self._shares = shares(sorted({key[0] for key in keys}), self._noise)
+        self._is_too_noisy = next(filter(None, self._noise.values()), 0) > _NOISE_MAX
         self._is_too_noisy |= bool(self._noise) and self._has_random_indices()
         #: Plain values that differ between the resumes: timings, log folders, noisy metrics.
         self._unstable: set[str] = set()
         if any(row.has_floats for row in self._all):
             self._unstable = {r.path for r in self._all if not (r.repeats or _is_tensor(r))}
         self._rows = [r for r in self._all if r.path not in self._unstable and self._counts(r)]
-        if self._noise:  # It may hide a small fault of the restore itself.
+        #: Rounding that is rare may have reached only the uninterrupted start.
+        self.may_be_rare_noise = bool(self._rows) and not self._noise
+        self.may_be_rare_noise &= not any(row.exceeds_noise(SHARE_MIN) for row in self._rows)
+        if self.may_be_rare_noise and all(row.is_last_bits for row in self._rows):
+            self._rows = []
+        self._has_rounding = bool(self._noise) or (self.may_be_rare_noise and not self._rows)
+        if self._has_rounding:  # It may hide a small fault of the restore itself.
             self._rows[:0] = self._wrongly_restored()
         self._suspects = self._find_suspects({row.values for row in rows})
 
@@ -149,7 +157,10 @@ class Comparison:
         )
 
     def _counts(self, row: Row) -> bool:
-        return row.differs and (not self._noise or self._is_too_noisy or row.exceeds_noise())
+        return row.differs and (not self._noise or self._is_too_noisy or self._exceeds(row))
+
+    def _exceeds(self, row: Row) -> bool:
+        return row.exceeds_noise(self._shares.get(row.key[0], SHARE_MIN))
 
     def _wrongly_restored(self) -> Iterator[Row]:
         """Compares directly after the restore, when no kernel has run yet."""
@@ -182,7 +193,7 @@ class Comparison:
             if rows and not self._ignores(name):
                 is_on_saver = any(row.key[2] in self._first[row.key]["savers"] for row in rows)
                 found.append(_Suspect(name, kind, rows, is_part, is_on_saver))
-        # One value may have several names. Objects go before variables, and harmless ones last.
+        # An object or a tensor may have several names. Objects go first, harmless variables last.
         suspects, seen = [], set[tuple[str, ...]]()
         for suspect in sorted(
             found, key=lambda s: (s.kind == "variable", s.name in self._harmless)
@@ -190,7 +201,8 @@ class Comparison:
             values = {row.values for row in suspect.rows}
             if suspect.kind in _TRAINS or suspect.is_epoch or not values <= seen:
                 suspects.append(suspect)
-            seen |= values
+            if suspect.kind != "variable" or _is_tensor(suspect.rows[0]):
+                seen |= values
         return suspects
 
     def _is_lost(self, suspect: _Suspect) -> bool:
@@ -206,6 +218,14 @@ class Comparison:
         forms = {row.values[0].rpartition(" ")[0] for row in suspect.rows}
         is_like_weights = forms <= saved and all("float" in form for form in forms)
         return is_like_weights and suspect.has_moved and not self._rows
+
+    def _is_lost_constant(self, suspect: _Suspect) -> bool:
+        """Whether the loop reads a tensor that each start draws again, such as a fixed sample."""
+        row = suspect.rows[0]
+        has_one_form = len({value.rpartition(" ")[0] for value in row.values}) == 1
+        is_constant = _is_tensor(row) and has_one_form and not suspect.has_moved
+        is_read = suspect.name in self._read or suspect.name in self._looped
+        return is_constant and is_read and suspect.kind == "variable"
 
     def verdict(self) -> Verdict:
         lost = [one for one in self._suspects if self._is_lost(one)]
@@ -223,7 +243,8 @@ class Comparison:
             result = Verdict("unproven", doubt)
         else:
             differing = [one.name for one in effective if one.repeats]
-            result = self._equal([*differing, *self._right_by_chance()])
+            differing += (one.name for one in self._suspects if self._is_lost_constant(one))
+            result = self._equal(list(dict.fromkeys([*differing, *self._right_by_chance()])))
         if names := _names(s.name for s in self._suspects if s.kind == "variable" or s in changed):
             result.notes.insert(0, f"outside the state, these differ after a resume: {names}")
         return result
@@ -233,7 +254,7 @@ class Comparison:
         last = self._keys[-1][0]
         count = sum(row.key[0] == last and row.path not in self._unstable for row in self._all)
         summary = f"after a resume from step {self._checkpoint}, all {count} values of the state "
-        summary += f"{'agree' if self._noise else 'are identical'} up to step {last}"
+        summary += f"{'agree' if self._has_rounding else 'are identical'} up to step {last}"
         if lost:
             flags = " ".join(f"--ignore {shlex.quote(name)}" for name in lost)
             cause = (
@@ -241,13 +262,23 @@ class Comparison:
                 f"on one later, as on a best loss, add it to the state. For others, pass {flags}"
             )
             return Verdict("unproven", f"{summary}, but the script loses other values", [cause])
-        result = Verdict("within_noise" if self._noise else "exact", summary)
-        if self._noise:
+        result = Verdict("within_noise" if self._has_rounding else "exact", summary)
+        if hidden := [step for step, share in self._shares.items() if share >= 1]:
             result.notes.append(
-                f"two runs from the same checkpoint differ by {max(self._noise):.0e} of what these "
-                "steps change, so an omission with a very small effect would not show"
+                f"training amplifies rounding to {max(self._noise.values()):.0%} of what these "
+                f"steps change, so from step {hidden[0]} on, an effect on the weights may not show"
             )
-        if names := _names(sorted(self._unstable)):
+        elif self._noise:
+            result.notes.append(
+                f"two runs from the same checkpoint differ by {max(self._noise.values()):.0e} of "
+                "what these steps change, so an omission with a very small effect would not show"
+            )
+        elif self._has_rounding:
+            result.notes.append(
+                "the resumes are identical, and differ from the first start in the last bits: "
+                "this is rare rounding, or an omission with a very small effect"
+            )
+        if names := _names(sorted({re.sub(r"/\d+\b", "/*", path) for path in self._unstable})):
             result.notes.append(f"not compared, because they differ at every start: {names}")
         if names := _names(self._unsaved()):
             result.notes.append(
@@ -270,13 +301,22 @@ class Comparison:
             if kind == "variable" and name in self._looped and name in self._carried
             if name.rpartition(".")[2] not in words and not self._ignores(name)
             if not (values.issuperset(digest.values()) or set(digest.items()) <= set(inside))
+            if not self._is_clock(name)
         }
+
+    def _is_clock(self, name: str) -> bool:
+        """Whether a plain value already differs between the resumes when they restore."""
+        events = (event for start in self._starts[1:] for event in start.events("variables")[:1])
+        values = {tuple(event["values"].get(name, {}).values()) for event in events}
+        return len(values) > 1 and all(
+            len(one) == 1 and not _TENSOR.match(one[0]) for one in values
+        )
 
     def _right_by_chance(self) -> Iterator[str]:
         """Unsaved numbers that a resume has got right, as a best loss while the loss improves."""
         known = {value for state in self._saved for value in state["inside"].values()}
         for name, digest in self._unsaved().items():
-            is_float = any(re.fullmatch(r"-?\d+\.\d+(e.*)?", value) for value in digest.values())
+            is_float = any(map(_FLOAT.fullmatch, digest.values()))
             is_equal = not any(map(self._counts, self._compare(name)))
             if is_float and is_equal and known.isdisjoint(digest.values()):
                 yield name
@@ -327,7 +367,8 @@ class Comparison:
         step = self._rows[0].key[0]
         early = [one for one in self._suspects if one.rows[0].key[0] <= step]
         is_rounding = bool(self._noise) and not self._is_too_noisy
-        is_systematic = is_rounding or any(row.repeats for row in self._rows)
+        repeated = (row for row in self._rows if row.repeats)
+        is_systematic = is_rounding or any(not self._noise or self._exceeds(r) for r in repeated)
         weak = ("variable",) if is_systematic else ("variable", "position")
         moved = (one for one in early if one.has_moved and one.kind not in weak and one not in lost)
         causes = list(map(str, [*lost, *moved]))
@@ -337,7 +378,8 @@ class Comparison:
         if step == self._checkpoint:
             causes = ["the restore skips these tensors, or their object changes them as it loads"]
         if causes or is_systematic:
-            carried = [one for one in effective if one in early and one.name in self._carried]
+            names = self._carried | self._looped
+            carried = [one for one in effective if one in early and one.name in names]
             result = Verdict("incomplete", summary, causes or self._guess(carried))
         else:
             summary = f"resumes differ from each other by more than rounding, from step {step} on"
