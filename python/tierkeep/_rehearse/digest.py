@@ -224,7 +224,7 @@ def variables() -> dict[str, Any]:
 def _cells(known: dict[str, Any]) -> Iterator[tuple[str, Any]]:
     """The variables that the script's functions enclose, unless they are `known`."""
     for frame in _variables.script_frames():
-        named = (*frame.f_globals.items(), *_variables._locals(frame))  # noqa: SLF001
+        named = (*frame.f_globals.items(), *_variables.locals_of(frame))
         for name, function in named:
             if type(function) is not types.FunctionType or not function.__closure__:
                 continue

@@ -94,13 +94,13 @@ def variables() -> Iterator[Named]:
     """The local and global variables of `script_frames`. Of two with one name, the inner one."""
     seen: set[str] = set()
     for frame in script_frames():
-        for name, value in (*_locals(frame), *frame.f_globals.items()):
+        for name, value in (*locals_of(frame), *frame.f_globals.items()):
             if name not in seen and not name.startswith("__") and _is_data(value):
                 seen.add(name)
                 yield name, value
 
 
-def _locals(frame: types.FrameType) -> list[Named]:
+def locals_of(frame: types.FrameType) -> list[Named]:
     snapshot, code = frame.f_locals, frame.f_code
     found = list(snapshot.items())
     # Before Python 3.13, a function's frame keeps this copy, and so the tensors of an old step.
