@@ -144,3 +144,45 @@ def test_frozen_rows_modified_through_tensor_data_are_saved(run, rows, width):
         ckpt.save(1, state)
         ckpt.restore(new_state)
     assert torch.equal(new_weight, weight)
+
+
+def tied():
+    model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4), nn.Linear(4, 4)).requires_grad_(False)
+    model[1].weight = model[0].weight
+    for weight in model.parameters():
+        weight.copy_(torch.arange(weight.numel()).view_as(weight))
+    return model
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda model: setattr(model[1], "weight", nn.Parameter(model[1].weight + 1, False)),
+        lambda model: setattr(model[2].weight, "data", model[2].weight.data.t()),
+        lambda model: setattr(model[2].weight, "data", model[2].weight.data[:2]),
+        lambda model: setattr(model[2].weight, "data", model[2].weight.data[:1].expand(4, 4)),
+    ],
+    ids=["untied", "transposed", "cut", "expanded"],
+)
+def test_replaced_frozen_tensor_resumes_as_from_a_complete_save(tmp_path, change):
+    def resumed(trainable_only):
+        model, run = tied(), tmp_path / str(trainable_only)
+        state = training_state(model, trainable_only=trainable_only)
+        change(model)
+        save(run, state)
+        try:
+            restore(run, training_state(model := tied(), trainable_only=trainable_only))
+        except tierkeep.MismatchError:
+            return "refused"
+        return [weight.tolist() for weight in model.state_dict().values()]
+
+    assert resumed(True) == resumed(False)
+
+
+def test_other_memory_format_is_no_change_and_a_removed_tensor_is_reported(run, caplog):
+    state = training_state(model := tied(), trainable_only=True)
+    model[2].weight.data = model[2].weight.data.t().contiguous().t()
+    model[2].bias = None
+    save(run, state)
+    assert not saved_names(run)
+    assert caplog.text.count("the frozen tensor 2.bias is no longer in the model") == 1

@@ -6,6 +6,7 @@
   changed it since. `Base` has the hash of these tensors.
 - A tensor that was saved or restored once is in every later save, because the next start has only
   the base that its script loads.
+- Names that began as one tensor are saved together, because the next start ties them again.
 - The hash does not depend on wrappers or devices. A sharded model hashes `_shard_sums`, and any
   other its bytes. To compare with a checkpoint that has the other kind, both can compute both.
 """
@@ -14,14 +15,17 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import logging
 import sys
 import zlib
 from collections.abc import Callable, Iterable, Sequence, Sized
-from typing import Any
+from typing import Any, NamedTuple
 
 from tierkeep._state import _encoded, _markers, _tree, _types
 from tierkeep._torch import _modules, _shard_sums, _tensors, _wrappers
 from tierkeep.errors import InvalidError
+
+logger = logging.getLogger("tierkeep")
 
 #: A prime, so that rows that change places land in other sums.
 _SUMS = 509
@@ -30,6 +34,16 @@ _BLOCK_ROWS = 16
 
 #: Ends a hash that was computed from `_shard_sums`.
 _OF_SUMS = "-sums"
+
+
+class _Checksum(NamedTuple):
+    """Sums of a tensor's local bytes, with its dimensions in `order`."""
+
+    shape: Any
+    local_shape: Any
+    dtype: Any
+    order: list[int]
+    sums: Any
 
 
 class Trained:
@@ -49,6 +63,8 @@ class Trained:
         #: Maps the entries that saves leave out to the version of their tensor.
         self.frozen = {name: _version(value) for name, value in base.items()}
         self._checksums = {name: _checksum(value) for name, value in base.items()}
+        self._ties = {name: id(value) for name, value in base.items()}
+        self._entries = len(state)
         #: The `probe` of each frozen tensor, with which an export checks the base model.
         self.probes: dict[str, int] = {}
         of_sums = any(map(_shard_sums.is_sharded, base.values()))
@@ -67,6 +83,13 @@ class Trained:
             for name, value in state.items()
             if name in self.frozen and self._has_changed(name, value)
         )
+        if len(state) < self._entries and (gone := sorted(self.frozen.keys() - state.keys())):
+            logger.warning(
+                "the frozen tensor %s is no longer in the model, and a checkpoint cannot record "
+                "that: after a restore, the script must remove it again",
+                gone[0],
+            )
+        self._entries = len(state)
         trained = {name: value for name, value in state.items() if name not in self.frozen}
         return {name: v.detach() if _is_tensor(v) else v for name, v in trained.items()}
 
@@ -75,8 +98,16 @@ class Trained:
             return True
         before, now = self._checksums[name], _checksum(tensor)
         self._checksums[name] = now or before
-        # A cast or a new sharding is the script's, and happens again at the next start.
-        return bool(before and now and before[0] == now[0] and not before[1].equal(now[1]))
+        if before is None or now is None:
+            return False
+        if before.shape != now.shape:
+            return True
+        if (before.dtype, before.local_shape) != (now.dtype, now.local_shape):
+            # A cast or a new sharding is the script's, and happens again at the next start.
+            return bool(before.dtype.is_floating_point != now.dtype.is_floating_point)
+        # Other strides may be only another memory format, or a view with other values.
+        same = now if now.order == before.order else _checksum(tensor, before.order)
+        return same is None or not before.sums.equal(same.sums)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Loads the result of `state_dict`."""
@@ -85,8 +116,9 @@ class Trained:
 
     def keep(self, names: Iterable[str]) -> None:
         """Puts these entries into all saves from now on."""
-        for name in list(names):
-            self.frozen.pop(name, None)
+        if ties := {self._ties[name] for name in names if name in self.frozen}:
+            for name in [name for name in self.frozen if self._ties[name] in ties]:
+                del self.frozen[name]
 
 
 class Base:
@@ -142,8 +174,8 @@ def _version(tensor: Any) -> int:
     return 0 if tensor.is_inference() else int(tensor._version)
 
 
-def _checksum(tensor: Any) -> tuple[Any, Any] | None:
-    """The form of a tensor and sums of its bytes, computed on its device. They show an update
+def _checksum(tensor: Any, order: list[int] | None = None) -> _Checksum | None:
+    """Computed on the tensor's device, by default in the order of its memory. It shows an update
     through `.data`, such as that of a teacher network. None if the tensor has no plain memory.
     """
     local = getattr(tensor, "_local_tensor", tensor)
@@ -151,15 +183,16 @@ def _checksum(tensor: Any) -> tuple[Any, Any] | None:
         return None
     if local.is_meta or not local.numel() or _tensors.lacks_storage(local):
         return None
-    torch, order = sys.modules["torch"], sorted(range(local.ndim), key=local.stride, reverse=True)
+    torch = sys.modules["torch"]
+    order = order or sorted(range(local.ndim), key=local.stride, reverse=True)
     data = local.detach().permute(order).contiguous().as_strided((local.numel(),), (1,))
     data = data.view(torch.uint8)
     if data.storage_offset() % 8:
         data = data.clone()
     end = len(data) - len(data) % (8 * _SUMS)
     sums = _column_sums(data[:end].view(torch.int64).view(-1, _SUMS))
-    form = (local.dtype, local.shape, local.stride())
-    return form, torch.cat([sums.view(torch.uint8), data[end:]]).cpu()
+    sums = torch.cat([sums.view(torch.uint8), data[end:]]).cpu()
+    return _Checksum(tensor.shape, local.shape, local.dtype, order, sums)
 
 
 def _column_sums(rows: Any) -> Any:
