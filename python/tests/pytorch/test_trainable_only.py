@@ -186,3 +186,22 @@ def test_other_memory_format_is_no_change_and_a_removed_tensor_is_reported(run, 
     save(run, state)
     assert not saved_names(run)
     assert caplog.text.count("the frozen tensor 2.bias is no longer in the model") == 1
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64])
+def test_cast_is_no_change_and_hides_no_write(run, dtype):
+    model = base().requires_grad_(False)
+    state = training_state(model, trainable_only=True)
+    model.to(dtype)[2].weight.data[0, 0] += 1
+    save(run, state)
+    assert {name for name in saved_names(run) if name.endswith(("weight", "bias"))} == {"2.weight"}
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+def test_write_to_a_frozen_sparse_tensor_is_saved(run, is_written):
+    model = tied()
+    model[2].weight = nn.Parameter(torch.eye(4).to_sparse(), False)
+    state = training_state(model, trainable_only=True)
+    model[2].weight.data.values().mul_(1 + is_written)
+    save(run, state)
+    assert saved_names(run) == ({"2.weight"} if is_written else set())

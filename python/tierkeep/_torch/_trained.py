@@ -36,14 +36,14 @@ _BLOCK_ROWS = 16
 _OF_SUMS = "-sums"
 
 
-class _Checksum(NamedTuple):
-    """Sums of a tensor's local bytes, with its dimensions in `order`."""
+class _Checksums(NamedTuple):
+    """The `_sums` of a tensor's local part, by dtype: for its own, and for each likely cast."""
 
     shape: Any
     local_shape: Any
     dtype: Any
     order: list[int]
-    sums: Any
+    sums: dict[Any, Any]
 
 
 class Trained:
@@ -62,7 +62,7 @@ class Trained:
         base = {name: value for name, value in base.items() if _is_tensor(value)}
         #: Maps the entries that saves leave out to the version of their tensor.
         self.frozen = {name: _version(value) for name, value in base.items()}
-        self._checksums = {name: _checksum(value) for name, value in base.items()}
+        self._checksums = {name: _checksums(value) for name, value in base.items()}
         self._ties = {name: id(value) for name, value in base.items()}
         self._entries = len(state)
         #: The `probe` of each frozen tensor, with which an export checks the base model.
@@ -96,18 +96,22 @@ class Trained:
     def _has_changed(self, name: str, tensor: Any) -> bool:
         if tensor.requires_grad or _version(tensor) != self.frozen[name]:
             return True
-        before, now = self._checksums[name], _checksum(tensor)
-        self._checksums[name] = now or before
-        if before is None or now is None:
+        before, local = self._checksums[name], _local(tensor)
+        if local is None:
             return False
-        if before.shape != now.shape:
+        form = (local.shape, local.dtype, _order(local))
+        if before is None or form != (before.local_shape, before.dtype, before.order):
+            self._checksums[name] = _checksums(tensor)
+        if before is not None and before.shape != tensor.shape:
             return True
-        if (before.dtype, before.local_shape) != (now.dtype, now.local_shape):
-            # A cast or a new sharding is the script's, and happens again at the next start.
-            return bool(before.dtype.is_floating_point != now.dtype.is_floating_point)
-        # Other strides may be only another memory format, or a view with other values.
-        same = now if now.order == before.order else _checksum(tensor, before.order)
-        return same is None or not before.sums.equal(same.sums)
+        # A cast or a new sharding is the script's, and happens again at the next start.
+        if before is None or before.local_shape != local.shape:
+            return False
+        if local.dtype not in before.sums:
+            if _encoded.is_composite(local):
+                return False
+            local = local.detach().to(before.dtype)  # This undoes a cast to a wider type.
+        return not before.sums[local.dtype].equal(_sums(local, before.order))
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Loads the result of `state_dict`."""
@@ -174,25 +178,53 @@ def _version(tensor: Any) -> int:
     return 0 if tensor.is_inference() else int(tensor._version)
 
 
-def _checksum(tensor: Any, order: list[int] | None = None) -> _Checksum | None:
-    """Computed on the tensor's device, by default in the order of its memory. It shows an update
-    through `.data`, such as that of a teacher network. None if the tensor has no plain memory.
-    """
+def _local(tensor: Any) -> Any:
+    """This rank's part of a tensor. None if its memory cannot be read."""
     local = getattr(tensor, "_local_tensor", tensor)
-    if type(local) not in _types.plain_tensor_types() or _encoded.is_composite(local):
+    if local.is_meta or not local.numel():
         return None
-    if local.is_meta or not local.numel() or _tensors.lacks_storage(local):
+    if _encoded.is_composite(local):
+        return local
+    is_plain = type(local) in _types.plain_tensor_types()
+    return local if is_plain and not _tensors.lacks_storage(local) else None
+
+
+def _order(local: Any) -> list[int]:
+    """The dimensions in the order of memory."""
+    if _encoded.is_composite(local):
+        return []
+    return sorted(range(local.ndim), key=local.stride, reverse=True)
+
+
+def _checksums(tensor: Any) -> _Checksums | None:
+    if (local := _local(tensor)) is None:
         return None
+    torch, order = sys.modules["torch"], _order(local)
+    sums = {local.dtype: _sums(local, order)}
+    if local.is_floating_point() and not _encoded.is_composite(local):
+        # A cast that loses bits cannot be undone, and must not hide a write.
+        for dtype in {torch.float32, torch.bfloat16, torch.float16} - {local.dtype}:
+            if dtype.itemsize <= local.dtype.itemsize:
+                sums[dtype] = _sums(local.detach().to(dtype), order)
+    return _Checksums(tensor.shape, local.shape, local.dtype, order, sums)
+
+
+def _sums(local: Any, order: list[int]) -> Any:
+    """Sums of a tensor's bytes, with its dimensions in `order`, computed on its device. They show
+    an update through `.data`, such as that of a teacher network.
+    """
     torch = sys.modules["torch"]
-    order = order or sorted(range(local.ndim), key=local.stride, reverse=True)
+    if _encoded.is_composite(local):
+        parts = [_local(t) for _, t in _tree.leaves(_encoded.encode(local)) if _is_tensor(t)]
+        sums = [_sums(part, _order(part)) for part in parts if part is not None]
+        return torch.cat([torch.empty(0, dtype=torch.uint8, device="cpu"), *sums])
     data = local.detach().permute(order).contiguous().as_strided((local.numel(),), (1,))
     data = data.view(torch.uint8)
     if data.storage_offset() % 8:
         data = data.clone()
     end = len(data) - len(data) % (8 * _SUMS)
-    sums = _column_sums(data[:end].view(torch.int64).view(-1, _SUMS))
-    sums = torch.cat([sums.view(torch.uint8), data[end:]]).cpu()
-    return _Checksum(tensor.shape, local.shape, local.dtype, order, sums)
+    columns = _column_sums(data[:end].view(torch.int64).view(-1, _SUMS))
+    return torch.cat([columns.view(torch.uint8), data[end:]]).cpu()
 
 
 def _column_sums(rows: Any) -> Any:
