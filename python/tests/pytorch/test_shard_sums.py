@@ -85,6 +85,11 @@ def rank_main(run):
     with tierkeep.Checkpointer(run) as ckpt:
         assert ckpt.restore(state).step == 1
         ckpt.save(2, state)
+    late = nn.ParameterDict({"w": nn.Parameter(torch.ones(4, 4), requires_grad=False)})
+    trained = _trained.Trained(late)
+    written = distribute_tensor(torch.zeros(4, 4), mesh, [Shard(0), Shard(1)])
+    late["w"] = nn.Parameter(written, requires_grad=False)
+    assert list(trained.state_dict()) == ["w"], "a new sharding must not hide a write"
     torch.distributed.destroy_process_group()
 
 

@@ -205,3 +205,69 @@ def test_write_to_a_frozen_sparse_tensor_is_saved(run, is_written):
     model[2].weight.data.values().mul_(1 + is_written)
     save(run, state)
     assert saved_names(run) == ({"2.weight"} if is_written else set())
+
+
+class Packed(nn.Parameter):
+    """A subclass with ordinary memory, as the weights of bitsandbytes are."""
+
+
+def test_write_to_a_frozen_subclass_of_parameter_is_saved(run):
+    model = tied()
+    model[2].weight, model[2].bias = (
+        Packed(p.to(torch.uint8), False) for p in model[2].parameters()
+    )
+    state = training_state(model, trainable_only=True)
+    model[2].weight.data[0, 0] += 1
+    save(run, state)
+    assert saved_names(run) == {"2.weight"}
+
+
+@pytest.mark.parametrize("is_base_reloaded", [False, True])
+@pytest.mark.parametrize("first_change", [0, 1, 2])
+def test_state_that_is_built_for_each_save_keeps_changed_frozen_weights(
+    run, first_change, is_base_reloaded
+):
+    model = tied()
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.restore(training_state(model, trainable_only=True))
+        for step in range(3):
+            model[2].weight.data += step == first_change
+            ckpt.save(step + 1, training_state(model, trainable_only=True))
+    assert saved_names(run) == {"2.weight"}
+    again = copy.deepcopy(model) if is_base_reloaded else tied()
+    restore(run, training_state(again, trainable_only=True))
+    assert fingerprint(again) == fingerprint(model)
+
+
+def test_restore_can_be_repeated_with_the_right_base(run):
+    save(run, training_state(tied(), trainable_only=True))
+    model = tied()
+    model[2].bias.add_(1)
+    with tierkeep.Checkpointer(run) as ckpt:
+        with pytest.raises(tierkeep.MismatchError):
+            ckpt.restore(training_state(model, trainable_only=True))
+        model[2].bias.sub_(1)
+        assert ckpt.restore(training_state(model, trainable_only=True))
+
+
+def test_second_restore_does_not_keep_a_frozen_weight_that_has_changed(run):
+    state = training_state(model := tied(), trainable_only=True)
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.restore(state)
+        ckpt.save(1, state)
+        model[2].weight.data += 1
+        with pytest.raises(tierkeep.MismatchError, match=r"2\.weight"):
+            ckpt.restore(state)
+
+
+def test_base_that_is_loaded_after_the_state_was_built_resumes_without_a_warning(run, caplog):
+    for step in (1, 2):
+        state = training_state(model := tied(), trainable_only=True)
+        model[2].weight.data.fill_(step)
+        with tierkeep.Checkpointer(run) as ckpt:
+            ckpt.restore(state)
+            ckpt.save(step, state)
+        assert model[2].weight.eq(1).all()
+    state = training_state(tied(), trainable_only=True)
+    restore(run, state)
+    assert "settings" not in caplog.text

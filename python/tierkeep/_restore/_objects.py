@@ -63,12 +63,14 @@ class Objects:
         elif isinstance(live, Trained):
             names = ModulePlan(context, live.model, keys, live.frozen).match(tree, included)
             context.last.append(lambda: live.keep(names))
+        elif isinstance(live, Base):
+            if included and (difference := live.differs(tree)):
+                context.differences.add(keys, difference)
         elif included and stage_of(live) is Stage.OPTIMIZER:
             self.optimizers.match(tree, live, keys)
         elif included:
             now = self.optimizers.state_of_holder(live)
-            difference = live.differs(tree) if isinstance(live, Base) else None
-            if difference := difference or _stateful.object_differs(saved, live, now):
+            if difference := _stateful.object_differs(saved, live, now):
                 context.differences.add(keys, difference)
             else:
                 self._match_other(tree, live, now, keys)

@@ -209,6 +209,7 @@ class Restorer:
 
     def prepare(self, state: Any, strict: bool = True) -> None:
         """Reserves memory for the first save of `state`, and raises what that save would raise."""
+        self.script.follow(state)
         _early.prepare(self._session, state)
         self.left_out.look(state, strict)
         self.missing.begin(self.newest_step, state)

@@ -36,6 +36,7 @@ from tierkeep._state import _markers, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._tierkeep import join_path
 from tierkeep._torch import _data_position, _tensors, _wrappers
+from tierkeep._torch._trained import Base, Trained
 
 logger = logging.getLogger("tierkeep")
 
@@ -171,6 +172,8 @@ class Script:
         self.seeds: dict[str, int] = {}
         self._forms: int | None = None
         self._params, self._models = _Params(), Models()
+        # The newest for each model, by the model's id.
+        self._trained: dict[int, Trained] = {}
         self._stored: _Stored | _WithModels | None = None
         self._has_begun = False
         self._inputs: Inputs = {}
@@ -190,11 +193,20 @@ class Script:
             self.seeds, self._forms = checksums(), loose_tensors(state)[0]
             self._models.find(state)
 
+    def follow(self, state: Any) -> None:
+        """Notes the state that the training uses from now on, which may replace another."""
+        for _, live in _tree.leaves(state, tensors=False):
+            if isinstance(live, Trained):
+                earlier, self._trained[id(live.model)] = self._trained.get(id(live.model)), live
+                if earlier is not None and earlier is not live:
+                    live.follow(earlier)
+
     def beside(self, state: Any) -> Any:
         """`state` with the record, ready to be saved."""
         self._has_begun = True
         if not self._params.holds(state):
             self._params = _Params.of(state)
+            self.follow(state)
             self._models.find(state)
             self._stored = None
         if self._models.update(state):
@@ -355,7 +367,7 @@ def _of_object(live: Any) -> Iterator[tuple[Any, Any]]:
     elif _data_position.is_loader(live):
         yield _data_position.LENGTH, _data_position.dataset_length(live)
         yield _data_position.REPLICAS, _data_position.replicas(live)
-    elif not isinstance(live, Rng):
+    elif not isinstance(live, Rng | Trained | Base):
         try:
             state = live.state_dict()
         except Exception:  # Saving or restoring this object raises the error.
@@ -386,7 +398,7 @@ class _Params:
         params._size = len(_tree.children(state) or ())
         if torch is None:
             return params
-        kinds = (torch.nn.Module, torch.Tensor)
+        kinds = (torch.nn.Module, torch.Tensor, Trained)
         names: dict[int, str] = {}
         loose: list[tuple[Keys, Any]] = []
         optimizers: list[tuple[Keys, Any]] = []
@@ -399,10 +411,10 @@ class _Params:
             params._found.append((keys, weakref.ref(live)))
             if _types.is_optimizer(live):
                 optimizers.append((keys, live))
-                continue
-            of_module = dict(live.named_parameters(remove_duplicate=False))
-            for plain, name in _wrappers.plain(of_module).items():
-                names.setdefault(id(of_module[name]), f"{place(keys)}.{plain}")
+            elif not isinstance(live, Trained):
+                of_module = dict(live.named_parameters(remove_duplicate=False))
+                for plain, name in _wrappers.plain(of_module).items():
+                    names.setdefault(id(of_module[name]), f"{place(keys)}.{plain}")
         if optimizers and len(loose) <= _LOOSE_MAX:
             for keys, live in loose:
                 params._found.append((keys, weakref.ref(live)))

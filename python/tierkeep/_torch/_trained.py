@@ -6,6 +6,8 @@
   changed it since. `Base` has the hash of these tensors.
 - A tensor that was saved or restored once is in every later save, because the next start has only
   the base that its script loads.
+- A script may build its state again. The next start may then load the first base or the newest, so
+  saves leave out only what both have in common, and name both hashes.
 - Names that began as one tensor are saved together, because the next start ties them again.
 - The hash does not depend on wrappers or devices. A sharded model hashes `_shard_sums`, and any
   other its bytes. To compare with a checkpoint that has the other kind, both can compute both.
@@ -39,8 +41,7 @@ _OF_SUMS = "-sums"
 class _Checksums(NamedTuple):
     """The `_sums` of a tensor's local part, by dtype: for its own, and for each likely cast."""
 
-    shape: Any
-    local_shape: Any
+    shapes: tuple[Any, Any]
     dtype: Any
     order: list[int]
     sums: dict[Any, Any]
@@ -93,22 +94,26 @@ class Trained:
         trained = {name: value for name, value in state.items() if name not in self.frozen}
         return {name: v.detach() if _is_tensor(v) else v for name, v in trained.items()}
 
+    def follow(self, earlier: Trained) -> None:
+        """Takes the place of `earlier`, which has the same model, in the saves of one run."""
+        earlier.state_dict()  # This finds what has changed.
+        self.keep(self.frozen.keys() - earlier.frozen.keys())
+        self.base.first = earlier.base.first
+
     def _has_changed(self, name: str, tensor: Any) -> bool:
         if tensor.requires_grad or _version(tensor) != self.frozen[name]:
             return True
         before, local = self._checksums[name], _local(tensor)
+        # After a new sharding there is nothing to compare with.
+        if _shapes(tensor) != before.shapes:
+            return True
         if local is None:
             return False
-        form = (local.shape, local.dtype, _order(local))
-        if before is None or form != (before.local_shape, before.dtype, before.order):
+        if (local.dtype, _order(local)) != (before.dtype, before.order):
             self._checksums[name] = _checksums(tensor)
-        if before is not None and before.shape != tensor.shape:
-            return True
-        # A cast or a new sharding is the script's, and happens again at the next start.
-        if before is None or before.local_shape != local.shape:
-            return False
+        # A cast is the script's, and happens again at the next start.
         if local.dtype not in before.sums:
-            if _encoded.is_composite(local):
+            if not before.sums or _encoded.is_composite(local):
                 return False
             local = local.detach().to(before.dtype)  # This undoes a cast to a wider type.
         return not before.sums[local.dtype].equal(_sums(local, before.order))
@@ -132,23 +137,28 @@ class Base:
         self, sha256: str, left_out: Sized, others: Sequence[Callable[[bool], str]]
     ) -> None:
         self.sha256 = sha256
+        #: The hash in the first state that the script has used in this run.
+        self.first = sha256
         self._left_out, self._others = left_out, others
 
     def state_dict(self) -> dict[str, Any]:
         """The hash, and how many tensors are left out now: `tierkeep export` needs to know."""
-        return {"sha256": self.sha256, "left_out": len(self._left_out)}
+        first = {} if self.first == self.sha256 else {"first": self.first}
+        return {"sha256": self.sha256, "left_out": len(self._left_out), **first}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Does nothing, because the plan of the restore has compared the hashes."""
 
     def differs(self, saved: Any) -> str | None:
         """Why a checkpoint with this saved state needs another base; None if it does not."""
-        sha256 = dict(saved.entries).get("sha256") if isinstance(saved, _markers.Mapping) else None
+        entries = dict(saved.entries) if isinstance(saved, _markers.Mapping) else {}
+        sha256 = entries.get("sha256")
+        hashes = {sha256, entries.get("first")}
         of_sums = str(sha256).endswith(_OF_SUMS)
         is_same_kind = of_sums == self.sha256.endswith(_OF_SUMS)
         of_used, of_all = self._others
         ours = self.sha256 if is_same_kind else of_used(of_sums)
-        if sha256 == ours or sha256 == of_all(of_sums):
+        if hashes & {ours, self.first} or of_all(of_sums) in hashes:
             return None
         return (
             f"trained on frozen weights with the hash {str(sha256)[:12]}, and this model's have "
@@ -185,8 +195,13 @@ def _local(tensor: Any) -> Any:
         return None
     if _encoded.is_composite(local):
         return local
+    local = local.detach()  # This makes a plain tensor of a parameter of bitsandbytes.
     is_plain = type(local) in _types.plain_tensor_types()
     return local if is_plain and not _tensors.lacks_storage(local) else None
+
+
+def _shapes(tensor: Any) -> tuple[Any, Any]:
+    return tensor.shape, getattr(tensor, "_local_tensor", tensor).shape
 
 
 def _order(local: Any) -> list[int]:
@@ -196,9 +211,9 @@ def _order(local: Any) -> list[int]:
     return sorted(range(local.ndim), key=local.stride, reverse=True)
 
 
-def _checksums(tensor: Any) -> _Checksums | None:
+def _checksums(tensor: Any) -> _Checksums:
     if (local := _local(tensor)) is None:
-        return None
+        return _Checksums(_shapes(tensor), None, [], {})
     torch, order = sys.modules["torch"], _order(local)
     sums = {local.dtype: _sums(local, order)}
     if local.is_floating_point() and not _encoded.is_composite(local):
@@ -206,7 +221,7 @@ def _checksums(tensor: Any) -> _Checksums | None:
         for dtype in {torch.float32, torch.bfloat16, torch.float16} - {local.dtype}:
             if dtype.itemsize <= local.dtype.itemsize:
                 sums[dtype] = _sums(local.detach().to(dtype), order)
-    return _Checksums(tensor.shape, local.shape, local.dtype, order, sums)
+    return _Checksums(_shapes(tensor), local.dtype, order, sums)
 
 
 def _sums(local: Any, order: list[int]) -> Any:
