@@ -88,8 +88,9 @@ Examples:
     Report(Report),
     /// Read every copy of every checkpoint and report damage
     ///
-    /// If an earlier restore marked a step as damaged and all its copies are intact now, this clears the
-    /// mark, so that the job can resume from that step again.
+    /// `tierkeep status` shows the damage until the next `verify`. If an earlier restore marked a step as
+    /// damaged and all its copies are intact now, this clears the mark, so that the job can resume from that
+    /// step again.
     #[command(after_help = "Example: tierkeep verify ckpt/gpt")]
     Verify(Verify),
     /// Copy a checkpoint to another folder or bucket, and verify every byte

@@ -296,6 +296,18 @@ pub fn bad_mark_name(key: &CheckpointKey, rank: Rank) -> String {
     format!("{BAD}/{}-{}-{}.json", key.step.0, key.attempt.number, rank.0)
 }
 
+/// The numbers of damaged files that `tierkeep verify` has recorded for a checkpoint.
+pub(crate) fn damage_records(tier: &dyn Tier, key: &CheckpointKey) -> Result<Vec<usize>> {
+    let prefix = format!("{}-{}-", key.step.0, key.attempt.number);
+    let parse = |name: &str| name.strip_prefix(&prefix)?.strip_suffix(".copy")?.parse().ok();
+    Ok(unless_a_file(tier.list(BAD))?.iter().filter_map(|e| parse(&e.name)).collect())
+}
+
+/// Earlier releases skip a file with such a name, and their `tierkeep rm` deletes it.
+pub(crate) fn damage_record_name(key: &CheckpointKey, files: usize) -> String {
+    format!("{BAD}/{}-{}-{files}.copy", key.step.0, key.attempt.number)
+}
+
 /// Marks a shard as bad, so that the next resume skips this checkpoint. If the bucket has one of the bad
 /// copies, it gets a mark too, because the next start may have nothing else of this one.
 pub(crate) fn mark_bad(

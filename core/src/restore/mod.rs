@@ -5,6 +5,8 @@
 mod cached;
 pub(crate) mod cluster;
 pub mod copy;
+#[doc(hidden)]
+pub mod damage;
 pub mod differing;
 pub mod fill;
 pub(crate) mod find;

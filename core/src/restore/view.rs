@@ -55,6 +55,7 @@ pub(crate) trait Nodes: Send + Sync + fmt::Debug {
 pub(crate) enum Change {
     Pin { key: CheckpointKey, is_pinned: bool },
     ClearMarks(CheckpointKey),
+    Damage { key: CheckpointKey, files: usize },
     Collect(Deletions),
 }
 

@@ -5,6 +5,7 @@ use std::{fs, sync::Arc};
 use tierkeep::{
     agent::server::health::{self, RunHealth, Scope},
     persist::save::Level,
+    restore::{damage, reader::Reader},
 };
 
 use super::{
@@ -108,6 +109,20 @@ fn status_does_not_count_a_truncated_shard() {
     world.lose("c");
     let text = "step 2 cannot be restored: no reachable node has rank 2 (missing: c)";
     assert_eq!(finding(&status(&world, "a"), "unrestorable").1, text);
+}
+
+#[test]
+fn damage_that_verify_has_recorded_is_shown_and_does_not_change_a_resume() {
+    let world = World::new(&NODES);
+    start(&world, 0, 1).train([1], Level::Disk);
+    let reader = Reader::open(&world.machine("b").destination(), None).unwrap();
+    let key = reader.steps().unwrap().remove(0).key;
+    damage::record(&reader, &key, 2).unwrap();
+    let run = status(&world, "a");
+    assert!(finding(&run, "damaged").1.ends_with("found 2 of its files damaged"));
+    assert_eq!((steps(&run)[0], reader.steps().unwrap().remove(0).marked_bad), (1, vec![]));
+    damage::record(&reader, &key, 0).unwrap();
+    assert!(status(&world, "a").findings.iter().all(|finding| finding.kind != "damaged"));
 }
 
 #[test]

@@ -4,6 +4,7 @@ use serde::Serialize;
 use tierkeep::{
     catalog::survey::{CheckpointListing, survey},
     restore::{
+        damage,
         reader::Reader,
         verify::{Depth, Finding, Severity, Verdict, verify, verify_records},
     },
@@ -101,6 +102,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Verify) -> Result<i32, Failu
             verdict = verify(&now, &listed.unwrap_or(gone), run_id.as_ref(), depth, &|_| {});
         }
         let cleared = clear(&reader, &verdict);
+        record(&reader, &verdict);
         if !context.json {
             step(context, &verdict)?;
         }
@@ -130,8 +132,8 @@ fn summary(context: &Context<'_>, data: &Data) -> i32 {
             "hint: {}",
             if lost {
                 format!(
-                    "a resume from such a step fails once, and later ones skip it. Until then the status \
-                     and `tierkeep ls {}` still count it, so pin a step that is good, if there is one",
+                    "a resume from such a step fails once, and later ones skip it. Until then \
+                     `tierkeep ls {}` still counts it, so pin a step that is good, if there is one",
                     shell_word(context.dest)
                 )
             } else {
@@ -168,6 +170,21 @@ fn total(reader: &Reader, found: &[CheckpointListing]) -> u64 {
         }
     }
     sum
+}
+
+/// Leaves the result for the status. A failure does not change the verdict.
+fn record(reader: &Reader, verdict: &Verdict) {
+    let count = |severity| verdict.findings.iter().filter(|f| f.gravity == severity).count();
+    let damaged = count(Severity::Damage);
+    if (damaged > 0 || count(Severity::Unreadable) == 0)
+        && let Err(e) = damage::record(reader, &verdict.key, damaged)
+    {
+        print_line(&format!(
+            "note: the status may not show this result for {}: {}",
+            verdict.key,
+            e.chain()
+        ));
+    }
 }
 
 /// Removes the marks of ranks that found no good copy of the step, if all copies are good now. A failure does

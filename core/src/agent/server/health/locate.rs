@@ -20,7 +20,7 @@ use crate::{
         availability::{Availability, reach},
         nodes::{Roster, marked_on_disks, marked_on_peers},
         resume_point::lineage_of,
-        survey::{bad_marks, survey},
+        survey::{bad_marks, damage_records, survey},
     },
     cluster::inventory::{Inventory, PeersTier},
     error::Result,
@@ -73,6 +73,10 @@ impl Located {
             exposure(inventory, key, (savers, places), is_on_file_server)
         };
         for key in found.iter().map(|found| &found.key) {
+            if let Some(files) = damage_records(&disks, key)?.first() {
+                run.damage
+                    .insert(key.step.0, format!("`verify` found {files} of its files damaged"));
+            }
             let mark = bad.iter().find(|mark| (mark.0, mark.1) == (key.step, key.attempt.number));
             if let Some((.., rank)) = mark {
                 run.damage.insert(key.step.0, format!("a restore found no good copy of {rank}"));

@@ -36,7 +36,7 @@ use crate::{
     },
     error::{Error, Result},
     format::paths::ATTEMPTS,
-    restore::{reader::Reader, removal, view::Change},
+    restore::{damage, reader::Reader, removal, view::Change},
     tier::{TierKind, disk::DiskTier, quota::bytes_below},
     util::lock::{Holder, holder},
 };
@@ -113,6 +113,7 @@ fn apply(run: LocalRun<'_>, change: Change) -> Result<()> {
             Ok(())
         }
         Change::ClearMarks(key) => reader.clear_marks(&key).map(drop),
+        Change::Damage { key, files } => damage::replace(reader.home(), &key, files),
         Change::Collect(deletions) => match deletions.apply(&run.home())? {
             Collected::All => Ok(()),
             Collected::Superseded => Err(Error::Fenced {
