@@ -135,3 +135,21 @@ def test_loader_workers_live_as_long_as_their_trainer(run, tmp_path, method, kin
     code, out, err = ended(python(script, run, method, kind, name, asks))
     assert (code, out) == ((0, "2 -15\n") if asks else (-signal.SIGTERM, "")), err
     assert "Traceback" not in err
+
+
+@pytest.mark.parametrize("stride", [1, 5])
+def test_final_save_after_a_stop_does_not_skip_the_remaining_steps(
+    run: Path, stride: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    with tierkeep.Checkpointer(run, every=100) as ckpt:
+        ckpt.restore({"step": 0})
+        for step in range(stride, 31, stride):
+            if step == 15:
+                os.kill(os.getpid(), signal.SIGTERM)
+            ckpt.step(step, {"step": step})
+            if ckpt.stop_requested():
+                break
+        assert ckpt.save(30, {"step": step}).step == 15
+        assert "training has stopped at step 15" in caplog.text
+        # A loop may count the step that it has finished only now.
+        assert ckpt.save(15 + stride, {"step": step}).step == 15 + stride

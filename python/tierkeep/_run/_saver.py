@@ -114,6 +114,10 @@ class Saver:
         self._saved_at = self._opened_at = time.monotonic()
         # How often `step` was called.
         self._steps = 0
+        # The most steps that have passed between two calls of `step`.
+        self._stride = 0
+        # The step at which `stop_requested` has last returned True.
+        self._stopped_at: int | None = None
         # The step of the last call of `save`, even if that failed.
         self._attempted_step: int | None = None
         # Whether `step` was called with a smaller number than before. The warning comes only once.
@@ -125,7 +129,7 @@ class Saver:
     def wants(self, step: int, metrics: Mapping[str, float | None] | None = None) -> bool:
         """Whether `step` has to be saved. Called once for each step."""
         before, number = self._restorer.newest_step, self.note_step(step)
-        self._steps += 1
+        self._steps, self._stride = self._steps + 1, max(self._stride, number - before)
         if self._steps == 1:
             self._keeping.check_multiples()
         if number < before and not self._went_back:
@@ -181,6 +185,13 @@ class Saver:
         self, step: int, state: Any, metrics: Mapping[str, float | None] | None, tags: Iterable[str]
     ) -> Save:
         """See `Checkpointer.save`."""
+        if (last := self._save_at_stop(step)) is not None:
+            logger.warning(
+                "training has stopped at step %d, so its state is not saved as step %d: the next "
+                "start would skip the steps in between. Put the final save into the loop's `else`",
+                *(last.step, step),
+            )
+            return last
         number = self.note_step(step)
         self._saved_at = time.monotonic()
         self._attempted_step = number
@@ -209,8 +220,20 @@ class Saver:
             self._publisher.look_at(state)
         return save
 
+    def _save_at_stop(self, step: int) -> Save | None:
+        """The last save, if the loop has ended after it and cannot have reached `step`."""
+        last = self.saves.newest
+        if last is None or not last.step == self._stopped_at == self._restorer.newest_step:
+            return None
+        return last if 0 < self._stride < operator.index(step) - last.step else None
+
     def stop_requested(self) -> bool:
         """See `Checkpointer.stop_requested`."""
+        stops = self._ranks_stop()
+        self._stopped_at = self._restorer.newest_step if stops else None
+        return stops
+
+    def _ranks_stop(self) -> bool:
         asked = _stop.requested(self._policy.stop_signals)
         if self._session.world_size == 1:
             newest = self.saves.newest
