@@ -202,3 +202,10 @@ def test_data_sets_are_recognised_without_running_their_code() -> None:
 def test_plain_loop_is_reported_at_its_first_step(run: Path) -> None:
     result = start("torch.optim.SGD(layers.parameters()).step(); os._exit(0)", run)
     assert "--folder" in result.log and result.reports == {"unprotected"}
+
+
+@each_trainer
+def test_stop_signal_that_the_batch_script_ignores_still_stops(trainer: str, run: Path) -> None:
+    ignoring = "import signal; signal.signal(signal.SIGUSR1, signal.SIG_IGN)\n" + TRAINERS[trainer]
+    stopped = start(ignoring, run, SIGNAL=int(signal.SIGUSR1))
+    assert (stopped.code, stopped.weights, tierkeep.latest_step(run)) == (143, "", 5), stopped.log

@@ -48,7 +48,8 @@ def options(model: Any) -> dict[str, Any]:
     has_schedule = any(setting(name, None, "") for name in _SCHEDULES)
     is_peft = any(getattr(module, "peft_config", None) for module in model.modules())
     every = None if has_schedule else "auto"
-    return {**_plan()["options"], "every": every, "trainable_only": is_peft}
+    chosen = {"every": every, "trainable_only": is_peft, "stop_signals": _stop.with_ignored()}
+    return {**_plan()["options"], **chosen}
 
 
 def claim(trainer: Any, continues: bool) -> None:

@@ -132,6 +132,14 @@ def _chosen(wanted: frozenset[int] | None) -> frozenset[int]:
     return frozenset({signal.SIGTERM, *(number for number in unset if not _is_caught(number))})
 
 
+def with_ignored() -> list[int] | None:
+    """The default signals and those of them that are ignored; None if none is. A batch script
+    ignores one to protect launchers such as torchrun, and their workers inherit that.
+    """
+    ignored = {number for number in _UNLESS_HANDLED if signal.getsignal(number) == signal.SIG_IGN}
+    return sorted(_chosen(None) | ignored) if ignored else None
+
+
 def _is_caught(number: int) -> bool:
     """Whether code outside Python handles the signal, as after `faulthandler.register`."""
     with contextlib.suppress(OSError, StopIteration, ValueError):
