@@ -116,6 +116,8 @@ pub const RESET: &str = "reset-";
 /// The directory of reports that a rank found no good copy of its shard. The next resume skips these
 /// checkpoints.
 pub const BAD: &str = "bad";
+/// In a run's folder: the root of the RAM tier of a single process that has no room in memory.
+pub(crate) const SLOTS_ON_DISK: &str = "_memory";
 
 /// The directory of a step, as in `00000000000000001000`.
 #[must_use]

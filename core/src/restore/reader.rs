@@ -24,9 +24,10 @@ use crate::{
     },
     config,
     error::{Context, Error, Result},
-    format::paths::CheckpointKey,
+    format::paths::{CheckpointKey, SLOTS_ON_DISK},
     ids::{Rank, Step},
     restore::{
+        removal::entries,
         shard::{OtherShards, ShardReader},
         view::{Change, Cluster, ClusterView},
     },
@@ -102,6 +103,21 @@ pub struct Overview {
     pub trouble: Vec<Error>,
 }
 
+/// The RAM tier of a job that has `disk=` beside this bucket. Its name depends on that folder.
+fn ram_beside_a_disk(root: &Path, url: &Path, bucket: &dyn Tier) -> Result<Option<Arc<dyn Tier>>> {
+    let prefix = format!("{}-", url.file_name().unwrap_or_default().to_string_lossy());
+    let run_id = |tier: &dyn Tier| Ok(Attempts::load(&[tier])?.newest().map(|last| last.run_id));
+    for (_, dir) in entries(root).filter(|(name, _)| name.starts_with(&prefix)) {
+        let ram = MemoryTier::reader(&dir);
+        if let Ok::<_, Error>(Some(id)) = run_id(&ram)
+            && run_id(bucket)? == Some(id)
+        {
+            return Ok(Some(Arc::new(ram)));
+        }
+    }
+    Ok(None)
+}
+
 impl Reader {
     /// Opens the run at `destination`: its disk directory, and its RAM tier below `ram_root` (default: that
     /// of this user). `destination` may also be a directory of the RAM tier itself.
@@ -124,13 +140,19 @@ impl Reader {
     ) -> Result<Self> {
         let destination = &*config::absolute(destination)?;
         let root = config::ram_root(ram_root);
-        let ram = config::ram_dir(&root, destination);
         let mut tiers: Vec<Arc<dyn Tier>> = Vec::new();
+        let ram = config::ram_dir(&root, destination);
+        let in_files = config::ram_dir(&destination.join(SLOTS_ON_DISK), destination);
         if is_dir(&ram)? {
             tiers.push(Arc::new(MemoryTier::reader(&ram)));
+        } else if in_files.is_dir() {
+            tiers.push(Arc::new(MemoryTier::reader(&in_files)));
         }
         if let Some(url) = destination.to_str().filter(|text| is_url(text)) {
             let bucket = object::open(url, options)?;
+            if tiers.is_empty() {
+                tiers.extend(ram_beside_a_disk(&root, destination, &*bucket)?);
+            }
             if bucket.list("")?.is_empty() && tiers.is_empty() {
                 let what =
                     format!("run {url} (it is neither in the bucket nor in {})", root.display());

@@ -17,7 +17,7 @@ use super::origin::Origin;
 use crate::{
     config::Config,
     error::{Context, Error, ErrorKind, Result},
-    format::paths::{ATTEMPTS, AttemptDir, BAD, parse_step_dir},
+    format::paths::{ATTEMPTS, AttemptDir, BAD, SLOTS_ON_DISK, parse_step_dir},
     ids::{AttemptRef, Id},
     tier::{disk::DiskTier, memory::slots::SLOTS, read_record},
     util::{
@@ -50,7 +50,7 @@ const OURS: [&str; 22] = [
     "_files",
     "_job_agents",
     "_locks",
-    "_memory",
+    SLOTS_ON_DISK,
     "_node",
     "_notes",
     "_overflow",

@@ -163,8 +163,10 @@ def test_saves_use_disk_files_if_dev_shm_is_too_small(run: Path, tmp_path: Path)
     code, out, err = trained("kill")
     assert (code, out) == (-signal.SIGKILL, "0\n"), err
     assert err.count("tierkeep saves to files in") == 1
-    # What a save had said to be there outlives the process, and a clean end leaves nothing behind.
+    # A save that has returned outlives the process, and a clean end leaves nothing behind.
+    assert tierkeep.latest_step(run) == 3
     code, out, err = trained("end")
     assert (code, out) == (0, "3\n"), err
+    assert err.count("because an earlier start had no room") == 1
     assert not (run / "_memory").exists()
     assert tierkeep.load(run, 6)["optim"]["state"][0]["step"] == 6

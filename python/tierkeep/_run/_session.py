@@ -147,6 +147,11 @@ class Session:
                     self._is_set_up = True
                 is_on_disk = os.path.isdir(self._on_disk) and self._may_be_on_disk()
                 if is_on_disk:
+                    logger.warning(
+                        "tierkeep saves to files in %s, because an earlier start had no room in "
+                        "memory. It tries memory again after a start has ended cleanly",
+                        self._on_disk,
+                    )
                     self._given = {**self._given, "ram_dir": self._on_disk, "agent": "off"}
                 self.opened = self._open()
                 self.nodes.was_opened()

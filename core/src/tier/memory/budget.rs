@@ -205,7 +205,10 @@ impl Budget {
             return Ok((max, "TIERKEEP_RAM_BYTES_MAX (ram_bytes_max)".into()));
         }
         let free = crate::tier::disk::free_bytes(&self.root).at("stat", &self.root)?;
-        let from = format!("up to {SHARE_PERCENT} % of the tmpfs at {}", self.root.display());
+        let from = format!(
+            "{SHARE_PERCENT} % of the tmpfs at {}, or down to half of one below 5 GiB",
+            self.root.display()
+        );
         Ok((default_share(used.saturating_add(free)), from))
     }
 

@@ -1,0 +1,43 @@
+"""A run with a bucket and `disk=` has two names: its URL and its folder."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+import pytest
+from processes import ended, python
+
+import tierkeep
+
+KILLED = """
+    import os, sys, tierkeep
+    ckpt = tierkeep.Checkpointer(sys.argv[1], disk=sys.argv[2], disk_every=2, object_every=2)
+    ckpt.restore({"step": 0})
+    ckpt.save(2, {"step": 2}).wait("object", 60)
+    ckpt.save(int(sys.argv[3]), {"step": int(sys.argv[3])}).wait("ram", 60)
+    os.kill(os.getpid(), 9)
+"""
+
+
+def test_reader_of_the_url_finds_the_ram_of_its_own_run_only(ram: Path, tmp_path: Path) -> None:
+    urls = {step: f"file://{tmp_path}/bucket{step}/gpt" for step in (3, 5)}
+    for step, url in urls.items():
+        (tmp_path / f"bucket{step}").mkdir()
+        code, _, log = ended(python(KILLED, url, tmp_path / f"disk{step}", step))
+        assert code == -signal.SIGKILL, log
+    for step, url in urls.items():
+        assert (tierkeep.latest_step(url), tierkeep.load(url)) == (step, {"step": step})
+
+
+@pytest.mark.parametrize("is_parent", [False, True])
+def test_added_bucket_resumes_or_warns(
+    run: Path, tmp_path: Path, is_parent: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, {"step": 1})
+    (tmp_path / "bucket").mkdir()
+    url = f"file://{tmp_path}/bucket/{run.name}"
+    with tierkeep.Checkpointer(url, disk=run.parent if is_parent else run) as ckpt:
+        assert bool(ckpt.restore({"step": 0})) == is_parent
+    assert ("is itself a run" in caplog.text) != is_parent
