@@ -383,6 +383,17 @@ def test_steps_without_an_update_hide_nothing(
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(("every", "advice"), [(100, ["--at 100"]), (1000, [])])
+def test_step_at_an_update_names_a_save_between_updates(
+    every: int, advice: list[str], tmp_path: Path, ram: Path
+) -> None:
+    script = changed(rehearsals.ACCUMULATING, "every=1000", f"every={every}")
+    result = rehearse(tmp_path, ram, "--at=16", *python(script))
+    assert result["verdict"] == "exact"
+    assert re.findall(r"--at \d+", str(result["notes"])) == advice
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("omitted", ["nothing", "rank"])
 def test_torchrun(omitted: str, tmp_path: Path, ram: Path) -> None:
     (tmp_path / "train.py").write_text(TORCH)

@@ -12,6 +12,7 @@ import functools
 import inspect
 import math
 import os
+import statistics
 import sys
 import threading
 import time
@@ -92,8 +93,10 @@ class _Updates:
     def __init__(self) -> None:
         #: The last step with an update, and the step before the current one.
         self.newest = self.before = self._step = 0
-        #: The distance between the last two updates; 1 if each step that is offered has one.
-        self.period = 1
+        #: For each update, the distance to the one before; 1 if no step was offered between them.
+        self._periods: list[int] = []
+        #: The offered steps without an update, from the first update on.
+        self._between: list[int] = []
         self._is_watching = self._has_stepped = False
 
     def note(self, step: int) -> None:
@@ -106,8 +109,10 @@ class _Updates:
             # The hook has missed the steps so far. If they are many, one of them was an update.
             self._is_watching, self._has_stepped = True, step >= _FIRST_STEP
         if self._has_stepped or not self._is_watching:
-            self.period = 1 if self.newest == self._step else step - self.newest
+            self._periods.append(1 if self.newest == self._step else step - self.newest)
             self.newest = step
+        elif self.newest:
+            self._between.append(step)
         self.before, self._step, self._has_stepped = self._step, step, False
 
     def _hook(self, *_: Any) -> None:
@@ -115,6 +120,19 @@ class _Updates:
 
     def has_passed(self, multiple: int) -> bool:
         return self._step // multiple > self.before // multiple
+
+    def save_between(self, every: int, epoch: int) -> int | None:
+        """A step at which the script saves between two updates, if there is one."""
+        # The usual period, because a gradient scaler or the end of an epoch changes single ones.
+        period = statistics.mode(reversed(self._periods)) if self._periods else 1
+        if period == 1:
+            return None
+        steps = [step for step in self._between if step % every == 0]
+        # Many scripts also update at the end of each epoch, so those saves cannot be predicted.
+        if not epoch or every % epoch:
+            coming = (self._step // every + 1) * every
+            steps += (step for step in (coming, coming + every) if (step - self.newest) % period)
+        return min(steps, default=None)
 
 
 class _Process:
@@ -130,6 +148,8 @@ class _Process:
         self._checkpoint: int | None = None
         self._last: int | None = None
         self._updates = _Updates()
+        #: Whether the checkpoint directly follows an update, so that it has no gradients to lose.
+        self._is_at_update = False
         #: The script's epoch counters at its first step, if no loader shows an epoch's length.
         self._counters: dict[str, str] = {}
         #: By run: the save of the checkpoint, and the newest reported step.
@@ -149,11 +169,14 @@ class _Process:
                 return save() if self.has_pointers else None
             checkpoint = self._checkpoint = self._checkpoint or step
             if step == checkpoint and (self.has_pointers or run not in self._saves):
+                self._is_at_update = self._updates.newest == step
                 self._report(ckpt, run, step, state)
                 self._saves[run] = save()
                 report("stored", step=self._saves[run].step)
                 return self._saves[run]
             last, runs = self._last_step(step, checkpoint, window), list(self._saves)
+            if self._is_at_update:
+                report("accumulation", save=self._updates.save_between(self.every, window["epoch"]))
         if run in runs and step > checkpoint:
             is_past = last <= self._reported.get(run, 0) < step
             if not is_past:
@@ -171,9 +194,8 @@ class _Process:
         if self._counters and step <= _EPOCH_MAX and digest.first_epochs() == self._counters:
             return False
         updates = self._updates
-        is_aligned = self.every % updates.period == updates.newest % updates.period == 0
-        is_own = self.every > updates.period and updates.has_passed(self.every)
-        is_fair = updates.newest > 0 and (is_own or is_aligned == (updates.newest == step))
+        is_aligned = updates.save_between(self.every, window["epoch"]) is None
+        is_fair = updates.newest > 0 and is_aligned == (updates.newest == step)
         return (is_fair or step > window["at"] + _DELAY_MAX) and updates.has_passed(window["unit"])
 
     def _last_step(self, step: int, checkpoint: int, window: dict[str, int]) -> int:
@@ -202,7 +224,7 @@ class _Process:
         self._counters = {} if epoch else counters
         report("variables", values=digest.of_variables())
         report("window", early=early, epoch=epoch, counters=counters, has_workers=has_workers)
-        return scratch.agree("window", {**window, "unit": unit})
+        return scratch.agree("window", {**window, "unit": unit, "epoch": epoch})
 
     def _report(self, ckpt: Checkpointer, run: str, step: int, state: Any) -> None:
         if step <= self._reported.get(run, 0):
