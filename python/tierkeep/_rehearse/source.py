@@ -10,6 +10,7 @@ import ast
 import copy
 import functools
 import linecache
+import math
 import re
 import sys
 from collections.abc import Iterable
@@ -33,8 +34,10 @@ class _Flow:
 
     def __init__(self, text: str) -> None:
         self._inputs: dict[_Name, set[_Name]] = {}
-        #: The names that a loop assigns, and those that are read before it has done so again.
-        self.looped: set[_Name] = set()
+        #: The names that a loop assigns, each with the line of its scope after which none does.
+        self.looped: dict[_Name, float] = {}
+        self._loop_end = 0
+        #: The names that are read before their loop has assigned them again.
         self._carried: set[_Name] = set()
         self._locals: set[_Name] = set()
         #: The names that a loop or another function reads, and those that functions update.
@@ -46,11 +49,11 @@ class _Flow:
         self._called = {name for _, name in self._names("<module>", tree)}
         self._visit(tree, "<module>", set(), None)
         self.used = self._sources(_EFFECT) | self._sources(_LOG)
-        self.needed = self._sources(_EFFECT) - (self.looped - self._carried)
+        self.needed = self._sources(_EFFECT) - (self.looped.keys() - self._carried)
         # A function that computes a value from its old one is presumably called by a loop.
         for name in self._updated:
             if any(name in self._inputs.get(one, ()) for one in self._sources(name)):
-                self.looped.add(name)
+                self.looped[name] = math.inf
 
     def _sources(self, name: _Name) -> set[_Name]:
         found = {name}
@@ -80,12 +83,13 @@ class _Flow:
         targets = set() if body else self._targets(node, scope)
         read |= targets if isinstance(node, ast.AugAssign) else set()
         # Code before the loop cannot read what the loop assigns.
-        known = {one for one in read - self.looped if one[0] == scope} if fresh is None else fresh
+        known = {one for one in read if one[0] == scope and one not in self.looped}
+        known = known if fresh is None else fresh
         self._carried |= read if isinstance(node, ast.While) else read - known
         for target in targets:
             self._inputs.setdefault(target, set()).update(read | guards)
         if fresh is not None:
-            self.looped |= targets
+            self._note_looped(targets, scope)
             self.read |= read
             fresh |= targets
         elif scope != "<module>":
@@ -98,8 +102,10 @@ class _Flow:
             own -= {name for n in nodes if isinstance(n, ast.Global) for name in n.names}
             self._locals |= {(scope, name) for name in own}
         elif isinstance(node, ast.For | ast.While):
+            if fresh is None:
+                self._loop_end = node.end_lineno or node.lineno
             fresh = self._targets(node.target, scope) if isinstance(node, ast.For) else set()
-            self.looped |= fresh
+            self._note_looped(fresh, scope)
         assigned = {}
         for block in ("body", "orelse", "handlers", "finalbody", "cases"):
             assigned[block] = fresh if isinstance(node, ast.With) else copy.copy(fresh)
@@ -107,6 +113,11 @@ class _Flow:
                 self._visit(child, scope, read | guards, assigned[block])
         if fresh is not None and isinstance(node, ast.If):
             fresh |= (assigned["body"] or set()) & (assigned["orelse"] or set())
+
+    def _note_looped(self, names: set[_Name], scope: str) -> None:
+        for name in names:
+            end = self._loop_end if name[0] == scope else math.inf
+            self.looped[name] = max(end, self.looped.get(name, 0))
 
     def _targets(self, node: ast.AST, scope: str) -> set[_Name]:
         """The names that a simple statement, or an assignment to `node`, changes."""
@@ -141,11 +152,13 @@ def _flow(file: str) -> _Flow:
 
 def roles(names: Iterable[str]) -> dict[str, list[str]]:
     """Classifies variables of the calling functions. "harmless": it only feeds logs, or the loop
-    assigns it before each use. "looped": any other that a loop assigns. "read": any other that a
-    loop may read.
+    assigns it before each use. "looped": any other that a running or later loop assigns. "read":
+    any other that a loop may read.
     """
-    codes = [frame.f_code for frame in _variables.script_frames()]
-    scopes = [(_flow(code.co_filename), code.co_name) for code in codes]
+    scopes = {
+        (_flow(frame.f_code.co_filename), frame.f_code.co_name): frame.f_lineno
+        for frame in _variables.script_frames()
+    }
     found: dict[str, list[str]] = {"harmless": [], "looped": [], "read": []}
     for name in names:
         root, *attributes = re.sub(r"\[.*?\]", "", name).split(".")
@@ -154,7 +167,9 @@ def roles(names: Iterable[str]) -> dict[str, list[str]]:
         needs = ([key in flow.needed for flow, key in part if key in flow.used] for part in parts)
         if any(one and not any(one) for one in needs):
             found["harmless"].append(name)
-        elif any(key in flow.looped for flow, key in parts[-1]):
+        elif any(
+            flow.looped.get(key, 0) >= scopes.get((flow, key[0]), 1) for flow, key in parts[-1]
+        ):
             found["looped"].append(name)
         elif any(key in flow.read for flow, key in parts[-1]):
             found["read"].append(name)
