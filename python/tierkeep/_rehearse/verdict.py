@@ -111,7 +111,8 @@ class Comparison:
         self._all = [row for row in rows if not self._ignores(row.path)]
         self._noise = levels(self._all)
         self._shares = shares(sorted({key[0] for key in keys}), self._noise)
-        self._is_too_noisy = next(filter(None, self._noise.values()), 0) > _NOISE_MAX
+        self._first_noise = next(filter(None, self._noise.values()), 0)
+        self._is_too_noisy = self._first_noise > _NOISE_MAX
         self._is_too_noisy |= bool(self._noise) and self._has_random_indices()
         #: Plain values that differ between the resumes: timings, log folders, noisy metrics.
         self._unstable: set[str] = set()
@@ -207,8 +208,8 @@ class Comparison:
 
     def _is_lost(self, suspect: _Suspect) -> bool:
         """Whether `suspect` fails the rehearsal even if the states are equal."""
-        if suspect.kind in _RANDOM:  # Without a seed, it is a source of the noise.
-            return bool(self._noise) and suspect.has_moved and not suspect.repeats
+        if suspect.kind in _RANDOM:  # Its effect may be the noise, or hide in it.
+            return self._has_rounding and suspect.has_moved
         if suspect.kind != "variable":
             return suspect.kind in (_HAS_STATE if suspect.has_moved else _TRAINS)
         if suspect.is_epoch:
@@ -247,6 +248,12 @@ class Comparison:
             result = self._equal(list(dict.fromkeys([*differing, *self._right_by_chance()])))
         if names := _names(s.name for s in self._suspects if s.kind == "variable" or s in changed):
             result.notes.insert(0, f"outside the state, these differ after a resume: {names}")
+        if self._rows and self._first_noise > _NOISE_MAX:
+            result.notes.append(
+                f"two runs from the same checkpoint begin to differ by {self._first_noise:.0%} "
+                f"of what training changes. Above {_NOISE_MAX:.0%}, a correct script fails too: "
+                "if rounding may be the cause, rehearse in float32 or with a higher learning rate"
+            )
         return result
 
     def _equal(self, lost: list[str]) -> Verdict:
@@ -256,12 +263,8 @@ class Comparison:
         summary = f"after a resume from step {self._checkpoint}, all {count} values of the state "
         summary += f"{'agree' if self._has_rounding else 'are identical'} up to step {last}"
         if lost:
-            flags = " ".join(f"--ignore {shlex.quote(name)}" for name in lost)
-            cause = (
-                f"not restored, without effect in these steps: {_names(lost)}. If training depends "
-                f"on one later, as on a best loss, add it to the state. For others, pass {flags}"
-            )
-            return Verdict("unproven", f"{summary}, but the script loses other values", [cause])
+            summary += ", but the script loses other values"
+            return Verdict("unproven", summary, [self._advice(lost)])
         result = Verdict("within_noise" if self._has_rounding else "exact", summary)
         if hidden := [step for step, share in self._shares.items() if share >= 1]:
             result.notes.append(
@@ -282,10 +285,23 @@ class Comparison:
             result.notes.append(f"not compared, because they differ at every start: {names}")
         if names := _names(self._unsaved()):
             result.notes.append(
-                f"the loop assigns {names}, which the state seems to lack. These steps show no "
-                "effect: pass --at with a later step, such as one after an evaluation"
+                f"the loop assigns {names}, which the state seems to lack. A resume may be right "
+                "by chance, as with a counter that is still 0: add each to the state, unless "
+                "the script computes it from restored values"
             )
         return result
+
+    def _advice(self, lost: list[str]) -> str:
+        """Offers --ignore only for plain variables, and only if no noise can hide their effect."""
+        cause = f"not restored: {_names(lost)}. Add each to the state: "
+        if self._has_rounding:
+            return cause + "rounding noise may hide its effect in these steps"
+        cause += "it has no effect in these steps, but may have one later, as a best loss does"
+        objects = {one.name for one in self._suspects if one.kind != "variable"}
+        if flags := [f"--ignore {shlex.quote(name)}" for name in lost if name not in objects]:
+            cause += ". Only if one never affects the weights, the saved files or when training "
+            cause += f"stops, pass {' '.join(flags)}"
+        return cause
 
     def _unsaved(self) -> dict[str, Digest]:
         """Variables that the loop carries from step to step, and that the checkpoint has neither by
