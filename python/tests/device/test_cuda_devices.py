@@ -158,6 +158,19 @@ def test_wrong_upload_raises(run, path):
             ckpt.restore(state, step=1, **{path: True})
 
 
+def test_restore_samples_few_small_copies_and_each_large_one(monkeypatch):
+    monkeypatch.setattr(_copy_check, "_LARGE_BYTES", 4000)
+    with simulated():
+        small, large = torch.ones(1), torch.ones(1000)
+        check, target = _copy_check.RestoreCheck([]), small.to("cuda")
+        for _ in range(2000):
+            check.add(target, small)
+        assert _copy_check._FIRST_COPIES < len(check._targets) <= 16
+        check.add(torch.zeros(1000, device="cuda"), large)
+        with pytest.raises(tierkeep.BugError, match="wrong copy to cuda:0"):
+            check.finish()
+
+
 def test_later_saves_take_no_samples(run, monkeypatch):
     with simulated(), tierkeep.Checkpointer(run) as ckpt:
         for step in range(1, 6):

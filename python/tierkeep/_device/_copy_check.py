@@ -6,6 +6,7 @@ healthy job, so this compares bits, and leaves out all that may differ after a c
 
 from __future__ import annotations
 
+import collections
 import logging
 import sys
 from collections.abc import Sequence
@@ -19,8 +20,9 @@ logger = logging.getLogger("tierkeep")
 # `cat` has kernels for integers, and neither it nor autocast changes their bits.
 _INTEGERS = {1: "uint8", 2: "int16", 4: "int32", 8: "int64"}
 
-# A restore samples its first copies to each device, and then one for so many copies or bytes.
-_FIRST_COPIES, _COPIES_A_SAMPLE, _BYTES_A_SAMPLE = 8, 64, 32 << 20
+# A restore samples its first copies to each device, every large copy, and one in so many others.
+# That number is a prime, so that it reaches all devices if they take turns.
+_FIRST_COPIES, _LARGE_BYTES, _COPIES_A_SAMPLE = 8, 24 << 20, 509
 
 # A backend of JAX may pack narrower types, and emulate wider ones.
 _JAX_DTYPES = {"float32", "bfloat16", "float16", "int32", "uint32", "int8", "uint8"}
@@ -71,19 +73,23 @@ class RestoreCheck:
 
     def __init__(self, rows: Sequence[Any]) -> None:
         self._rows = rows
-        self._allowed: dict[Any, float] = {}
+        self._copies = 0
+        self._samples: dict[Any, int] = collections.defaultdict(int)
         self._targets: list[Any] = []
         self._expected: list[Any] = []
 
     def add(self, target: Any, source: Any) -> None:
         """Called for each copy, while `source` has its bytes."""
-        allowed = self._allowed.get(device := target.device, _FIRST_COPIES)
-        allowed += 1 / _COPIES_A_SAMPLE + source.nbytes / _BYTES_A_SAMPLE
-        if allowed >= 1 and target.dtype == source.dtype and _is_comparable(target):
-            allowed -= 1
+        self._copies += 1
+        is_due = (
+            self._samples[target.device] < _FIRST_COPIES
+            or source.nbytes >= _LARGE_BYTES
+            or self._copies % _COPIES_A_SAMPLE == 0
+        )
+        if is_due and target.dtype == source.dtype and _is_comparable(target):
+            self._samples[target.device] += 1
             self._targets.append(target)
             self._expected.append(_from_host(source, target))
-        self._allowed[device] = allowed
 
     def finish(self) -> None:
         """Raises `WrongCopyError` unless the devices have the samples."""
