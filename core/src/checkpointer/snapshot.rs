@@ -304,9 +304,10 @@ impl Snapshot {
         let on_host = unsafe { self.samples.changed(slot.as_mut_ptr()) };
         if let Some(tensor) = on_host.or(on_device.map(|place| place.tensor)) {
             return Err(Error::invalid(format!(
-                "{} changed while a thread copied it. With capture=\"overlap\", call `fence()` of \
-                 the Checkpointer before you modify the state (only optimizers given to `guard()` \
-                 wait automatically), or leave capture=\"overlap\" out",
+                "{} changed while a thread copied it, or its device copied it wrongly. If you \
+                 modify the state during a save with capture=\"overlap\", call `fence()` of the \
+                 Checkpointer first (only optimizers given to `guard()` wait automatically), or \
+                 leave capture=\"overlap\" out. If you do not, run `tierkeep doctor --devices`",
                 self.layout.name_of(tensor)
             )));
         }

@@ -171,6 +171,21 @@ def test_restore_samples_few_small_copies_and_each_large_one(monkeypatch):
             check.finish()
 
 
+def test_ignored_wait_is_not_blamed_only_on_the_script(run):
+    with simulated() as cuda, tierkeep.Checkpointer(run, capture="overlap") as ckpt:
+        state = [torch.ones(1 << 16, device="cuda").requires_grad_()]
+        state[0].grad = torch.ones_like(state[0])
+        ckpt.guard(optimizer := torch.optim.SGD(state))
+        for step in range(_cuda.CHECKED_SAVES):
+            ckpt.save(step, state).wait("ram")
+        cuda.fault = "ignored wait"
+        with pytest.raises(tierkeep.InvalidError, match=r"(?s)fence\(\).*doctor --devices"):
+            with cuda.busy():
+                save = ckpt.save(9, state)
+                optimizer.step()
+            save.wait("ram")
+
+
 def test_later_saves_take_no_samples(run, monkeypatch):
     with simulated(), tierkeep.Checkpointer(run) as ckpt:
         for step in range(1, 6):
