@@ -158,6 +158,34 @@ def test_wrong_upload_raises(run, path):
             ckpt.restore(state, step=1, **{path: True})
 
 
+def test_restore_samples_few_small_copies_and_each_large_one(monkeypatch):
+    monkeypatch.setattr(_copy_check, "_LARGE_BYTES", 4000)
+    with simulated():
+        small, large = torch.ones(1), torch.ones(1000)
+        check, target = _copy_check.RestoreCheck([]), small.to("cuda")
+        for _ in range(2000):
+            check.add(target, small)
+        assert _copy_check._FIRST_COPIES < len(check._targets) <= 16
+        check.add(torch.zeros(1000, device="cuda"), large)
+        with pytest.raises(tierkeep.BugError, match="wrong copy to cuda:0"):
+            check.finish()
+
+
+def test_ignored_wait_is_not_blamed_only_on_the_script(run):
+    with simulated() as cuda, tierkeep.Checkpointer(run, capture="overlap") as ckpt:
+        state = [torch.ones(1 << 16, device="cuda").requires_grad_()]
+        state[0].grad = torch.ones_like(state[0])
+        ckpt.guard(optimizer := torch.optim.SGD(state))
+        for step in range(_cuda.CHECKED_SAVES):
+            ckpt.save(step, state).wait("ram")
+        cuda.fault = "ignored wait"
+        with pytest.raises(tierkeep.InvalidError, match=r"(?s)fence\(\).*doctor --devices"):
+            with cuda.busy():
+                save = ckpt.save(9, state)
+                optimizer.step()
+            save.wait("ram")
+
+
 def test_later_saves_take_no_samples(run, monkeypatch):
     with simulated(), tierkeep.Checkpointer(run) as ckpt:
         for step in range(1, 6):
