@@ -167,6 +167,7 @@ impl DiskTier {
 
     /// Deletes what earlier processes of this rank left in the staging directory, and with `keep_free` keeps
     /// retired files for reuse. The caller holds the rank's lock, so nobody uses these files.
+    /// Does not sync, because a resume waits for this. A file that returns after a power cut is deleted again.
     ///
     /// # Errors
     /// The directory could not be read or changed.
@@ -176,7 +177,7 @@ impl DiskTier {
             let free = entry.name.strip_prefix("free-");
             let ours = free.unwrap_or(&entry.name).starts_with(&mine);
             if ours && !(keep_free && free.is_some()) {
-                self.dir.delete(&format!("{STAGING}/{}", entry.name))?;
+                remove(&self.root().join(STAGING).join(&entry.name))?;
             }
         }
         sweep_dead(&self.dir.root, Duration::from_secs(600))

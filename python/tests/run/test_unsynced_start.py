@@ -63,6 +63,13 @@ def test_records_and_claim_are_synced_before_the_first_shard(start):
         assert name in before
 
 
+def test_resume_removes_an_unfinished_shard_without_a_sync(start, run):
+    left = Path(run, "_staging", "rank-000000-0dcb4b5b.safetensors.1-1b421765-13.part")
+    left.write_bytes(b"half a shard")
+    start(HANG="1")
+    assert not left.exists()
+
+
 @pytest.mark.parametrize("left", [b"", bytes(700)], ids=["empty", "zeros"])
 def test_power_cut_before_the_syncs_needs_no_person(start, run, ram, left):
     for file in [*Path(run).glob("attempts/00000002.*"), *Path(run).glob("_claims/*/*")]:
