@@ -6,25 +6,11 @@ use std::{
     io::{self, Write},
 };
 
+pub(crate) use tierkeep::util::size::human as bytes;
+
 /// Strict JSON of the same length, for JSON with a byte order mark or with Python's words for floats.
 pub(crate) fn strict_json(text: &str) -> String {
     text.replace('\u{feff}', "   ").replace("Infinity", "1       ").replace("NaN", "1  ")
-}
-
-/// `412.0 MiB`
-pub(crate) fn bytes(n: u64) -> String {
-    const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    if n < 1024 {
-        return format!("{n} B");
-    }
-    #[allow(clippy::cast_precision_loss)] // One decimal is shown.
-    let mut value = n as f64 / 1024.0;
-    let mut unit = 0;
-    while value >= 1023.95 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    format!("{value:.1} {}", UNITS[unit])
 }
 
 /// `2026-02-28 23:59:59` in UTC; `-` for 0.
@@ -163,20 +149,6 @@ pub(crate) fn json(out: &mut dyn Write, data: &impl serde::Serialize) -> io::Res
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn sizes_have_one_decimal_and_the_unit_that_fits() {
-        for (n, text) in [
-            (0, "0 B"),
-            (1023, "1023 B"),
-            (1024, "1.0 KiB"),
-            (1024 * 1024 - 1, "1.0 MiB"),
-            (432_013_312, "412.0 MiB"),
-            (u64::MAX, "16.0 EiB"),
-        ] {
-            assert_eq!(bytes(n), text);
-        }
-    }
 
     #[test]
     fn numbers_are_formatted_with_five_significant_digits() {

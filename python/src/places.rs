@@ -10,7 +10,7 @@ use tierkeep::{
         Tier,
         object::{ObjectTier, address::Options},
     },
-    util::parse,
+    util::{parse, size},
 };
 
 use crate::{
@@ -34,6 +34,12 @@ pub(crate) fn similar_runs(
 #[pyfunction]
 pub(crate) fn size_in_bytes(py: Python<'_>, name: &str, text: &str) -> PyResult<u64> {
     config::bytes(name, text).raise(py)
+}
+
+/// A number of bytes for people, as in `1.5 GiB`.
+#[pyfunction]
+pub(crate) fn size_in_words(bytes: u64) -> String {
+    size::human(bytes)
 }
 
 /// Expands `~` and `~user`, unless the path exists as written.

@@ -51,6 +51,7 @@ __all__ = [
     "settings_for",
     "similar_runs",
     "size_in_bytes",
+    "size_in_words",
     "split_path",
     "torch_dtypes",
 ]
@@ -462,6 +463,9 @@ def parse_path(path: str | os.PathLike[str]) -> str:
 
 def size_in_bytes(name: str, text: str) -> int:
     """Bytes, of text such as `2GiB`; `name` is for the message."""
+
+def size_in_words(bytes: int) -> str:
+    """A number of bytes for people, as in `1.5 GiB`."""
 
 def split_path(path: str) -> list[Any]:
     """The keys that lead to the place with this path; a key that is neither str nor int is a tuple

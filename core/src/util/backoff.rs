@@ -4,18 +4,24 @@ use std::time::Duration;
 
 /// Pauses that double from `min` to `max`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Backoff {
-    pub(crate) min: Duration,
-    pub(crate) max: Duration,
+#[non_exhaustive]
+pub struct Backoff {
+    /// The first pause.
+    pub min: Duration,
+    /// The longest pause.
+    pub max: Duration,
 }
 
 impl Backoff {
-    pub(crate) const fn new(min: Duration, max: Duration) -> Self {
+    /// `min` must not exceed `max`.
+    #[must_use]
+    pub const fn new(min: Duration, max: Duration) -> Self {
         Self { min, max }
     }
 
     /// The pause that follows `last`. After zero, that is `min`.
-    pub(crate) fn after(self, last: Duration) -> Duration {
+    #[must_use]
+    pub fn after(self, last: Duration) -> Duration {
         (2 * last).clamp(self.min, self.max)
     }
 }

@@ -1,6 +1,7 @@
 //! Helpers that know nothing about checkpoints: files, locks, clocks, events, threads.
 
-pub(crate) mod backoff;
+#[doc(hidden)]
+pub mod backoff;
 pub mod buffer;
 pub(crate) mod meter;
 #[doc(hidden)]
@@ -27,7 +28,8 @@ pub(crate) mod random;
 pub(crate) mod recent;
 pub(crate) mod share;
 pub(crate) mod sigbus;
-pub(crate) mod size;
+#[doc(hidden)]
+pub mod size;
 pub(crate) mod sys;
 pub mod text;
 pub(crate) mod user_dir;

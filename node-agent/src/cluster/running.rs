@@ -27,7 +27,10 @@ use chitchat::{
     ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, NodeState, spawn_chitchat,
 };
 use rand::seq::IteratorRandom as _;
-use tierkeep::util::clock::{Clock as _, SystemClock};
+use tierkeep::util::{
+    backoff::Backoff,
+    clock::{Clock as _, SystemClock},
+};
 use tokio::{
     sync::{Notify, mpsc::Receiver, watch},
     time::{MissedTickBehavior, interval, sleep},
@@ -59,9 +62,14 @@ const OLDER_AFTER: Duration = Duration::from_secs(10);
 /// How long after the last sign of such agents gossip goes on.
 const OLDER_FOR: Duration = Duration::from_secs(30);
 
-/// Time between the end of gossip and the next start: the first pause, and the longest.
+/// The pause between checks whether gossip is needed.
 const PAUSE: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// Time between the end of gossip and the next start.
+const RESTART: Backoff = Backoff::new(PAUSE, Duration::from_secs(60));
+
+/// The pause between requests to the seeds. It is the longest once another agent is known.
+const SEEDS: Backoff = Backoff::new(INTERVAL, Duration::from_secs(60));
 
 /// The pause between changes of a list with thousands of agents.
 const LIST_PAUSE: Duration = Duration::from_millis(250);
@@ -243,7 +251,7 @@ impl Running {
 
     /// Finds other agents by the seeds, until this agent leaves.
     async fn ask_seeds(running: Weak<Self>) {
-        let mut pause = INTERVAL;
+        let mut pause = SEEDS.min;
         // Do not keep the socket open while this waits.
         while let Some(running) = running.upgrade().filter(|running| !running.now().left) {
             let count = running.now().swim.count();
@@ -254,7 +262,7 @@ impl Running {
                 }
             }
             drop(running);
-            pause = if is_alone { (2 * pause).min(PAUSE_MAX) } else { PAUSE_MAX };
+            pause = if is_alone { SEEDS.after(pause) } else { SEEDS.max };
             sleep(pause).await;
         }
     }
@@ -273,7 +281,7 @@ impl Running {
     /// Runs gossip while it is needed, and restarts it if it ends by itself.
     async fn run_gossip(self: Arc<Self>) {
         let _ = tokio::time::timeout(ANSWER, self.is_small.notified()).await;
-        let mut pause = PAUSE;
+        let mut pause = Duration::ZERO;
         let mut is_first = true;
         while !self.now().left {
             if !self.needs_gossip() {
@@ -288,10 +296,9 @@ impl Running {
                 && !self.now().left
             {
                 let ran = SystemClock.monotonic().saturating_sub(begun);
-                pause = if ran > PAUSE_MAX { PAUSE } else { pause };
+                pause = if ran > RESTART.max { RESTART.min } else { RESTART.after(pause) };
                 tracing::error!("gossip stopped: {e:#}; restarting it in {pause:?}");
                 sleep(pause).await;
-                pause = (2 * pause).min(PAUSE_MAX);
             }
         }
     }

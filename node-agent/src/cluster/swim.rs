@@ -37,6 +37,7 @@ use foca::{
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
+use tierkeep::util::backoff::Backoff;
 
 use super::FORGET;
 
@@ -47,8 +48,7 @@ const PROBE_RTT: Duration = Duration::from_millis(400);
 const PACKET_BYTES_MAX: usize = 8 << 10;
 
 /// How often an agent compares its members with those of another one: at first, and later.
-const COMPARE_FIRST: Duration = Duration::from_secs(1);
-const COMPARE: Duration = Duration::from_secs(15);
+const COMPARE: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
 
 /// How often an agent passes on one piece of news. Hardly an agent misses it then, and those that do learn it
 /// by comparing. More would cost much when thousands of agents start at once.
@@ -258,7 +258,7 @@ impl Swim {
             is_joined: false,
             tries: 0,
             next_compare: Duration::ZERO,
-            compare_pause: COMPARE_FIRST,
+            compare_pause: COMPARE.min,
             older,
         }
     }
@@ -303,7 +303,7 @@ impl Swim {
                     self.tries = TRIES;
                     self.compare(); // Not with the same agent, so that all have a share of the work.
                 } else if !is_complete && learnt > 0 {
-                    self.next_compare = self.next_compare.min(now + COMPARE_FIRST);
+                    self.next_compare = self.next_compare.min(now + COMPARE.min);
                 }
             }
         }
@@ -403,7 +403,7 @@ impl Swim {
             // Not all agents at the same time.
             self.next_compare =
                 now + self.compare_pause.mul_f64(self.random.random_range(0.5..1.5));
-            self.compare_pause = (2 * self.compare_pause).min(COMPARE);
+            self.compare_pause = COMPARE.after(self.compare_pause);
             self.compare();
         }
         let size = self.foca.num_members() + 1;

@@ -8,14 +8,16 @@
 
 use std::time::Duration;
 
-use tierkeep::util::clock::{Clock, SystemClock};
+use tierkeep::util::{
+    backoff::Backoff,
+    clock::{Clock, SystemClock},
+};
 use tokio::{sync::watch, time::sleep};
 
 use super::{Api, Change, node::Node};
 
-/// Pause before another try: the first one. Each further one is twice as long, up to [`AGAIN_MAX`].
-const AGAIN: Duration = Duration::from_secs(1);
-const AGAIN_MAX: Duration = Duration::from_secs(60);
+/// The pause before another try.
+const AGAIN: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// A watch that ends sooner counts as a failed try, even without an error. A proxy may cut every watch.
 const WATCH_MIN: Duration = Duration::from_secs(10);
@@ -36,7 +38,7 @@ pub(crate) enum NodeStatus {
 
 /// Reports the state of the Node `name` to `sender`, for as long as that has receivers.
 pub(crate) async fn follow(api: Api, name: String, sender: watch::Sender<NodeStatus>) {
-    let (mut pause, mut trouble) = (AGAIN, None);
+    let (mut pause, mut trouble) = (AGAIN.min, None);
     while !sender.is_closed() {
         let began = SystemClock.monotonic();
         match follow_once(&api, &name, &sender).await {
@@ -63,10 +65,10 @@ pub(crate) async fn follow(api: Api, name: String, sender: watch::Sender<NodeSta
             }
         }
         if SystemClock.monotonic().saturating_sub(began) >= WATCH_MIN {
-            pause = AGAIN;
+            pause = AGAIN.min;
         }
         sleep(pause + spread(pause)).await;
-        pause = (2 * pause).min(AGAIN_MAX);
+        pause = AGAIN.after(pause);
     }
 }
 
@@ -84,7 +86,7 @@ async fn follow_once(
             );
         }
         sender.send_replace(NodeStatus::Deleted);
-        sleep(AGAIN_MAX / 4).await; // The Node may be created again, or the machine goes away.
+        sleep(AGAIN.max / 4).await; // The Node may be created again, or the machine goes away.
         return Ok(());
     };
     let read = node.version();

@@ -11,7 +11,7 @@ from typing import Any
 
 from tierkeep._nodes.group import Group
 from tierkeep._nodes.place import Place
-from tierkeep._tierkeep import ram_limit
+from tierkeep._tierkeep import ram_limit, size_in_words
 from tierkeep.errors import InvalidError
 
 
@@ -37,14 +37,10 @@ def check(group: Group, place: Place, settings: dict[str, Any], state_bytes: int
         limits = {it["node"]: it["limit"] for it in reports}
         if copies * size > (room := sum(limits.values())):
             raise InvalidError(
-                f"the job needs memory for {copies} copies of its state of {_mib(size)}, but the "
-                f"budgets in {place.ram_root} on its {len(limits)} nodes add up to {_mib(room)}. "
-                "Enlarge /dev/shm or TIERKEEP_RAM_BYTES_MAX, or save memory with slots=1, "
-                "replicated= or replicas=0"
+                f"the job needs memory for {copies} copies of its state of {size_in_words(size)}, "
+                f"but the budgets in {place.ram_root} on its {len(limits)} nodes add up to "
+                f"{size_in_words(room)}. Enlarge /dev/shm or TIERKEEP_RAM_BYTES_MAX, or save "
+                "memory with slots=1, replicated= or replicas=0"
             )
 
     group.decide(report, judge, place.wait_s)
-
-
-def _mib(count: int) -> str:
-    return f"{count / 2**20:,.1f} MiB"

@@ -18,7 +18,7 @@ from tierkeep import _jax
 from tierkeep._run._session import Session
 from tierkeep._settings._address import is_url
 from tierkeep._state import _tree, _types
-from tierkeep._tierkeep import memory_left
+from tierkeep._tierkeep import memory_left, size_in_words
 from tierkeep._torch._hooks import uncompiled
 from tierkeep._torch._optimizers import unnamed
 from tierkeep.errors import InvalidError, TierkeepError
@@ -137,15 +137,6 @@ def _size(file: Path) -> int:
         return file.stat().st_size
     except OSError:
         return 0  # Retention has deleted the file in the meantime.
-
-
-def size_in_words(count: float) -> str:
-    """A number of bytes for people, as in `1.5 GiB`."""
-    for unit in ("bytes", "KiB", "MiB", "GiB"):
-        if count < 1024:
-            return f"{count:.4g} {unit}"
-        count /= 1024
-    return f"{count:.4g} TiB"
 
 
 def _leaves(state: Any) -> list[Any]:

@@ -10,7 +10,7 @@ use crate::{
     error::Result,
     persist::shards::absent::REPORT_AFTER,
     session::context::RankStorage,
-    util::clock::Deadline,
+    util::{backoff::Backoff, clock::Deadline},
 };
 
 /// Pause before agents are asked again that are alive but did not answer.
@@ -18,7 +18,7 @@ pub(super) const AGAIN: Duration = Duration::from_millis(250);
 
 /// How long a node may take at first to say what it has. Most often the others prove that a slower one is
 /// not needed. If they do not, it is asked again and gets more time.
-const FIRST_ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const ANSWER: Backoff = Backoff::new(Duration::from_secs(2), ANSWER_WITHIN);
 
 /// The wait of one resume decision.
 pub(super) struct ResumeWait<'a> {
@@ -42,7 +42,7 @@ impl<'a> ResumeWait<'a> {
             begun,
             deadline: Deadline::after(clock, wait),
             late: Deadline::after(clock, wait / LATE_PART),
-            within: FIRST_ANSWER_WITHIN,
+            within: ANSWER.min,
             round_begun: begun,
             is_announced: false,
             is_reported: false,
@@ -60,7 +60,7 @@ impl<'a> ResumeWait<'a> {
     /// How long a tier may have kept this start waiting, as far as the other ranks can wait that long again.
     pub(super) fn outage(&self) -> Duration {
         let clock = &*self.storage.clock;
-        let waited = clock.monotonic().saturating_sub(self.begun + FIRST_ANSWER_WITHIN);
+        let waited = clock.monotonic().saturating_sub(self.begun + ANSWER.min);
         waited.min(self.deadline.left(clock).unwrap_or_default() / 4)
     }
 
@@ -89,7 +89,7 @@ impl<'a> ResumeWait<'a> {
             }
         }
         if round >= self.within {
-            self.within = ANSWER_WITHIN.min(2 * self.within);
+            self.within = ANSWER.after(self.within);
         }
         clock.pause(AGAIN.max((waited / 8).min(left)));
         self.round_begun = clock.monotonic();

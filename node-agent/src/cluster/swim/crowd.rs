@@ -168,7 +168,7 @@ impl SimulatedAgents {
             self.send_message(sender.clone(), SwimMessage::Ping(0), &[]);
         }
         if let Some(real) = &self.real
-            && u64::from(self.turn).is_multiple_of(u64::from(TURNS) * COMPARE.as_secs())
+            && u64::from(self.turn).is_multiple_of(u64::from(TURNS) * COMPARE.max.as_secs())
         {
             self.swim.compare_with(real.agent.address);
         }

@@ -344,10 +344,10 @@ fn agent_resyncs_soon_if_one_reply_cannot_hold_all_missed_updates() {
     let (mut new, mut seed) = joining(3_000);
     answers(&mut new, &mut seed, 1000);
     declare_dead(&mut seed, 60);
-    new.next_compare = COMPARE;
+    new.next_compare = COMPARE.max;
     new.compare();
     assert_eq!(answers(&mut new, &mut seed, 100), 1);
-    new.tick(COMPARE_FIRST);
+    new.tick(COMPARE.min);
     answers(&mut new, &mut seed, 100);
     assert_eq!(new.count(), 2_941);
 }
