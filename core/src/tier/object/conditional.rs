@@ -39,7 +39,7 @@ use object_store::{
 };
 
 use super::{
-    errors::chain,
+    errors::{LibraryError, chain},
     retry::{Store, patience},
     runtime::wait,
 };
@@ -197,10 +197,10 @@ fn check_and_create(store: &Store, path: &Path, bytes: &[u8]) -> Result<Created,
 
 /// Whether the store reports that it does not support the request.
 fn knows_no_condition(e: &Error) -> bool {
-    let text = || chain(e);
+    let LibraryError { status, code, .. } = LibraryError::decode(e);
     matches!(e, Error::NotImplemented { .. } | Error::NotSupported { .. })
-        || text().contains("501 Not Implemented")
-        || text().contains("<Code>NotImplemented</Code>")
+        || status == Some(501)
+        || code.as_deref() == Some("NotImplemented")
 }
 
 fn generic(why: String) -> Error {

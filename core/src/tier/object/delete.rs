@@ -10,7 +10,7 @@ use std::{
 use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::{Error, ObjectStore, Result, aws::AmazonS3Builder, path::Path};
 
-use super::{errors::chain, runtime::wait};
+use super::{errors::LibraryError, runtime::wait};
 
 /// How one store deletes.
 #[derive(Default)]
@@ -55,17 +55,15 @@ fn delete(store: &dyn ObjectStore, paths: &[Path]) -> Result<()> {
 }
 
 fn is_unsupported(e: &Error) -> bool {
-    let text = chain(e);
-    text.contains("400 Bad Request") || text.contains("501 Not Implemented")
+    matches!(LibraryError::decode(e).status, Some(400 | 501))
 }
 
 fn is_gone(deleted: Result<Path>) -> Result<()> {
     match deleted {
         Ok(_) | Err(Error::NotFound { .. }) => Ok(()),
-        // Garage says so within an answer that is a success, and the library knows no such answer.
-        Err(e) if chain(&e).contains("NoSuchKey") => Ok(()),
-        // Azure with a hierarchical namespace has real folders. One that is in use stays, as on a disk.
-        Err(e) if chain(&e).contains("DirectoryIsNotEmpty") => Ok(()),
+        // Garage reports a missing object within an answer that is a success. Azure with a hierarchical
+        // namespace has real folders, and one that is in use stays, as on a disk.
+        Err(e) if LibraryError::decode(&e).is_nothing_to_delete => Ok(()),
         Err(e) => Err(e),
     }
 }

@@ -15,6 +15,36 @@ pub(super) struct Refusal {
     pub(super) message: String,
 }
 
+/// What an error of `object_store` has only in its text.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct LibraryError {
+    /// The HTTP status of the store's answer.
+    pub(super) status: Option<u16>,
+    /// The error code in the body of that answer.
+    pub(super) code: Option<String>,
+    /// The network has failed.
+    pub(super) is_network: bool,
+    /// The error is from a request or a search for credentials, which the library retries itself.
+    pub(super) was_retried: bool,
+    /// A deletion has found no object (Garage), or a real folder that is in use (Azure).
+    pub(super) is_nothing_to_delete: bool,
+}
+
+impl LibraryError {
+    pub(super) fn decode(error: &object_store::Error) -> Self {
+        let text = chain(error);
+        let between = |start, end| Some(text.split_once(start)?.1.split_once(end)?.0);
+        Self {
+            status: between("status code: ", " ").and_then(|status| status.parse().ok()),
+            code: between("<Code>", "</Code>").map(Into::into),
+            is_network: text.contains("HTTP error"),
+            was_retried: text.contains("Error performing") || text.contains("credential"),
+            is_nothing_to_delete: text.contains("NoSuchKey")
+                || text.contains("DirectoryIsNotEmpty"),
+        }
+    }
+}
+
 const DENIED: &str = "these credentials have no permission to do that";
 
 const READ: [&str; 3] = ["s3:GetObject", "storage.objects.get", "Storage Blob Data Reader"];
@@ -224,7 +254,48 @@ pub(super) fn no_answer(action: String, why: String) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::{
+        io::{BufRead, BufReader, Write},
+        net::TcpListener,
+    };
+
+    use object_store::{ObjectStoreExt, RetryConfig, aws::AmazonS3Builder};
+
+    use super::{super::runtime::wait, *};
+
+    /// The library's error for a server that sends `answer` and closes the connection.
+    fn error_for(answer: &'static str) -> LibraryError {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let store = AmazonS3Builder::new()
+            .with_endpoint(format!("http://{}", listener.local_addr().unwrap()))
+            .with_allow_http(true)
+            .with_bucket_name("b")
+            .with_access_key_id("key")
+            .with_secret_access_key("secret")
+            .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() });
+        let server = std::thread::spawn(move || {
+            let (stream, _) = listener.accept().unwrap();
+            BufReader::new(&stream).lines().find(|line| line.as_ref().unwrap().is_empty());
+            (&stream).write_all(answer.as_bytes()).unwrap();
+        });
+        let error = wait(async { store.build()?.get(&"x".into()).await }).unwrap_err();
+        server.join().unwrap();
+        LibraryError::decode(&error)
+    }
+
+    #[test]
+    fn status_and_code_are_found_in_the_librarys_errors() {
+        let retried = || LibraryError { was_retried: true, ..LibraryError::default() };
+        assert_eq!(
+            error_for("HTTP/1.1 400 Bad Request\r\n\r\n<Error><Code>ExpiredToken</Code></Error>"),
+            LibraryError { status: Some(400), code: Some("ExpiredToken".into()), ..retried() }
+        );
+        assert_eq!(
+            error_for("HTTP/1.1 501 Not Implemented\r\n\r\n"),
+            LibraryError { status: Some(501), ..retried() }
+        );
+        assert_eq!(error_for(""), LibraryError { is_network: true, ..retried() });
+    }
 
     #[test]
     fn access_denied_error_names_the_missing_permission() {

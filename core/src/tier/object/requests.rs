@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use super::{
     address::Address,
     checksums::{Accepted, Checksums, Digest},
-    errors::{Refusal, chain, explain, no_answer, refused},
+    errors::{LibraryError, Refusal, explain, no_answer, refused},
 };
 use crate::error::Error;
 
@@ -116,7 +116,9 @@ impl Failure {
     /// Whether to send a body again that the library has given up. It retries for a minute only, which one
     /// slow part may take.
     pub(super) fn needs_body_again(&self) -> bool {
-        matches!(self, Self::Library(e) if is_passing(&chain(&**e)))
+        let Self::Library(e) = self else { return false };
+        let LibraryError { status, is_network, .. } = LibraryError::decode(e);
+        status.map_or(is_network, |status| matches!(status, 408 | 429 | 500..=599))
     }
 
     /// Whether the store rejected the credentials as expired or invalid. They are renewed then,
@@ -171,16 +173,6 @@ impl Failure {
             Self::Unchecked => no_answer(action, self.to_string()),
             Self::Library(e) => explain(address, action, *e),
         }
-    }
-}
-
-/// Whether an error of the library is one of the network, or of a busy or broken server. It tells so only in
-/// its text.
-fn is_passing(text: &str) -> bool {
-    let status = text.split_once("status code: ").map(|(_, rest)| rest);
-    match status {
-        Some(status) => ["408", "429", "5"].iter().any(|known| status.starts_with(known)),
-        None => text.contains("HTTP error"),
     }
 }
 

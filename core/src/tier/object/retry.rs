@@ -7,7 +7,7 @@ use std::time::Duration;
 use backon::BlockingRetryable;
 use object_store::{Error, ObjectStore, path::Path};
 
-use super::{credentials::Credentials, delete::Deletes, errors::chain, requests::is_stale};
+use super::{credentials::Credentials, delete::Deletes, errors::LibraryError, requests::is_stale};
 
 /// A store, and the credentials of its requests if they can be renewed.
 #[derive(Clone, Debug)]
@@ -50,10 +50,7 @@ impl Store {
 
 /// Whether an answer began well and then broke off. The library has retried all other network errors itself.
 fn broke_off(e: &Error) -> bool {
-    matches!(e, Error::Generic { .. }) && {
-        let text = chain(e);
-        !text.contains("Error performing") && !text.contains("credential")
-    }
+    matches!(e, Error::Generic { .. }) && !LibraryError::decode(e).was_retried
 }
 
 /// Whether the store rejected the credentials as expired or invalid. The answer to a HEAD request has
@@ -63,14 +60,8 @@ fn refuses_credentials(e: &Error) -> bool {
     if !matches!(e, Generic { .. } | PermissionDenied { .. } | Unauthenticated { .. }) {
         return false;
     }
-    let text = chain(e);
-    let code = text.split_once("<Code>").and_then(|(_, rest)| rest.split_once("</Code>"));
-    match code {
-        Some((code, _)) => is_stale(code),
-        None => ["401 Unauthorized", "403 Forbidden", "400 Bad Request"]
-            .iter()
-            .any(|status| text.contains(status)),
-    }
+    let LibraryError { status, code, .. } = LibraryError::decode(e);
+    code.map_or(matches!(status, Some(400 | 401 | 403)), |code| is_stale(&code))
 }
 
 /// Retries for about half a minute. Longer outages are left to the caller that waits for the checkpoint.
@@ -90,10 +81,14 @@ mod tests {
     fn expired_credentials_are_distinguished_from_missing_permissions() {
         let generic = |text: &str| Error::Generic { store: "S3", source: text.into() };
         let error_with = |code: &str| {
-            generic(&format!("Error performing GET x: 400 Bad Request: <Error><Code>{code}</Code>"))
+            generic(&format!(
+                "Error performing GET x: status code: 400 Bad Request: <Error><Code>{code}</Code>"
+            ))
         };
         assert!(refuses_credentials(&error_with("ExpiredToken")));
-        assert!(refuses_credentials(&generic("Error performing HEAD x: 403 Forbidden: ")));
+        assert!(refuses_credentials(&generic(
+            "Error performing HEAD x: status code: 403 Forbidden: "
+        )));
         assert!(
             !refuses_credentials(&error_with("AccessDenied"))
                 && !broke_off(&error_with("SlowDown"))
