@@ -148,6 +148,21 @@ pub enum Error {
         /// The message of the original error with all its causes.
         message: String,
     },
+    /// The memory budget has room as soon as a running copy ends. Other processes get [`Error::Budget`].
+    #[doc(hidden)]
+    #[non_exhaustive]
+    #[error("the memory budget is too small: {sum}")]
+    BudgetPending { sum: String },
+    /// The rest of a checkpoint is on nodes that a reader has not reached.
+    #[doc(hidden)]
+    #[non_exhaustive]
+    #[error("{what} is not complete here: {why}")]
+    Elsewhere { what: String, why: String },
+    /// The node's agent does not know a setting.
+    #[doc(hidden)]
+    #[non_exhaustive]
+    #[error("{why}")]
+    OldAgent { why: &'static str },
 }
 
 /// What the caller can request instead. The core does not name the option, because it is a keyword
@@ -206,9 +221,13 @@ impl Error {
             Self::Damaged { .. } | Self::Lost { .. } | Self::Broken { .. } => ErrorKind::Corrupt,
             Self::NotFound { .. } => ErrorKind::NotFound,
             Self::Fenced { .. } => ErrorKind::Fenced,
-            Self::Deadline { .. } | Self::Skipped { .. } => ErrorKind::Unavailable,
+            Self::Deadline { .. } | Self::Skipped { .. } | Self::Elsewhere { .. } => {
+                ErrorKind::Unavailable
+            }
             Self::NewerFormat { .. }
             | Self::Budget { .. }
+            | Self::BudgetPending { .. }
+            | Self::OldAgent { .. }
             | Self::Invalid { .. }
             | Self::Mismatch(_)
             | Self::Unstorable { .. } => ErrorKind::Invalid,

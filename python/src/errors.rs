@@ -20,10 +20,11 @@ impl<T> Raise<T> for tierkeep::Result<T> {
 
 /// The name of the exception class in `tierkeep.errors`.
 fn class_of(error: &Error) -> &'static str {
-    // These two errors have classes of their own, so that people can catch them.
+    // These errors have classes of their own, so that callers can catch them.
     match error {
         Error::Deadline { .. } => return "DeadlineError",
         Error::Mismatch(_) => return "MismatchError",
+        Error::OldAgent { .. } => return "OldAgentError",
         _ => {}
     }
     match error.kind() {

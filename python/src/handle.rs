@@ -271,9 +271,22 @@ impl Handle {
         self.measure(state, Checkpointer::prepare)
     }
 
-    /// The same as `prepare`, but allocates nothing. Unless `may_overflow`, the slots must fit into memory.
-    fn check_slots(&self, state: &Bound<'_, PyAny>, may_overflow: bool) -> PyResult<u64> {
-        self.measure(state, move |core, tensors| core.check_slots(tensors, may_overflow))
+    /// The same as `prepare`, but allocates nothing.
+    fn check_slots(&self, state: &Bound<'_, PyAny>) -> PyResult<u64> {
+        self.measure(state, |core, tensors| core.check_slots(tensors, true))
+    }
+
+    /// Why the slots for `state` do not fit into memory, or `None` if they do.
+    fn why_no_room(&self, state: &Bound<'_, PyAny>) -> PyResult<Option<String>> {
+        let mut why = None;
+        self.measure(state, |core, tensors| match core.check_slots(tensors, false) {
+            Err(e @ tierkeep::Error::Budget { .. }) => {
+                why = Some(e.chain());
+                Ok(())
+            }
+            checked => checked,
+        })?;
+        Ok(why)
     }
 
     /// Decides which checkpoint of another run all ranks initialise from. Returns `wish`, or the choice

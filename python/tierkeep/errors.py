@@ -40,6 +40,10 @@ class InvalidError(TierkeepError, ValueError):
     """An argument, the state or the order of calls is wrong. The message has the fix."""
 
 
+class OldAgentError(InvalidError):
+    """The node's agent is too old for `keep_best`. Not public: catch `InvalidError`."""
+
+
 class MismatchError(InvalidError):
     """The checkpoint does not fit the state of the script, which stays unchanged.
 

@@ -293,10 +293,10 @@ impl AgentSession {
             (opened, _) => opened?,
         };
         if config.keep_best.is_some() && !opened.keeps_best {
-            return Err(Error::invalid(
-                "keep_best: this node's agent is too old for this setting and would delete the \
+            return Err(Error::OldAgent {
+                why: "keep_best: this node's agent is too old for this setting and would delete the \
                  best checkpoints: upgrade the agent, or remove keep_best",
-            ));
+            });
         }
         config.ram_root = discover::ram_root(&opened, config.ram_root);
         let context = SessionContext {

@@ -89,14 +89,22 @@ pub fn reach(
     availability(tiers, found, run_id).map(|(reach, _)| reach)
 }
 
-/// Whether a checkpoint can be restored, and its run. Checks one good copy of each shard, because further
+/// What is known about a checkpoint besides its [`Availability`].
+#[derive(Default)]
+pub(crate) struct Details {
+    pub(crate) run: Option<Id>,
+    /// It is broken only because no tier has some of its shards.
+    pub(crate) only_lacks_shards: bool,
+}
+
+/// Whether a checkpoint can be restored. Checks one good copy of each shard, because further
 /// copies would double the work and not change the result.
 pub(crate) fn availability(
     tiers: &[&dyn Tier],
     found: &CheckpointListing,
     run_id: Option<&Id>,
-) -> Result<(Availability, Option<Id>)> {
-    let (reach, run) = inspect_settled(tiers, found, run_id, |found, finder| {
+) -> Result<(Availability, Details)> {
+    let (reach, details) = inspect_settled(tiers, found, run_id, |found, finder| {
         let shards = check_all(tiers, found, run_id, &finder)?;
         decide(found, &shards, || {
             // The digests differ or are missing. Only the manifests show whether the tensors do.
@@ -109,7 +117,7 @@ pub(crate) fn availability(
             Ok(differences(first.iter().map(|copy| &*copy.manifest)))
         })
     })?;
-    Ok((reach, run.flatten()))
+    Ok((reach, details.unwrap_or_default()))
 }
 
 /// Checks the manifest and the payload length of every copy of one checkpoint's shards.
@@ -251,12 +259,11 @@ pub(crate) fn check_in(
 }
 
 /// Decides from what is known about each shard. `differences` compares replicated tensors by their manifests.
-/// Also returns the run.
 fn decide(
     found: &CheckpointListing,
     shards: &BTreeMap<Rank, Checked>,
     differences: impl FnOnce() -> Result<Vec<String>>,
-) -> Result<(Availability, Option<Id>)> {
+) -> Result<(Availability, Details)> {
     let mut first: Option<&ShardFacts> = None;
     let (mut trouble, mut reached) = (Vec::new(), Vec::new());
     for (rank, shard) in shards {
@@ -269,18 +276,19 @@ fn decide(
         }
     }
     if !trouble.is_empty() {
-        return Ok((Availability::Broken(trouble), None));
+        return Ok((Availability::Broken(trouble), Details::default()));
     }
     let Some(first) = first else {
         let reach = match found.sealed() {
-            true => Availability::Broken(vec![ALL_MISSING.into()]),
+            true => Availability::Broken(vec!["no rank's shard is left in any tier".into()]),
             false => Availability::Unfinished(Vec::new()),
         };
-        return Ok((reach, None));
+        return Ok((reach, Details { run: None, only_lacks_shards: found.sealed() }));
     };
     let savers = ranks::parse(&first.savers).unwrap_or_default();
     let missing: Vec<u32> =
         savers.iter().copied().filter(|r| reached.binary_search(r).is_err()).collect();
+    let only_lacks_shards = !missing.is_empty() && found.sealed();
     let reach = match (missing.is_empty(), found.sealed()) {
         (true, _) => {
             let words = shards.values().flatten().map(|facts| &*facts.replicated);
@@ -291,21 +299,12 @@ fn decide(
         }
         // A seal exists, so the checkpoint was complete once. Its shards were removed later.
         (false, true) => {
-            Availability::Broken(missing.iter().map(|r| format!("rank {r}: {MISSING}")).collect())
+            let why = |rank| format!("rank {rank}: its shard is missing in every tier");
+            Availability::Broken(missing.iter().map(why).collect())
         }
         (false, false) => Availability::Unfinished(missing),
     };
-    Ok((reach, Some(first.run_id)))
-}
-
-/// Why a sealed checkpoint is broken, if no tier has a rank's shard.
-pub(crate) const MISSING: &str = "its shard is missing in every tier";
-
-const ALL_MISSING: &str = "no rank's shard is left in any tier";
-
-/// Whether this reason of a broken checkpoint is only that shards are missing.
-pub(crate) fn is_missing(why: &str) -> bool {
-    why.ends_with(MISSING) || why == ALL_MISSING
+    Ok((reach, Details { run: Some(first.run_id), only_lacks_shards }))
 }
 
 /// The same as [`look`], for tiers that check their shards on other nodes. Reads only the first manifest, and

@@ -8,7 +8,10 @@
 //! - "No checkpoint" is a result only if every tier answered, or if the caller accepts an older checkpoint.
 //! - Newer checkpoints that were skipped are named, with the reasons.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use crate::{
     catalog::attempt::{AttemptRecord, Attempts, Lineage, Parent},
@@ -19,13 +22,19 @@ use crate::{
 };
 
 use super::{
-    availability::{Availability, availability},
+    availability::{Availability, Details, availability},
     survey::{ALL_STEPS, CheckpointListing, Survey, bad_marks},
 };
 
 /// Part of the entry of [`ResumePoint::passed_over`] for a tier that was skipped.
 #[doc(hidden)]
 pub const SILENT_TIER: &str = "tier, which does not answer";
+
+/// The sentence about a tier that a start skips. `node` is set if other nodes still have that tier.
+pub(crate) fn describe_silent(tier: TierKind, node: Option<&str>, error: &Error) -> String {
+    let node = node.map(|node| format!(" on {node}")).unwrap_or_default();
+    format!("the {tier} {SILENT_TIER}{node}: {}", error.chain())
+}
 
 /// The tier that an attempt has begun without, and why. Records of all releases have only this sentence.
 pub(crate) fn skipped_tier(record: &AttemptRecord) -> Option<&String> {
@@ -56,6 +65,21 @@ pub struct ResumePoint {
     pub has_history: bool,
 }
 
+/// A checkpoint that a resume skips because it cannot be restored.
+#[derive(Clone, Debug)]
+pub(crate) struct BrokenStep {
+    pub(crate) key: CheckpointKey,
+    why: String,
+    /// See [`Details::only_lacks_shards`].
+    pub(crate) only_lacks_shards: bool,
+}
+
+impl fmt::Display for BrokenStep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.key, self.why)
+    }
+}
+
 /// Chooses the resume point from `tiers`, nearest first. `marks` is the tier that holds the marks in `bad/`.
 ///
 /// # Errors
@@ -66,7 +90,10 @@ pub fn decide(
     attempts: &Attempts,
     request: &ResumeRequest,
 ) -> Result<ResumePoint> {
-    decide_once(tiers, marks, attempts, request, &mut RestorableCache::default())
+    let (mut restorable, mut broken) = (RestorableCache::default(), Vec::new());
+    let mut point = decide_once(tiers, marks, attempts, request, &mut restorable, &mut broken)?;
+    point.passed_over.extend(broken.iter().map(ToString::to_string));
+    Ok(point)
 }
 
 /// Checkpoints found to be restorable during one decision, with their run and their saving ranks. One
@@ -84,7 +111,7 @@ impl RestorableCache {
     ) -> Result<bool> {
         Ok(found.key.attempt.is(attempt)
             && (found.sealed() && !found.deleted()
-                || matches!(self.reach(tiers, found, None)?, Availability::Whole(_))))
+                || matches!(self.reach(tiers, found, None)?.0, Availability::Whole(_))))
     }
 
     fn reach(
@@ -92,26 +119,29 @@ impl RestorableCache {
         tiers: &[&dyn Tier],
         found: &CheckpointListing,
         run_id: Option<&Id>,
-    ) -> Result<Availability> {
+    ) -> Result<(Availability, Details)> {
         let of_run = |run: &Option<Id>| run_id.is_none_or(|id| run.as_ref() == Some(id));
-        if let Some((_, savers)) = self.0.get(&found.key).filter(|(run, _)| of_run(run)) {
-            return Ok(Availability::Whole(savers.clone()));
+        if let Some((run, savers)) = self.0.get(&found.key).filter(|(run, _)| of_run(run)) {
+            let details = Details { run: *run, only_lacks_shards: false };
+            return Ok((Availability::Whole(savers.clone()), details));
         }
-        let (reach, run) = availability(tiers, found, run_id)?;
+        let (reach, details) = availability(tiers, found, run_id)?;
         if let Availability::Whole(savers) = &reach {
-            self.0.insert(found.key.clone(), (run, savers.clone()));
+            self.0.insert(found.key.clone(), (details.run, savers.clone()));
         }
-        Ok(reach)
+        Ok((reach, details))
     }
 }
 
 /// Same as [`decide`], for callers that make several decisions over the same tiers and share `restorable`.
+/// Skipped checkpoints replace the content of `broken`, also after an error, and are not in the result.
 pub(crate) fn decide_once(
     tiers: &[&dyn Tier],
     marks: &dyn Tier,
     attempts: &Attempts,
     request: &ResumeRequest,
     restorable: &mut RestorableCache,
+    broken: &mut Vec<BrokenStep>,
 ) -> Result<ResumePoint> {
     let mut decision =
         ResumePoint { parent: None, savers: vec![], passed_over: vec![], has_history: false };
@@ -133,30 +163,31 @@ pub(crate) fn decide_once(
     decision.has_history = attempts.newest().is_some() || !survey.list(ALL_STEPS)?.is_empty();
     let run_id = attempts.newest().map(|r| r.run_id);
     let lineage = lineage_in(&mut survey, attempts, restorable)?;
-    let mut broken = Vec::new();
+    broken.clear();
     let chosen = survey.find_newest(request.step.map_or(ALL_STEPS, |step| step..=step), |found| {
         let key = &found.key;
         if !request.attempt.map_or_else(|| lineage.contains(key), |n| key.attempt.number == n) {
             return Ok(None);
         }
-        let mut pass = |why: String| {
-            decision.passed_over.push(format!("{}: {why}", found.key));
-            broken.push((found.key.clone(), why));
+        let mut pass = |why, only_lacks_shards| {
+            broken.push(BrokenStep { key: key.clone(), why, only_lacks_shards });
         };
         // The start that marked the bucket may not have had this node's copy.
         let copies = |rank| found.listings.iter().filter(|listing| listing.has(rank)).count();
         let only_in_bucket = bad_in_bucket.iter().filter(|(.., rank)| copies(*rank) <= 1);
         let mut marks = bad.iter().chain(only_in_bucket);
         if let Some((.., rank)) = marks.find(|it| (it.0, it.1) == (key.step, key.attempt.number)) {
-            pass(format!(
+            let why = format!(
                 "{rank} found no good copy of its shard in an earlier restore (`tierkeep verify` \
                  checks the step again)"
-            ));
+            );
+            pass(why, false);
             return Ok(None);
         }
-        match restorable.reach(&answering, found, run_id.as_ref())? {
+        let (reach, details) = restorable.reach(&answering, found, run_id.as_ref())?;
+        match reach {
             Availability::Whole(savers) => return Ok(Some((parent_of(attempts, key)?, savers))),
-            Availability::Broken(why) => pass(why.join("; ")),
+            Availability::Broken(why) => pass(why.join("; "), details.only_lacks_shards),
             Availability::Unfinished(missing) => {
                 tracing::debug!("{} lacks ranks {missing:?}", found.key)
             }
@@ -167,7 +198,7 @@ pub(crate) fn decide_once(
     if let Some((parent, savers)) = chosen {
         (decision.parent, decision.savers) = (Some(parent), savers);
     } else if request.step.is_some() || request.attempt.is_some() {
-        return Err(not_there(request, &broken, &decision, survey.list(ALL_STEPS)?, &lineage));
+        return Err(not_there(request, broken, &decision, survey.list(ALL_STEPS)?, &lineage));
     }
     Ok(decision)
 }
@@ -182,8 +213,10 @@ pub(crate) fn decide_before(
     attempts: &Attempts,
     step: Step,
     restorable: &mut RestorableCache,
+    broken: &mut Vec<BrokenStep>,
 ) -> Result<ResumePoint> {
-    let newest = decide_once(tiers, marks, attempts, &ResumeRequest::default(), restorable)?;
+    let newest =
+        decide_once(tiers, marks, attempts, &ResumeRequest::default(), restorable, broken)?;
     let mut chosen = newest.parent.map(|parent| parent.key());
     while let Some(later) = chosen.take_if(|key| key.step >= step) {
         chosen = complete_before(tiers, attempts, &later, restorable)?;
@@ -192,7 +225,7 @@ pub(crate) fn decide_before(
         return Ok(ResumePoint { parent: None, savers: vec![], ..newest });
     };
     let request = ResumeRequest { step: Some(key.step), ..ResumeRequest::default() };
-    decide_once(tiers, marks, attempts, &request, restorable)
+    decide_once(tiers, marks, attempts, &request, restorable, broken)
 }
 
 /// The newest restorable checkpoint of the lineage before `parent`.
@@ -211,7 +244,7 @@ pub(crate) fn complete_before(
     survey.find_newest(Step(0)..=parent.step, |found| {
         let is_good = found.key < *parent
             && lineage.contains(&found.key)
-            && matches!(restorable.reach(tiers, found, run_id.as_ref())?, Availability::Whole(_));
+            && matches!(restorable.reach(tiers, found, run_id.as_ref())?.0, Availability::Whole(_));
         Ok(is_good.then(|| found.key.clone()))
     })
 }
@@ -245,7 +278,7 @@ fn list_or_skip(
         Err(e @ Error::Invalid { .. }) => Err(e),
         Err(e) if tier.kind() == TierKind::Object && e.kind() == ErrorKind::Invalid => Err(e),
         Err(e) if request.accept_older => {
-            skipped.push(format!("the {} {SILENT_TIER}: {}", tier.kind(), e.chain()));
+            skipped.push(describe_silent(tier.kind(), None, &e));
             Ok(None)
         }
         Err(e) => {
@@ -331,7 +364,7 @@ fn parent_of(attempts: &Attempts, key: &CheckpointKey) -> Result<Parent> {
 /// request but cannot be restored.
 fn not_there(
     request: &ResumeRequest,
-    broken: &[(CheckpointKey, String)],
+    broken: &[BrokenStep],
     decision: &ResumePoint,
     found: &[CheckpointListing],
     lineage: &Lineage,
@@ -344,9 +377,11 @@ fn not_there(
     };
     match broken {
         [] => {}
-        [(key, why)] => return Error::Broken { what: key.to_string(), why: why.clone() },
+        [BrokenStep { key, why, .. }] => {
+            return Error::Broken { what: key.to_string(), why: why.clone() };
+        }
         several => {
-            let why: Vec<String> = several.iter().map(|(k, why)| format!("{k}: {why}")).collect();
+            let why: Vec<String> = several.iter().map(ToString::to_string).collect();
             let what =
                 request.attempt.map_or(requested, |n| format!("the checkpoints of attempt {n}"));
             return Error::Broken { what, why: why.join("; ") };
@@ -385,5 +420,24 @@ fn newest_steps(found: &[CheckpointListing], lineage: &Lineage) -> Option<String
         ([one], _) => Some(format!("the run has step {one}")),
         (_, ..=NAMED) => Some(format!("the run has steps {}", named.join(", "))),
         (_, all) => Some(format!("of its {all} steps the newest are {}", named.join(", "))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::attempt::tests::record;
+
+    #[test]
+    fn skipped_tier_is_found_in_the_attempt_record() {
+        let mut record = record(1, None, false);
+        record.passed_over.push("step 3 of attempt 1: rank 0 is damaged".into());
+        assert_eq!(skipped_tier(&record), None);
+        for node in [None, Some("b")] {
+            let why = describe_silent(TierKind::Disk, node, &Error::unavailable("timed out"));
+            assert!(why.starts_with("the disk tier, which does not answer"), "the released text");
+            record.passed_over.insert(0, why.clone());
+            assert_eq!(skipped_tier(&record), Some(&why));
+        }
     }
 }

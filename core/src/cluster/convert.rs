@@ -35,7 +35,7 @@ pub(crate) fn failure(error: &Error) -> wire::Failure {
             missing: missing.clone(),
         })),
         Error::Mismatch(lines) => Some(Detail::Mismatch(wire::Lines { lines: lines.clone() })),
-        Error::Budget { sum } => Some(Detail::Budget(sum.clone())),
+        Error::Budget { sum } | Error::BudgetPending { sum } => Some(Detail::Budget(sum.clone())),
         Error::Skipped { step, why } => {
             Some(Detail::Skipped(wire::Skipped { step: step.0, why: why.clone() }))
         }

@@ -56,7 +56,7 @@ use crate::{
     ids::{Rank, Step},
     restore::priority::RESTORES,
     tier::{Payload, payload::ObservedPayload},
-    util::{clock::Deadline, events::add, failures::Failures, notify::locked},
+    util::{clock::Deadline, events::add, failed_saves::blame, failures::Failures, notify::locked},
 };
 
 /// How long a restore has the bandwidth of memory and disk to itself: the checkpoint that the trainer reads
@@ -256,7 +256,7 @@ impl DiskLane {
             // The next owner writes the shard again.
             Err(_) if self.context.lifecycle.is_handed_over() => return Ok(false),
             Err(e) => {
-                let why = format!("{}: {}", Rank(self.context.config.rank), e.chain());
+                let why = blame(Rank(self.context.config.rank), &e);
                 // Record the failure for the other ranks if possible. Otherwise the leader notices it at its
                 // deadline.
                 let _ = self.context.decisions.give_up(step, &why);

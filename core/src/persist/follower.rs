@@ -18,7 +18,7 @@ use crate::{
     error::{Error, Result},
     format::paths::{CheckpointKey, ranks},
     ids::Step,
-    persist::save::{Level, Save},
+    persist::save::{Level, Save, SkipReason},
 };
 
 /// How many checkpoints one rank can wait for at once.
@@ -91,7 +91,8 @@ impl Persister {
         }
         let (step, decisions) = (save.step(), &self.context.decisions);
         if !self.context.record.never_skips && decisions.was_saving(step)? == Some(Saving::Skip) {
-            save.skip("a saving rank had no free RAM buffer (every slot was in use)");
+            let why = "a saving rank had no free RAM buffer (every slot was in use)";
+            save.skip(&SkipReason::Agreed(why.into()));
             return Ok(true);
         }
         // Read this before the decision: a rank that completes a newer step has decided

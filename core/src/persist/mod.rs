@@ -64,6 +64,7 @@ use crate::{
     cluster::decisions::{Decisions, Lane, Saving, StepOutcome},
     error::{Error, ErrorKind, Result},
     ids::{Rank, Step},
+    util::failed_saves::blame,
 };
 
 /// What a `Persister` begins with.
@@ -361,7 +362,7 @@ impl Persister {
         // The tier has already retried. Training must not wait for a disk that does not answer. So this rank
         // fails the step, for all ranks if that can be recorded, and frees its slot.
         if let Some(step) = self.disk.now() {
-            let why = format!("{}: {}", Rank(self.context.config.rank), error.chain());
+            let why = blame(Rank(self.context.config.rank), &error);
             let _ = self.context.decisions.give_up(step, &why);
             self.disk.fail(step, &why);
         }

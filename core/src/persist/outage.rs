@@ -12,7 +12,10 @@
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use super::{Persister, save::Save};
+use super::{
+    Persister,
+    save::{Save, SkipReason},
+};
 use crate::{
     cluster::decisions::poll_interval,
     format::paths::ATTEMPTS,
@@ -69,7 +72,7 @@ impl Persister {
     }
 
     /// Skips `save`. Of the saves that an outage skips, only the first is a warning.
-    pub(crate) fn skip(&self, save: &Save, why: &str) {
+    pub(crate) fn skip(&self, save: &Save, why: &SkipReason) {
         let (log, step) = (&self.context.event_log, save.step());
         let (text, mut probe) = (format!("step {step}: {why}"), locked(&self.probe));
         add(&log.counters.saves_skipped, 1);

@@ -61,7 +61,8 @@ use crate::{
     ids::Rank,
     restore::priority::wait_within,
     util::{
-        clock::Deadline, events::add, failures::Failures, notify::locked, parallel::parallel_map,
+        clock::Deadline, events::add, failed_saves::blame, failures::Failures, notify::locked,
+        parallel::parallel_map,
     },
 };
 
@@ -334,7 +335,7 @@ impl PeerLane {
             }
             Err(_) if self.context.lifecycle.is_stopped() => {}
             Err(e) => {
-                let why = format!("{}: {}", Rank(rank), e.chain());
+                let why = blame(Rank(rank), &e);
                 match decisions.on_peers(step, StepOutcome::GivenUp(why.clone())) {
                     // This rank had its replicas under an earlier agent.
                     Ok(StepOutcome::Whole) => self.was_completed_before(step),
@@ -353,7 +354,7 @@ impl PeerLane {
         let begun = self.context.clock.monotonic();
         let mut receipts: Vec<PeerReceipt> = Vec::new();
         let mut refused: BTreeSet<String> = BTreeSet::new();
-        let mut trouble: Vec<String> = Vec::new();
+        let mut trouble: Vec<(String, Error)> = Vec::new();
         let patience = Deadline::after(&*self.context.clock, PATIENCE);
         let first = self.holders_with_room(manifest.payload.length);
         loop {
@@ -373,7 +374,7 @@ impl PeerLane {
                             e.chain()
                         );
                         add(&self.context.event_log.counters.peer_refused, 1);
-                        trouble.push(format!("{node}: {}", e.chain()));
+                        trouble.push((node.clone(), e));
                         refused.insert(node);
                     }
                 }

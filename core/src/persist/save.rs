@@ -7,6 +7,7 @@
 //! - When [`Save::poll`] returns true, the checkpoint has that level.
 
 mod message;
+mod skip;
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -14,14 +15,12 @@ use std::{
     time::Duration,
 };
 
+pub(crate) use self::skip::SkipReason;
 use crate::{
     error::{Error, Result},
     format::{floats::Floats, manifest::Meta},
     util::notify::{Notifier, locked},
 };
-
-/// The reason for a skipped save begins with this, if the rank has decided that by itself.
-pub(crate) const OUTAGE: &str = "no RAM buffer is free during an outage";
 
 /// How far a checkpoint has come. Each level stands for itself: a checkpoint may reach one although it
 /// skipped the level before.
@@ -471,17 +470,11 @@ impl Save {
         matches!(self.lock().stage(level, false), Stage::Pending)
     }
 
-    /// Skips the step on this rank alone, without a decision that all ranks share.
-    pub(crate) fn skip_alone(&self, why: &str) {
-        self.lock().alone = true;
-        self.skip(why);
-    }
-
-    /// Skips the step by a decision of all ranks, or because of an outage.
-    pub(crate) fn skip(&self, why: &str) {
-        self.lock().alone |= why.starts_with(OUTAGE);
-        self.lock().skipped = Some(why.into());
-        let error = Error::Skipped { step: crate::ids::Step(self.step()), why: why.into() };
+    /// Skips the step.
+    pub(crate) fn skip(&self, why: &SkipReason) {
+        self.lock().alone |= !matches!(why, SkipReason::Agreed(_));
+        self.lock().skipped = Some(why.to_string());
+        let error = Error::Skipped { step: crate::ids::Step(self.step()), why: why.to_string() };
         self.reach(Level::Staged, false);
         self.fail(Level::Ram, &error);
     }
@@ -547,7 +540,7 @@ mod tests {
         for step in 0..100 {
             let save = Save::new(step);
             if step != 3 {
-                save.skip("every slot is in use");
+                save.skip(&SkipReason::NoAgent);
             }
             saves.insert(step, save);
             forget_decided(&mut saves, 8);

@@ -9,7 +9,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{Persister, save::OUTAGE};
+use super::{Persister, save::SkipReason};
 use crate::{
     cluster::decisions::{Lane, RankProgress, Saving},
     config::SLOT_WAIT,
@@ -91,14 +91,15 @@ impl<'a> SlotWait<'a> {
     }
 
     /// Why the save stops waiting, if a tier is away and it `may_skip`. Other saves log why they wait.
-    pub(crate) fn why_skip(&mut self, may_skip: bool) -> Option<String> {
+    pub(crate) fn why_skip(&mut self, may_skip: bool) -> Option<SkipReason> {
         let (persister, step) = (self.persister, self.step);
         persister.probe_if_due(self.since(self.begun));
         // With agents, a rank may reach all that it asks, and wait for a node that only others ask.
         let others = Some(persister.decisions()).filter(|all| may_skip && all.is_spread());
         let Some(away) = persister.outage() else {
             let is_skipped = others?.was_saving(step).ok()? == Some(Saving::Skip);
-            return is_skipped.then(|| format!("{OUTAGE}: another rank has skipped the step"));
+            return is_skipped
+                .then(|| SkipReason::Outage("another rank has skipped the step".into()));
         };
         if let Some(all) = others {
             let _ = all.saving(step, Saving::Skip);
@@ -109,7 +110,7 @@ impl<'a> SlotWait<'a> {
             );
             persister.context.event_log.warn("waiting", Some(step), text);
         }
-        may_skip.then(|| format!("{OUTAGE}: {away}"))
+        may_skip.then_some(SkipReason::Outage(away))
     }
 
     /// Whether `slot_wait` has passed.

@@ -24,12 +24,14 @@ use super::{
 use crate::{
     catalog::{
         attempt::Attempts,
-        availability::{Availability, MISSING, is_missing},
+        availability::Availability,
         disk_replicas::{ReplicaRecord, user_mark},
         nodes::{Roster, marked_on_disks, marked_on_peers, names},
         pointer::Pointer,
         resume::{Facts, Fallback, Plan, Refusal, Sources, preview},
-        resume_point::{ResumePoint, ResumeRequest, answering, decide},
+        resume_point::{
+            BrokenStep, RestorableCache, ResumePoint, ResumeRequest, answering, decide_once,
+        },
         retention,
         survey::survey,
     },
@@ -290,7 +292,7 @@ impl Reader {
     }
 
     /// Without an agent: the newest checkpoint that the local files know of, and where the rest of it is.
-    fn newest_elsewhere(&self, attempts: &Attempts) -> Result<Option<(CheckpointKey, String)>> {
+    fn newest_elsewhere(&self, attempts: &Attempts) -> Result<Option<(CheckpointKey, Error)>> {
         if self.view.is_some() || self.unreached().is_none() {
             return Ok(None);
         }
@@ -302,13 +304,20 @@ impl Reader {
         let lineage = attempts.lineage(&complete);
         let newest =
             complete.into_iter().rfind(|key| attempts.newest().is_none() || lineage.contains(key));
-        Ok(newest.and_then(|key| self.explain(&key, MISSING).map(|why| (key, why))))
+        Ok(newest.and_then(|key| self.not_here(&key).map(|why| (key, why))))
     }
 
-    /// Another sentence for `why` a checkpoint seems broken, if it only needs nodes that were not reached.
-    pub(super) fn explain(&self, key: &CheckpointKey, why: &str) -> Option<String> {
-        let only_lacks = why.split("; ").all(is_missing);
-        Some(format!("{key} is not complete here: {}", only_lacks.then(|| self.elsewhere(key))??))
+    /// The error for a checkpoint that lacks shards, if nodes that were not reached may have them.
+    fn not_here(&self, key: &CheckpointKey) -> Option<Error> {
+        Some(Error::Elsewhere { what: key.to_string(), why: self.elsewhere(key)? })
+    }
+
+    /// Why a resume skips `step`, or that it only needs nodes that were not reached.
+    fn describe(&self, step: &BrokenStep) -> String {
+        match step.only_lacks_shards.then(|| self.elsewhere(&step.key)).flatten() {
+            Some(why) => format!("{}: {why}", step.key),
+            None => step.to_string(),
+        }
     }
 
     /// The checkpoint that a resume would choose, or the one that `request` names.
@@ -317,30 +326,31 @@ impl Reader {
         attempts: &Attempts,
         request: &ResumeRequest,
     ) -> Result<ResumePoint> {
-        let explain = |what: &str, why: &str| {
-            self.unreached()?;
-            let found = survey(&self.tiers()).ok()?;
-            self.explain(&found.iter().find(|found| found.key.to_string() == what)?.key, why)
-        };
-        let mut decision = self.resume_point(attempts, request).map_err(|e| match &e {
-            Error::Broken { what, why } => explain(what, why).map_or(e, unavailable),
-            _ => e,
-        })?;
-        for text in &mut decision.passed_over {
-            if let Some(better) = text.split_once(": ").and_then(|(what, why)| explain(what, why)) {
-                *text = better.replacen(" is not complete here", "", 1);
-            }
-        }
+        let decision = self.resume_point(attempts, request)?;
         if decision.parent.is_none()
-            && let Some((_, why)) = self.newest_elsewhere(attempts)?
+            && let Some((_, error)) = self.newest_elsewhere(attempts)?
         {
-            return Err(unavailable(why));
+            return Err(error);
         }
         Ok(decision)
     }
 
+    /// The checkpoint that `request` names, without the rules of a start.
+    fn by_name(&self, attempts: &Attempts, request: &ResumeRequest) -> Result<ResumePoint> {
+        let (cache, mut broken) = (&mut RestorableCache::default(), Vec::new());
+        let found = decide_once(&self.tiers(), self.home(), attempts, request, cache, &mut broken);
+        let mut point = found.map_err(|e| match (&e, broken.as_slice()) {
+            (Error::Broken { .. }, [step]) if step.only_lacks_shards => {
+                self.not_here(&step.key).unwrap_or(e)
+            }
+            _ => e,
+        })?;
+        point.passed_over.extend(broken.iter().map(|step| self.describe(step)));
+        Ok(point)
+    }
+
     fn resume_point(&self, attempts: &Attempts, request: &ResumeRequest) -> Result<ResumePoint> {
-        let by_name = |attempts: &Attempts| decide(&self.tiers(), self.home(), attempts, request);
+        let by_name = |attempts: &Attempts| self.by_name(attempts, request);
         if request.attempt.is_some() || (request.step.is_some() && self.view.is_none()) {
             return match by_name(attempts) {
                 // Its record may have been set aside with another history.
@@ -361,12 +371,12 @@ impl Reader {
             Ok(plan) if plan.is_deleted => {
                 Err(Error::NotFound { what: format!("run {path}, which was deleted,") })
             }
-            Ok(Plan { found, skipped, .. }) => {
-                reasons.extend(skipped);
+            Ok(plan) => {
+                reasons.extend(plan.reasons(|step| self.describe(step)));
                 let has_history = facts.has_history();
                 Ok(ResumePoint {
-                    parent: found.parent,
-                    savers: found.savers,
+                    parent: plan.found.parent,
+                    savers: plan.found.savers,
                     passed_over: reasons,
                     has_history,
                 })

@@ -14,7 +14,9 @@ use std::{
 use crate::{
     catalog::{
         attempt::{Attempts, Lineage},
-        availability::{Availability, CheckpointReport, ShardLook, look, look_across, summarize},
+        availability::{
+            Availability, CheckpointReport, ShardLook, availability, look, look_across, summarize,
+        },
         commit::TierListing,
         copies::{BadCopy, ShardCopy, copies_of},
         notes::Notes,
@@ -289,8 +291,9 @@ impl Reader {
             if let Some(first) = looked.shards.first() {
                 notes.add_to(&f.key, first.rank, &mut looked.meta)?;
             }
-            if let Availability::Broken(why) = &looked.reach
-                && self.explain(&f.key, &why.join("; ")).is_some()
+            if matches!(looked.reach, Availability::Broken(_))
+                && self.elsewhere(&f.key).is_some()
+                && availability(&tiers, f, run_id).is_ok_and(|(_, it)| it.only_lacks_shards)
             {
                 let savers = self.attempts()?.find_or_rebuild(&f.key.attempt).map(|it| it.savers);
                 let missing = f

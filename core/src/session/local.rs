@@ -63,11 +63,7 @@ use crate::{
         Tier, TierKind,
         fallback::is_broken,
         memory::{
-            MemoryTier,
-            budget::{Budget, is_temporary},
-            overflow::Overflow,
-            slot::SlotPayload,
-            slots::SlotPool,
+            MemoryTier, budget::Budget, overflow::Overflow, slot::SlotPayload, slots::SlotPool,
         },
         quota::Quota,
     },
@@ -404,7 +400,8 @@ impl LocalSession {
     pub(crate) fn prepare(&self, len: u64) -> Result<()> {
         let (pool, event_log) = (self.storage.pool.clone(), self.storage.event_log.clone());
         match self.check_slots(len, true) {
-            Err(e) if is_temporary(&e) => return Ok(()), // The save that needs the slot waits for it.
+            // The save that needs the slot waits for it.
+            Err(Error::BudgetPending { .. }) => return Ok(()),
             checked => checked?,
         }
         self.running().iter().for_each(|(_, persister)| persister.expect_shards_of(len));

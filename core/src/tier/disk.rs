@@ -167,7 +167,7 @@ impl DiskTier {
 
     /// Deletes what earlier processes of this rank left in the staging directory, and with `keep_free` keeps
     /// retired files for reuse. The caller holds the rank's lock, so nobody uses these files.
-    /// Does not sync, because a resume waits for this. A file that returns after a power cut is deleted again.
+    /// Does not sync, because a resume waits for this. The next start deletes what a power cut brings back.
     ///
     /// # Errors
     /// The directory could not be read or changed.

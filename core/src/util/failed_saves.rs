@@ -9,6 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::{error::Error, ids::Rank};
+
 /// How many failed steps are remembered for each stage.
 const STEPS_MAX: usize = 256;
 
@@ -40,6 +42,18 @@ pub(crate) struct FailedSaves {
     pub(crate) is_indirect: bool,
     /// No save has passed the stage since.
     pub(crate) is_current: bool,
+}
+
+impl FailedSaves {
+    /// Whether the reason is the [`blame`] of `rank`. The released record of a failure has only this text.
+    pub(crate) fn is_caused_by(&self, rank: Rank) -> bool {
+        self.reason.contains(&format!("{rank}:"))
+    }
+}
+
+/// The reason with which `rank` fails a step for all ranks.
+pub(crate) fn blame(rank: Rank, error: &Error) -> String {
+    format!("{rank}: {}", error.chain())
 }
 
 #[derive(Debug, Default)]
@@ -81,5 +95,19 @@ impl FailureLog {
 
     pub(crate) fn by_stage(&self) -> BTreeMap<Stage, FailedSaves> {
         self.0.iter().map(|(stage, (last, _))| (*stage, last.clone())).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_save_names_the_rank_that_caused_it() {
+        let mut log = FailureLog::default();
+        let why = blame(Rank(12), &Error::unavailable("the disk is full"));
+        log.observe("disk_failed", 3, &format!("step 3 did not reach the disk: {why}"));
+        let saves = &log.by_stage()[&Stage::Disk];
+        assert_eq!([1, 2, 12].map(|rank| saves.is_caused_by(Rank(rank))), [false, false, true]);
     }
 }

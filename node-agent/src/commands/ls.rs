@@ -100,7 +100,8 @@ pub(super) fn run(context: &mut Context<'_>, args: &Ls) -> Result<i32, Failure> 
     if let Some(why) = elsewhere.and_then(|info| reader.elsewhere(&info.key)) {
         print_line(&format!("note: {why}"));
         // Without an agent, nothing is known about what a resume would find there.
-        view.trouble.retain(|error| !error.chain().ends_with(&why));
+        view.trouble.retain(|error| !matches!(error, tierkeep::Error::Elsewhere { .. }));
+        // Do not print the note twice.
         view.passed_over.retain(|text| !text.ends_with(&why));
     }
     Ok(talk(context, &view))

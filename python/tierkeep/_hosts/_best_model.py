@@ -21,7 +21,7 @@ from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._hosts import _carried_files
 from tierkeep._settings._checks import setting
 from tierkeep._state._markers import BEST_FILES
-from tierkeep.errors import InvalidError, TierkeepError
+from tierkeep.errors import OldAgentError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
 
@@ -49,9 +49,7 @@ def open_run(
         driver(ckpt).place_near(state)
     try:
         driver(ckpt).reader()
-    except InvalidError as error:  # An agent of release 0.1 refuses the setting.
-        if "keep_best" not in str(error):
-            raise
+    except OldAgentError:  # An agent of release 0.1 refuses the setting.
         return Checkpointer(**options)
     return ckpt
 

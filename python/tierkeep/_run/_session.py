@@ -44,9 +44,6 @@ logger = logging.getLogger("tierkeep")
 #: The folder in the run's directory for slots that have no room in /dev/shm.
 _ON_DISK = "_memory"
 
-#: How the core's error begins if a state does not fit into memory.
-_NO_ROOM = "the memory budget is too small"
-
 _ABORT_SECONDS = 5.0
 
 #: `close` logs its wait for the bucket after so long without progress.
@@ -239,12 +236,8 @@ class Session:
         """Opens the rank again with its RAM tier on disk, if memory has no room for `state`."""
         if not self._may_be_on_disk() or _has_steps(self.settings["ram_dir"]):
             return
-        try:
-            self.handle.check_slots(state, may_overflow=False)
-        except InvalidError as error:
-            if not str(error).startswith(_NO_ROOM):
-                raise
-            self._move_to_disk(str(error))
+        if why := self.handle.why_no_room(state):
+            self._move_to_disk(why)
 
     def _move_to_disk(self, why: str) -> None:
         logger.warning(

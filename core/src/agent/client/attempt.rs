@@ -14,7 +14,7 @@ use crate::{
     cluster::{decisions::plans::Depth, extension::trainer_request},
     error::{Error, ErrorKind, Result},
     format::manifest::SlotDescription,
-    persist::save::{Level, Save},
+    persist::save::{Level, Save, SkipReason},
     session::{
         CancelCheck, FilledSlot, RunningAttempt, SlotLease,
         extension::{Reply, Request},
@@ -71,11 +71,11 @@ impl AgentAttempt {
 
     /// Skips the step, because there is no agent and the caller does not want to wait.
     fn skip(&self, save: &Save) {
-        let why = "the connection to this node's agent is down";
+        let why = SkipReason::NoAgent;
         let event_log = &self.shared.context.event_log;
         add(&event_log.counters.saves_skipped, 1);
         event_log.warn("skipped", Some(save.step()), format!("step {}: {why}", save.step()));
-        save.skip_alone(why);
+        save.skip(&why);
     }
 }
 
@@ -141,7 +141,7 @@ impl RunningAttempt for AgentAttempt {
             }
         };
         if leased.slot == 0 {
-            save.skip(&leased.skipped);
+            save.skip(&SkipReason::decode(&leased.skipped));
             return Ok(None);
         }
         let slot = leased.slot;

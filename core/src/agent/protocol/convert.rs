@@ -100,7 +100,7 @@ pub(crate) fn extra(open: &wire::Open) -> ExtraConfig {
     ExtraConfig { disk_replicas: setting.map(|(_, value)| value == "on"), ..Default::default() }
 }
 
-/// Whether an agent has refused a message because of [`with_extra`].
+/// Whether an agent has refused a message because of [`with_extra`]. Released agents only quote the text.
 pub(crate) fn is_extra_refused(error: &Error) -> bool {
     error.chain().contains(DISK_REPLICAS)
 }
@@ -303,4 +303,21 @@ pub(crate) fn event_of(message: wire::Event) -> Event {
         wire::event::Severity::Error => Severity::Error,
     };
     Event { severity, kind: Cow::Owned(message.kind), text: message.text, step: message.step }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::redundancy::Redundancy;
+
+    #[test]
+    fn old_agents_refusal_of_extra_settings_is_recognized() {
+        // Such an agent parses the complete text as the redundancy.
+        let refusal = |text: &str| error(failure(&text.parse::<Redundancy>().unwrap_err()));
+        let open = wire::Open { redundancy: Some("copies".into()), ..Default::default() };
+        let open =
+            with_extra(open, &ExtraConfig { disk_replicas: Some(true), ..Default::default() });
+        assert!(is_extra_refused(&refusal(&open.redundancy.unwrap())));
+        assert!(!is_extra_refused(&refusal("mirror")));
+    }
 }

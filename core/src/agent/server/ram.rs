@@ -42,7 +42,7 @@ use crate::{
     cluster::{Peers, RunLocation},
     error::{Context, Result},
     restore::origin::Origin,
-    tier::memory::budget::{COPY_PENDING, Evictor, Shortage},
+    tier::memory::budget::{Evictor, NotFreed, Shortage},
     util::{
         backoff::Backoff,
         clock::{Clock, Deadline},
@@ -162,7 +162,7 @@ pub(super) struct Requester {
 }
 
 impl Evictor for Requester {
-    fn make_room(&self, retry: &mut dyn FnMut() -> Option<Shortage>) -> Option<String> {
+    fn make_room(&self, retry: &mut dyn FnMut() -> Option<Shortage>) -> Option<NotFreed> {
         let replicas = self.replicas.upgrade()?;
         let wait = if self.is_session { SESSION_WAIT } else { PEER_WAIT };
         let (deadline, mut pause) = (Deadline::after(&replicas.node.clock, wait), RETRY.min);
@@ -175,7 +175,7 @@ impl Evictor for Requester {
                     scope = Scope::All
                 }
                 Some(time) if left.is_pending => replicas.node.clock.pause(pause.min(time)),
-                _ => return left.into_sentence(),
+                _ => return left.into_reason(),
             }
             pause = RETRY.after(pause);
         }
@@ -195,10 +195,13 @@ struct Remainder {
 }
 
 impl Remainder {
-    fn into_sentence(self) -> Option<String> {
-        let pending = (self.is_copying || self.needs_all).then(|| COPY_PENDING.to_owned());
+    fn into_reason(self) -> Option<NotFreed> {
+        let is_temporary = self.is_copying || self.needs_all;
+        let pending =
+            is_temporary.then(|| "a checkpoint has to be copied out of RAM first".to_owned());
         let parts = pending.into_iter().chain(self.last_copies.into_iter().next());
-        parts.reduce(|first, second| format!("{first}; {second}"))
+        let why = parts.reduce(|first, second| format!("{first}; {second}"))?;
+        Some(NotFreed { why, is_temporary })
     }
 }
 

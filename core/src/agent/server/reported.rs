@@ -73,6 +73,7 @@ impl ReportedSaves {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::persist::save::SkipReason;
 
     #[test]
     fn agent_remembers_the_result_of_a_save_until_the_trainer_has_received_it() {
@@ -82,7 +83,9 @@ mod tests {
             (0..200).map(|step| reported.follow(step, notifier.clone())).collect();
         let before = reported.progress();
         // The bucket is back: all these saves end at once, and the trainer goes on saving.
-        waiting.iter().for_each(|save| save.skip("a newer step is in the bucket"));
+        waiting.iter().for_each(|save| {
+            save.skip(&SkipReason::Agreed("a newer step is in the bucket".into()))
+        });
         reported.follow(200, notifier.clone());
         reported.mark_reported(&before);
 

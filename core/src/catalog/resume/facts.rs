@@ -20,7 +20,9 @@ use crate::{
     catalog::{
         attempt::{Attempts, Parent, has_records},
         last_start::LastStart,
-        resume_point::{RestorableCache, ResumePoint, decide_before, decide_once, lineage_of},
+        resume_point::{
+            BrokenStep, RestorableCache, ResumePoint, decide_before, decide_once, lineage_of,
+        },
         survey::survey,
     },
     config::job::JobNames,
@@ -74,8 +76,8 @@ pub(crate) struct Facts {
 pub(crate) struct Checked {
     pub(crate) parent: Option<Parent>,
     pub(crate) savers: Vec<u32>,
-    /// Newer ones that cannot be restored, one sentence each.
-    pub(super) broken: Vec<String>,
+    /// Newer ones that cannot be restored.
+    pub(super) broken: Vec<BrokenStep>,
     /// Why there is none, although one was committed.
     pub(super) damage: Option<String>,
     pub(super) has_history: bool,
@@ -168,13 +170,22 @@ impl Facts {
         if self.lost_in_ram.is_some() {
             tiers.retain(|tier| tier.kind() != TierKind::Ram);
         }
-        let cache = &mut self.restorable;
-        let ResumePoint { parent, savers, passed_over: broken, has_history } = match target {
-            Target::Replace(step) => decide_before(&tiers, home, attempts, Step(step), cache)?,
-            Target::Step(named) | Target::Rollback(named) => {
-                decide_once(&tiers, home, attempts, &named.request(), cache)?
+        let (cache, mut broken) = (&mut self.restorable, Vec::new());
+        let ResumePoint { parent, savers, has_history, .. } = match target {
+            Target::Replace(step) => {
+                decide_before(&tiers, home, attempts, Step(step), cache, &mut broken)?
             }
-            _ => decide_once(&tiers, home, attempts, &Named::default().request(), cache)?,
+            Target::Step(named) | Target::Rollback(named) => {
+                decide_once(&tiers, home, attempts, &named.request(), cache, &mut broken)?
+            }
+            _ => decide_once(
+                &tiers,
+                home,
+                attempts,
+                &Named::default().request(),
+                cache,
+                &mut broken,
+            )?,
         };
         let place = parent.map(|parent| sources.place_of(&parent.key())).unwrap_or_default();
         let mut checked =
@@ -200,7 +211,7 @@ impl Facts {
         &self,
         sources: &Sources<'_>,
         starter: &dyn Starter,
-        broken: &[String],
+        broken: &[BrokenStep],
     ) -> Result<Option<String>> {
         let Some(last) = self.attempts.newest() else { return Ok(None) };
         let found = survey(&sources.tiers)?;
@@ -215,7 +226,8 @@ impl Facts {
                 continue;
             }
             if it.sealed() && !broken.is_empty() {
-                return Ok(Some(broken.join("; ")));
+                let reasons: Vec<String> = broken.iter().map(ToString::to_string).collect();
+                return Ok(Some(reasons.join("; ")));
             }
             // Several ranks also record a commit beside the checkpoint, which shows that its seal was lost.
             if key.attempt.is(&last.attempt) && starter.was_sealed(last, key.step.0)? {

@@ -18,7 +18,7 @@ use super::{
     request::{Fallback, Named, Request, Target, Waited},
 };
 use crate::{
-    catalog::{attempt::Parent, availability::is_missing, nodes::names},
+    catalog::{attempt::Parent, nodes::names, resume_point::BrokenStep},
     config::job::JobNames,
     format::paths::CheckpointKey,
 };
@@ -43,7 +43,7 @@ pub(crate) struct Plan {
     /// The checkpoint to resume from. With [`Target::Fresh`], the one that is abandoned.
     pub(crate) found: Checked,
     /// What the start leaves behind, and why.
-    pub(crate) skipped: Vec<String>,
+    pub(crate) skipped: Vec<Skipped>,
     /// Other things that the user may not expect: the kind of event, its step, and its text.
     pub(crate) warnings: Vec<(&'static str, Option<u64>, String)>,
     /// Nobody has chosen to give up a step.
@@ -54,7 +54,23 @@ pub(crate) struct Plan {
     pub(crate) job: JobNames,
 }
 
+#[derive(Clone, Debug)]
+pub(crate) enum Skipped {
+    Broken(BrokenStep),
+    /// A tier, some nodes or another history, as a sentence.
+    Other(String),
+}
+
 impl Plan {
+    /// One sentence for each entry of `skipped`.
+    pub(crate) fn reasons(&self, describe: impl Fn(&BrokenStep) -> String) -> Vec<String> {
+        let sentence = |skipped: &Skipped| match skipped {
+            Skipped::Broken(step) => describe(step),
+            Skipped::Other(why) => why.clone(),
+        };
+        self.skipped.iter().map(sentence).collect()
+    }
+
     /// The checkpoint that the ranks restore.
     pub(crate) fn parent(&self) -> Option<Parent> {
         if self.target == Target::Fresh { None } else { self.found.parent }
@@ -151,7 +167,9 @@ impl<'a> Decision<'a> {
     /// If records contradict each other, the run goes on with one history.
     fn one_history(&mut self) -> Result<(), Stop> {
         let Facts { histories, attempts, nodes, conflict, .. } = self.facts;
-        self.plan.skipped.extend(conflict.iter().flat_map(Conflict::left_behind));
+        self.plan
+            .skipped
+            .extend(conflict.iter().flat_map(Conflict::left_behind).map(Skipped::Other));
         let Some(histories) = histories else { return Ok(()) };
         let request = Request { target: self.plan.target, ..self.request };
         match histories.choose(attempts, request, &nodes.me) {
@@ -199,7 +217,8 @@ impl<'a> Decision<'a> {
         self.plan.takes_newest = !target.goes_back();
         self.plan
             .skipped
-            .extend(self.facts.lost_in_ram.iter().flatten().chain(&newest.broken).cloned());
+            .extend(self.facts.lost_in_ram.iter().flatten().cloned().map(Skipped::Other));
+        self.plan.skipped.extend(newest.broken.iter().cloned().map(Skipped::Broken));
         if !self.is_strict()
             && !target.goes_back()
             && let Some((key, returned)) = self.left_behind(self.head.as_ref())?
@@ -248,7 +267,7 @@ impl<'a> Decision<'a> {
         if fallback == Fallback::Automatic && !self.facts.has_bucket {
             self.wait(if self.facts.meets_in_bucket { Waited::Long } else { Waited::Short }, tier)?;
         }
-        self.plan.skipped.splice(0..0, self.facts.silent.clone());
+        self.plan.skipped.splice(0..0, self.facts.silent.iter().cloned().map(Skipped::Other));
         Ok(())
     }
 
@@ -276,7 +295,7 @@ impl<'a> Decision<'a> {
             }
             Some(Doubt::Serious(risk)) => self.fall_back(risk)?,
         };
-        self.plan.skipped.insert(0, why);
+        self.plan.skipped.insert(0, Skipped::Other(why));
         Ok(())
     }
 
@@ -300,7 +319,10 @@ impl<'a> Decision<'a> {
             .into());
         }
         self.plan.takes_newest &= !is_accepted;
-        self.plan.skipped.retain(|why| !why.split("; ").all(is_missing)); // The risk says it better.
+        // The risk explains missing shards better.
+        self.plan
+            .skipped
+            .retain(|it| !matches!(it, Skipped::Broken(step) if step.only_lacks_shards));
         let outcome =
             older.map_or("starts at step 0".into(), |older| format!("resumes from {older}"));
         Ok(format!("{} and {outcome}. Missing: {}", risk.at_stake(), risk.who))
@@ -364,10 +386,10 @@ impl<'a> Decision<'a> {
                 own,
             });
         }
-        self.plan.skipped.push(format!(
+        self.plan.skipped.push(Skipped::Other(format!(
             "{key}{}, because a later start could not reach it and has saved steps of its own",
             other.place
-        ));
+        )));
         Ok(())
     }
 
@@ -405,7 +427,8 @@ impl<'a> Decision<'a> {
             && plan.skipped.is_empty()
             && let Some(key) = evidence.begun_on_disks.iter().rfind(is_lost)
         {
-            plan.skipped.push(format!("{key}, which did not reach the disks of all nodes"));
+            plan.skipped
+                .push(Skipped::Other(format!("{key}, which did not reach the disks of all nodes")));
         }
         Ok(())
     }

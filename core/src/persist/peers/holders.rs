@@ -54,7 +54,7 @@ impl PeerLane {
     }
 
     /// For messages: how many replicas there are, and which nodes are alive or lost.
-    pub(super) fn who_is_there(&self, has: usize, trouble: &[String]) -> String {
+    pub(super) fn who_is_there(&self, has: usize, trouble: &[(String, Error)]) -> String {
         let alive: Vec<String> = self.peers.others().into_iter().map(|node| node.name).collect();
         let lost = self.peers.network.lost();
         let list = |list: &[String]| {
@@ -67,10 +67,9 @@ impl PeerLane {
             list(&lost)
         );
         // Each node has one reason, the last one.
-        let of_node = |line: &String| line.split_once(": ").map(|(node, _)| node.to_owned());
         let mut reported = BTreeSet::new();
-        for line in trouble.iter().rev().filter(|line| reported.insert(of_node(line))) {
-            who = format!("{who}; {line}");
+        for (node, error) in trouble.iter().rev().filter(|(node, _)| reported.insert(node)) {
+            who = format!("{who}; {node}: {}", error.chain());
         }
         who
     }

@@ -24,7 +24,6 @@ use crate::{
     error::{Error, Result},
     format::paths::CheckpointKey,
     persist::{activity, save::Level},
-    tier::memory::budget::is_temporary,
     util::{backoff::Backoff, clock::Deadline, events::add, files::sweep_dead, notify::locked},
 };
 
@@ -58,7 +57,7 @@ impl PeerLane {
             };
             let trouble = match made {
                 Ok(digest) => return Ok(digest),
-                Err(e) if is_temporary(&e) => {
+                Err(e @ Error::BudgetPending { .. }) => {
                     pause = AGAIN;
                     e
                 }

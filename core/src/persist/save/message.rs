@@ -2,7 +2,7 @@
 
 use tierkeep_proto::trainer as wire;
 
-use super::{Level, Save, Stage};
+use super::{Level, Save, SkipReason, Stage};
 use crate::cluster::convert;
 
 impl Save {
@@ -62,7 +62,7 @@ impl Save {
         ];
         levels.iter().filter(|(_, is_due, _)| *is_due).for_each(|(level, ..)| self.set_due(*level));
         if !state.skipped.is_empty() {
-            self.skip(&state.skipped);
+            self.skip(&SkipReason::decode(&state.skipped));
         }
         self.set_waiting_for(std::mem::take(&mut state.waiting_for));
         let mut stages = self.lock();

@@ -21,7 +21,7 @@ use crate::{
     ids::{Rank, Step},
     persist::{
         Persister,
-        save::{OUTAGE, Save},
+        save::{Save, SkipReason},
         shards::Shard,
         slot_wait::SlotWait,
     },
@@ -74,13 +74,13 @@ impl LocalSession {
         let may_skip = skip_if_busy && persister.may_skip(save.step());
         save.set_optional(may_skip);
         let _scope = persister.limit_calls(may_skip);
-        let skip = |why: &str| {
-            persister.skip(save, why);
+        let skip = |why| {
+            persister.skip(save, &why);
             Ok(None)
         };
         if let Err(e) = self.check_slot_files() {
             let away = persister.outage().filter(|_| may_skip).ok_or(e)?;
-            return skip(&format!("{OUTAGE}: {away}"));
+            return skip(SkipReason::Outage(away));
         }
         let may_go = |key: &CheckpointKey| persister.release(key);
         let acquire = || {
@@ -113,7 +113,7 @@ impl LocalSession {
         if persister.saving(save.step(), proposal)? == Saving::Skip {
             let why =
                 "every slot is in use (no RAM buffer is free): the disk is slower than the saves";
-            return skip(why);
+            return skip(SkipReason::Agreed(why.into()));
         }
         let mut ask = Deadline::after(&*storage.clock, ASK);
         while filling.is_none() {
@@ -128,7 +128,7 @@ impl LocalSession {
             }
             persister.take_slot_failure()?;
             if let Some(why) = wait.why_skip(may_skip) {
-                return skip(&why);
+                return skip(why);
             }
             wait.beat();
             let is_over = wait.is_over();
@@ -191,7 +191,7 @@ impl LocalSession {
                 persister.decisions().record_digest(identity.step, identity.rank, &words)
         {
             let away = persister.outage().filter(|_| save.is_optional()).ok_or(e)?;
-            persister.skip(&save, &format!("{OUTAGE}: {away}"));
+            persister.skip(&save, &SkipReason::Outage(away));
             return Ok(());
         }
         persister.announce(Shard {

@@ -22,7 +22,7 @@ use crate::{
             Conflict, Facts, Fallback, OtherNodes, Plan, Refusal, Request, Sources, Starter,
             Target, Verdict, Waited, settle,
         },
-        resume_point::{ResumeRequest, SILENT_TIER, answering},
+        resume_point::{ResumeRequest, answering, describe_silent},
     },
     cluster::{ANSWER_WITHIN, answers::NodeAnswers, inventory::Inventory, notice::Notice},
     config::job::JobNames,
@@ -127,9 +127,7 @@ impl<'a> Round<'a> {
             (nodes.is_unsettled, nodes.are_of_job) = (was_unsettled, storage.has_job_agent);
             // This rank's disk tier then seems empty.
             let error = read_error(&storage.config.home());
-            silent.extend(
-                error.map(|e| format!("the disk {SILENT_TIER} on {}: {}", nodes.me, e.chain())),
-            );
+            silent.extend(error.map(|e| describe_silent(TierKind::Disk, Some(&nodes.me), &e)));
         }
         Ok(Self { storage, fallback, decision, answers, tiers, silent })
     }

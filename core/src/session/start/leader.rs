@@ -146,7 +146,7 @@ fn create_record(
         host: host(),
         pid: std::process::id(),
         created_unix_ms: storage.clock.unix_ms(),
-        passed_over: plan.skipped.clone(),
+        passed_over: plan.reasons(ToString::to_string),
         summary: None,
     };
     // Release 0.1 refuses a run that has a summary.
@@ -189,7 +189,8 @@ fn report(round: &Round<'_>, facts: &Facts, plan: &Plan) {
         report_savers(storage, &plan.found);
     }
     if !plan.skipped.is_empty() {
-        let text = format!("the restore skipped {}", plan.skipped.join(". It also skipped "));
+        let reasons = plan.reasons(ToString::to_string);
+        let text = format!("the restore skipped {}", reasons.join(". It also skipped "));
         let kind = if facts.conflict.is_some() { "other_history" } else { "passed_over" };
         storage.event_log.warn(kind, None, text);
     }

@@ -67,20 +67,19 @@ pub struct Budget {
 
 /// Frees memory for requests that do not fit.
 pub(crate) trait Evictor: std::fmt::Debug + Send + Sync {
-    /// Frees memory until `retry` reports no shortage, or nothing more may go. In that case it may return a
-    /// sentence about what stays. No lock of the budget is held.
-    fn make_room(&self, retry: &mut dyn FnMut() -> Option<Shortage>) -> Option<String>;
+    /// Frees memory until `retry` reports no shortage, or nothing more may go. In that case it may return
+    /// what stays. No lock of the budget is held.
+    fn make_room(&self, retry: &mut dyn FnMut() -> Option<Shortage>) -> Option<NotFreed>;
 }
 
-/// An [`Evictor`]'s sentence begins with this if the memory is free as soon as a running copy ends.
-pub(crate) const COPY_PENDING: &str = "a checkpoint has to be copied out of RAM first";
-
-/// Whether a request that was refused with `error` should wait and try again.
-pub(crate) fn is_temporary(error: &Error) -> bool {
-    matches!(error, Error::Budget { sum } if sum.starts_with(COPY_PENDING))
+/// What an [`Evictor`] could not free.
+pub(crate) struct NotFreed {
+    pub(crate) why: String,
+    /// The memory is free as soon as a running copy ends.
+    pub(crate) is_temporary: bool,
 }
 
-/// Runs `request` again while its refusal [`is_temporary`], until `deadline` or until `go_on` fails.
+/// Runs `request` again while it returns [`Error::BudgetPending`], until `deadline` or until `go_on` fails.
 pub(crate) fn await_room<T>(
     (clock, deadline): (&dyn Clock, &Deadline),
     go_on: &dyn Fn() -> Result<()>,
@@ -88,7 +87,7 @@ pub(crate) fn await_room<T>(
 ) -> Result<T> {
     loop {
         match request() {
-            Err(e) if is_temporary(&e) && deadline.left(clock).is_some() => go_on()?,
+            Err(Error::BudgetPending { .. }) if deadline.left(clock).is_some() => go_on()?,
             result => return result,
         }
         clock.pause(Duration::from_secs(1));
@@ -232,8 +231,9 @@ impl Budget {
             is_refused(&result).then(|| self.shortage(more).ok()?)?
         });
         match (result, stays) {
-            (Err(Error::Budget { sum }), Some(stays)) => {
-                Err(Error::Budget { sum: format!("{stays}; {sum}") })
+            (Err(Error::Budget { sum }), Some(NotFreed { why, is_temporary })) => {
+                let sum = format!("{why}; {sum}");
+                Err(if is_temporary { Error::BudgetPending { sum } } else { Error::Budget { sum } })
             }
             (result, _) => result,
         }

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     catalog::pointer::Pointer, catalog::resume::Refusal, cluster::RunLocation,
-    format::paths::ranks, util::failed_saves::Stage,
+    format::paths::ranks, ids::Rank, util::failed_saves::Stage,
 };
 
 const MINUTE_MS: u64 = 60_000;
@@ -255,12 +255,11 @@ impl Situation<'_> {
         let all =
             || self.report.failures.iter().filter(|it| it.stage == stage && it.attempt >= head);
         // All ranks fail a step together. The one to show is the rank that caused it.
-        let is_cause = |it: &Failure| it.saves.reason.contains(&format!("rank {}:", it.rank));
         let Failure { node, rank, saves, .. } = all().max_by_key(|it| {
             (
                 it.saves.is_current,
                 !it.saves.is_indirect,
-                is_cause(it),
+                it.saves.is_caused_by(Rank(it.rank)),
                 it.saves.step,
                 Reverse(it.rank),
             )

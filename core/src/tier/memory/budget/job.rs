@@ -9,7 +9,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use super::{Budget, LEVELS, LOADERS_BYTES, SHARE_PERCENT, default_share, is_temporary};
+use super::{Budget, LEVELS, LOADERS_BYTES, SHARE_PERCENT, default_share};
 use crate::{
     error::{Error, Result},
     tier::{
@@ -67,9 +67,7 @@ impl Budget {
             None => self.check_quotas(more).is_ok(),
         };
         match (request(), overflow) {
-            (Err(ref e @ Error::Budget { ref sum }), Some(overflow))
-                if !is_temporary(e) && is_allowed() =>
-            {
+            (Err(Error::Budget { ref sum }), Some(overflow)) if is_allowed() => {
                 overflow.activate(sum, request)
             }
             (result, _) => result,
