@@ -51,6 +51,7 @@ __all__ = [
     "settings_for",
     "similar_runs",
     "size_in_bytes",
+    "size_in_words",
     "split_path",
     "torch_dtypes",
 ]
@@ -342,7 +343,8 @@ class Handle:
         """
 
     def prepare(self, state: Any) -> int: ...
-    def check_slots(self, state: Any, may_overflow: bool) -> int: ...
+    def check_slots(self, state: Any) -> int: ...
+    def why_no_room(self, state: Any) -> str | None: ...
     def agree_on_init(self, wish: str) -> str:
         """Which checkpoint of another run all ranks begin with."""
 
@@ -462,6 +464,9 @@ def parse_path(path: str | os.PathLike[str]) -> str:
 
 def size_in_bytes(name: str, text: str) -> int:
     """Bytes, of text such as `2GiB`; `name` is for the message."""
+
+def size_in_words(bytes: int) -> str:
+    """A number of bytes for people, as in `1.5 GiB`."""
 
 def split_path(path: str) -> list[Any]:
     """The keys that lead to the place with this path; a key that is neither str nor int is a tuple
