@@ -170,3 +170,12 @@ def test_saves_use_disk_files_if_dev_shm_is_too_small(run: Path, tmp_path: Path)
     assert err.count("because an earlier start had no room") == 1
     assert not (run / "_memory").exists()
     assert tierkeep.load(run, 6)["optim"]["state"][0]["step"] == 6
+
+
+def test_many_reservations_in_a_row_are_not_refused(run: Path) -> None:
+    state = {"w": torch.ones(32 << 20)}
+    with tierkeep.Checkpointer(run) as ckpt:
+        for _ in range(40):
+            ckpt.prepare(state)
+        ckpt.save(1, state).wait("ram", 60)
+    assert tierkeep.latest_step(run) == 1
