@@ -181,12 +181,12 @@ def test_one_intact_copy_is_enough_to_restore_and_verify_lists_the_damaged_ones(
     text = owner.tierkeep(node, "verify", run, code=4)
     assert "3 damaged files" in text
     assert "restorable from other copies" in text
-    assert "found 3 of its files damaged" in owner.tierkeep(lab.nodes[0], "status")
+    assert "found 3 of its files damaged" in User(lab).tierkeep(lab.nodes[0], "status")
     for copy in copies:
         with copy.open("r+b") as file:
             file.write(good)
     owner.tierkeep(node, "verify", run)
-    assert "of its files damaged" not in owner.tierkeep(lab.nodes[0], "status")
+    assert "of its files damaged" not in User(lab).tierkeep(lab.nodes[0], "status")
 
 
 def test_runs_are_read_and_removed_while_a_node_is_away(lab: Lab) -> None:

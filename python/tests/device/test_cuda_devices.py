@@ -184,6 +184,8 @@ def test_ignored_wait_is_not_blamed_only_on_the_script(run):
                 save = ckpt.save(9, state)
                 optimizer.step()
             save.wait("ram")
+        cuda.fault = None
+        ckpt.save(10, state)
 
 
 def test_later_saves_take_no_samples(run, monkeypatch):
