@@ -41,3 +41,16 @@ def test_added_bucket_resumes_or_warns(
     with tierkeep.Checkpointer(url, disk=run.parent if is_parent else run) as ckpt:
         assert bool(ckpt.restore({"step": 0})) == is_parent
     assert ("is itself a run" in caplog.text) != is_parent
+
+
+def test_pin_of_the_folder_reaches_the_bucket(run: Path, tmp_path: Path) -> None:
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, {"step": 1}).wait("disk", 60)
+        ckpt.pin(1)
+    (tmp_path / "bucket").mkdir()
+    url = f"file://{tmp_path}/bucket/{run.name}"
+    with tierkeep.Checkpointer(url, disk=run.parent) as ckpt:
+        ckpt.restore({"step": 0})
+        for step in (2, 3, 4):
+            ckpt.save(step, {"step": step}).wait("object", 60)
+    assert [info.step for info in tierkeep.steps(url) if info.pinned] == [1]

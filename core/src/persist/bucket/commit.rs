@@ -8,6 +8,8 @@
 //! - A step that is being uploaded is not deleted. A leader that was replaced by a newer
 //!   start deletes nothing.
 
+use std::collections::BTreeSet;
+
 use super::BucketLane;
 use crate::{
     catalog::{
@@ -155,14 +157,18 @@ impl BucketLane {
         let lineage = lineage_of(&[tier], &found, &attempts)?;
         let Some(rules) = self.context.config.bucket_rules() else { return Ok(()) };
         // Metrics and tags that came after a save count here too, also for readers that have only the bucket.
-        let keys = found.iter().map(|f| f.key.clone()).collect();
+        let keys: BTreeSet<_> = found.iter().map(|f| f.key.clone()).collect();
         notes::copy(&*self.context.disk, tier, &keys)?;
         let mut facts = Facts::new(&found, &lineage, &attempts);
         let mut metas = std::mem::take(&mut locked(&self.state).metas);
         let read = facts.read(tier, &rules, &mut metas);
         locked(&self.state).metas = metas;
         read?;
-        facts.hold(Hold::Pinned, &retention::pins(tier)? | &retention::pins(&*self.context.disk)?);
+        // A pin that only the disk has would be lost with it.
+        let (pinned, on_disk) = (retention::pins(tier)?, retention::pins(&*self.context.disk)?);
+        let mut missing = on_disk.difference(&pinned).filter(|key| keys.contains(key));
+        missing.try_for_each(|key| retention::pin(tier, key))?;
+        facts.hold(Hold::Pinned, &pinned | &on_disk);
         facts.hold(Hold::Copying, keys.into_iter().filter(is_later).chain(self.missed()));
         let grace =
             retention::Grace { bytes: self.settings.grace, unix_ms: self.context.clock.unix_ms() };
