@@ -25,7 +25,7 @@ GROUPS = (
         "test_accelerate", "test_deepspeed", "test_deepspeed_ranks", "test_examples", "test_export",
         "test_export_adapters", "test_hub", "test_lightning", "test_lightning_io",
         "test_lightning_stop", "test_attach",
-        "test_trainable_only", "test_trainer_versions", "test_transformers",
+        "test_new_rate", "test_trainable_only", "test_trainer_versions", "test_transformers",
     },
     {"test_jax", "test_nnx", "test_orbax"},
 )  # fmt: skip

@@ -264,22 +264,24 @@ class Script:
             for path, now in after.items()
             if path in began and not _same(before.get(path), now)
         }
-        changed: dict[str, tuple[str, Any, Any]] = {}
+        changed: list[tuple[str, Any, Any]] = []
         for path, ours in before.items():
             now = after.get(path, ours)
             # A value that the training has changed since the run began is no setting. Checkpoints
             # of older releases have no record, so they cause no warning.
             is_setting = path in began and _same(began[path], now)
             if is_setting and not _same(ours, now):
-                # A learning rate is in several places: name only one of them.
-                changed.setdefault(json.dumps([ours, now]), (path, ours, now))
+                changed.append((path, ours, now))
         if changed and self._rank == 0:
-            _log_changes(list(changed.values()))
+            _log_changes(changed)
 
 
 def _log_changes(changed: list[tuple[str, Any, Any]]) -> None:
-    summary = ", ".join(f"{path} {ours!r} -> {now!r}" for path, ours, now in changed[:_LOGGED_MAX])
-    more = len(changed) - _LOGGED_MAX
+    # A learning rate is in several places: show it once, but exclude all of them.
+    firsts: dict[str, str] = {}
+    for path, ours, now in changed:
+        firsts.setdefault(json.dumps([ours, now]), f"{path} {ours!r} -> {now!r}")
+    summary, more = ", ".join([*firsts.values()][:_LOGGED_MAX]), len(firsts) - _LOGGED_MAX
     # `exclude` with `lr` also keeps `initial_lr`, with which a scheduler begins.
     paths = dict.fromkeys(path.replace("/initial_lr", "/lr") for path, _, _ in changed)
     logger.warning(

@@ -71,7 +71,10 @@ def put(rates: list[Rate], schedulers: list[Any]) -> None:
 
 
 def _put_into(scheduler: Any, rate: Rate) -> None:
-    if getattr(scheduler, "optimizer", None) is not rate.optimizer:
+    scheduler = _unwrapped(scheduler)
+    # Either may have the optimizer inside a wrapper, such as that of Accelerate.
+    groups = getattr(getattr(scheduler, "optimizer", None), "param_groups", None)
+    if groups is not rate.optimizer.param_groups:
         return
     for name, value in (("base_lrs", rate.initial), ("_last_lr", rate.lr)):
         values = getattr(scheduler, name, None)
@@ -82,6 +85,10 @@ def _put_into(scheduler: Any, rate: Rate) -> None:
 
 
 def is_scheduler(live: Any) -> bool:
-    """Whether `live` is a scheduler of torch."""
+    """Whether `live` is a scheduler of torch, also inside the wrapper of Accelerate."""
     torch = _types.torch_if_imported()
-    return torch is not None and isinstance(live, torch.optim.lr_scheduler.LRScheduler)
+    return torch is not None and isinstance(_unwrapped(live), torch.optim.lr_scheduler.LRScheduler)
+
+
+def _unwrapped(live: Any) -> Any:
+    return live.scheduler if type(live).__module__ == "accelerate.scheduler" else live
