@@ -45,6 +45,26 @@ def schedule(n=0):
     return rate
 rate = schedule()
 """
+CALLBACK = """
+library = {"__name__": "trainers"}
+exec('''class Trainer:
+    def __init__(self, callbacks): self.callbacks = callbacks
+    def fit(self, save): self.callbacks[0].on_step(); save()''', library)
+class Average:
+    shadow = np.zeros(4)
+    def on_step(self):
+        self.shadow = self.shadow + weights
+trainer = library["Trainer"]([Average()])
+"""
+BUFFER = """
+import torch
+net = torch.nn.Linear(2, 2).requires_grad_(False)
+net.register_buffer("mean", torch.zeros(3), persistent=False)
+"""
+LOADER = """
+import torch
+loader = torch.utils.data.DataLoader(range(999), shuffle=True, generator=torch.Generator())
+"""
 
 
 def long(*values: object) -> object:
@@ -247,6 +267,35 @@ def test_role_of_a_variable(body: str, role: str | None, tmp_path: Path) -> None
     (tmp_path / "train.py").write_text(f"found = roles('x')\nfor step in ():\n {body}")
     found = runpy.run_path(str(tmp_path / "train.py"), {"roles": source.roles})["found"]
     assert [key for key in found if found[key]] == [role] * bool(role)
+
+
+@pytest.mark.parametrize(
+    "change",
+    ["me.x = min(me.x, new); save(me.x)", "me.x[key].lerp_(new, 0.1)", "me.x[key] += new"],
+)
+def test_attribute_that_a_method_updates_counts_as_looped(change: str, tmp_path: Path) -> None:
+    script = f"found = roles(['one.x'])\nclass One:\n def update(me, new): {change}"
+    (tmp_path / "train.py").write_text(script)
+    found = runpy.run_path(str(tmp_path / "train.py"), {"roles": source.roles})["found"]
+    assert found["looped"] == ["one.x"]
+
+
+@pytest.mark.parametrize(
+    ("before", "use", "words"),
+    [
+        (CALLBACK, "trainer.fit(lambda: ckpt.step(step, state))", "Average.shadow"),
+        long(BUFFER, f"net.bias += 1; net.mean += 1; {SAVE}", "`mean` of the module `net`"),
+        long(LOADER, f"weights += next(iter(loader)).item(); {SAVE}", "`loader.generator`"),
+    ],
+)
+def test_lost_value_without_a_variable_of_its_own_is_named(
+    before: str, use: str, words: str, tmp_path: Path, ram: Path
+) -> None:
+    state = "state = {'net': net, " if before is BUFFER else "state = {"
+    result = rehearse(
+        tmp_path, ram, *python(changed(NUMPY, "state = {", before + state, SAVE, use))
+    )
+    assert result["verdict"] in ("incomplete", "unproven") and words in str(result["causes"])
 
 
 @pytest.mark.long

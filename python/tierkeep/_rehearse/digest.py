@@ -214,11 +214,21 @@ def variables() -> dict[str, Any]:
     """The script's variables, and those in its own closures and instances of its own classes."""
     found = dict(_variables.variables())
     found |= dict(_cells(found))
-    for name, value in _variables.reachable(list(found.items()), _is_of_script):
+    for name, value in _variables.reachable([*found.items(), *_callbacks()], _is_of_script):
         if _is_of_script(value):
             members = _variables.attributes(value).items()
             found.update((f"{name}.{key}", member) for key, member in members)
     return {name: value for name, value in found.items() if not _is_bookkeeping(value)}
+
+
+def _callbacks() -> Iterator[tuple[str, Any]]:
+    """The callbacks of the trainers on the stack. A script rarely keeps a variable for them."""
+    for frame in _variables.frames():
+        if frame.f_code.co_varnames[:1] == ("self",):
+            owner = dict(_variables.locals_of(frame)).get("self")
+            callbacks = _variables.attributes(owner).get("callbacks")
+            if type(callbacks) is list:
+                yield from ((type(one).__name__, one) for one in callbacks)
 
 
 def _cells(known: dict[str, Any]) -> Iterator[tuple[str, Any]]:
@@ -276,6 +286,8 @@ def outside() -> dict[str, tuple[str, Digest]]:
     for name, kind, value in _variables.training_objects():
         with contextlib.suppress(Exception):
             found[name] = kind, of(_progress(kind, value))
+            if kind == "data loader" and not _tree.is_object(value) and value.generator:
+                found[f"{name}.generator"] = "random number generator", of(value.generator)
     plain = [vars(one)["_num_yielded"] for one in loader_iterators() if not _tree.is_object(one)]
     if plain:
         found["DataLoader"] = "position", of(sorted(plain))

@@ -45,6 +45,10 @@ class _Flow:
         self._updated: set[_Name] = set()
         tree = ast.parse(text)
         self._cells = {n for one in ast.walk(tree) if type(one) is ast.Nonlocal for n in one.names}
+        classes = (one for one in ast.walk(tree) if isinstance(one, ast.ClassDef))
+        methods = (one for cls in classes for one in cls.body if isinstance(one, ast.FunctionDef))
+        #: The first parameter of each method, whatever its name is.
+        self._selves = {(one.name, arg.arg) for one in methods for arg in one.args.args[:1]}
         #: The results of other functions go to callers that are not in this file.
         self._called = {name for _, name in self._names("<module>", tree)}
         self._visit(tree, "<module>", set(), None)
@@ -134,9 +138,20 @@ class _Flow:
                 return {("<module>", scope), (".", scope)}
             case ast.Name(name) | ast.Subscript(ast.Name(name), ast.Name()):
                 return {self.key(scope, name)}
-            case ast.Attribute(ast.Name("self"), name):
+            case ast.Attribute(ast.Name(one), name) if (
+                scope,
+                one,
+            ) in self._selves or one == "self":
                 return {(".", name)}
+            case ast.Expr(ast.Call(ast.Attribute(owner, method))) if method.endswith("_"):
+                return self._changed_in_place(owner, scope)
+            case ast.Subscript(owner):
+                return self._changed_in_place(owner, scope)
         return {_EFFECT}
+
+    def _changed_in_place(self, owner: ast.AST, scope: str) -> set[_Name]:
+        """Such a change may also reach the model, so it remains an effect."""
+        return {_EFFECT, *(name for name in self._targets(owner, scope) if name[0] == ".")}
 
 
 @functools.cache

@@ -28,6 +28,7 @@ _LOGS = ("*/log_history", "*callbacks/ModelCheckpoint*", "*callbacks/Timer")
 #: More noise than this in its first step is no rounding. Later, training may have amplified it.
 _NOISE_MAX = 0.05
 _ABSENT = "absent"
+_IF_BUFFER = ", or make it a persistent buffer"
 
 
 @dataclasses.dataclass
@@ -89,7 +90,7 @@ class _Suspect:
                 f"not depend on it, pass --ignore {self.name}"
             )
         if self.is_partly_saved:
-            return f"`{first.path}` of {what} is not restored: add it to the state"
+            return f"`{first.path}` of {what} is not restored: add it to the state{_IF_BUFFER}"
         return f"{what} is not restored: add it to the state"
 
 
@@ -185,9 +186,9 @@ class Comparison:
         kinds = {n: v[0] for key in self._keys for n, v in self._first[key]["outside"].items()}
         found = []
         for name, kind in kinds.items():
-            differing = [row for row in self._compare(name) if row.differs]
-            rows = [row for row in differing if row.values not in explained]
-            is_part = kind == "module" and len(rows) < len(differing)
+            compared = list(self._compare(name))
+            rows = [row for row in compared if row.differs and row.values not in explained]
+            is_part = kind == "module" and len(rows) < sum(row.has_moved for row in compared)
             # Rounding reaches neither a generator nor a constant.
             if kind not in _RANDOM and any(r.has_moved for r in rows):
                 rows = list(filter(self._counts, rows))
@@ -425,7 +426,10 @@ class Comparison:
             )
         if not causes and "DataLoader" in self._first[self._keys[0]]["outside"]:
             causes.append("a plain DataLoader does not restore its order: use StatefulDataLoader")
-        return causes or ["the script resets a restored value, or loses one such as its gradients"]
+        return causes or [
+            "the script resets a restored value, or loses one such as its gradients: if it "
+            "accumulates them, save only after an optimizer step"
+        ]
 
 
 def _is_tensor(row: Row) -> bool:
