@@ -259,6 +259,7 @@ def test_kernels_are_deterministic_if_they_can_be(tmp_path: Path, ram: Path) -> 
         ("if due: x = 1\n else: x = 2\n train(x)", "harmless"),
         ("with autocast: x = forward()\n x.backward()", "harmless"),
         ("update()\ndef update():\n global x; x = min(x, loss); save(x)", "looped"),
+        ("x = gradient(weights); weights = weights - x", "harmless"),
         ("train(x)", "read"),
         ("pass\nif False: build(x)", None),
     ],

@@ -52,7 +52,8 @@ class _Flow:
         #: The results of other functions go to callers that are not in this file.
         self._called = {name for _, name in self._names("<module>", tree)}
         self._visit(tree, "<module>", set(), None)
-        self.used = self._sources(_EFFECT) | self._sources(_LOG)
+        temporary = (self.looped.keys() - self._carried) & self.read
+        self.used = self._sources(_EFFECT) | self._sources(_LOG) | temporary
         self.needed = self._sources(_EFFECT) - (self.looped.keys() - self._carried)
         # A function that computes a value from its old one is presumably called by a loop.
         for name in self._updated:
