@@ -165,7 +165,10 @@ def read(
         found = gathered.found
     chosen.append((found.step, found.attempt))
     builder = Builder(found, allow_pickle, gathered.others if gathered else None)
-    tree, wanted = split_record((gathered or found).tree)[0], Include(include)
+    (tree, record), wanted = split_record((gathered or found).tree), Include(include)
+    # A fused optimizer needs its moments in the format of their parameters, and does not check it.
+    strides = record.strides.items() if record else ()
+    builder.strides = {name: steps for name, steps in strides if "/state/" in name}
     if wanted.patterns is not None:
         tree = _prune(tree, (), wanted, builder)
         wanted.check()

@@ -441,3 +441,16 @@ def test_placeholder_values_are_replaced_by_the_saved_values(run):
     trained = {"frames": [*torch.rand(2), None], "alpha": torch.ones(1, requires_grad=True)}
     assert resumed(run, old, new, lambda: old.update(trained)) == trained
     assert new["alpha"].requires_grad
+
+
+def test_load_keeps_the_strides_of_an_optimizers_moments(run):
+    model = torch.nn.Conv2d(4, 4, 3).to(memory_format=torch.channels_last)
+    optimizer = torch.optim.AdamW(model.parameters())
+    model(torch.ones(1, 4, 3, 3)).sum().backward()
+    optimizer.step()
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, {"model": model, "optim": optimizer, "weight": model.weight.detach() + 1})
+    loaded, moment = tierkeep.load(run), optimizer.state[model.weight]["exp_avg"]
+    assert loaded["optim"]["state"][0]["exp_avg"].stride() == moment.stride()
+    assert loaded["optim"]["state"][0]["exp_avg"].equal(moment)
+    assert loaded["weight"].is_contiguous()
