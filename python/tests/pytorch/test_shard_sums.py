@@ -51,6 +51,11 @@ def test_ranks_hash_a_sharded_base_without_gathering_it(run):
         with pytest.raises(tierkeep.MismatchError, match="frozen weights"):
             ckpt.restore(training_state(base(1), trainable_only=True), read_only=True)
         assert ckpt.restore(training_state(base(), trainable_only=True)).step == 2
+    model = nn.ParameterDict({name: torch.zeros(4, 4) for name in ("frozen", "trained")})
+    model["frozen"].requires_grad_(False)
+    refused = pytest.raises(tierkeep.MismatchError, match="no rank saved")
+    with tierkeep.Checkpointer(f"{run}-part") as ckpt, refused:
+        ckpt.restore(training_state(model, trainable_only=True), read_only=True)
 
 
 def rank_main(run):
@@ -90,7 +95,30 @@ def rank_main(run):
     written = distribute_tensor(torch.zeros(4, 4), mesh, [Shard(0), Shard(1)])
     late["w"] = nn.Parameter(written, requires_grad=False)
     assert list(trained.state_dict()) == ["w"], "a new sharding must not hide a write"
+    resume_with_one_changed_shard(f"{run}-part", mesh)
     torch.distributed.destroy_process_group()
+
+
+def resume_with_one_changed_shard(run, mesh):
+    from torch.distributed.tensor import Shard, distribute_tensor
+
+    def state(*dims):
+        made = {
+            name: distribute_tensor(torch.zeros(4, 4), mesh, [Shard(dim) for dim in dims])
+            for name in ("frozen", "trained")
+        }
+        model = nn.ParameterDict({n: nn.Parameter(t, n == "trained") for n, t in made.items()})
+        return model["frozen"].data.to_local(), training_state(model, trainable_only=True)
+
+    changed, first = state(0, 1)
+    changed += torch.distributed.get_rank() == 3
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, first).wait("disk", 60)
+        restored, same = state(0, 1)
+        ckpt.restore(same, read_only=True)
+        assert restored.equal(changed)
+        with pytest.raises(tierkeep.MismatchError, match="no rank saved"):
+            ckpt.restore(state(0, 0)[1], read_only=True)
 
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ from torch import nn
 from transformers import Trainer, TrainingArguments
 
 import tierkeep
+from tierkeep._run._fingerprint import Fingerprint
 from tierkeep.accelerate import Keeper
 from tierkeep.torch import training_state
 from tierkeep.transformers import CheckpointCallback
@@ -271,3 +272,18 @@ def test_base_that_is_loaded_after_the_state_was_built_resumes_without_a_warning
     state = training_state(tied(), trainable_only=True)
     restore(run, state)
     assert "settings" not in caplog.text
+
+
+@pytest.mark.parametrize("include", ["model", "model/*", "rng"])
+def test_included_model_on_another_base_causes_a_warning(run, caplog, include):
+    save(run, job(lora(base()), trainable_only=True)[0])
+    restore(run, job(lora(base(1)), trainable_only=True)[0], include=[include])
+    assert ("trained on frozen weights with the hash" in caplog.text) == (include != "rng")
+
+
+def test_ranks_that_do_not_save_agree_about_the_base():
+    saving, other = (training_state(tied(), trainable_only=True) for _ in range(2))
+    for state in (saving, other):
+        state["model"].model[2].weight.data += 1
+    saving["model"].state_dict()
+    assert Fingerprint(saving, True, None).paths == Fingerprint(other, True, None).paths

@@ -25,9 +25,11 @@ from tierkeep._state._paths import Keys, place
 from tierkeep._torch import (
     _data_position,
     _rates,
+    _shard_sums,
     _stateful,
     _tensors,
 )
+from tierkeep._torch._modules import module_state
 from tierkeep._torch._trained import Base, Trained
 
 #: So many items show what a container holds. A loader may hold millions of rows.
@@ -40,6 +42,8 @@ class Objects:
     def __init__(self, context: Context) -> None:
         self._context = context
         self.optimizers = Optimizers(context)
+        # The bases of the models that are restored.
+        self._bases: list[Base] = []
 
     def match(self, saved: Any, live: Any, keys: Keys, included: bool) -> None:
         """Plans the object `live` at the path `keys`."""
@@ -63,9 +67,15 @@ class Objects:
         elif isinstance(live, Trained):
             names = ModulePlan(context, live.model, keys, live.frozen).match(tree, included)
             context.last.append(lambda: live.keep(names))
+            # Only the ranks whose part of a frozen tensor has changed have saved it.
+            context.differences.lacks |= bool(live.frozen) and self._is_resharded(live.model, keys)
+            if included or any(context.include((*keys, name)) for name in names):
+                self._bases.append(live.base)
         elif isinstance(live, Base):
             if included and (difference := live.differs(tree)):
                 context.differences.add(keys, difference)
+            elif not included and live in self._bases and (difference := live.differs(tree)):
+                context.differences.warnings.append(f"the restored model was {difference}")
         elif included and stage_of(live) is Stage.OPTIMIZER:
             self.optimizers.match(tree, live, keys)
         elif included:
@@ -74,6 +84,16 @@ class Objects:
                 context.differences.add(keys, difference)
             else:
                 self._match_other(tree, live, now, keys)
+
+    def _is_resharded(self, model: Any, keys: Keys) -> bool:
+        """Whether this rank holds other parts of `model` than it has saved."""
+        if self._context.job.is_resized:
+            return True
+        boxes, prefix = getattr(self._context.builder.found, "boxes", ()), f"{place(keys)}/"
+        saved = {(tuple(at), tuple(size)) for name, at, size in boxes if name.startswith(prefix)}
+        tensors = filter(_shard_sums.is_sharded, module_state(model).values()) if saved else ()
+        live = (box for tensor in tensors for box in _shard_sums.boxes_of(tensor))
+        return not saved <= {(tuple(at), tuple(box.shape)) for at, box in live}
 
     def match_accessors(self, saved: Any, live: Any, keys: Keys) -> None:
         """Plans an object that has `get_state` and `set_state` instead."""

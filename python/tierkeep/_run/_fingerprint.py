@@ -21,7 +21,7 @@ from tierkeep._rng import Rng
 from tierkeep._state import _encoded, _markers, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._torch import _tensors
-from tierkeep._torch._trained import Trained
+from tierkeep._torch._trained import Base, Trained
 
 #: About this many elements of a tensor or a list of numbers are read.
 _SAMPLES = 256
@@ -100,6 +100,8 @@ class Fingerprint:
                     self._visit(value, (*keys, key), in_object)
 
     def _state_of(self, live: Any) -> Any:
+        if isinstance(live, Base):
+            return live.sha256  # Only a rank that saves finds out which tensors have changed.
         live = live.model if isinstance(live, Trained) else live
         if self._torch and isinstance(live, self._torch.nn.Module):
             if not self._tensors:
