@@ -11,7 +11,7 @@ use std::{
         unix::fs::OpenOptionsExt,
     },
     path::Path,
-    sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering},
+    sync::atomic::{AtomicU64, Ordering},
 };
 
 /// The home directory of the user with this name.
@@ -132,7 +132,8 @@ pub(crate) fn populate(map: &memmap2::MmapRaw, offset: usize, len: usize) -> io:
                 // SAFETY: `at` is inside the map, which is writable. The atomic add of zero changes no
                 // byte, even if another process has mapped the same page.
                 unsafe {
-                    (*map.as_mut_ptr().add(at).cast::<AtomicU8>()).fetch_add(0, Ordering::Relaxed)
+                    (*map.as_mut_ptr().add(at).cast::<std::sync::atomic::AtomicU8>())
+                        .fetch_add(0, std::sync::atomic::Ordering::Relaxed)
                 };
             }
             Ok(())
@@ -141,28 +142,10 @@ pub(crate) fn populate(map: &memmap2::MmapRaw, offset: usize, len: usize) -> io:
     }
 }
 
-/// Allocates the pages of a new range that is about to be overwritten. One call takes about half the time of
-/// a page fault for each page. If the kernel refuses it, the page faults do the work.
+/// Allocates the pages of a range that is about to be overwritten, if its last whole page has no memory
+/// yet. One call takes about half the time of a page fault for each page. It changes no byte, and where
+/// the kernel refuses it, the page faults do the work.
 pub(crate) fn populate_if_new(start: *mut u8, len: usize) {
-    advise_if_new(start, len, libc::MADV_POPULATE_WRITE);
-}
-
-/// Asks for huge pages for a large new range, as NumPy does: they take half the time to allocate.
-pub(crate) fn prefer_huge_pages_if_new(start: *mut u8, len: usize) {
-    // Each request splits a mapping into up to three, and a process may have only 65,530.
-    const REQUESTS_MAX: usize = 4096;
-    static REQUESTS: AtomicUsize = AtomicUsize::new(0);
-    if len >= 4 << 20
-        && REQUESTS.load(Ordering::Relaxed) < REQUESTS_MAX
-        && advise_if_new(start, len, libc::MADV_HUGEPAGE)
-    {
-        REQUESTS.fetch_add(1, Ordering::Relaxed);
-    }
-}
-
-/// Gives `advice`, which must change no byte, for the complete pages of a range whose last one has no
-/// memory yet. Returns whether the kernel took it.
-fn advise_if_new(start: *mut u8, len: usize, advice: libc::c_int) -> bool {
     static PAGE: std::sync::LazyLock<usize> = std::sync::LazyLock::new(|| {
         // SAFETY: `sysconf` reads no memory of ours.
         usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(4096)
@@ -171,12 +154,14 @@ fn advise_if_new(start: *mut u8, len: usize, advice: libc::c_int) -> bool {
     let (first, len) = (start.wrapping_add(skipped), len.saturating_sub(skipped) / page * page);
     let mut resident = 1_u8;
     // SAFETY: the kernel checks both ranges. `mincore` writes one byte for one page, and
-    // the advice leaves the content of the pages as it is.
+    // `MADV_POPULATE_WRITE` leaves the content of the pages as it is.
     unsafe {
-        len > 0
+        if len > 0
             && libc::mincore(first.wrapping_add(len - page).cast(), page, &raw mut resident) == 0
             && resident & 1 == 0
-            && libc::madvise(first.cast(), len, advice) == 0
+        {
+            libc::madvise(first.cast(), len, libc::MADV_POPULATE_WRITE);
+        }
     }
 }
 
@@ -411,7 +396,6 @@ mod tests {
         let code = unsafe { libc::mincore(map.as_mut_ptr().cast(), LEN, resident.as_mut_ptr()) };
         assert!(code == 0 && resident.iter().all(|page| page & 1 == 1));
         assert!(map[..10_000] == [7; 10_000] && map[10_000..].iter().all(|byte| *byte == 0));
-        assert!(!advise_if_new(map.as_mut_ptr(), LEN, libc::MADV_HUGEPAGE), "it is in use now");
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use crc32fast::Hasher;
 
 use super::{Address, CopySelection, Memory, Plan, Work, fused, on_threads, pass};
-use crate::util::sys::{populate_if_new, prefer_huge_pages_if_new};
+use crate::util::sys::populate_if_new;
 
 /// For smaller parts of tensors, asking the kernel costs more than it saves.
 const POPULATED_BYTES_MIN: usize = 128 << 10;
@@ -13,14 +13,6 @@ const MAPPED_BYTES_MIN: usize = 32 << 10;
 
 /// Gives memory to the new tensors of a chunk: those of `load`, and the moments of a new optimizer.
 fn populate(plan: &Plan, chunk: usize) {
-    // All at once, because each request stops the page faults of the other threads.
-    plan.advised.get_or_init(|| {
-        for (_, piece) in plan.pieces_in(&(0..plan.len())) {
-            if let Memory::Bytes(address) = &piece.memory {
-                prefer_huge_pages_if_new(address.get(), piece.len);
-            }
-        }
-    });
     let range = plan.chunk(chunk);
     for (_, piece) in plan.pieces_in(&range) {
         let start = piece.offset.max(range.start);

@@ -1,9 +1,6 @@
 //! The plan of a copy: where every byte of a payload lies in memory.
 
-use std::{
-    ops::Range,
-    sync::{Arc, OnceLock},
-};
+use std::{ops::Range, sync::Arc};
 
 use super::{excerpt::Excerpt, floats::Float};
 use crate::{
@@ -75,8 +72,6 @@ pub struct Plan {
     now_bytes: usize,
     pub(super) skips: bool,
     pub(super) overlaps: bool,
-    /// Set when a restore has asked for huge pages for the new tensors.
-    pub(super) advised: OnceLock<()>,
 }
 
 impl Plan {
@@ -104,7 +99,6 @@ impl Plan {
             now_bytes: 0,
             skips: false,
             overlaps: false,
-            advised: OnceLock::new(),
         };
         let mut at = 0_usize;
         for mut piece in pieces {
