@@ -108,16 +108,11 @@ pub struct Overview {
 /// The RAM tier of a job that has `disk=` beside this bucket. Its name depends on that folder.
 fn ram_beside_a_disk(root: &Path, url: &Path, bucket: &dyn Tier) -> Result<Option<Arc<dyn Tier>>> {
     let prefix = format!("{}-", url.file_name().unwrap_or_default().to_string_lossy());
-    let run_id = |tier: &dyn Tier| Ok(Attempts::load(&[tier])?.newest().map(|last| last.run_id));
-    for (_, dir) in entries(root).filter(|(name, _)| name.starts_with(&prefix)) {
-        let ram = MemoryTier::reader(&dir);
-        if let Ok::<_, Error>(Some(id)) = run_id(&ram)
-            && run_id(bucket)? == Some(id)
-        {
-            return Ok(Some(Arc::new(ram)));
-        }
-    }
-    Ok(None)
+    let run_id = |tier: &dyn Tier| Attempts::load(&[tier]).map(|all| Some(all.newest()?.run_id));
+    let mut of_name = entries(root).filter(|(name, _)| name.starts_with(&prefix)).peekable();
+    let wanted = if of_name.peek().is_some() { run_id(bucket)? } else { None };
+    let mut tiers = of_name.map(|(_, dir)| Arc::new(MemoryTier::reader(&dir)) as Arc<dyn Tier>);
+    Ok(tiers.find(|ram| wanted.is_some() && run_id(&**ram).is_ok_and(|id| id == wanted)))
 }
 
 impl Reader {
