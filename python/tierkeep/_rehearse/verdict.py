@@ -25,6 +25,8 @@ _TENSOR = re.compile(r"<\w+\[[^>]*>")
 _FLOAT = re.compile(r"-?(\d+\.\d+(e.*)?|inf)")
 #: The parts of the Trainer's and Lightning's states with timings and the names of log folders.
 _LOGS = ("*/log_history", "*callbacks/ModelCheckpoint*", "*callbacks/Timer")
+#: The Trainer's loop derives this from the restored step, to skip batches after a resume.
+_OF_A_RESUME = "steps_trained_in_current_epoch"
 #: More noise than this in its first step is no rounding. Later, training may have amplified it.
 _NOISE_MAX = 0.05
 _ABSENT = "absent"
@@ -98,7 +100,7 @@ class Comparison:
     """`keys` are the reports after the checkpoint that all `starts` have made."""
 
     def __init__(self, starts: list[Start], keys: list[Key], ignore: list[str]) -> None:
-        self._starts, self._keys, self._ignore = starts, keys, [*ignore, *_LOGS]
+        self._starts, self._keys, self._ignore = starts, keys, [*ignore, *_LOGS, _OF_A_RESUME]
         self._first = starts[0].states
         self._checkpoint = min(self._first)[0]
         self._saved = [one for key, one in self._first.items() if key[0] == self._checkpoint]
