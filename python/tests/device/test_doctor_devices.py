@@ -34,7 +34,9 @@ SCRIPT = """
 @pytest.fixture(autouse=True)
 def leaves_nothing(ram, tmp_path):
     yield
-    assert [*ram.iterdir(), *tmp_path.glob("tierkeep*")] == []
+    # All jobs in a RAM tier share this empty file, so the check of that tier cannot delete it.
+    left = [path for path in ram.iterdir() if path.name != ".budget.lock"]
+    assert [*left, *tmp_path.glob("tierkeep*")] == []
 
 
 def started(ram, tmp_path, count, fault):
