@@ -1,6 +1,8 @@
 """With a frozen base, a checkpoint has only what is trained, and fits only that base."""
 
 import copy
+import gc
+import weakref
 
 import pytest
 import torch
@@ -287,3 +289,13 @@ def test_ranks_that_do_not_save_agree_about_the_base():
         state["model"].model[2].weight.data += 1
     saving["model"].state_dict()
     assert Fingerprint(saving, True, None).paths == Fingerprint(other, True, None).paths
+
+
+def test_checkpointer_does_not_keep_a_replaced_model_alive(run):
+    models = []
+    with tierkeep.Checkpointer(run) as ckpt:
+        for step in (1, 2, 3):
+            models.append(weakref.ref(model := tied()))
+            ckpt.save(step, training_state(model, trainable_only=True)).wait("disk", 60)
+        gc.collect()
+        assert models[0]() is None

@@ -172,7 +172,7 @@ class Script:
         self.seeds: dict[str, int] = {}
         self._forms: int | None = None
         self._params, self._models = _Params(), Models()
-        # The newest for each model, by the model's id.
+        # Those of the current state, by the model's id.
         self._trained: dict[int, Trained] = {}
         self._stored: _Stored | _WithModels | None = None
         self._has_begun = False
@@ -195,11 +195,12 @@ class Script:
 
     def follow(self, state: Any) -> None:
         """Notes the state that the training uses from now on, which may replace another."""
-        for _, live in _tree.leaves(state, tensors=False):
-            if isinstance(live, Trained):
-                earlier, self._trained[id(live.model)] = self._trained.get(id(live.model)), live
-                if earlier is not None and earlier is not live:
-                    live.follow(earlier)
+        leaves = _tree.leaves(state, tensors=False)
+        now = {id(live.model): live for _, live in leaves if isinstance(live, Trained)}
+        for key, live in now.items():
+            if (earlier := self._trained.get(key, live)) is not live:
+                live.follow(earlier)
+        self._trained = now
 
     def beside(self, state: Any) -> Any:
         """`state` with the record, ready to be saved."""
