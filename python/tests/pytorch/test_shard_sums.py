@@ -103,10 +103,8 @@ def resume_with_one_changed_shard(run, mesh):
     from torch.distributed.tensor import Shard, distribute_tensor
 
     def state(*dims):
-        made = {
-            name: distribute_tensor(torch.zeros(4, 4), mesh, [Shard(dim) for dim in dims])
-            for name in ("frozen", "trained")
-        }
+        frozen = distribute_tensor(torch.zeros(4, 4), mesh, [Shard(dim) for dim in dims])
+        made = {"frozen": frozen, "trained": torch.zeros(4, 4)}
         model = nn.ParameterDict({n: nn.Parameter(t, n == "trained") for n, t in made.items()})
         return model["frozen"].data.to_local(), training_state(model, trainable_only=True)
 

@@ -72,6 +72,7 @@ class Objects:
             if included or any(context.include((*keys, name)) for name in names):
                 self._bases.append(live.base)
         elif isinstance(live, Base):
+            context.differences.lacks |= live.is_resharded(tree)
             if included and (difference := live.differs(tree)):
                 context.differences.add(keys, difference)
             elif not included and live in self._bases and (difference := live.differs(tree)):
@@ -86,7 +87,9 @@ class Objects:
                 self._match_other(tree, live, now, keys)
 
     def _is_resharded(self, model: Any, keys: Keys) -> bool:
-        """Whether this rank holds other parts of `model` than it has saved."""
+        """Whether this rank holds other parts of `model` than it has saved. Checkpoints of earlier
+        releases have no other record of their sharding.
+        """
         if self._context.job.is_resized:
             return True
         boxes, prefix = getattr(self._context.builder.found, "boxes", ()), f"{place(keys)}/"

@@ -75,6 +75,7 @@ class Trained:
         # Earlier releases hashed all of `base`.
         others = [functools.partial(again, frozenset(names)) for names in (used, base)]
         self.base = Base(_sha256(used, self.probes, of_sums), self.frozen, others)
+        self.base.sharding = _sharding(base)
 
     def state_dict(self) -> dict[str, Any]:
         """The module's state without its base."""
@@ -139,12 +140,23 @@ class Base:
         self.sha256 = sha256
         #: The hash in the first state that the script has used in this run.
         self.first = sha256
+        #: A checksum of how the tensors are divided among the ranks; None if none is.
+        self.sharding: int | None = None
         self._left_out, self._others = left_out, others
 
     def state_dict(self) -> dict[str, Any]:
         """The hash, and how many tensors are left out now: `tierkeep export` needs to know."""
-        first = {} if self.first == self.sha256 else {"first": self.first}
-        return {"sha256": self.sha256, "left_out": len(self._left_out), **first}
+        state = {"sha256": self.sha256, "left_out": len(self._left_out)}
+        if self.first != self.sha256:
+            state["first"] = self.first
+        if self.sharding is not None:
+            state["sharding"] = self.sharding
+        return state
+
+    def is_resharded(self, saved: Any) -> bool:
+        """Whether this saved state records another sharding."""
+        entries = dict(getattr(saved, "entries", ()))
+        return bool(entries.get("sharding", self.sharding) != self.sharding)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Does nothing, because the plan of the restore has compared the hashes."""
@@ -171,6 +183,17 @@ def split(name: str, model: Any) -> dict[str, Any]:
     """The entries of a state for what is trained of `model`, and for its base."""
     trained = Trained(model)
     return {name: trained, f"{name}_base": trained.base}
+
+
+def _sharding(tensors: dict[str, Any]) -> int | None:
+    """The same on all ranks, so it does not count as a value that differs between them."""
+    named = ((plain, tensors[name]) for plain, name in sorted(_wrappers.plain(tensors).items()))
+    rows = [
+        (name, tuple(tensor.device_mesh.shape), str(tensor.placements))
+        for name, tensor in named
+        if hasattr(tensor, "device_mesh")
+    ]
+    return zlib.crc32(repr(rows).encode()) if rows else None
 
 
 def _is_below(name: str, parents: set[str]) -> bool:
