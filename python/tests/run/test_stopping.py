@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import signal
 from pathlib import Path
@@ -11,6 +12,7 @@ import torch
 from processes import ended, python
 
 import tierkeep
+from tierkeep._run import _stop
 
 STATE = {"x": torch.arange(1000), "n": 1}
 
@@ -137,19 +139,57 @@ def test_loader_workers_live_as_long_as_their_trainer(run, tmp_path, method, kin
     assert "Traceback" not in err
 
 
-@pytest.mark.parametrize("stride", [1, 5])
-def test_final_save_after_a_stop_does_not_skip_the_remaining_steps(
-    run: Path, stride: int, caplog: pytest.LogCaptureFixture
-) -> None:
-    with tierkeep.Checkpointer(run, every=100) as ckpt:
-        ckpt.restore({"step": 0})
-        for step in range(stride, 31, stride):
-            if step == 15:
+def stopped_loop(ckpt, body: str, stride: int, signalled_in: int) -> int:
+    """Runs the calls of `body` in a loop until it stops. Returns the number of trained steps."""
+    found = ckpt.restore({"step": 0})
+    step = found.step if found else 0
+    for turn, call in itertools.product(range(1, 100), body.split()):
+        if call == "train":
+            step += stride
+            if turn == signalled_in:
                 os.kill(os.getpid(), signal.SIGTERM)
+        elif call == "step":
             ckpt.step(step, {"step": step})
-            if ckpt.stop_requested():
-                break
-        assert ckpt.save(30, {"step": step}).step == 15
-        assert "training has stopped at step 15" in caplog.text
-        # A loop may count the step that it has finished only now.
-        assert ckpt.save(15 + stride, {"step": step}).step == 15 + stride
+        elif call == "save" and turn % 4 == 0:
+            ckpt.save(step, {"step": step})
+        elif (
+            call == "check" or (call == "rare_check" and turn % 3 == 0)
+        ) and ckpt.stop_requested():
+            break
+    return step
+
+
+@pytest.mark.parametrize("stride", [1, 2, 5])
+@pytest.mark.parametrize("check", ["check", "rare_check"])
+@pytest.mark.parametrize("saving", ["step", "save"])
+def test_stopped_loop_saves_its_real_step_in_any_order_of_calls(run, saving, check, stride, caplog):
+    for calls in itertools.permutations(["train", saving, check]):
+        _stop.forget()
+        with tierkeep.Checkpointer(run, every=100) as ckpt:
+            step = stopped_loop(ckpt, " ".join(calls), stride, signalled_in=6)
+            ckpt.save(step, {"step": step})
+        assert (tierkeep.latest_step(run), tierkeep.load(run)) == (step, {"step": step}), calls
+        assert "stopped at step" not in caplog.text, calls
+
+
+@pytest.mark.parametrize("stride", [1, 5])
+@pytest.mark.parametrize(
+    ("body", "left"),
+    [("train step check", 1), ("check train step", 2), ("train step rare_check", 2)],
+)
+def test_final_save_after_a_stop_does_not_skip_the_remaining_steps(run, body, left, stride, caplog):
+    for _start in range(2):
+        _stop.forget()
+        with tierkeep.Checkpointer(run, every=1) as ckpt:
+            step = stopped_loop(ckpt, body, stride, signalled_in=6)
+            assert ckpt.save(step + left * stride, {"step": step}).step == step
+        assert tierkeep.latest_step(run) == step
+        assert f"training has stopped at step {step}," in caplog.text
+
+
+@pytest.mark.parametrize("signalled_in", [2, 4, 6])
+def test_final_save_after_a_stop_is_reported_in_a_loop_without_step(run, signalled_in, caplog):
+    with tierkeep.Checkpointer(run) as ckpt:
+        step = stopped_loop(ckpt, "train save check", 1, signalled_in)
+        assert ckpt.save(7, {"step": step}).step == 7
+    assert f"seems to have stopped at step {step}," in caplog.text

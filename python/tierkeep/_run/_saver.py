@@ -114,10 +114,7 @@ class Saver:
         self._saved_at = self._opened_at = time.monotonic()
         # How often `step` was called.
         self._steps = 0
-        # The most steps that have passed between two calls of `step`.
-        self._stride = 0
-        # The step at which `stop_requested` has last returned True.
-        self._stopped_at: int | None = None
+        self._rounds = _stop.Rounds()
         # The step of the last call of `save`, even if that failed.
         self._attempted_step: int | None = None
         # Whether `step` was called with a smaller number than before. The warning comes only once.
@@ -129,7 +126,8 @@ class Saver:
     def wants(self, step: int, metrics: Mapping[str, float | None] | None = None) -> bool:
         """Whether `step` has to be saved. Called once for each step."""
         before, number = self._restorer.newest_step, self.note_step(step)
-        self._steps, self._stride = self._steps + 1, max(self._stride, number - before)
+        self._steps += 1
+        self._rounds.stride = max(self._rounds.stride, number - before)
         if self._steps == 1:
             self._keeping.check_multiples()
         if number < before and not self._went_back:
@@ -186,11 +184,6 @@ class Saver:
     ) -> Save:
         """See `Checkpointer.save`."""
         if (last := self._save_at_stop(step)) is not None:
-            logger.warning(
-                "training has stopped at step %d, so its state is not saved as step %d: the next "
-                "start would skip the steps in between. Put the final save into the loop's `else`",
-                *(last.step, step),
-            )
             return last
         number = self.note_step(step)
         self._saved_at = time.monotonic()
@@ -221,16 +214,32 @@ class Saver:
         return save
 
     def _save_at_stop(self, step: int) -> Save | None:
-        """The last save, if the loop has ended after it and cannot have reached `step`."""
-        last = self.saves.newest
-        if last is None or not last.step == self._stopped_at == self._restorer.newest_step:
+        """Warns if a stopped loop cannot have reached `step`. Returns the save of its real last
+        step, if there is one. Otherwise the state is saved, because it would be lost.
+        """
+        newest, last = self._restorer.newest_step, self.saves.newest
+        reached = self._rounds.reached(self.saves.resumed_step, newest)
+        if reached is None or operator.index(step) <= reached:
             return None
-        return last if 0 < self._stride < operator.index(step) - last.step else None
+        if self._rounds.stride and last is not None and last.step == newest:
+            logger.warning(
+                "training has stopped at step %d, so its state is not saved as step %d: the next "
+                "start would skip the steps in between. Put the final save into the loop's `else`",
+                *(newest, step),
+            )
+            return last
+        logger.warning(
+            "training seems to have stopped at step %d, but the script saves its state as step %d. "
+            "If so, the next start skips the steps in between: put the final save into the loop's "
+            "`else`, and go back with restore(state, step=..., rollback=True) or fresh=True",
+            *(reached, step),
+        )
+        return None
 
     def stop_requested(self) -> bool:
         """See `Checkpointer.stop_requested`."""
         stops = self._ranks_stop()
-        self._stopped_at = self._restorer.newest_step if stops else None
+        self._rounds.note_check(stops)
         return stops
 
     def _ranks_stop(self) -> bool:
@@ -392,6 +401,7 @@ class Saver:
             )
         if number > self._restorer.newest_step:
             self._restorer.newest_step = number
+            self._rounds.note_step()
             if (handle := self._session.opened) is not None and number < 2**64:
                 handle.note_step(number)
         return number
