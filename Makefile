@@ -488,6 +488,8 @@ else
 # The standard library is compiled from source, because its arm64 build may be missing for this version of Rust.
 RUST_VERSION := $(shell sed -n 's/^channel = "\(.*\)"/\1/p' rust-toolchain.toml)
 ARM_RUST := $(VENV)/rust-$(RUST_VERSION)
+# These need a real kernel: qemu-user ignores `madvise`, and leaks the descriptors of a truncated message.
+NOT_EMULATED := allocating_huge_pages_for_a_file populating_new_memory too_many_descriptors
 
 arm-tools: | $(TOOLS)
 	@$(INSTALL_TOOLS) arm $(notdir $(ARM_RUST))
@@ -497,7 +499,8 @@ test-arm: arm-tools
 		CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
 		CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER="qemu-aarch64 -cpu neoverse-n1 -L /usr/aarch64-linux-gnu" \
 		cargo test -Zbuild-std --target aarch64-unknown-linux-gnu --target-dir $(TARGET)/arm \
-		--config profile.dev.package.tierkeep.opt-level=1 $(ARM_TESTS) $(CARGO_TEST_ARGS)
+		--config profile.dev.package.tierkeep.opt-level=1 $(ARM_TESTS) $(CARGO_TEST_ARGS) \
+		-- $(addprefix --skip ,$(NOT_EMULATED))
 endif
 
 sim:

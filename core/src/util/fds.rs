@@ -82,7 +82,10 @@ fn too_many() -> io::Error {
 mod tests {
     use std::{
         fs::File,
-        os::{fd::AsFd, unix::fs::FileExt},
+        os::{
+            fd::{AsFd, AsRawFd},
+            unix::fs::FileExt,
+        },
     };
 
     use super::*;
@@ -109,7 +112,12 @@ mod tests {
     fn too_many_descriptors_are_refused_on_both_sides() {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let file = tempfile::tempfile().unwrap();
-        let open = || std::fs::read_dir("/proc/self/fd").unwrap().count();
+        // Without nextest, other tests open files in this process meanwhile.
+        let path = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).unwrap();
+        let open = || {
+            let all = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
+            all.filter(|fd| fd.path().read_link().is_ok_and(|target| target == path)).count()
+        };
         let before = open();
         for many in [FDS_MAX + 1, 40] {
             let fds = vec![file.as_fd(); many];
