@@ -114,6 +114,16 @@ def test_preempted_job_saves_its_last_step_and_resumes_from_it(
     slurm.until(lambda: job.state() == "", "a job that is cancelled stays so")
 
 
+@pytest.mark.long
+def test_job_that_ignores_the_signal_is_requeued_too(slurm: Slurm, tmp_path: Path) -> None:
+    text = documented().replace("timeout 240", "timeout 2")
+    text = re.sub(r"(?s)torchrun.*train.py", "sh -c 'echo training; sleep 600'", text)
+    job = slurm.submit(script(tmp_path, text, tmp_path / "run"), "--nodes=2")
+    job.wait_for_output("training")
+    slurm.ask("scancel", "--batch", "--signal=USR1", job.number)
+    slurm.until(lambda: job.state() == "PENDING", "the job is queued again")
+
+
 def test_a_job_that_crashed_and_is_queued_again_finds_its_state_in_the_memory_of_the_node(
     slurm: Slurm, tmp_path: Path
 ) -> None:
