@@ -382,7 +382,8 @@ pub(crate) struct Verify {
     /// Every checkpoint (the default)
     #[arg(long)]
     pub(crate) all: bool,
-    /// Also read every byte in a bucket, instead of relying on the bucket's checksums
+    /// Also read every byte in a bucket, instead of relying on the bucket's checksums, and the files that
+    /// `tierkeep run --folder` stores beside the steps
     #[arg(long)]
     pub(crate) deep: bool,
 }
@@ -401,6 +402,9 @@ pub(crate) struct Restore {
     /// Copy a checkpoint of `tierkeep run` as a run, instead of writing the trainer's files
     #[arg(long)]
     pub(crate) as_run: bool,
+    /// Copy the whole run: also the earlier steps, such as the best and the pinned ones. Implies --as-run
+    #[arg(long)]
+    pub(crate) all: bool,
     #[command(flatten)]
     pub(crate) which: CheckpointArgs,
 }

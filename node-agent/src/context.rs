@@ -4,6 +4,7 @@ use std::{io::Write, path::Path};
 
 use tierkeep::{
     agent::client::reader::Access,
+    catalog::commit::TierListing,
     catalog::{availability::Availability, resume_point::ResumeRequest},
     format::paths::CheckpointKey,
     ids::Step,
@@ -74,6 +75,13 @@ pub(crate) fn choose(
     (*reader, (key, savers, skipped)) = reader.choose_now(&request)?;
     for why in skipped {
         print_line(&format!("warning: skipped {why}"));
+    }
+    let mut listings =
+        reader.tiers().into_iter().filter_map(|tier| TierListing::of(tier, &key).ok());
+    if which.step.is_none() && listings.any(|listing| listing.non_finite) {
+        print_line(&format!(
+            "warning: {key} has NaN or infinity: `tierkeep ls` shows the last step without them"
+        ));
     }
     Ok((key, savers))
 }

@@ -14,6 +14,7 @@ use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 use crate::{
     catalog::{
         attempt,
+        availability::Availability,
         commit::{Gathered, TierListing, gather},
         notes,
     },
@@ -24,7 +25,10 @@ use crate::{
         paths::{CheckpointKey, attempt_file, check_run_name},
     },
     ids::Rank,
-    restore::{reader::Reader, shard::ShardReader},
+    restore::{
+        reader::{Reader, StepInfo},
+        shard::ShardReader,
+    },
     tier::{
         Tier, TierKind, create_same,
         disk::DiskTier,
@@ -111,21 +115,7 @@ pub fn copy_out(
     if url.is_none() {
         place.delete(super::removal::MARK)?;
     }
-    let name = attempt_file(key.attempt.number);
-    // A record that was rebuilt from a summary has other bytes than the original.
-    let is_there = || {
-        attempt::read_file(&*place, &name, key.attempt.number).is_ok_and(|(there, _)| {
-            (there.attempt, there.parent) == (record.attempt, record.parent)
-        })
-    };
-    if !create_same(&*place, &name, &record_bytes)? && !is_there() {
-        return Err(Error::invalid(format!(
-            "{} already records a different launch of the job as attempt {}: copy to a new \
-             directory",
-            label(&*place, &name),
-            key.attempt.number
-        )));
-    }
+    copy_record(&record, &record_bytes, &*place)?;
     let copied = copy_shards(&shards, &place, from.spread().is_some(), progress)?;
     match gather(&*place, key, savers)? {
         Gathered::Complete(complete) => {
@@ -143,6 +133,51 @@ pub fn copy_out(
         }
         Gathered::Deleted => Err(Error::Fenced { why: format!("{key} is being deleted") }),
     }
+}
+
+/// The complete checkpoints that led to `key`, and `key` itself, oldest first.
+#[doc(hidden)]
+pub fn history(from: &Reader, key: &CheckpointKey) -> Result<Vec<StepInfo>> {
+    let lineage = from.attempts()?.lineage_of(&record_of(from, key)?.0.attempt);
+    let mut steps = from.overview_checking(|_| false)?.steps;
+    steps.retain(|it| it.key.step <= key.step && lineage.contains(&it.key));
+    steps.retain(|it| match it.reach {
+        Availability::Whole(_) => true,
+        Availability::Deleted => false,
+        _ => it.sealed, // The copy reports what it lacks.
+    });
+    Ok(steps)
+}
+
+/// Copies the records of the attempts that led to `key`. Without them, earlier steps count as abandoned.
+#[doc(hidden)]
+pub fn copy_lineage(from: &Reader, key: &CheckpointKey, to: &dyn Tier) -> Result<()> {
+    for parent in from.attempts()?.ancestors(&record_of(from, key)?.0.attempt) {
+        match record_of(from, &parent.key()) {
+            Ok((record, bytes)) => copy_record(&record, &bytes, to)?,
+            Err(e) if e.is_not_found() => {} // The source is itself a copy of one step.
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(())
+}
+
+fn copy_record(record: &attempt::AttemptRecord, bytes: &[u8], to: &dyn Tier) -> Result<()> {
+    let number = record.attempt.number;
+    let name = attempt_file(number);
+    // A record that was rebuilt from a summary has other bytes than the original.
+    let is_there = || {
+        attempt::read_file(to, &name, number).is_ok_and(|(there, _)| {
+            (there.attempt, there.parent) == (record.attempt, record.parent)
+        })
+    };
+    if create_same(to, &name, bytes)? || is_there() {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "{} already records a different launch of the job as attempt {number}: copy to a new directory",
+        label(to, &name)
+    )))
 }
 
 /// The record of the attempt that saved `key`, and its bytes.

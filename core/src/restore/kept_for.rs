@@ -24,7 +24,16 @@ impl Reader {
         Ok(attempts.newest_first().find_map(|it| best_of(&attempts, &it).cloned()))
     }
 
-    /// The best step by that setting, and the metric's name, if they can be read.
+    /// Whether the job that saved `key` had a bucket, which this reader of its folder does not see.
+    #[doc(hidden)]
+    pub fn lacks_bucket(&self, key: &CheckpointKey) -> Result<bool> {
+        let attempts = self.attempts()?;
+        let start = attempts.find(&key.attempt).and_then(|it| attempts.start_info(&it.attempt));
+        let had_bucket = start.is_some_and(|start| start.bucket_keeps.is_some());
+        Ok(had_bucket && self.home().kind() != TierKind::Object)
+    }
+
+    /// The best step by the recorded `keep_best`, and the metric's name, if they can be read.
     #[doc(hidden)]
     #[must_use]
     pub fn best_step(&self) -> Option<(u64, String)> {

@@ -10,6 +10,7 @@ use tierkeep::{
         reader::Reader,
         verify::{Depth, Severity, verify},
     },
+    tier::TierKind,
 };
 
 use super::Context;
@@ -70,7 +71,16 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
     let (collected, uploads) = if args.dry_run {
         (Collected::All, 0)
     } else {
-        collect(&reader, &plan, args.grace.map_or_else(grace, Ok)?)?
+        let grace = args.grace.map_or_else(grace, Ok)?;
+        if reader.home().kind() == TierKind::Object && !grace.is_zero() && !plan.victims.is_empty()
+        {
+            print_line(&format!(
+                "note: a deleted step's data stays in the bucket for {} s, for its readers. A later gc \
+                 frees it, or --grace 0s now",
+                grace.as_secs()
+            ));
+        }
+        collect(&reader, &plan, grace)?
     };
     let superseded = collected == Collected::Superseded;
     if context.json {

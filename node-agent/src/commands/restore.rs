@@ -1,12 +1,19 @@
 //! `tierkeep restore`: copies a checkpoint to another folder or bucket.
 
+use std::path::Path;
+
 use serde::Serialize;
 use tierkeep::{
     agent::client::reader::Access,
+    catalog::resume_point::ResumeRequest,
     error::Result as CoreResult,
     format::paths::{ATTEMPTS, CheckpointKey},
     ids::Rank,
-    restore::{copy::copy_out, reader::Reader},
+    restore::{
+        copy::{Copied, copy_lineage, copy_out, history},
+        reader::{Reader, StepInfo},
+        shard::ShardReader,
+    },
 };
 
 use super::{Context, choose};
@@ -55,6 +62,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
     };
     context.access().check_target(&reader, &args.to)?;
     let wants_run = args.as_run
+        || args.all
         || args.to == args.dest
         || args.to.to_string_lossy().contains("://")
         || args.to.join(ATTEMPTS).is_dir();
@@ -66,7 +74,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
             && !wants_run
             && args.which.step.is_none()
             && reader.steps().is_ok_and(|steps| steps.is_empty())
-            && folder::restore_other_files(&reader, 0, &args.to)?
+            && folder::restore_other_files(&reader, None, &args.to)?
         {
             print_line("note: the run has no step, only other files");
             if context.json {
@@ -83,22 +91,13 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
             Ok(shards) if !wants_run && shards.iter().all(folder::has_files) => {
                 match folder::restore_files(shards, &args.to) {
                     Ok(written) => {
-                        folder::restore_other_files(&reader, key.step.0, &args.to)?;
+                        folder::restore_other_files(&reader, Some(&key), &args.to)?;
                         return print_files(context, args, (&key, savers), written);
                     }
                     Err(e) => Err(e),
                 }
             }
-            Ok(shards) => {
-                if shards.iter().all(folder::has_files) {
-                    print_line("note: only the step is copied, and not the folder's other files");
-                }
-                let sizes = shards.iter().map(|shard| shard.manifest().payload.length);
-                let bar = Bar::new("copying", sizes.sum());
-                let add = |bytes| bar.add(bytes);
-                copy_out(&reader, &key, &savers, &args.to, ram_dir, options, &add)
-                    .map_err(Into::into)
-            }
+            Ok(shards) => copy(context, &reader, (&key, &savers), &shards, &args.to),
             Err(e) => Err(e.into()),
         };
         match copied {
@@ -112,7 +111,18 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
             }
         }
     };
-    let resume = Reader::open_with(&args.to, ram_dir, options)?.overview()?.resume;
+    let target = Reader::open_with(&args.to, ram_dir, options)?;
+    if args.all {
+        copy_history(context, &reader, &key, (&args.to, &target))?;
+    } else if args.which.step.is_none() && args.to != args.dest {
+        let is_pinned = reader.pins().is_ok_and(|pins| !pins.is_empty());
+        if is_pinned || reader.recorded_best().is_ok_and(|best| best.is_some()) {
+            print_line(
+                "note: this is only the newest step: --all adds the best and the pinned ones",
+            );
+        }
+    }
+    let resume = target.overview()?.resume;
     let numbers = |ranks: &[Rank]| ranks.iter().map(|r| r.0).collect::<Vec<_>>();
     let data = Data {
         step: key.step.0,
@@ -142,6 +152,55 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
         None => print_line(&format!("note: a job that resumes in {} must name the step", data.to)),
     }
     Ok(OK)
+}
+
+fn copy(
+    context: &Context<'_>,
+    from: &Reader,
+    (key, savers): (&CheckpointKey, &[u32]),
+    shards: &[ShardReader],
+    to: &Path,
+) -> Result<Copied, Failure> {
+    let (ram_dir, options) = (context.ram_dir, context.options);
+    let bar = Bar::new("copying", shards.iter().map(|it| it.manifest().payload.length).sum());
+    let copied = copy_out(from, key, savers, to, ram_dir, options, &|bytes| bar.add(bytes))?;
+    if to != context.dest && shards.iter().all(folder::has_files) {
+        folder::copy_other_files(from, key, &Reader::open_with(to, ram_dir, options)?)?;
+    }
+    Ok(copied)
+}
+
+/// Follows the copy of `newest`, so that no job resumes from an older step of an interrupted copy.
+fn copy_history(
+    context: &Context<'_>,
+    from: &Reader,
+    newest: &CheckpointKey,
+    (to, target): (&Path, &Reader),
+) -> Result<(), Failure> {
+    copy_lineage(from, newest, target.home())?;
+    let copy_step = |StepInfo { key, pinned, .. }: &StepInfo| -> Result<(), Failure> {
+        if key != newest {
+            let (step, attempt) = (Some(key.step), Some(key.attempt.number));
+            let (_, savers, _) =
+                from.choose(&ResumeRequest { step, attempt, accept_older: false })?;
+            let ranks = Vec::from_iter(savers.iter().copied().map(Rank));
+            let copied = copy(context, from, (key, &savers), &from.shards(key, &ranks)?, to)?;
+            print_line(&format!("{key}: {} copied", text::bytes(copied.bytes)));
+        }
+        if *pinned {
+            target.set_pin(key, true)?;
+        }
+        Ok(())
+    };
+    // One damaged step costs no other.
+    let mut outcome = Ok(());
+    for step in history(from, newest)? {
+        if let Err(e) = copy_step(&step) {
+            print_line(&format!("warning: {} is NOT copied", step.key));
+            outcome = Err(e);
+        }
+    }
+    outcome
 }
 
 fn print_files(

@@ -15,6 +15,7 @@ use super::{Context, no_run, no_step};
 use crate::{
     cli::Verify,
     exit::{DAMAGE, FAILED, Failure, OK, print_line, tier_name},
+    folder,
     progress::Bar,
     text,
 };
@@ -61,7 +62,7 @@ struct FindingData {
 
 pub(super) fn run(context: &mut Context<'_>, args: &Verify) -> Result<i32, Failure> {
     let reader = context.open()?.node_by_node()?;
-    let (records, mut found) = verify_records(&reader)?;
+    let (mut records, mut found) = verify_records(&reader)?;
     if found.is_empty() && records.good.is_empty() && records.findings.is_empty() {
         reader.overview()?.trouble.pop().map_or(Ok(()), Err)?; // Its nodes may be away.
         return Err(no_run(context.dest));
@@ -71,6 +72,11 @@ pub(super) fn run(context: &mut Context<'_>, args: &Verify) -> Result<i32, Failu
         if found.is_empty() {
             return Err(no_step(context.dest, step));
         }
+    }
+    if args.deep {
+        records
+            .findings
+            .extend(folder::verify_other_files(&reader, args.step.unwrap_or(u64::MAX))?);
     }
     let mut data = Data {
         destination: context.dest.display().to_string(),
@@ -127,13 +133,17 @@ fn summary(context: &Context<'_>, data: &Data) -> i32 {
     print_line(&format!("{steps} and {records} read, {}", text::bytes(bytes)));
     if data.damage > 0 {
         print_line(&format!("error: {} found", text::count(data.damage, "damaged file")));
+        if !data.steps.iter().flat_map(|s| &s.findings).any(is_damage) {
+            return DAMAGE;
+        }
         let lost = data.steps.iter().any(|s| !s.restorable && s.findings.iter().any(is_damage));
         print_line(&format!(
             "hint: {}",
             if lost {
                 format!(
                     "a resume from such a step fails once, and later ones skip it. Until then \
-                     `tierkeep ls {}` still counts it, so pin a step that is good, if there is one",
+                     `tierkeep ls {}` still counts it, so pin a step that is good, if there is one. \
+                     Afterwards, `tierkeep gc --abandoned` deletes the damaged one",
                     shell_word(context.dest)
                 )
             } else {

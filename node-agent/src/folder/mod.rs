@@ -40,7 +40,7 @@ mod messages;
 
 pub(crate) use self::{
     manual::{put, restore_files},
-    others::{record_reset, restore_other_files},
+    others::{copy_other_files, record_reset, restore_other_files, verify_other_files},
     rank::configure,
     shard::has_files,
     supervise::run,

@@ -10,6 +10,7 @@
 //! - No snapshot is taken before that restore. If the restore fails, no deletion is recorded.
 //! - Every entry of the folder belongs to a step, is in the snapshot, or is logged as left out (`select`).
 
+mod commands;
 mod restore;
 mod snapshot;
 mod select;
@@ -27,12 +28,15 @@ use std::{
 
 use tierkeep::util::clock::{Clock, SystemClock};
 
+pub(crate) use self::{
+    commands::{copy_other_files, restore_other_files, verify_other_files},
+    store::record_reset,
+};
 pub(super) use self::{
     restore::restore,
     select::{Scope, is_model},
     store::Store,
 };
-pub(crate) use self::{restore::restore_other_files, store::record_reset};
 use self::{select::LeftOut, snapshot::Recorder};
 use super::{
     listing::cpu_time,

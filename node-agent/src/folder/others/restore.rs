@@ -12,8 +12,6 @@ use std::{
     path::Path,
 };
 
-use tierkeep::{format::paths::FILES, restore::reader::Reader, tier::TierKind};
-
 use super::{
     select::is_model,
     snapshot::{earlier_log, is_truncated},
@@ -22,7 +20,7 @@ use super::{
 use crate::{
     folder::{
         listing::{Entry, check_closed, is_below, parent},
-        messages::{At, Result, failure, info, warn},
+        messages::{At, Result, failure, info},
         metrics::best_steps,
         shard::in_parallel,
         unpack::{create_dirs, move_aside, rename, set_attributes, staged},
@@ -95,30 +93,8 @@ fn is_trivial((name, file): (&String, &StoredFile)) -> bool {
     !is_model(name) && (file.entry.bytes() < 64 << 10 || super::select::is_log(name))
 }
 
-/// For `tierkeep restore`: adds the files of all nodes that `folder` lacks. False if the run has none.
-pub(crate) fn restore_other_files(run: &Reader, step: u64, folder: &Path) -> Result<bool> {
-    let (tiers, mut is_found) = (run.tiers(), false);
-    let home = tiers.iter().position(|tier| std::ptr::addr_eq(*tier, run.home()));
-    let has_files = matches!(run.home().kind(), TierKind::Disk | TierKind::Object);
-    let nodes = if has_files { run.home().list(FILES)? } else { Vec::new() };
-    for node in nodes.iter().filter_map(|node| node.name.parse().ok()) {
-        let store = Store::new(run.clone(), home, node);
-        let (files, mut wanted) = (store.snapshot(step)?.unwrap_or_default().files, Vec::new());
-        for (name, file) in &files {
-            match Entry::at(&folder.join(name)) {
-                None => wanted.push((name.clone(), file, None)),
-                Some(found) if found == file.entry => {}
-                Some(_) => warn(format_args!("{name} of node {node} is not restored: it exists")),
-            }
-        }
-        write_all(&store, folder, &wanted)?;
-        is_found |= !files.is_empty();
-    }
-    Ok(is_found)
-}
-
 /// Each file comes with the reason to move its present version aside. One damaged file costs no other.
-fn write_all(
+pub(super) fn write_all(
     store: &Store,
     folder: &Path,
     files: &[(String, &StoredFile, Option<&str>)],

@@ -6,11 +6,12 @@
 //! - A snapshot is written after its chunks, and deleted before them.
 //! - All bytes are checked against their name when they are read.
 //! - Each step that the tier has, or may still get, keeps its snapshot. Only the newest attempt deletes.
+//! - A run that gets a bucket continues from the snapshot on its disk.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
     path::Path,
-    sync::{Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
@@ -20,7 +21,7 @@ use tierkeep::{
     config::job::AGENT_DIR_PREFIX,
     format::paths::{ATTEMPTS, FILES, RESET, parse_step_dir},
     restore::reader::Reader,
-    tier::{SlicePayload, Tier, label, read_record},
+    tier::{SlicePayload, Tier, TierKind, disk::DiskTier, label, read_record},
     util::clock::{Clock, SystemClock},
 };
 
@@ -81,6 +82,8 @@ pub(in crate::folder) struct Store {
     /// The index of the run's tier that has them. `None`: this process can write to none.
     tier: Option<usize>,
     dir: String,
+    /// Beside a job's bucket: the store that the run has used without one.
+    on_disk: Option<Box<Store>>,
     /// Since when requests have had no answer.
     silent_since: Mutex<Option<Duration>>,
 }
@@ -89,6 +92,15 @@ impl Store {
     /// In the bucket, or else in the run's directory. An installed agent may reach those although this
     /// process cannot: with its own credentials, or outside this pod.
     pub(in crate::folder) fn of_job(handle: &Checkpointer, node: usize) -> Result<Self> {
+        let config = handle.config();
+        let on_disk = (config.bucket.is_some() && !config.is_bucket_only()).then(|| {
+            let disk = Reader::of(vec![Arc::new(DiskTier::reader(&config.home()))]);
+            Box::new(Self::new(disk, Some(0), node))
+        });
+        Ok(Self { on_disk, ..Self::in_last_tier(handle, node)? })
+    }
+
+    fn in_last_tier(handle: &Checkpointer, node: usize) -> Result<Self> {
         let config = handle.config();
         let none = Self::new(Reader::of(Vec::new()), None, node);
         let socket = config.agent.as_ref().map(|socket| socket.to_string_lossy());
@@ -109,8 +121,27 @@ impl Store {
         Ok(if is_refused { none } else { Self::new(run, Some(last), node) })
     }
 
-    pub(super) fn new(run: Reader, tier: Option<usize>, node: usize) -> Self {
-        Self { run, tier, dir: format!("{FILES}/{node}"), silent_since: Mutex::default() }
+    /// The store of each node that has one, with the node's number.
+    pub(super) fn all(run: &Reader) -> Result<Vec<(usize, Self)>> {
+        let has_files = matches!(run.home().kind(), TierKind::Disk | TierKind::Object);
+        let nodes = if has_files { run.home().list(FILES)? } else { Vec::new() };
+        let nodes = nodes.iter().filter_map(|node| node.name.parse().ok());
+        Ok(nodes.map(|node| (node, Self::of_run(run, node))).collect())
+    }
+
+    pub(super) fn of_run(run: &Reader, node: usize) -> Self {
+        let home = run.tiers().iter().position(|tier| std::ptr::addr_eq(*tier, run.home()));
+        Self::new(run.clone(), home, node)
+    }
+
+    fn new(run: Reader, tier: Option<usize>, node: usize) -> Self {
+        Self {
+            run,
+            tier,
+            dir: format!("{FILES}/{node}"),
+            on_disk: None,
+            silent_since: Mutex::default(),
+        }
     }
 
     pub(super) fn exists(&self) -> bool {
@@ -169,14 +200,49 @@ impl Store {
 
     /// The snapshot that goes with `step`.
     pub(super) fn snapshot(&self, step: u64) -> Result<Option<Snapshot>> {
-        let reset = self.last_reset()?;
-        for name in self.names()?.iter().rev().filter(|it| it.step <= step && it.attempt >= reset) {
+        // A broken disk must not keep files from the bucket.
+        if let Some(disk) =
+            self.on_disk.as_ref().filter(|it| self.exists() && it.find(step).is_ok())
+            && let Err(e) = self.copy_from(disk, step)?
+        {
+            warn(format_args!("a file on the run's disk is NOT copied to its bucket: {}", e.why()));
+        }
+        self.find(step)?.map(|(_, bytes)| decode(&bytes)).transpose()
+    }
+
+    fn find(&self, step: u64) -> Result<Option<(Name, Vec<u8>)>> {
+        let (reset, names) = (self.last_reset()?, self.names()?.into_iter());
+        for name in names.rev().filter(|it| it.step <= step && it.attempt >= reset) {
             match self.read(&name.file)? {
-                Ok(bytes) => return decode(&bytes).map(Some),
+                Ok(bytes) => return Ok(Some((name, bytes))),
                 Err(e) => warn(format_args!("skipped a list of the folder's files: {}", e.why())),
             }
         }
         Ok(None)
+    }
+
+    /// Copies the snapshot for `step`, unless this store has a later one. The inner error: a chunk cannot be
+    /// read, and all others were copied.
+    pub(super) fn copy_from(&self, source: &Self, step: u64) -> Result<Result<()>> {
+        let Some((name, bytes)) = source.find(step)? else { return Ok(Ok(())) };
+        if name.attempt < self.last_reset()? || self.find(step)?.is_some_and(|own| own.0 > name) {
+            return Ok(Ok(()));
+        }
+        let mut present: HashSet<_> = self.list(&format!("{}/chunks", self.dir))?.collect();
+        let (files, mut outcome) = (decode(&bytes)?.files.into_values(), Ok(()));
+        for hash in files.flat_map(|file| file.chunks).filter(|it| present.insert(it.clone())) {
+            match source.chunk(&hash) {
+                Ok(chunk) => self.put_chunk(&hash, &chunk)?,
+                Err(e) => outcome = Err(e),
+            }
+        }
+        self.request(|tier| tier.create(&format!("{}/{}", self.dir, name.file), &bytes))?;
+        Ok(outcome)
+    }
+
+    /// Whether `attempt` or a later one has stored a snapshot here.
+    pub(super) fn was_used_since(&self, attempt: u32) -> Result<bool> {
+        Ok(self.names()?.last().is_some_and(|name| name.attempt >= attempt))
     }
 
     pub(super) fn publish(&self, attempt: u32, step: u64, snapshot: &Snapshot) -> Result<()> {

@@ -1,0 +1,81 @@
+//! The other files of all nodes, for `tierkeep restore` and `tierkeep verify`.
+
+use std::path::Path;
+
+use tierkeep::{
+    format::paths::CheckpointKey,
+    restore::{
+        reader::Reader,
+        verify::{Finding, Severity},
+    },
+};
+
+use super::{restore::write_all, store::Store};
+use crate::folder::{
+    listing::Entry,
+    messages::{Result, warn},
+};
+
+/// The stores with the files of `key`. A disk may still have outdated ones from before the run's bucket.
+fn stores(run: &Reader, key: &CheckpointKey) -> Result<Vec<(usize, Store)>> {
+    let (all, mut is_current) = (Store::all(run)?, !run.lacks_bucket(key)?);
+    for (_, store) in &all {
+        is_current = is_current || store.was_used_since(key.attempt.number)?;
+    }
+    if !is_current {
+        warn(
+            "the best model and other files beside the steps are in the run's bucket: restore its URL",
+        );
+    }
+    Ok(if is_current { all } else { Vec::new() })
+}
+
+/// Adds the files that `folder` lacks. False if the run has none.
+pub(crate) fn restore_other_files(
+    run: &Reader,
+    key: Option<&CheckpointKey>,
+    folder: &Path,
+) -> Result<bool> {
+    let (step, mut is_found) = (key.map_or(0, |key| key.step.0), false);
+    for (node, store) in key.map_or_else(|| Store::all(run), |key| stores(run, key))? {
+        let (files, mut wanted) = (store.snapshot(step)?.unwrap_or_default().files, Vec::new());
+        for (name, file) in &files {
+            match Entry::at(&folder.join(name)) {
+                None => wanted.push((name.clone(), file, None)),
+                Some(found) if found == file.entry => {}
+                Some(_) => warn(format_args!("{name} of node {node} is not restored: it exists")),
+            }
+        }
+        write_all(&store, folder, &wanted)?;
+        is_found |= !files.is_empty();
+    }
+    Ok(is_found)
+}
+
+/// Copies the files that go with `key` to another place of the same run.
+pub(crate) fn copy_other_files(run: &Reader, key: &CheckpointKey, to: &Reader) -> Result<()> {
+    for (node, store) in stores(run, key)? {
+        Store::of_run(to, node).copy_from(&store, key.step.0)??;
+    }
+    Ok(())
+}
+
+/// Reads the files that go with `step`.
+pub(crate) fn verify_other_files(run: &Reader, step: u64) -> Result<Vec<Finding>> {
+    let mut findings = Vec::new();
+    for (_, store) in Store::all(run)? {
+        for (file, stored) in store.snapshot(step)?.unwrap_or_default().files {
+            let Some(e) = stored.chunks.iter().find_map(|it| store.chunk(it).err()) else {
+                continue;
+            };
+            let has_answered = store.silent_for().is_zero();
+            let gravity = if has_answered { Severity::Damage } else { Severity::Unreadable };
+            // A running job may have replaced the file.
+            if store.snapshot(step)?.is_some_and(|now| now.files.get(&file) == Some(&stored)) {
+                let tier = run.home().kind();
+                findings.push(Finding { gravity, tier, file, chunks: Vec::new(), why: e.why() });
+            }
+        }
+    }
+    Ok(findings)
+}
