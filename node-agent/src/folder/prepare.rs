@@ -172,6 +172,7 @@ impl Watcher<'_> {
     ) -> Result<bool> {
         let group = self.rank.group.clone();
         let number = found.as_ref().map(|shard| shard.step().0);
+        let key = found.as_ref().map(|shard| shard.key.clone());
         let savers = found.as_ref().map_or(0, |shard| shard.manifest().identity.savers.len());
         let shards =
             group.all_succeed(found.map_or(Ok(Vec::new()), |own| self.open_shards(own)))?;
@@ -233,7 +234,12 @@ impl Watcher<'_> {
             self.clear(&steps, is_done_known)?;
             let step = self.newest.as_ref().map(|it| (it.number, &*it.name));
             let start = starts[group.rank].as_deref();
-            if let Err(e) = others::restore(&self.rank.store, &self.folder.path, step, start) {
+            let store = &self.rank.store;
+            let current =
+                key.iter().try_for_each(|key| store.drop_outdated(key, self.rank.attempt()));
+            if let Err(e) =
+                current.and_then(|()| others::restore(store, &self.folder.path, step, start))
+            {
                 *has_all_files = false;
                 error(format_args!(
                     "files beside the steps are NOT restored: {}. The next start tries again",

@@ -85,6 +85,20 @@ def test_other_files_follow_their_run(run, bucket, tmp_path, change):
         assert read(tmp_path / "of-disk") == step(3)
 
 
+@pytest.mark.parametrize("has_agent", [False, True])
+def test_a_start_without_the_bucket_gets_no_outdated_file(
+    run, bucket, tmp_path, has_agent, request
+):
+    if has_agent:
+        request.getfixturevalue("agent")
+    out, flags = tmp_path / "out", ("--disk", run.parent)
+    train_in_folder(run, out, 1, {"best.npy": "1", "final.npy": "1"})
+    assert train_in_folder(bucket, out, 2, {"best.npy": "2"}, *flags)["final.npy"] == "1"
+    assert "best.npy" not in train_in_folder(run, out, 3, {"final.npy": "3"})
+    left = train_in_folder(bucket, out, 4, {}, *flags)
+    assert (left["best.npy"], left["final.npy"]) == ("2", "3")
+
+
 def test_a_damaged_other_file_is_reported_and_costs_no_other(run, bucket, tmp_path):
     train_in_folder(run, tmp_path / "out", 1, {"best.npy": "best", "final.npy": "final"})
     command("verify", run, "--deep")

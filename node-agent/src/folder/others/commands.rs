@@ -16,18 +16,9 @@ use crate::folder::{
     messages::{Result, warn},
 };
 
-/// The stores with the files of `key`. A disk may still have outdated ones from before the run's bucket.
+/// The stores with the files of `key`.
 fn stores(run: &Reader, key: &CheckpointKey) -> Result<Vec<(usize, Store)>> {
-    let (all, mut is_current) = (Store::all(run)?, !run.lacks_bucket(key)?);
-    for (_, store) in &all {
-        is_current = is_current || store.was_used_since(key.attempt.number)?;
-    }
-    if !is_current {
-        warn(
-            "the best model and other files beside the steps are in the run's bucket: restore its URL",
-        );
-    }
-    Ok(if is_current { all } else { Vec::new() })
+    if Store::are_elsewhere(run, key)? { Ok(Vec::new()) } else { Store::all(run) }
 }
 
 /// Adds the files that `folder` lacks. False if the run has none.
@@ -55,7 +46,7 @@ pub(crate) fn restore_other_files(
 /// Copies the files that go with `key` to another place of the same run.
 pub(crate) fn copy_other_files(run: &Reader, key: &CheckpointKey, to: &Reader) -> Result<()> {
     for (node, store) in stores(run, key)? {
-        Store::of_run(to, node).copy_from(&store, key.step.0)??;
+        Store::of_run(to, node).copy_from(&store, key.step.0)?;
     }
     Ok(())
 }

@@ -6,7 +6,8 @@
 //! - A snapshot is written after its chunks, and deleted before them.
 //! - All bytes are checked against their name when they are read.
 //! - Each step that the tier has, or may still get, keeps its snapshot. Only the newest attempt deletes.
-//! - A run that gets a bucket continues from the snapshot on its disk.
+//! - A run that gets a bucket continues from the snapshot on its disk. That one never counts for a step
+//!   that was saved with the bucket.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
@@ -19,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use tierkeep::{
     Checkpointer, Config, ErrorKind,
     config::job::AGENT_DIR_PREFIX,
-    format::paths::{ATTEMPTS, FILES, RESET, parse_step_dir},
+    format::paths::{ATTEMPTS, CheckpointKey, FILES, RESET, parse_step_dir},
     restore::reader::Reader,
     tier::{SlicePayload, Tier, TierKind, disk::DiskTier, label, read_record},
     util::clock::{Clock, SystemClock},
@@ -201,13 +202,27 @@ impl Store {
     /// The snapshot that goes with `step`.
     pub(super) fn snapshot(&self, step: u64) -> Result<Option<Snapshot>> {
         // A broken disk must not keep files from the bucket.
-        if let Some(disk) =
-            self.on_disk.as_ref().filter(|it| self.exists() && it.find(step).is_ok())
-            && let Err(e) = self.copy_from(disk, step)?
+        if let Some(disk) = self.on_disk.as_ref().filter(|_| self.exists())
+            && let Ok(Some((name, bytes))) = disk.find(step)
         {
-            warn(format_args!("a file on the run's disk is NOT copied to its bucket: {}", e.why()));
+            self.adopt(disk, &name, decode(&bytes)?, step)?;
         }
         self.find(step)?.map(|(_, bytes)| decode(&bytes)).transpose()
+    }
+
+    /// Adds the files that a later start has stored on `disk`, because it had no bucket.
+    fn adopt(&self, disk: &Self, name: &Name, mut snapshot: Snapshot, step: u64) -> Result<()> {
+        if name.attempt < self.last_reset()? || self.was_used_since(name.attempt)? {
+            return Ok(());
+        }
+        if let Err(e) = self.copy_chunks(disk, &snapshot)? {
+            warn(format_args!("a file on the run's disk is NOT copied to its bucket: {}", e.why()));
+        }
+        if let Some((_, earlier)) = self.find(step)? {
+            snapshot.files = decode(&earlier)?.files.into_iter().chain(snapshot.files).collect();
+            snapshot.start = None;
+        }
+        self.publish(name.attempt, name.step, &snapshot)
     }
 
     fn find(&self, step: u64) -> Result<Option<(Name, Vec<u8>)>> {
@@ -221,28 +236,54 @@ impl Store {
         Ok(None)
     }
 
-    /// Copies the snapshot for `step`, unless this store has a later one. The inner error: a chunk cannot be
-    /// read, and all others were copied.
-    pub(super) fn copy_from(&self, source: &Self, step: u64) -> Result<Result<()>> {
-        let Some((name, bytes)) = source.find(step)? else { return Ok(Ok(())) };
-        if name.attempt < self.last_reset()? || self.find(step)?.is_some_and(|own| own.0 > name) {
-            return Ok(Ok(()));
-        }
+    /// Copies the snapshot for `step`.
+    pub(super) fn copy_from(&self, source: &Self, step: u64) -> Result<()> {
+        let Some((name, bytes)) = source.find(step)? else { return Ok(()) };
+        let outcome = self.copy_chunks(source, &decode(&bytes)?)?;
+        self.request(|tier| tier.create(&format!("{}/{}", self.dir, name.file), &bytes))?;
+        outcome
+    }
+
+    /// The inner error: a chunk cannot be read, and all others were copied.
+    fn copy_chunks(&self, source: &Self, snapshot: &Snapshot) -> Result<Result<()>> {
         let mut present: HashSet<_> = self.list(&format!("{}/chunks", self.dir))?.collect();
-        let (files, mut outcome) = (decode(&bytes)?.files.into_values(), Ok(()));
-        for hash in files.flat_map(|file| file.chunks).filter(|it| present.insert(it.clone())) {
-            match source.chunk(&hash) {
-                Ok(chunk) => self.put_chunk(&hash, &chunk)?,
+        let (hashes, mut outcome) = (snapshot.files.values().flat_map(|it| &it.chunks), Ok(()));
+        for hash in hashes.filter(|hash| present.insert((*hash).clone())) {
+            match source.chunk(hash) {
+                Ok(chunk) => self.put_chunk(hash, &chunk)?,
                 Err(e) => outcome = Err(e),
             }
         }
-        self.request(|tier| tier.create(&format!("{}/{}", self.dir, name.file), &bytes))?;
         Ok(outcome)
     }
 
-    /// Whether `attempt` or a later one has stored a snapshot here.
-    pub(super) fn was_used_since(&self, attempt: u32) -> Result<bool> {
+    fn was_used_since(&self, attempt: u32) -> Result<bool> {
         Ok(self.names()?.last().is_some_and(|name| name.attempt >= attempt))
+    }
+
+    /// Whether the files of `key` are in a bucket that `run` does not see, so that its own are outdated.
+    pub(super) fn are_elsewhere(run: &Reader, key: &CheckpointKey) -> Result<bool> {
+        if !run.lacks_bucket(key)? {
+            return Ok(false);
+        }
+        for (_, store) in Self::all(run)? {
+            if store.was_used_since(key.attempt.number)? {
+                return Ok(false); // This folder is a copy of the bucket.
+            }
+        }
+        warn(
+            "the best model and other files beside the steps are in the run's bucket: give its URL as RUN",
+        );
+        Ok(true)
+    }
+
+    /// Called before `attempt` resumes from `key`, which may have been saved with a bucket that it lacks.
+    pub(in crate::folder) fn drop_outdated(&self, key: &CheckpointKey, attempt: u32) -> Result<()> {
+        let is_disk = self.tier.is_some_and(|tier| self.run.tiers()[tier].kind() == TierKind::Disk);
+        if is_disk && Self::are_elsewhere(&self.run, key).unwrap_or(false) {
+            self.request(|tier| record_reset(tier, attempt))?;
+        }
+        Ok(())
     }
 
     pub(super) fn publish(&self, attempt: u32, step: u64, snapshot: &Snapshot) -> Result<()> {
