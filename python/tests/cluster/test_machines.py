@@ -126,7 +126,10 @@ def test_only_a_silent_node_loses_its_run_on_nfs(node: Guest, server: Guest, nfs
     old = node.train(f"{run} --pause 3").expect("^step 4 took")
     node.cable(is_plugged=False)
     try:
-        second = server.train(f"{run} --steps 0").expect("on host a: waiting")
+        second = server.train(f"{run} --steps 0")
+        # NFS 4 may block it inside `open`, while the server recalls the silent node's delegation.
+        if nfs.endswith("/3"):
+            second.expect("on host a: waiting")
         time.sleep(30)
         node.cable(is_plugged=True)
         second.expect(r"owned by live process \d+ on host a")
