@@ -53,7 +53,8 @@ def test_dcp_storage_validates_checkpoint_ids(kind: Any, run: Path) -> None:
 
 def test_reader_and_writer_report_the_same_save_id(run: Path) -> None:
     writer, names = StorageWriter(run), []
-    theirs = getattr(dcp.save({"w": 1}, checkpoint_id=run.with_name("torch")), "version", None)
+    dcp.save({"w": 1}, checkpoint_id=run.with_name("torch"))
+    theirs = getattr(dcp.FileSystemReader(run.with_name("torch")).read_metadata(), "version", None)
     for _ in range(2):
         metadata = dcp.save({"w": torch.ones(3)}, storage_writer=writer)
         assert metadata is not None
