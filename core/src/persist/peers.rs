@@ -250,14 +250,15 @@ impl PeerLane {
         Ok(self.replicas > 0 && self.choose()?)
     }
 
-    /// The step that this start resumed from, unless it has saved a newer one. A start that saves a step
+    /// The step that this start resumed from, or a newer one that it has saved. A start that saves a step
     /// again must leave the replicas of the old one in place, so it sends nothing older.
-    fn parent_to_send(&self) -> Result<Option<u64>> {
-        let record = &self.context.record;
-        let Some(parent) = record.parent.filter(|_| !record.replaces) else { return Ok(None) };
-        let has_newer = self.shards.lock().shards.keys().any(|step| *step > parent.step)
-            || self.context.decisions.copied()? > Some(parent.step);
-        Ok((!has_newer).then_some(parent.step))
+    fn first_to_send(&self) -> Result<Option<u64>> {
+        let (record, recorded) = (&self.context.record, self.context.decisions.copied()?);
+        let shards = self.shards.lock();
+        let parent = record.parent.filter(|_| !record.replaces).map(|parent| parent.step);
+        let parent = parent.filter(|parent| shards.shards.keys().all(|step| step <= parent));
+        // The other ranks never go back before the choice of an earlier agent.
+        Ok(shards.complete_steps().chain(parent).max().filter(|step| Some(*step) >= recorded))
     }
 
     /// The leader chooses the next step for other nodes, and the other ranks read its choice.
@@ -270,10 +271,8 @@ impl PeerLane {
         let newer = |step: &u64| before.is_none_or(|before| *step > before);
         let next = match leads {
             true if !is_idle => None,
-            true => {
-                let parent = if before.is_none() { self.parent_to_send()? } else { None };
-                self.shards.lock().complete_steps().chain(parent).filter(newer).max()
-            }
+            true if before.is_none() => self.first_to_send()?,
+            true => self.shards.lock().complete_steps().filter(newer).max(),
             // A newer choice means that the leader has finished with the older step: it is complete or has
             // failed.
             false => decisions.copied()?.filter(newer),

@@ -1,6 +1,6 @@
 //! While replicas fail, training goes on, and the last step that has them still survives the loss of a node.
 
-use std::{sync::Arc, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use tierkeep::{StartOptions, persist::save::Level};
 
@@ -141,4 +141,26 @@ fn disk_replicas_protect_newer_steps_while_the_replica_node_has_no_free_ram() {
     train_grown(&job, [4]);
     save_grown(&job, 5).iter().for_each(|save| common::wait(save, Level::Disk));
     assert_eq!(left_on_b(&world, job), 5);
+}
+
+/// A new agent finds its steps one by one, the oldest first. Here it never finds the newest.
+#[test]
+fn new_agent_of_the_leader_does_not_wait_for_replicas_of_an_older_step() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::without_disk_replicas(&NODES);
+    let job = start_changed(&world, &NODES, "copies", |config| {
+        (config.disk_every, config.peer_wait) = (1000, Duration::from_secs(3600));
+    });
+    assert_eq!(resume(&job), 0);
+    train(&job, 1..=2, Level::Peer);
+    settle();
+    world.restart("a", |machine| {
+        let dirs = |dir: PathBuf| dir.read_dir().into_iter().flatten().map(|it| it.unwrap().path());
+        let steps =
+            dirs(machine.ram.path().into()).flat_map(|run| dirs(run.join(format!("{:020}", 2))));
+        let manifest = steps.map(|dir| dir.join("rank-000000.json")).find(|file| file.exists());
+        std::fs::remove_file(manifest.unwrap()).unwrap();
+    });
+    settle();
+    train(&job, 3..=5, Level::Peer);
 }
