@@ -172,10 +172,14 @@ def test_stopped_loop_saves_its_real_step_in_any_order_of_calls(run, saving, che
         assert "stopped at step" not in caplog.text, calls
 
 
-@pytest.mark.parametrize("stride", [1, 5])
 @pytest.mark.parametrize(
-    ("body", "left"),
-    [("train step check", 1), ("check train step", 2), ("train step rare_check", 2)],
+    ("body", "left", "stride"),
+    [
+        ("train step check", 1, 5),
+        *itertools.product(
+            ["train step check", "check train step", "train step rare_check"], [2], [1, 5]
+        ),
+    ],
 )
 def test_final_save_after_a_stop_does_not_skip_the_remaining_steps(run, body, left, stride, caplog):
     for _start in range(2):
@@ -185,6 +189,14 @@ def test_final_save_after_a_stop_does_not_skip_the_remaining_steps(run, body, le
             assert ckpt.save(step + left * stride, {"step": step}).step == step
         assert tierkeep.latest_step(run) == step
         assert f"training has stopped at step {step}," in caplog.text
+
+
+def test_stopped_loop_may_save_a_changed_state_as_the_next_step(run, caplog):
+    with tierkeep.Checkpointer(run, every=1) as ckpt:
+        step = stopped_loop(ckpt, "train step check", 1, signalled_in=6)
+        ckpt.save(step + 1, {"averaged": True})
+    assert tierkeep.load(run, step + 1) == {"averaged": True}
+    assert f"seems to have stopped at step {step}," in caplog.text
 
 
 @pytest.mark.parametrize("signalled_in", [2, 4, 6])

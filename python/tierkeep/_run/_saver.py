@@ -221,7 +221,8 @@ class Saver:
         reached = self._rounds.reached(self.saves.resumed_step, newest)
         if reached is None or operator.index(step) <= reached:
             return None
-        if self._rounds.stride and last is not None and last.step == newest:
+        # A step is stored once, so the next number is the place for a changed state, such as EMA.
+        if self._rounds.stride and last is not None and last.step == newest and step > newest + 1:
             logger.warning(
                 "training has stopped at step %d, so its state is not saved as step %d: the next "
                 "start would skip the steps in between. Put the final save into the loop's `else`",
