@@ -24,13 +24,18 @@ impl Reader {
         Ok(attempts.newest_first().find_map(|it| best_of(&attempts, &it).cloned()))
     }
 
-    /// Whether the job that saved `key` had a bucket, which this reader of its folder does not see.
+    /// The last attempt on the way to `key` that had a bucket, if this reader only sees the run's folder.
     #[doc(hidden)]
-    pub fn lacks_bucket(&self, key: &CheckpointKey) -> Result<bool> {
+    pub fn attempt_with_unseen_bucket(&self, key: &CheckpointKey) -> Result<Option<u32>> {
+        if self.home().kind() == TierKind::Object {
+            return Ok(None);
+        }
         let attempts = self.attempts()?;
-        let start = attempts.find(&key.attempt).and_then(|it| attempts.start_info(&it.attempt));
-        let had_bucket = start.is_some_and(|start| start.bucket_keeps.is_some());
-        Ok(had_bucket && self.home().kind() != TierKind::Object)
+        let Some(own) = attempts.find(&key.attempt).map(|it| it.attempt) else { return Ok(None) };
+        let found = std::iter::once(own)
+            .chain(attempts.ancestors(&own).map(|parent| parent.attempt))
+            .find(|it| attempts.start_info(it).is_some_and(|start| start.bucket_keeps.is_some()));
+        Ok(found.map(|attempt| attempt.number))
     }
 
     /// The best step by the recorded `keep_best`, and the metric's name, if they can be read.

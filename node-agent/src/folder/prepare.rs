@@ -235,11 +235,8 @@ impl Watcher<'_> {
             let step = self.newest.as_ref().map(|it| (it.number, &*it.name));
             let start = starts[group.rank].as_deref();
             let store = &self.rank.store;
-            let current =
-                key.iter().try_for_each(|key| store.drop_outdated(key, self.rank.attempt()));
-            if let Err(e) =
-                current.and_then(|()| others::restore(store, &self.folder.path, step, start))
-            {
+            store.resume_from(key.as_ref(), self.rank.attempt());
+            if let Err(e) = others::restore(store, &self.folder.path, step, start) {
                 *has_all_files = false;
                 error(format_args!(
                     "files beside the steps are NOT restored: {}. The next start tries again",

@@ -1,5 +1,6 @@
 """A run that is copied, or gets a bucket, continues as if it had stayed where it was."""
 
+import contextlib
 import random
 import shutil
 import subprocess
@@ -97,6 +98,36 @@ def test_a_start_without_the_bucket_gets_no_outdated_file(
     assert "best.npy" not in train_in_folder(run, out, 3, {"final.npy": "3"})
     left = train_in_folder(bucket, out, 4, {}, *flags)
     assert (left["best.npy"], left["final.npy"]) == ("2", "3")
+
+
+@contextlib.contextmanager
+def unreadable(folder):
+    hidden = folder.rename(folder.parents[1] / "hidden")
+    folder.symlink_to(folder)  # Permissions would not stop root.
+    yield
+    folder.unlink()
+    hidden.rename(folder)
+
+
+@pytest.mark.parametrize("recovers_in_time", [False, True])
+def test_a_disk_error_brings_no_outdated_file_back(run, bucket, tmp_path, recovers_in_time):
+    out = tmp_path / "out"
+    train_in_folder(run, out, 1, {"best.npy": "1"})
+    with unreadable(run / "_files"):
+        flags = (bucket, "--folder", out, "--disk", run.parent, *DONE)
+        assert "they are NOT restored" in command("run", *flags, "--", "false", code=1)
+    shutil.rmtree(out)
+    train_in_folder(bucket, out, 2, {"best.npy": "2"}, "--disk", run.parent)
+    with contextlib.ExitStack() as fault:
+        fault.enter_context(unreadable(run / "_files"))
+        (job,) = start(run, [out], *DONE, resumes="step-2")
+        if recovers_in_time:
+            fault.close()
+            write(out, {"final.npy": "3"})
+        write(out, step(3))
+        end(job)
+    shutil.rmtree(out)
+    assert "best.npy" not in train_in_folder(run, out, 4, {})
 
 
 def test_a_damaged_other_file_is_reported_and_costs_no_other(run, bucket, tmp_path):

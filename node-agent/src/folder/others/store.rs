@@ -7,7 +7,7 @@
 //! - All bytes are checked against their name when they are read.
 //! - Each step that the tier has, or may still get, keeps its snapshot. Only the newest attempt deletes.
 //! - A run that gets a bucket continues from the snapshot on its disk. That one never counts for a step
-//!   that was saved with the bucket.
+//!   that was saved with the bucket, nor for a later one.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
@@ -85,6 +85,8 @@ pub(in crate::folder) struct Store {
     dir: String,
     /// Beside a job's bucket: the store that the run has used without one.
     on_disk: Option<Box<Store>>,
+    /// The job's checkpoint and attempt, until the snapshots that are outdated for it have been dropped.
+    resumed: Mutex<Option<(CheckpointKey, u32)>>,
     /// Since when requests have had no answer.
     silent_since: Mutex<Option<Duration>>,
 }
@@ -124,15 +126,14 @@ impl Store {
 
     /// The store of each node that has one, with the node's number.
     pub(super) fn all(run: &Reader) -> Result<Vec<(usize, Self)>> {
-        let has_files = matches!(run.home().kind(), TierKind::Disk | TierKind::Object);
-        let nodes = if has_files { run.home().list(FILES)? } else { Vec::new() };
-        let nodes = nodes.iter().filter_map(|node| node.name.parse().ok());
+        let nodes = Self::of_run(run, 0).list(FILES)?.filter_map(|node| node.parse().ok());
         Ok(nodes.map(|node| (node, Self::of_run(run, node))).collect())
     }
 
     pub(super) fn of_run(run: &Reader, node: usize) -> Self {
         let home = run.tiers().iter().position(|tier| std::ptr::addr_eq(*tier, run.home()));
-        Self::new(run.clone(), home, node)
+        let has_files = matches!(run.home().kind(), TierKind::Disk | TierKind::Object);
+        Self::new(run.clone(), home.filter(|_| has_files), node)
     }
 
     fn new(run: Reader, tier: Option<usize>, node: usize) -> Self {
@@ -141,6 +142,7 @@ impl Store {
             tier,
             dir: format!("{FILES}/{node}"),
             on_disk: None,
+            resumed: Mutex::default(),
             silent_since: Mutex::default(),
         }
     }
@@ -201,11 +203,17 @@ impl Store {
 
     /// The snapshot that goes with `step`.
     pub(super) fn snapshot(&self, step: u64) -> Result<Option<Snapshot>> {
-        // A broken disk must not keep files from the bucket.
-        if let Some(disk) = self.on_disk.as_ref().filter(|_| self.exists())
-            && let Ok(Some((name, bytes))) = disk.find(step)
-        {
-            self.adopt(disk, &name, decode(&bytes)?, step)?;
+        self.drop_outdated()?;
+        if let Some(disk) = self.on_disk.as_ref().filter(|_| self.exists()) {
+            match disk.find(step) {
+                Ok(Some((name, bytes))) => self.adopt(disk, &name, decode(&bytes)?, step)?,
+                Ok(None) => {}
+                // A broken disk must not keep files from the bucket.
+                Err(e) => warn(format_args!(
+                    "if this run has saved files without a bucket, they are NOT restored: {}",
+                    e.why()
+                )),
+            }
         }
         self.find(step)?.map(|(_, bytes)| decode(&bytes)).transpose()
     }
@@ -263,26 +271,36 @@ impl Store {
 
     /// Whether the files of `key` are in a bucket that `run` does not see, so that its own are outdated.
     pub(super) fn are_elsewhere(run: &Reader, key: &CheckpointKey) -> Result<bool> {
-        if !run.lacks_bucket(key)? {
-            return Ok(false);
+        let Some(attempt) = run.attempt_with_unseen_bucket(key)? else { return Ok(false) };
+        if (attempt + 1..=key.attempt.number).contains(&Self::of_run(run, 0).last_reset()?) {
+            return Ok(false); // They have been dropped.
         }
         for (_, store) in Self::all(run)? {
-            if store.was_used_since(key.attempt.number)? {
+            if store.was_used_since(attempt)? {
                 return Ok(false); // This folder is a copy of the bucket.
             }
         }
         warn(
-            "the best model and other files beside the steps are in the run's bucket: give its URL as RUN",
+            "a best model or other files beside the steps would be in the run's bucket: give its URL as RUN",
         );
         Ok(true)
     }
 
     /// Called before `attempt` resumes from `key`, which may have been saved with a bucket that it lacks.
-    pub(in crate::folder) fn drop_outdated(&self, key: &CheckpointKey, attempt: u32) -> Result<()> {
-        let is_disk = self.tier.is_some_and(|tier| self.run.tiers()[tier].kind() == TierKind::Disk);
-        if is_disk && Self::are_elsewhere(&self.run, key).unwrap_or(false) {
-            self.request(|tier| record_reset(tier, attempt))?;
+    pub(in crate::folder) fn resume_from(&self, key: Option<&CheckpointKey>, attempt: u32) {
+        *self.resumed.lock().unwrap_or_else(PoisonError::into_inner) =
+            key.map(|key| (key.clone(), attempt));
+    }
+
+    fn drop_outdated(&self) -> Result<()> {
+        let mut resumed = self.resumed.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((key, attempt)) = &*resumed
+            && self.tier.is_some_and(|tier| self.run.tiers()[tier].kind() == TierKind::Disk)
+            && Self::are_elsewhere(&self.run, key)?
+        {
+            self.request(|tier| record_reset(tier, *attempt))?;
         }
+        *resumed = None;
         Ok(())
     }
 
