@@ -132,6 +132,8 @@ class Keeper:
             logger.warning("%s", trouble)
         if not self.accelerator._models and self.ckpt.latest_step() is None:
             raise InvalidError("nothing is prepared: call accelerator.prepare(...) first")
+        for loader in self.accelerator._dataloaders:
+            _drop_unseeded_order(loader)
         held = self._all()
         found = driver(self.ckpt).find(
             step, attempt, rollback=flag(rollback), accept_older=flag(accept_older)
@@ -265,6 +267,15 @@ class _Loader:
             # the script's `for` loop, this would change the restored random numbers.
             loader.base_dataloader.state_dict()
             loader.dl_state_dict = state["place"]
+
+
+def _drop_unseeded_order(loader: Any) -> None:
+    """`prepare` starts a stateful loader's workers before it puts the seeded sampler in. They would
+    read the first epoch in an order that no resume can find again.
+    """
+    is_unused = getattr(loader, "_initial_iter_for_state_dict", False)
+    if is_unused and loader.num_workers and hasattr(Order(loader).sampler, "initial_seed"):
+        loader.load_state_dict({})
 
 
 def _without_place(loaders: list[Any]) -> Iterable[str]:

@@ -67,7 +67,7 @@ def rows() -> torch.utils.data.TensorDataset:
     return torch.utils.data.TensorDataset(numbers)
 
 
-def train(run: Path, seed: int, stop: int) -> tuple[int, dict[int, float], Any]:
+def train(run: Path, seed: int, stop: int, **loading: Any) -> tuple[int, dict[int, float], Any]:
     """A training that leaves after step `stop`, if it gets there: where it began, its losses, and
     a fingerprint of all that it has at the end.
     """
@@ -76,7 +76,7 @@ def train(run: Path, seed: int, stop: int) -> tuple[int, dict[int, float], Any]:
     net = nn.Sequential(nn.Linear(6, 6), nn.Dropout(0.2), nn.BatchNorm1d(6), nn.Linear(6, 6))
     optimizer = torch.optim.AdamW(net.parameters(), lr=1e-2)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS * EPOCHS)
-    loader = torch.utils.data.DataLoader(rows(), batch_size=BATCH, shuffle=True)
+    loader = torch.utils.data.DataLoader(rows(), batch_size=BATCH, shuffle=True, **loading)
     net, optimizer, scheduler, loader = alone_again.prepare(net, optimizer, scheduler, loader)
     average, losses = Average(), {}
     alone_again.register_for_checkpointing(average)
@@ -104,11 +104,16 @@ def train(run: Path, seed: int, stop: int) -> tuple[int, dict[int, float], Any]:
 
 
 @pytest.mark.parametrize("stop", [2, STEPS, STEPS + 3], ids=["first", "end of", "second"])
-def test_run_resumes_mid_epoch_bit_for_bit(run: Path, tmp_path: Path, stop: int) -> None:
-    _, losses, baseline = train(tmp_path / "whole", 0, 0)
-    assert train(run, 0, stop)[0] == 0
+@pytest.mark.parametrize(
+    "loading", [{}, {"num_workers": 1}, {"num_workers": 2, "persistent_workers": True}], ids=len
+)
+def test_run_resumes_mid_epoch_bit_for_bit(
+    run: Path, tmp_path: Path, stop: int, loading: Any
+) -> None:
+    _, losses, baseline = train(tmp_path / "whole", 0, 0, **loading)
+    assert train(run, 0, stop, **loading)[0] == 0
     # What another seed draws, weights and the order of the rows too, gives way to what was saved.
-    begin, after, again = train(run, 1, 0)
+    begin, after, again = train(run, 1, 0, **loading)
     assert begin == stop
     assert after == {step: loss for step, loss in losses.items() if step > stop}
     assert again == baseline

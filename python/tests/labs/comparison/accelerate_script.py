@@ -139,6 +139,8 @@ def _with_files(job: Job, probe: Probe) -> None:
             (out / f"step_{step}/DONE").touch()
             probe.record("written", step)
 
+    if probe.options.workers and probe.options.shuffle:
+        job.loader.load_state_dict({})  # Or Accelerate would ignore the seed in the first epoch.
     out = Path(probe.out)
     if steps := [int(path.name.removeprefix("step_")) for path in out.glob("step_*")]:
         job.accelerator.load_state(out / f"step_{max(steps)}")
