@@ -144,7 +144,7 @@ def _arguments(probe: Probe) -> transformers.TrainingArguments:
     on_plateau = options.scheduler == "plateau"
     return transformers.TrainingArguments(
         probe.out,
-        seed=probe.seed,
+        seed=probe.seed % 2**32,  # numpy takes no more.
         num_train_epochs=EPOCHS,
         max_steps=options.max_steps or (9 if options.stream else -1),
         per_device_train_batch_size=BATCH,

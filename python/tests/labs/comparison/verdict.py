@@ -15,7 +15,10 @@ from comparison.starts import UNDISTURBED, Node, Start, new_node
 logger = logging.getLogger("comparison")
 
 #: Warnings that report an interruption, not a mistake of the script.
-_NOTICES = re.compile("a signal has stopped training|exiting with 143|this run has stopped early")
+_NOTICES = re.compile(
+    "a signal has stopped training|exiting with 143|this run has stopped early"
+    "|the planned interruption"
+)
 _HALF_WRITTEN = re.compile("is NOT saved: it has no|^moved .* because it has no")
 
 
@@ -33,7 +36,7 @@ def compare(plan: Plan) -> Verdict:
     with new_node(plan) as node:
         starts = _run(node, interruptions_of(plan.seed, points))
         if failures := list(_wrong_exits(plan, starts)):
-            return Verdict(failures)
+            return Verdict([] if _fails_by_itself(plan, starts, failures) else failures)
         if plan.way == "folder":
             failures += _lost_files(node, starts[-1])
         elif hooks := undisturbed.all("end hook"):
@@ -57,6 +60,9 @@ def compare(plan: Plan) -> Verdict:
         warnings = [text for text in warnings if "follows last.ckpt, which is older" not in text]
     if any(_may_lose_steps(plan, start) for start in starts):
         warnings = [text for text in warnings if "but no tier has it now" not in text]
+    resumes = collections.Counter(step for start in starts for step in start.all("step")[:1])
+    for step in (step for step, count in resumes.items() if count > 3):
+        warnings = [text for text in warnings if f"in a row resumed from step {step} " not in text]
     if not undisturbed.all("written"):  # It stops early, before its first checkpoint.
         warnings = [text for text in warnings if "found no new step" not in text]
     failures += [f"warning: {text}" for text in warnings if not _NOTICES.search(text)]
@@ -104,6 +110,13 @@ def _without_tierkeep(plan: Plan, interruptions: Iterable[Interruption]) -> list
     logger.info("without tierkeep:")
     with new_node(plan._replace(way="plain")) as node:
         return _run(node, interruptions)
+
+
+def _fails_by_itself(plan: Plan, starts: list[Start], failures: list[str]) -> bool:
+    """Whether the framework cannot resume from its own files, with the same error."""
+    if plan.way != "folder":
+        return False
+    return set(failures) <= set(_wrong_exits(plan, _without_tierkeep(plan, _same_points(starts))))
 
 
 def _same_resumes(starts: list[Start]) -> Iterator[Interruption]:
