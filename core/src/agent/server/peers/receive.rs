@@ -11,6 +11,7 @@ use crate::{
     },
     catalog::attempt,
     cluster::{key_of, parity, replica::OfferResult, replica_owner::ReplicaOwner},
+    config::redundancy::Redundancy,
     error::{Error, Result},
     format::{manifest::decode, paths::CheckpointKey},
     ids::Rank,
@@ -176,10 +177,13 @@ pub(super) fn room_for(run: LocalRun<'_>) -> Result<u64> {
         let storage = &hosted.session.storage;
         let size = storage.pool.bytes().checked_div(storage.pool.inodes().len() as u64)?;
         let is_other = hosted.trainer().is_some() && storage.config.ram_dir() != ram_dir;
-        is_other.then(|| {
-            size * (storage.config.slots + storage.config.replica_slots() * storage.replicas())
-                as u64
-        })
+        let held = match storage.config.redundancy {
+            Redundancy::Copies => {
+                size * (storage.config.replica_slots() * storage.replicas()) as u64
+            }
+            Redundancy::Xor { nodes } => size * 2 / u64::from(nodes.max(2) - 1),
+        };
+        is_other.then_some(size * storage.config.slots as u64 + held)
     };
     let others = run.node.hosted_ranks().iter().filter_map(needs).sum();
     let budget = run.node.budget(run.location, false)?;
