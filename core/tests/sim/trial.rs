@@ -33,7 +33,7 @@ const REPAIR_WITHIN: Duration = Duration::from_secs(30);
 const FREE_WITHIN: Duration = Duration::from_secs(60);
 
 /// These seeds have found faults that no other test covers, with `accept_older=False`.
-pub const REPLAYED: &[u64] = &[661, 715, 1439, 1504, 1902];
+pub const REPLAYED: &[u64] = &[661, 715, 1439, 1504, 1902, 16_279_750, 16_279_851];
 
 pub struct Trial {
     pub dice: Dice,

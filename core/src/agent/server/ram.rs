@@ -350,7 +350,8 @@ impl RamManager {
             }
             shortage = retry()?;
         }
-        Some(left)
+        left.is_pending |= has_ending_rank(&replicas.node, &shortage);
+        retry().map(|_| left) // One may have ended since the last try.
     }
 
     /// What each run holds that counts for `shortage`. Leaves out runs that do not answer in time.
@@ -431,6 +432,15 @@ impl RamManager {
         let is_unchanged = runs.get(&memory.key).is_some_and(|run| run.active == memory.active);
         is_unchanged.then(|| change(&mut runs))
     }
+}
+
+/// Whether another thread is ending a rank without a trainer. Its slots cannot be evicted meanwhile.
+fn has_ending_rank(node: &NodeState, shortage: &Shortage) -> bool {
+    node.rank_entries().iter().any(|(_, entry)| {
+        let gone = entry.seen().filter(|hosted| hosted.trainer().is_none());
+        gone.is_some_and(|hosted| shortage.counts(&hosted.session.storage.config.ram_dir()))
+            && entry.try_lock().is_none()
+    })
 }
 
 fn key_of(location: &RunLocation) -> RunKey {
