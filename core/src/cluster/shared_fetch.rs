@@ -30,7 +30,8 @@ const CHILDREN: usize = 4;
 /// The run's RAM directory, and a name for the shard.
 type FetchKey = (String, String);
 
-static RUNNING: Mutex<BTreeMap<FetchKey, Weak<SharedFetch>>> = Mutex::new(BTreeMap::new());
+/// By process id too, because a fetch has an open file, and simulated processes share their memory.
+static RUNNING: Mutex<BTreeMap<(u32, FetchKey), Weak<SharedFetch>>> = Mutex::new(BTreeMap::new());
 /// The nodes that have asked for a parent, in that order.
 static TREES: LazyLock<Mutex<Recent<FetchKey, Vec<String>, 64>>> = LazyLock::new(Mutex::default);
 
@@ -47,7 +48,7 @@ impl SharedFetch {
     pub(crate) fn join(ram_dir: String, name: &str) -> Arc<Self> {
         let mut running = locked(&RUNNING);
         running.retain(|_, fetch| fetch.strong_count() > 0);
-        let entry = running.entry((ram_dir, name.into())).or_default();
+        let entry = running.entry((std::process::id(), (ram_dir, name.into()))).or_default();
         let fetch = entry.upgrade().unwrap_or_default();
         *entry = Arc::downgrade(&fetch);
         fetch
@@ -83,7 +84,8 @@ pub(crate) fn answer_parent(ram_dir: &Path, from: &str, request: &str) -> Option
 
 /// Answers [`ask_progress`].
 pub(crate) fn answer_progress(ram_dir: &Path, request: &str) -> Option<String> {
-    let fetch = locked(&RUNNING).get(&key_in(ram_dir, request)).and_then(Weak::upgrade);
+    let key = (std::process::id(), key_in(ram_dir, request));
+    let fetch = locked(&RUNNING).get(&key).and_then(Weak::upgrade);
     fetch.map(|fetch| fetch.progress.load(Ordering::Relaxed).to_string())
 }
 

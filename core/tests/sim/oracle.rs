@@ -316,7 +316,7 @@ impl Oracle {
         }
         let known = self.steps.iter().rposition(|step| step.is_witnessed(away));
         if let Some(known) = known.filter(|known| !history.contains(known)) {
-            let falls_back = !self.is_strict && self.has_warned;
+            let falls_back = (!self.is_strict || permission != Permission::None) && self.has_warned;
             let was_on_disk = self.steps.iter().any(|step| !step.disk.witnesses.is_subset(away));
             let is_allowed = match step {
                 Some(step)

@@ -349,6 +349,10 @@ impl Run {
             // That is so by the settings.
             let is_due = |event: &Event| match &*event.kind {
                 "no_disk_replicas" => self.setup.replicas == 0,
+                // An agent that has just started takes a moment to find the others.
+                "waiting" => {
+                    event.severity == Severity::Info && event.text.ends_with("discovered yet")
+                }
                 kind => kind == "replicas_in_same_domain" && self.setup.is_ram_tight,
             };
             for event in events.into_iter().filter(|event| !is_due(event)) {
