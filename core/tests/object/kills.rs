@@ -100,6 +100,8 @@ struct Run {
     /// What the next start resumes from, and whether only the bucket has it.
     newest: u64,
     elsewhere: bool,
+    /// Steps up to this one may lack shards: their start did not keep them, or has lost its RAM.
+    last_unkept: u64,
 }
 
 impl Run {
@@ -122,6 +124,7 @@ impl Run {
             promised,
             newest,
             elsewhere,
+            last_unkept: 0,
         }
     }
 
@@ -161,6 +164,10 @@ impl Run {
         reports.strange.retain(|logged| !is_no_progress_from(logged, newest));
         // An earlier trial may have lost the only tiers that had a step.
         reports.strange.retain(|logged| newest > 0 || !logged.contains("no_checkpoint_left"));
+        for step in 1..=self.last_unkept.min(newest.saturating_sub(1)) {
+            let text = format!("step {step}, rank ");
+            reports.strange.retain(|it| !(it.contains(&text) && it.contains("no tier has a good")));
+        }
         assert!(
             reports.strange.is_empty(),
             "a kill does not explain these events: {:#?}",
@@ -183,6 +190,9 @@ impl Run {
         }
         self.elsewhere = trial.lost == Lost::RamAndDisk;
         self.newest = checks::resumes_from(&self.places, &self.bucket, &self.model);
+        if trial.lost != Lost::Nothing || trial.settings.object_keep_every.is_none() {
+            self.last_unkept = self.newest;
+        }
         let count = |operation| self.watch.count(operation);
         sum.sealed_in_bucket += count(Operation::Seal);
         sum.reported += reports.object.len();

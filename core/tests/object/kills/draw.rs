@@ -45,7 +45,7 @@ pub(super) struct Settings {
     object_every: u64,
     keep_last: u64,
     pub(super) object_keep_last: u64,
-    object_keep_every: Option<u64>,
+    pub(super) object_keep_every: Option<u64>,
     requests: u64,
     /// A rank waits for each step to be in the bucket; else saves run ahead of it.
     lockstep: bool,
