@@ -40,7 +40,7 @@ first.train(resume_from_checkpoint=keeper.newest(first))
 dist.barrier()
 if rank == 0:
     exported(here / "ddp", "--state", "--step=3", name="checkpoint-3")
-    exported(here / "full", "--state", name="dcp")
+    export(here / "full", "dcp/", "--state").check_returncode()  # Outside this process group.
 dist.barrier()
 zeros = {name: t * 0 for name, t in fully_shard(mixtral(), mesh=mesh).state_dict().items()}
 dcp.load({"model": zeros}, checkpoint_id="dcp")
