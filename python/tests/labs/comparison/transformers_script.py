@@ -205,7 +205,9 @@ def train(probe: Probe) -> None:
         keeper = CheckpointCallback(
             probe.run, every=options.every, trainable_only=options.trainable_only
         )
-        trainer.train(resume_from_checkpoint=keeper.newest(trainer))
+        if (path := keeper.newest(trainer)) and path.startswith(probe.out):
+            probe.record("own checkpoint", path)
+        trainer.train(resume_from_checkpoint=path)
     elif probe.way == "run":
         trainer.train()
     else:

@@ -70,7 +70,9 @@ def compare(plan: Plan) -> Verdict:
     expected, found = _results([undisturbed]), _results(starts)
     wrong = _differences(expected, found)
     is_exact = not wrong
-    if plan.way == "folder":
+    # A newer checkpoint of the Trainer itself may cost logged values, but not the model.
+    took_own = any(start.all("own checkpoint") for start in starts)
+    if plan.way == "folder" or (took_own and not any(name.endswith("model") for name in wrong)):
         # The same interruptions give other resumes if a step was half-written, or was lost.
         for interruptions in (_same_resumes(starts), _same_points(starts)):
             if wrong:
