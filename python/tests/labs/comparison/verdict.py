@@ -61,7 +61,8 @@ def compare(plan: Plan) -> Verdict:
     if any(_may_lose_steps(plan, start) for start in starts):
         warnings = [text for text in warnings if "but no tier has it now" not in text]
     resumes = collections.Counter(step for start in starts for step in start.all("step")[:1])
-    for step in (step for step, count in resumes.items() if count > 3):
+    without_steps = len(starts) - resumes.total()
+    for step in (step for step, count in resumes.items() if count + without_steps > 3):
         warnings = [text for text in warnings if f"in a row resumed from step {step} " not in text]
     if not undisturbed.all("written"):  # It stops early, before its first checkpoint.
         warnings = [text for text in warnings if "found no new step" not in text]
