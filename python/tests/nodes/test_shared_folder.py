@@ -24,7 +24,11 @@ CHANGES = {
         'torch.distributed.init_process_group("gloo")\n'
         "torch.manual_seed(torch.distributed.get_rank())\n"
     ),
-    "optimizer = ": "model = torch.nn.parallel.DistributedDataParallel(model)\noptimizer = ",
+    # Without this option, DDP sums in another order in the first step of a start.
+    "optimizer = ": (
+        "model = torch.nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)\n"
+        "optimizer = "
+    ),
     "5_001": "601",
     "% 1000": "% 200",
 }
