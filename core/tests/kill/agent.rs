@@ -46,6 +46,7 @@ impl Agents {
             random,
             killed: self.killed.clone(),
             child: None,
+            begun: Instant::now(),
             dies: Instant::now(),
         };
         agent.start();
@@ -65,6 +66,7 @@ pub struct Agent {
     random: Random,
     killed: Arc<AtomicU64>,
     child: Option<Child>,
+    begun: Instant,
     dies: Instant,
 }
 
@@ -77,7 +79,9 @@ impl Agent {
             .stdout(Stdio::null())
             .spawn();
         self.child = Some(child.expect("spawn"));
-        self.dies = Instant::now() + Duration::from_millis(5 + self.random.below(300));
+        // On a busy machine, every agent could die before it has served, and no rank could close.
+        let extra = self.begun.elapsed().saturating_sub(Duration::from_secs(3));
+        self.dies = Instant::now() + extra + Duration::from_millis(5 + self.random.below(300));
     }
 
     /// Its hour may have come: then another takes its place, at once or a little later.
