@@ -114,8 +114,8 @@ impl Refusal {
                          resume from it abandons {at_stake}"
                     ),
                     None => format!(
-                        "{who}{again}. No older checkpoint can be restored, so accept_older=True does not \
-                         help. If {at_stake} is lost for good, {start_over}"
+                        "{who}{again}. No older checkpoint can be restored. If {at_stake} is lost for good, \
+                         {start_over}"
                     ),
                 };
                 let error = match (has_waited, risk.may_appear) {

@@ -193,6 +193,10 @@ fn every_small_history_follows_the_resume_rules() {
         let best = world.restorable().into_iter().max();
         assert!(plans.iter().flatten().all(|plan| plan.parent() == best.map(parent)), "{world:?}");
         assert!(plans[2].is_some() || best.is_none(), "the variable does not help: {world:?}");
+        if let Verdict::Refuse(why) = world.verdict(&mut facts, Fallback::Never, Waited::Long) {
+            let text = why.into_error("run", Default::default()).chain();
+            assert!(plans[2].is_none() || !text.contains("accept_older=True does not"), "{text}");
+        }
 
         let is_current = |it: &Saved| it.0 == 2 || world.resumed.is_none_or(|step| it.1 <= step);
         let lost = Vec::from_iter(
