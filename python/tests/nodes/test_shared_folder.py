@@ -24,11 +24,7 @@ CHANGES = {
         'torch.distributed.init_process_group("gloo")\n'
         "torch.manual_seed(torch.distributed.get_rank())\n"
     ),
-    # Without this option, DDP sums in another order in the first step of a start.
-    "optimizer = ": (
-        "model = torch.nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)\n"
-        "optimizer = "
-    ),
+    "optimizer = ": "model = torch.nn.parallel.DistributedDataParallel(model)\noptimizer = ",
     "5_001": "601",
     "% 1000": "% 200",
 }
@@ -42,13 +38,15 @@ PAUSE = """\
 """
 
 
-def training_script() -> str:
+def training_script(ranks: int) -> str:
     page = re.search(r"^```python\n(.*?)^```", README.read_text(), re.M | re.S)
     assert page
     script = page[1]
     for old, new in CHANGES.items():
         assert script.count(old) == 1, old
         script = script.replace(old, new)
+    if ranks > 2:  # Without this option, DDP sums in another order in the first step of a start.
+        script = script.replace("Parallel(model)", "Parallel(model, find_unused_parameters=True)")
     return f"import os, signal\n{script}{PAUSE}torch.distributed.destroy_process_group()\n"
 
 
@@ -86,7 +84,7 @@ def train(
     With `pause_at`, kills all processes of the nodes after that step.
     """
     script = nodes[0].lab.root / "train.py"
-    script.write_text(training_script() if framework == "torch" else JAX + PAUSE)
+    script.write_text(training_script(len(nodes)) if framework == "torch" else JAX + PAUSE)
     env = {name: value for name, value in os.environ.items() if not name.startswith("TIERKEEP_")}
     env |= {
         "HOME": str(script.parent),
