@@ -46,7 +46,7 @@ fn job_resumes_from_an_acknowledged_step_under_random_faults() {
 #[test]
 fn requeued_job_follows_the_resume_policy() {
     seeds::check(3, usize::MAX, requeue::run);
-    seeds::replay(&[98, 198, 348, 350, 389, 244, 1379], requeue::run);
+    seeds::replay(&[98, 198, 348, 350, 389, 244, 1379, 16_280_264], requeue::run);
 }
 
 #[test]

@@ -319,10 +319,11 @@ impl<'a> Decision<'a> {
             .into());
         }
         self.plan.takes_newest &= !is_accepted;
-        // The risk explains missing shards better.
-        self.plan
-            .skipped
-            .retain(|it| !matches!(it, Skipped::Broken(step) if step.only_lacks_shards));
+        // A risk that names its step explains missing shards better.
+        if risk.key.is_some() {
+            let skipped = &mut self.plan.skipped;
+            skipped.retain(|it| !matches!(it, Skipped::Broken(step) if step.only_lacks_shards));
+        }
         let outcome =
             older.map_or("starts at step 0".into(), |older| format!("resumes from {older}"));
         Ok(format!("{} and {outcome}. Missing: {}", risk.at_stake(), risk.who))
