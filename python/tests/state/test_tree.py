@@ -10,7 +10,7 @@ import math
 import struct
 import sys
 import types
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import Any, NamedTuple
 
 import numpy
@@ -310,7 +310,7 @@ UNSTORABLE: dict[str, tuple[Any, str]] = {
     "a cycle": (cycle(), "contains itself"),
     "too deep": (nested(60), "deeper than 40"),
     "a tensor in a key": ({(torch.zeros(1),): 1}, "key"),
-    "a pure path": (type(Path("x")).__mro__[2]("x"), "pathlib.Path"),
+    "a pure path": (PurePath("x"), "pathlib.Path"),
 }
 
 
