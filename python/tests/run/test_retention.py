@@ -210,6 +210,24 @@ def test_start_uploads_an_old_kept_step_behind_many_that_the_bucket_has(tmp_path
     assert list(first.glob("*/CHECKPOINT.json"))
 
 
+@pytest.mark.parametrize("lacks", ["CHECKPOINT.json", "*.json"])
+def test_start_finishes_the_interrupted_uploads_of_old_kept_steps(tmp_path, lacks):
+    url, state = f"file://{tmp_path}/bucket/gpt", {"w": np.zeros(4)}
+    options = {"disk": tmp_path / "disk", "keep_every": 1, "object_keep_every": 3, **BEST}
+    with tierkeep.Checkpointer(url, **options) as ckpt:
+        for step in range(1, 19):
+            ckpt.save(step, state, metrics={"val loss": step}).wait("object")
+            if step == 4:
+                ckpt.pin(4)
+    best_multiple_and_pinned = [tmp_path / f"bucket/gpt/{step:020}" for step in (1, 3, 4)]
+    for folder in best_multiple_and_pinned:
+        assert [file.unlink() for file in list(folder.glob(f"*/{lacks}"))]
+    with tierkeep.Checkpointer(url, **options) as ckpt:
+        ckpt.restore(state)
+        ckpt.save(19, state).wait("object")
+    assert [len(list(it.glob("*/CHECKPOINT.json"))) for it in best_multiple_and_pinned] == [1, 1, 1]
+
+
 def test_nan_weights_give_one_warning_whose_rollback_advice_works(run, caplog):
     with tierkeep.Checkpointer(run, disk_every=10) as ckpt:
         for step in range(1, 41):

@@ -4,7 +4,9 @@
 
 use super::{BucketLane, queue::WAITING_MAX};
 use crate::{
-    catalog::{attempt::Attempts, commit::TierListing, notes, retention::pins},
+    catalog::{
+        attempt::Attempts, commit::TierListing, notes, retention::pins, survey::CheckpointListing,
+    },
     error::Result,
     format::paths::CheckpointKey,
     ids::Rank,
@@ -26,6 +28,16 @@ impl BucketLane {
         locked(&self.state).missed.iter().map(|step| self.context.key_of(*step)).collect()
     }
 
+    /// The multiples of `object_keep_every` that an earlier start began to upload, and that the disk has.
+    pub(super) fn left_unfinished(&self, found: &[CheckpointListing]) -> Vec<CheckpointKey> {
+        let is_on_disk = |key: &&CheckpointKey| {
+            TierListing::of(&*self.context.disk, key).is_ok_and(|it| it.sealed && !it.deleted)
+        };
+        let begun = found.iter().filter(|it| !it.sealed() && !it.deleted()).map(|it| &it.key);
+        let kept = begun.filter(|key| self.settings.keeps(key.step.0) && !self.context.is_own(key));
+        kept.filter(is_on_disk).cloned().collect()
+    }
+
     /// Forgets the missed steps that the bucket has by now, or that are no longer kept.
     pub(super) fn forget_missed(&self) {
         let missed = locked(&self.state).missed.clone();
@@ -39,14 +51,18 @@ impl BucketLane {
         }
     }
 
-    /// For the leader: uploads the missed and the pinned steps for which `is_lacking` is true.
-    pub(super) fn send_missed(&self, is_lacking: impl Fn(&CheckpointKey) -> bool) -> Result<()> {
+    /// For the leader: uploads `earlier`, the missed and the pinned steps for which `is_lacking` is true.
+    pub(super) fn send_missed(
+        &self,
+        earlier: Vec<CheckpointKey>,
+        is_lacking: impl Fn(&CheckpointKey) -> bool,
+    ) -> Result<()> {
         let disk = &*self.context.disk;
         let (mut keys, postponed) = (pins(disk)?, locked(&self.state).postponed.clone());
         keys.retain(|key| {
             is_lacking(key) && !pin_follows_schedule(&[disk], key, self.context.config.rank)
         });
-        keys.extend(self.missed());
+        keys.extend(earlier.into_iter().chain(self.missed()));
         for key in keys.iter().filter(|key| is_lacking(key) && !postponed.contains(&key.step.0)) {
             let here = TierListing::of(disk, key)?;
             if !here.sealed || here.deleted {

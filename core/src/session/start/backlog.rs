@@ -153,11 +153,12 @@ impl Search<'_> {
         if backlog.len() > ASKED_FIRST {
             let root = self.ask_bucket(|bucket| bucket.list("")).unwrap_or_default();
             let begun = BTreeSet::from_iter(root.iter().filter_map(|it| parse_step_dir(&it.name)));
-            // If such an upload has not finished, retention deletes it, and a later start repeats it.
-            let may_wait = |BacklogStep { key, for_disk, .. }: &BacklogStep| {
+            // The collector finishes such an upload (`bucket::missed`), but cannot tell a best step.
+            let may_wait = |BacklogStep { key, reason, for_disk, .. }: &BacklogStep| {
                 let stays_on_disk = pinned.contains(key)
                     || config.keep_every.is_some_and(|every| key.step.0.is_multiple_of(every));
-                stays_on_disk && !for_disk && !config.is_bucket_only() && begun.contains(&key.step)
+                let is_on_disk = stays_on_disk && !for_disk && !config.is_bucket_only();
+                is_on_disk && *reason != Reason::Best && begun.contains(&key.step)
             };
             let older = backlog.split_off(ASKED_FIRST);
             backlog.extend(older.into_iter().filter(|(_, step)| !may_wait(step)));
