@@ -196,7 +196,7 @@ def test_finished_job_that_starts_again_gets_no_warning_about_its_metric(run, ca
     assert "keep_best" not in caplog.text
 
 
-def test_start_uploads_an_old_kept_step_behind_many_that_the_bucket_has(tmp_path):
+def test_start_uploads_an_old_kept_step_behind_many_that_the_bucket_has(ram, tmp_path):
     url, state = f"file://{tmp_path}/bucket/gpt", {"w": np.zeros(4)}
     options = {"disk": tmp_path / "disk", "keep_every": 1, "object_keep_every": 1}
     with tierkeep.Checkpointer(url, **options) as ckpt:
@@ -211,7 +211,7 @@ def test_start_uploads_an_old_kept_step_behind_many_that_the_bucket_has(tmp_path
 
 
 @pytest.mark.parametrize("lacks", ["CHECKPOINT.json", "*.json"])
-def test_start_finishes_the_interrupted_uploads_of_old_kept_steps(tmp_path, lacks):
+def test_start_finishes_the_interrupted_uploads_of_old_kept_steps(ram, tmp_path, lacks):
     url, state = f"file://{tmp_path}/bucket/gpt", {"w": np.zeros(4)}
     options = {"disk": tmp_path / "disk", "keep_every": 1, "object_keep_every": 3, **BEST}
     with tierkeep.Checkpointer(url, **options) as ckpt:
