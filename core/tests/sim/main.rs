@@ -52,7 +52,10 @@ fn requeued_job_follows_the_resume_policy() {
 #[test]
 fn tiers_hold_exactly_the_steps_that_retention_keeps() {
     seeds::check(2, usize::MAX, requeue::retention::run);
-    seeds::replay(&[14, 82, 354, 476, 495, 1797, 3030, 16_281_510], requeue::retention::run);
+    seeds::replay(
+        &[14, 82, 354, 476, 495, 1797, 3030, 16_279_644, 16_281_510],
+        requeue::retention::run,
+    );
 }
 
 #[test]

@@ -224,7 +224,6 @@ def test_start_finishes_the_interrupted_uploads_of_old_kept_steps(ram, tmp_path,
         assert [file.unlink() for file in list(folder.glob(f"*/{lacks}"))]
     with tierkeep.Checkpointer(url, **options) as ckpt:
         ckpt.restore(state)
-        ckpt.save(19, state).wait("object")
     assert [len(list(it.glob("*/CHECKPOINT.json"))) for it in best_multiple_and_pinned] == [1, 1, 1]
 
 

@@ -169,9 +169,6 @@ impl BucketLane {
         let mut missing = on_disk.difference(&pinned).filter(|key| keys.contains(key));
         missing.try_for_each(|key| retention::pin(tier, key))?;
         facts.hold(Hold::Pinned, &pinned | &on_disk);
-        let mut earlier = self.left_unfinished(&found);
-        earlier.retain(|key| lineage.contains(key));
-        facts.hold(Hold::Copying, earlier.clone());
         facts.hold(Hold::Copying, keys.into_iter().filter(is_later).chain(self.missed()));
         let grace =
             retention::Grace { bytes: self.settings.grace, unix_ms: self.context.clock.unix_ms() };
@@ -188,7 +185,7 @@ impl BucketLane {
         if !victims.is_empty() {
             notes::forget(tier, &found)?;
         }
-        self.send_missed(earlier, |key| {
+        self.send_missed(|key| {
             let is_there = found.iter().any(|it| it.key == *key && (it.sealed() || it.deleted()));
             key.step.0 <= ended && lineage.contains(key) && !is_there
         })?;

@@ -1,13 +1,11 @@
 //! Kept steps that the lane has passed: their upload failed, the queue was full, or their pin or metric came
 //! late. The ranks take steps in ascending order only, so the leader's collector uploads all shards of these,
-//! after each upload and for as long as its disk has the step.
+//! after each upload and for as long as the disks have the step.
 
 use super::{BucketLane, queue::WAITING_MAX};
 use crate::{
-    catalog::{
-        attempt::Attempts, commit::TierListing, notes, retention::pins, survey::CheckpointListing,
-    },
-    error::Result,
+    catalog::{attempt::Attempts, commit::TierListing, notes, retention::pins},
+    error::{Error, Result},
     format::paths::CheckpointKey,
     ids::Rank,
     persist::kept::pin_follows_schedule,
@@ -28,16 +26,6 @@ impl BucketLane {
         locked(&self.state).missed.iter().map(|step| self.context.key_of(*step)).collect()
     }
 
-    /// The multiples of `object_keep_every` that an earlier start began to upload, and that the disk has.
-    pub(super) fn left_unfinished(&self, found: &[CheckpointListing]) -> Vec<CheckpointKey> {
-        let is_on_disk = |key: &&CheckpointKey| {
-            TierListing::of(&*self.context.disk, key).is_ok_and(|it| it.sealed && !it.deleted)
-        };
-        let begun = found.iter().filter(|it| !it.sealed() && !it.deleted()).map(|it| &it.key);
-        let kept = begun.filter(|key| self.settings.keeps(key.step.0) && !self.context.is_own(key));
-        kept.filter(is_on_disk).cloned().collect()
-    }
-
     /// Forgets the missed steps that the bucket has by now, or that are no longer kept.
     pub(super) fn forget_missed(&self) {
         let missed = locked(&self.state).missed.clone();
@@ -51,25 +39,30 @@ impl BucketLane {
         }
     }
 
-    /// For the leader: uploads `earlier`, the missed and the pinned steps for which `is_lacking` is true.
-    pub(super) fn send_missed(
-        &self,
-        earlier: Vec<CheckpointKey>,
-        is_lacking: impl Fn(&CheckpointKey) -> bool,
-    ) -> Result<()> {
+    /// For the leader: uploads the missed and the pinned steps for which `is_lacking` is true.
+    pub(super) fn send_missed(&self, is_lacking: impl Fn(&CheckpointKey) -> bool) -> Result<()> {
         let disk = &*self.context.disk;
         let (mut keys, postponed) = (pins(disk)?, locked(&self.state).postponed.clone());
         keys.retain(|key| {
             is_lacking(key) && !pin_follows_schedule(&[disk], key, self.context.config.rank)
         });
-        keys.extend(earlier.into_iter().chain(self.missed()));
+        keys.extend(self.missed());
         for key in keys.iter().filter(|key| is_lacking(key) && !postponed.contains(&key.step.0)) {
             let here = TierListing::of(disk, key)?;
-            if !here.sealed || here.deleted {
-                locked(&self.state).missed.remove(&key.step.0);
-            } else if let Err(e) = self.send_all(key) {
+            // An earlier start may have run on other nodes.
+            let is_earlier = !self.context.is_own(key) && self.missed().contains(key);
+            let mut is_gone = here.deleted || !(here.sealed || is_earlier);
+            if !is_gone && let Err(e) = self.send_all(key) {
                 self.context.lifecycle.check()?;
-                tracing::warn!("{key} is not in the bucket yet, and is tried again: {}", e.chain());
+                is_gone = !here.sealed && matches!(e, Error::Lost { .. });
+                let when = if is_gone { "at the next start" } else { "after the next upload" };
+                tracing::warn!(
+                    "{key} is not in the bucket yet, and is tried again {when}: {}",
+                    e.chain()
+                );
+            }
+            if is_gone {
+                locked(&self.state).missed.remove(&key.step.0);
             }
         }
         self.forget_missed();

@@ -9,7 +9,6 @@
 //! - No failure here stops a start, and a bucket that does not answer delays it by seconds only.
 
 use std::{
-    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -36,7 +35,7 @@ use crate::{
     error::Result,
     format::{
         manifest::head::Head,
-        paths::{CheckpointKey, parse_step_dir},
+        paths::{CheckpointKey, SEAL},
     },
     ids::Rank,
     persist::{
@@ -48,11 +47,11 @@ use crate::{
     util::parallel::try_parallel_map,
 };
 
-/// For how many of the newest kept steps the bucket is asked. Fewer can wait for it at any time.
-const ASKED_MAX: usize = 32;
+/// The backlog has the newest so many steps. Fewer can wait at any time, but a bucket that is away lacks all.
+const BACKLOG_MAX: usize = 32;
 
-/// For older steps than so many, one listing of the run first shows which ones the bucket has.
-const ASKED_FIRST: usize = 3;
+/// The bucket gets one request for each kept step that a node has, and so many at once.
+const PARALLEL: usize = 32;
 
 /// The trainer waits for the search, and requests to a bucket that is away are retried for a minute.
 const BUCKET_WITHIN: Duration = Duration::from_secs(5);
@@ -150,23 +149,24 @@ impl Search<'_> {
                 ));
             }
         }
-        if backlog.len() > ASKED_FIRST {
-            let root = self.ask_bucket(|bucket| bucket.list("")).unwrap_or_default();
-            let begun = BTreeSet::from_iter(root.iter().filter_map(|it| parse_step_dir(&it.name)));
-            // The collector finishes such an upload (`bucket::missed`), but cannot tell a best step.
-            let may_wait = |BacklogStep { key, reason, for_disk, .. }: &BacklogStep| {
-                let stays_on_disk = pinned.contains(key)
-                    || config.keep_every.is_some_and(|every| key.step.0.is_multiple_of(every));
-                let is_on_disk = stays_on_disk && !for_disk && !config.is_bucket_only();
-                is_on_disk && *reason != Reason::Best && begun.contains(&key.step)
-            };
-            let older = backlog.split_off(ASKED_FIRST);
-            backlog.extend(older.into_iter().filter(|(_, step)| !may_wait(step)));
-        }
-        backlog.truncate(ASKED_MAX);
+        let mut backlog = try_parallel_map(PARALLEL, &backlog, |(candidate, step)| {
+            let for_bucket = step.for_bucket && !self.is_uploaded(step.key.clone());
+            Ok((*candidate, BacklogStep { for_bucket, ..step.clone() }))
+        })?;
+        backlog.retain(|(_, step)| step.for_disk || step.for_bucket);
+        backlog.truncate(BACKLOG_MAX);
         let checked =
-            try_parallel_map(ASKED_MAX, &backlog, |(found, step)| self.check(found, step))?;
+            try_parallel_map(PARALLEL, &backlog, |(found, step)| self.check(found, step))?;
         Ok(checked.into_iter().flatten().collect())
+    }
+
+    /// Asks for the seal by name first, because the listing of a large job has many pages.
+    fn is_uploaded(&self, key: CheckpointKey) -> bool {
+        let has = move |bucket: &dyn Tier| match bucket.open(&key.file(SEAL)) {
+            Ok(_) => Ok(true),
+            Err(_) => TierListing::of(bucket, &key).map(|there| there.sealed || there.deleted),
+        };
+        self.ask_bucket(has) == Some(true)
     }
 
     /// `None` if there is no bucket, or it does not answer in time. The bucket's lane reports the reason.
@@ -200,20 +200,12 @@ impl Search<'_> {
         Ok(survey(&self.tiers)?.into_iter().rev().filter(counts).filter_map(with_savers).collect())
     }
 
-    /// What is left to do for `step`, if anything is and can be done.
+    /// Returns `step`, or warns if it has lost shards.
     fn check(
         &self,
         (found, savers): &Candidate,
         step: &BacklogStep,
     ) -> Result<Option<BacklogStep>> {
-        let key = step.key.clone();
-        let has = move |bucket: &dyn Tier| {
-            TierListing::of(bucket, &key).map(|there| there.sealed || there.deleted)
-        };
-        let for_bucket = step.for_bucket && self.ask_bucket(has) != Some(true);
-        if !step.for_disk && !for_bucket {
-            return Ok(None);
-        }
         // Nodes that only share a folder do not see each other's RAM. Their seal checks the shards.
         let may_be_elsewhere = self.storage.peers.is_none() && *savers == self.record.savers;
         let is_complete = (may_be_elsewhere && savers.len() > 1)
@@ -229,7 +221,7 @@ impl Search<'_> {
             );
             self.storage.event_log.warn("not_kept", Some(number), text);
         }
-        Ok(is_complete.then(|| BacklogStep { for_bucket, ..step.clone() }))
+        Ok(is_complete.then(|| step.clone()))
     }
 
     /// Why the disk would keep each of `candidates`, if it had them all.

@@ -6,7 +6,7 @@ use tierkeep::{
     catalog::survey::survey,
     checkpointer::Checkpointer,
     config::best::Mode,
-    format::paths::step_dir,
+    format::paths::{SEAL, step_dir},
     ids::Step,
     persist::save::Level,
     tier::{Tier, disk::DiskTier},
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     bucket::{Denial, Health, RETRIED_FOR},
-    cluster::{Cluster, NEVER},
+    cluster::{Agents, Cluster, NEVER},
     dice::Dice,
     job::{Calls, METRIC, Outcome},
     os::{self, disk},
@@ -84,6 +84,9 @@ impl Run {
         if self.trial.setup.disks != Disks::None && self.trial.dice.once_in(2) {
             self.preempt_with_queued_uploads()?;
         }
+        if self.trial.setup.disks != Disks::None && self.trial.dice.once_in(3) {
+            self.restart_with_old_upload_unfinished()?;
+        }
         (0..2).try_for_each(|_| self.save_to_all_tiers().map(drop))?;
         let last = self.next(|_| true);
         self.save(last, None, Level::Ram)?;
@@ -98,12 +101,12 @@ impl Run {
         check("the bucket", &[&*self.trial.bucket], self.trial.nodes.len(), &expected)?;
         os::sleep(Duration::from_millis(200)); // Agents delete after the trainer has closed.
         let expected = kept(&self.saves[self.lost_on_disk..], KEEP_EVERY, self.keep_best);
-        let Trial { nodes, cluster, setup, .. } = &self.trial;
+        let Trial { nodes, up, cluster, setup, .. } = &self.trial;
         if setup.disks == Disks::None {
             return Ok(());
         }
         let disks =
-            Vec::from_iter(nodes.iter().map(|it| DiskTier::reader(&cluster.destination(*it, RUN))));
+            Vec::from_iter(up.iter().map(|it| DiskTier::reader(&cluster.destination(*it, RUN))));
         let disks = Vec::from_iter(disks.iter().map(|disk| disk as &dyn Tier));
         check("the disks", &disks, nodes.len(), &expected)
     }
@@ -240,6 +243,32 @@ impl Run {
         self.trial.job.kill();
         self.start()?;
         self.save_to_all_tiers().map(drop)
+    }
+
+    /// Newer kept steps are in the bucket. The leader may be on a new node, and its first upload may fail.
+    fn restart_with_old_upload_unfinished(&mut self) -> Outcome<()> {
+        happens!("OldUploadUnfinished");
+        let is_kept_by_both = |step| step % (KEEP_EVERY * OBJECT_KEEP_EVERY) == 0;
+        let old = Step(self.next(is_kept_by_both));
+        (0..4).try_for_each(|_| self.save(self.next(is_kept_by_both), None, Level::Object))?;
+        let trial = &mut self.trial;
+        trial.job.kill();
+        let found = survey(&[&*trial.bucket]).unwrap().into_iter().find(|it| it.key.step == old);
+        let seal = found.unwrap().key.file(SEAL);
+        trial.bucket.deny(Denial::Create, Some(seal.clone()));
+        trial.bucket.delete(&seal).unwrap();
+        if trial.setup.agents == Agents::Installed {
+            happens!("LeaderOnNewNode");
+            trial.add_node();
+            trial.nodes[0] = *trial.up.last().unwrap();
+            trial.wait_for_gossip();
+        }
+        self.start()?;
+        if self.trial.dice.once_in(2) {
+            os::sleep(2 * UPLOAD_WAIT);
+        }
+        self.trial.bucket.deny(Denial::Create, None);
+        Ok(())
     }
 
     fn next(&self, fits: impl Fn(u64) -> bool) -> u64 {
