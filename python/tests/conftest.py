@@ -1,4 +1,4 @@
-"""Every test has a ram directory and a run of its own, and leaves nothing in /dev/shm."""
+"""Keeps tests apart from each other, from earlier test runs, and from this machine's jobs."""
 
 from __future__ import annotations
 
@@ -99,8 +99,23 @@ def own_log() -> Iterator[None]:
     logging.getLogger("tierkeep").removeFilter(is_own)
 
 
+@pytest.fixture(scope="session", autouse=True)
+def default_ram() -> Iterator[None]:
+    """No test uses the machine's RAM directory. Temporary paths repeat from one test run to the
+    next, so it would find the earlier run's steps there.
+    """
+    with pytest.MonkeyPatch.context() as monkeypatch, _new_ram(monkeypatch):
+        yield
+
+
 @pytest.fixture
 def ram(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    with _new_ram(monkeypatch) as path:
+        yield path
+
+
+@contextlib.contextmanager
+def _new_ram(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     path = Path(tempfile.mkdtemp(prefix="tierkeep-test-", dir="/dev/shm"))
     monkeypatch.setenv("TIERKEEP_RAM_DIR", str(path))
     yield path

@@ -112,8 +112,9 @@ class Node:
         return self._holder.pid
 
     def command(self, *command: str) -> list[str]:
-        """The words that run a command on this node."""
-        return ["nsenter", "--target", str(self.pid), "--mount", "--net", "--uts", "--", *command]
+        """The words that run a command on this node, which does not see the test's RAM."""
+        enter = ["nsenter", "--target", str(self.pid), "--mount", "--net", "--uts", "--"]
+        return ["env", "--unset=TIERKEEP_RAM_DIR", *enter, *command]
 
     def start(self, *command: str, **options: Any) -> subprocess.Popen[Any]:
         """Starts a process on it."""

@@ -63,6 +63,7 @@ def start(run: Path) -> Iterator[Callable[..., Trainer]]:
 
         def start(node: str, wait: float = 0, agent: str = "off", scheme: str = "") -> Trainer:
             env = os.environ | {"TIERKEEP_RAM_DIR": f"{memory}/{node}", "TIERKEEP_AGENT": agent}
+            env["TIERKEEP_STATE_DIR"] = f"{memory}/state"
             command = [sys.executable, "-uc", RANK, f"{scheme}{run}", str(wait)]
             pipe = subprocess.PIPE
             trainer = Trainer(command, env=env, stdin=pipe, stdout=pipe, text=True)

@@ -128,6 +128,7 @@ def test_a_job_that_its_newest_slot_has_killed_survives_the_restart(run, limit):
 @pytest.mark.long
 def test_a_jobs_own_agent_moves_the_slot_that_has_killed_the_job(run, limit, monkeypatch):
     monkeypatch.setenv("TIERKEEP_AGENT", "job")
+    monkeypatch.setenv("TIERKEEP_STATE_DIR", str(run.with_name("state")))
     group = limit(560)
     [first], [second] = (start(group, run, mib=20, peaks=it) for it in ([0, 0, 410], [410]))
     assert (first[0], *second[:2]) == (-9, 0, "2\n"), (first, second)

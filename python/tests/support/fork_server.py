@@ -109,6 +109,7 @@ def run(request: Request) -> NoReturn:
     if request["node"] is not None:
         os.setpgid(0, 0)
         _enter_namespaces(request["node"])
+        os.environ.pop("TIERKEEP_RAM_DIR", None)  # The node has its own /dev/shm.
     os.chdir(request["cwd"])
     # New interpreters have different seeds. With equal ones, a test could not tell whether a
     # generator was restored. `random` reseeds itself after a fork.
