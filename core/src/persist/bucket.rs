@@ -255,10 +255,12 @@ impl BucketLane {
         let steps = state.now.iter().map(|now| now.step).chain(choosing).chain(state.waiting());
         // The disk keeps the best steps anyway, and only the leader knows when one is displaced.
         let is_best = |step| matches!(self.why_kept(step), Some(Reason::Best | Reason::LateBest));
-        let failed =
-            state.failed.iter().rev().filter(|step| !is_best(**step)).take(queue::WAITING_MAX);
+        let failed = state.failed.iter().rev().filter(|step| !is_best(**step));
+        let (backlog, own): (Vec<u64>, _) = failed.partition(|step| self.waited_at_start(**step));
         steps
-            .chain(state.postponed.iter().chain(failed).copied())
+            .chain(state.postponed.iter().copied())
+            .chain(backlog)
+            .chain(own.into_iter().take(queue::WAITING_MAX))
             .map(|step| self.context.key_of(step))
             .collect()
     }

@@ -44,6 +44,8 @@ pub(crate) struct BacklogStep {
     pub(crate) reason: Reason,
     pub(crate) for_disk: bool,
     pub(crate) for_bucket: bool,
+    /// All ranks know of it. If not, the leader uploads it from disk (`bucket::missed`).
+    pub(crate) is_shared: bool,
 }
 
 /// The backlog as one rank knows it.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
@@ -162,3 +163,51 @@ def test_misspelled_value_of_the_variable_that_allows_older_steps_is_rejected(
     monkeypatch.setenv("TIERKEEP_ACCEPT_OLDER", "ture")
     with tierkeep.Checkpointer(run) as ckpt, pytest.raises(tierkeep.InvalidError, match="1 or 0"):
         ckpt.restore({"a": np.ones(4)})
+
+
+@pytest.mark.parametrize(
+    ("ranks", "keeps", "lacking", "lost"),
+    [
+        pytest.param(1, {"keep_every": 2}, [2, 40], [], id="the disk keeps them"),
+        pytest.param(1, {"keep_every": 2}, [1, 3], [], id="only the bucket keeps them"),
+        pytest.param(1, {"keep_last": 99}, [1, 40], [], id="the disk keeps them for now"),
+        pytest.param(1, {"keep_every": 2}, range(1, 35, 2), [1], id="too many"),
+        pytest.param(2, {"keep_every": 2}, [1, 2, 40], [], id="two ranks", marks=pytest.mark.long),
+    ],
+)
+@pytest.mark.parametrize("times_out", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_start_in_an_outage_uploads_old_kept_steps_behind_many_that_the_bucket_has(
+    tmp_path, bucket, caplog, ranks, keeps, lacking, lost, times_out
+):
+    options = {"disk": tmp_path / "disk", "object_keep_every": 1, "world_size": ranks}
+
+    @contextlib.contextmanager
+    def job(**more):
+        url = f"file://{bucket}/gpt"
+        ckpts = [tierkeep.Checkpointer(url, rank=n, **options, **more) for n in range(ranks)]
+        with ThreadPoolExecutor(ranks) as pool:
+            yield lambda call: list(pool.map(call, ckpts))
+            list(pool.map(tierkeep.Checkpointer.close, ckpts))
+
+    def save(step, level):
+        on_all(lambda ckpt: ckpt.save(step, state_at(step)).wait(level, 200))
+
+    saved = sorted({*lacking, *range(2, 72, 2)})
+    with job(keep_every=1) as on_all:
+        for step in saved:
+            save(step, "object")
+    for step in lacking:
+        (bucket / f"gpt/{step:020}").rename(tmp_path / f"lost-{step}")
+
+    waits = {"attempt_wait_s": 0.5} if ranks == 1 else {}
+    with job(**keeps, timeouts_s=waits | ({"object_wait_s": 2} if times_out else {})) as on_all:
+        with outage(bucket):
+            on_all(lambda ckpt: ckpt.restore(state_at(0)))
+            with pytest.raises(tierkeep.TierkeepError) if times_out else contextlib.nullcontext():
+                save(71, "object" if times_out else "disk")
+            save(72, "disk")
+            save(73, "disk")  # Retention has run by then.
+        save(74, "object")
+    uploaded = [int(seal.parts[-3]) for seal in bucket.glob("gpt/*/*/CHECKPOINT.json")]
+    assert sorted(uploaded + lost) == [*saved, 71, 72, 73, 74]
+    assert [int(text.split()[1]) for text in caplog.messages if "skips it" in text] == lost

@@ -55,14 +55,15 @@ impl BucketLane {
             if !is_gone && let Err(e) = self.send_all(key) {
                 self.context.lifecycle.check()?;
                 is_gone = !here.sealed && matches!(e, Error::Lost { .. });
-                let when = if is_gone { "at the next start" } else { "after the next upload" };
-                tracing::warn!(
-                    "{key} is not in the bucket yet, and is tried again {when}: {}",
-                    e.chain()
-                );
+                let next =
+                    if is_gone { "" } else { " yet, and is tried again after the next upload" };
+                tracing::warn!("{key} is not in the bucket{next}: {}", e.chain());
             }
             if is_gone {
                 locked(&self.state).missed.remove(&key.step.0);
+                if self.is_left_to_leader(key.step.0) {
+                    self.warn_too_slow(key.step.0); // Other steps had their warning when they were missed.
+                }
             }
         }
         self.forget_missed();

@@ -6,7 +6,8 @@
 //! - Steps are uploaded in ascending order, so kept steps go before the newest one. While a node is being
 //!   drained, or a job with a disk and no agent is asked to stop, the newest goes first: there may be time
 //!   for one upload only.
-//! - The queue is bounded, because each step in it stays on disk and delays the newest one.
+//! - The queue is bounded, because each step in it stays on disk and delays the newest one. The backlog has
+//!   its own bound, so its steps do not count.
 
 use super::BucketLane;
 use crate::{cluster::decisions::Lane, error::Result, persist::kept::Reason, util::notify::locked};
@@ -20,7 +21,15 @@ impl BucketLane {
     pub(super) fn ignores_clock(&self, step: u64) -> bool {
         self.settings.keeps(step)
             || self.context.kept.is_due(Lane::Bucket, step)
-            || self.context.in_backlog(step).is_some_and(|earlier| earlier.for_bucket)
+            || self.waited_at_start(step)
+    }
+
+    pub(super) fn waited_at_start(&self, step: u64) -> bool {
+        self.context.in_backlog(step).is_some_and(|earlier| earlier.for_bucket)
+    }
+
+    pub(super) fn is_left_to_leader(&self, step: u64) -> bool {
+        self.context.in_backlog(step).is_some_and(|earlier| !earlier.is_shared)
     }
 
     /// Why this lane must not skip `step`, if it must not.
@@ -35,6 +44,10 @@ impl BucketLane {
     pub(super) fn enqueue(&self, step: u64) {
         let mut surplus = Vec::new();
         let mut state = locked(&self.state);
+        if self.is_left_to_leader(step) {
+            state.missed.insert(step);
+            return;
+        }
         if self.ignores_clock(step) {
             state.urgent = state.urgent.max(Some(step));
         }
@@ -51,7 +64,9 @@ impl BucketLane {
         let mut reasons = Vec::new();
         for step in older.into_iter().rev() {
             let Some(reason) = self.why_kept(step) else { continue };
-            if reasons.iter().filter(|other| **other == reason).count() < WAITING_MAX {
+            if self.waited_at_start(step) {
+                state.offered.insert(step);
+            } else if reasons.iter().filter(|other| **other == reason).count() < WAITING_MAX {
                 reasons.push(reason);
                 state.offered.insert(step);
             } else {

@@ -23,7 +23,7 @@ impl BacklogStep {
     /// # Errors
     /// The directory of the decisions did not answer.
     pub(crate) fn record_all(steps: &[Self], decisions: &Decisions) -> Result<()> {
-        steps.iter().try_for_each(|step| {
+        steps.iter().filter(|step| step.is_shared).try_for_each(|step| {
             let disk = if step.for_disk { " disk" } else { "" };
             let bucket = if step.for_bucket { " bucket" } else { "" };
             let text = format!("{} {}{disk}{bucket}", step.key.attempt, step.reason.word());
@@ -38,6 +38,7 @@ impl BacklogStep {
             reason: Reason::of(words.get(1)?)?,
             for_disk: words.contains(&"disk"),
             for_bucket: words.contains(&"bucket"),
+            is_shared: true,
         })
     }
 }

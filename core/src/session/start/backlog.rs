@@ -6,9 +6,11 @@
 //! - The result follows from the settings, the pins and the checkpoints themselves, so it needs nothing that
 //!   the earlier process knew.
 //! - Only steps of this start's lineage count, and only those that this start would not let a lane skip.
+//! - A step that the disk keeps anyway never takes the place of one that it would delete.
 //! - No failure here stops a start, and a bucket that does not answer delays it by seconds only.
 
 use std::{
+    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -47,8 +49,9 @@ use crate::{
     util::parallel::try_parallel_map,
 };
 
-/// The backlog has the newest so many steps. Fewer can wait at any time, but a bucket that is away lacks all.
-const BACKLOG_MAX: usize = 32;
+/// The ranks upload the newest so many steps of each kind, which is more than a full queue leaves behind. The
+/// limit is for a bucket that is new or away: it seems to lack every kept step.
+const SHARED_MAX: usize = 16;
 
 /// The bucket gets one request for each kept step that a node has, and so many at once.
 const PARALLEL: usize = 32;
@@ -143,10 +146,9 @@ impl Search<'_> {
             let for_disk =
                 !found.sealed() && !config.is_bucket_only() && !self.is_parent_in_bucket(key);
             if for_disk || for_bucket {
-                backlog.push((
-                    candidate,
-                    BacklogStep { key: key.clone(), reason, for_disk, for_bucket },
-                ));
+                let step =
+                    BacklogStep { key: key.clone(), reason, for_disk, for_bucket, is_shared: true };
+                backlog.push((candidate, step));
             }
         }
         let mut backlog = try_parallel_map(PARALLEL, &backlog, |(candidate, step)| {
@@ -154,7 +156,12 @@ impl Search<'_> {
             Ok((*candidate, BacklogStep { for_bucket, ..step.clone() }))
         })?;
         backlog.retain(|(_, step)| step.for_disk || step.for_bucket);
-        backlog.truncate(BACKLOG_MAX);
+        let mut counts = BTreeMap::new();
+        for (_, step) in backlog.iter_mut().filter(|((found, _), _)| found.sealed()) {
+            let count = counts.entry((step.reason, held.get(&step.key))).or_insert(0);
+            *count += 1;
+            step.is_shared = *count <= SHARED_MAX;
+        }
         let checked =
             try_parallel_map(PARALLEL, &backlog, |(found, step)| self.check(found, step))?;
         Ok(checked.into_iter().flatten().collect())
@@ -200,7 +207,7 @@ impl Search<'_> {
         Ok(survey(&self.tiers)?.into_iter().rev().filter(counts).filter_map(with_savers).collect())
     }
 
-    /// Returns `step`, or warns if it has lost shards.
+    /// Returns `step`, or warns if it has lost shards. The collector checks the steps that are not shared.
     fn check(
         &self,
         (found, savers): &Candidate,
@@ -208,7 +215,8 @@ impl Search<'_> {
     ) -> Result<Option<BacklogStep>> {
         // Nodes that only share a folder do not see each other's RAM. Their seal checks the shards.
         let may_be_elsewhere = self.storage.peers.is_none() && *savers == self.record.savers;
-        let is_complete = (may_be_elsewhere && savers.len() > 1)
+        let is_complete = !step.is_shared
+            || (may_be_elsewhere && savers.len() > 1)
             || matches!(
                 availability(&self.tiers, found, Some(&self.record.run_id))?.0,
                 Availability::Whole(_)
@@ -227,7 +235,7 @@ impl Search<'_> {
     /// Why the disk would keep each of `candidates`, if it had them all.
     fn holds(&self, candidates: &[Candidate], attempts: &Attempts, has_nan: bool) -> Result<Holds> {
         let (rules, notes) = (self.storage.config.disk_rules(), Notes::of(&[&*self.storage.disk])?);
-        let mut steps = std::collections::BTreeMap::new();
+        let mut steps = BTreeMap::new();
         for (found, savers) in candidates {
             let mut head = Head::default();
             if has_nan || rules.best.is_some() {
