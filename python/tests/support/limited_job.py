@@ -43,8 +43,13 @@ def train(
     model = torch.nn.ParameterList(torch.zeros(MIB) for _ in range(mib))
     optimizer = torch.optim.Adam(model.parameters(), lr=1, betas=(0.0, 0.0), eps=0)
     state = {"model": model, "optimizer": optimizer}
+    barriers = Path(f"{run.removeprefix('file://')}-barriers")
     with tierkeep.Checkpointer(run, **options) as ckpt:
-        found = ckpt.restore(state)
+        try:
+            found = ckpt.restore(state)
+        except tierkeep.InvalidError:
+            wait_for_ranks(barriers / "refused", ckpt)  # No rank can join a leader that has left.
+            raise
         first = found.step if found else 0
         assert all((weight == first).all() for weight in model), "wrong weights"
         print(first, flush=True)
@@ -52,7 +57,7 @@ def train(
             for weight in model:
                 weight.grad = torch.full_like(weight, -1)  # Adam then adds exactly 1.
             allocate(peak)
-            wait_for_ranks(Path(f"{run.removeprefix('file://')}-barriers", str(step)), ckpt)
+            wait_for_ranks(barriers / str(step), ckpt)
             optimizer.step()
             ckpt.save(step, state).wait("ram")
         if crashes:
