@@ -12,6 +12,7 @@ struct Version {
     controller: &'static str,
     max: &'static str,
     usage: &'static str,
+    peak: &'static str,
     /// Of the counters in `memory.stat` that include child groups.
     prefix: &'static str,
 }
@@ -21,6 +22,7 @@ const V1: Version = Version {
     controller: "memory",
     max: "memory.limit_in_bytes",
     usage: "memory.usage_in_bytes",
+    peak: "memory.max_usage_in_bytes",
     prefix: "total_",
 };
 
@@ -29,6 +31,7 @@ const V2: Version = Version {
     controller: "",
     max: "memory.max",
     usage: "memory.current",
+    peak: "memory.peak",
     prefix: "",
 };
 
@@ -44,6 +47,9 @@ pub(crate) struct Group {
     used: u64,
     /// The part of `used` that is on tmpfs.
     pub(crate) shared: u64,
+    /// How far the group is below its highest charge, or 0 if the kernel does not record that. A file's
+    /// cache stays charged when the file is unmapped, so it is no part of this.
+    pub(crate) released: u64,
 }
 
 impl Group {
@@ -98,8 +104,15 @@ impl Version {
         // Version 1 has one number for all kernel memory. If it is large, it is cached inodes.
         let slab = counter("slab_reclaimable").or_else(|| number("memory.kmem.usage_in_bytes"));
         let caches = [counter("active_file"), counter("inactive_file"), slab];
-        let used = number(self.usage)?.saturating_sub(caches.into_iter().flatten().sum());
-        Some(Group { dir: dir.into(), max, high, used, shared: counter("shmem").unwrap_or(0) })
+        let charged = number(self.usage)?;
+        Some(Group {
+            dir: dir.into(),
+            max,
+            high,
+            used: charged.saturating_sub(caches.into_iter().flatten().sum()),
+            shared: counter("shmem").unwrap_or(0),
+            released: number(self.peak).unwrap_or(0).saturating_sub(charged),
+        })
     }
 }
 

@@ -88,6 +88,18 @@ def test_a_job_that_fits_uses_memory_beside_page_cache_and_other_jobs(
     assert train(group, run, mib=8) == (3, 0), "its slots are still charged, and are reused"
 
 
+@pytest.mark.parametrize("is_cached_by_another_job", [False, True])
+def test_a_base_model_that_was_mapped_takes_no_memory_from_the_slots(
+    run, tmp_path, limit, is_cached_by_another_job
+):
+    base = tmp_path / "base"
+    base.touch()
+    os.truncate(base, 230 << 20)
+    if is_cached_by_another_job:
+        base.read_bytes()
+    assert train(limit(250), run, mib=8, base=str(base)) == (0, 0)
+
+
 @pytest.mark.parametrize(
     ("ranks", "mib", "how"),
     [

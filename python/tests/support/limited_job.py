@@ -2,6 +2,7 @@
 
 import ctypes
 import json
+import mmap
 import os
 import sys
 import time
@@ -35,11 +36,15 @@ def train(
     mib: int,
     peaks: tuple[int, ...] = (0, 0, 0),
     start_up: int = 0,
+    base: str = "",
     crashes: bool = False,
     **options: object,
 ) -> None:
     """`mib` is the size of the weights. Each step needs one of `peaks` more for a moment."""
     allocate(start_up)
+    if base:
+        with open(base) as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as weights:
+            assert not any(weights[:: mmap.PAGESIZE])
     model = torch.nn.ParameterList(torch.zeros(MIB) for _ in range(mib))
     optimizer = torch.optim.Adam(model.parameters(), lr=1, betas=(0.0, 0.0), eps=0)
     state = {"model": model, "optimizer": optimizer}

@@ -82,7 +82,7 @@ impl Budget {
             let mut peaks = locked(&self.peaks);
             let peak = peaks
                 .entry(group.dir.clone())
-                .or_insert_with(|| group.private() + start_up_bytes());
+                .or_insert_with(|| group.private() + start_up_bytes(group));
             *peak = group.private().max(*peak);
         }
         groups
@@ -140,12 +140,15 @@ impl Budget {
 
 /// The memory that this process had used and freed again before it had slots, as for loading a model. A
 /// restart needs it beside the slots of the killed process.
-fn start_up_bytes() -> u64 {
+///
+/// The process's own counters include mapped files, and the group's include other processes. So only what
+/// both have released counts.
+fn start_up_bytes(group: &Group) -> u64 {
     static BYTES: OnceLock<Option<u64>> = OnceLock::new();
     let measure = || {
         let status = std::fs::read_to_string("/proc/self/status").ok()?;
         let kib = |name| status.split_once(name)?.1.split_whitespace().next()?.parse::<u64>().ok();
         Some(kib("VmHWM:")?.saturating_sub(kib("VmRSS:")?) << 10)
     };
-    BYTES.get_or_init(measure).unwrap_or(0)
+    BYTES.get_or_init(measure).unwrap_or(0).min(group.released)
 }
