@@ -55,7 +55,7 @@ use crate::{
     },
     ids::{Rank, Step},
     restore::priority::RESTORES,
-    tier::{Payload, payload::ObservedPayload},
+    tier::{Access, Payload, payload::ObservedPayload},
     util::{clock::Deadline, events::add, failed_saves::blame, failures::Failures, notify::locked},
 };
 
@@ -325,7 +325,9 @@ impl DiskLane {
                 shard.save.add_bytes(Level::Disk, bytes.len() as u64);
                 Ok(())
             };
-            let receipt = disk.put(&name, &ObservedPayload::new(&shard.payload, on_block))?;
+            let payload = ObservedPayload::new(&shard.payload, on_block)
+                .with_access(Access::of_manifest(&shard.manifest));
+            let receipt = disk.put(&name, &payload)?;
             self.check_fence()?;
             if self.context.lifecycle.is_fenced() {
                 return Err(Error::Fenced { why: "a newer start of this run has begun".into() });

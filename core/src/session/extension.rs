@@ -40,9 +40,18 @@ pub(crate) enum StartRequest {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum FileRequest {
-    Read { name: String },
-    Write { name: String, base64: String },
-    Delete { names: Vec<String> },
+    Read {
+        name: String,
+    },
+    Write {
+        name: String,
+        base64: String,
+        #[serde(default)]
+        access: crate::tier::Access,
+    },
+    Delete {
+        names: Vec<String>,
+    },
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -137,7 +137,9 @@ impl PosixDir {
                 self.root.join(name).display()
             )));
         }
-        self.confirm_parent(&self.path(name)?)
+        let path = self.path(name)?;
+        payload.access().restrict(&path);
+        self.confirm_parent(&path)
     }
 
     pub(crate) fn delete(&self, name: &str) -> Result<()> {

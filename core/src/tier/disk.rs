@@ -301,12 +301,14 @@ impl Tier for DiskTier {
         }
         let file_name = name.rsplit('/').next().unwrap_or(name);
         let (mut staged, mut file, _) = self.stage(file_name)?;
+        payload.access().restrict(&staged);
         let room = self.take_room(&file, payload.len());
         let mut written = room.and_then(|()| write_payload(&file, &staged, payload));
         if written.as_ref().is_err_and(is_out_of_order) {
             remove(&staged)?;
             staged = staging_path(&self.dir.root, file_name);
             file = create_staged(&staged)?;
+            payload.access().restrict(&staged);
             written = write_in_order(&file, &staged, payload);
         }
         if matches!(written, Err(Error::Fenced { .. })) && payload.len() >= FREED_BEHIND_BYTES {

@@ -23,6 +23,7 @@
 //!   promises, whoever wrote them.
 //! - Deleting a file that does not exist succeeds.
 
+mod access;
 pub(crate) mod directory;
 pub mod disk;
 pub(crate) mod fallback;
@@ -45,11 +46,11 @@ pub use crate::util::{buffer, files as publish};
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
-#[doc(hidden)]
-pub use self::payload::SlicePayload;
 pub(crate) use self::records::parallel_requests;
 pub use self::records::{create_same, find_record, label, read_manifest, read_record};
 pub(crate) use self::records::{read_manifest_with, read_outline};
+#[doc(hidden)]
+pub use self::{access::Access, payload::SlicePayload};
 pub use crate::util::files::Created;
 
 use crate::{
@@ -129,6 +130,11 @@ pub trait Payload: Sync {
     /// The slot that has the bytes, if there is one. The RAM tier then renames the slot and copies nothing.
     fn slot(&self) -> Option<&crate::tier::memory::slot::Slot> {
         None
+    }
+    /// Who may read a file with these bytes.
+    #[doc(hidden)]
+    fn access(&self) -> Access {
+        Access::All
     }
 }
 

@@ -1,6 +1,6 @@
 //! A payload in ordinary memory, and one that is observed while a tier reads it.
 
-use super::Payload;
+use super::{Access, Payload};
 use crate::{
     error::Result,
     tier::memory::slot::Slot,
@@ -43,6 +43,7 @@ pub(crate) struct ObservedPayload<'a, P: ?Sized, F> {
     /// block, that the transfer was stopped meanwhile.
     before: &'a (dyn Fn(usize) + Sync),
     bytes_per_second_max: Option<u64>,
+    access: Access,
     on_block: F,
 }
 
@@ -56,13 +57,29 @@ impl<'a, P: Payload + ?Sized> ObservedPayload<'a, P, OnBlock> {
         bytes_per_second_max: u64,
     ) -> Self {
         let bytes_per_second_max = Some(bytes_per_second_max);
-        Self { payload, before, bytes_per_second_max, on_block: |_, _| Ok(()) }
+        Self {
+            payload,
+            before,
+            bytes_per_second_max,
+            access: payload.access(),
+            on_block: |_, _| Ok(()),
+        }
     }
 }
 
 impl<'a, P: Payload + ?Sized, F: Fn(u64, &[u8]) -> Result<()> + Sync> ObservedPayload<'a, P, F> {
     pub(crate) fn new(payload: &'a P, on_block: F) -> Self {
-        Self { payload, before: &|_| {}, bytes_per_second_max: None, on_block }
+        Self {
+            payload,
+            before: &|_| {},
+            bytes_per_second_max: None,
+            access: payload.access(),
+            on_block,
+        }
+    }
+
+    pub(crate) fn with_access(self, access: Access) -> Self {
+        Self { access, ..self }
     }
 }
 
@@ -111,6 +128,10 @@ where
 
     fn slot(&self) -> Option<&Slot> {
         self.payload.slot()
+    }
+
+    fn access(&self) -> Access {
+        self.access
     }
 }
 

@@ -13,6 +13,7 @@ use std::{
 
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use serde::{Deserialize, Serialize};
+use tierkeep::tier::Access;
 
 use super::{
     formats,
@@ -110,6 +111,37 @@ pub(super) fn list(folder: &Path, name: &str) -> Result<Listing> {
         listing.extend(Entry::of(&path, &metadata).at("read", &path)?.map(|entry| (next, entry)));
     }
     Ok(listing)
+}
+
+/// Who may read the entries of a folder, given their own permissions and those of the directories in it.
+pub(super) struct Permissions<'a> {
+    folder: &'a Path,
+    directories: BTreeMap<String, Access>,
+}
+
+impl<'a> Permissions<'a> {
+    pub(super) fn of(folder: &'a Path) -> Self {
+        Self { folder, directories: BTreeMap::from([(String::new(), Access::All)]) }
+    }
+
+    pub(super) fn access(&mut self, name: &str, entry: &Entry) -> Access {
+        match entry {
+            Entry::Dir => self.directory(name),
+            Entry::File { mode, .. } => Access::of_file(*mode).min(self.directory(parent(name))),
+            Entry::Link(_) => Access::All,
+        }
+    }
+
+    fn directory(&mut self, name: &str) -> Access {
+        if let Some(known) = self.directories.get(name) {
+            return *known;
+        }
+        let found = self.folder.join(name).metadata();
+        let own = found.map_or(Access::All, |it| Access::of_directory(it.mode()));
+        let access = own.min(self.directory(parent(name)));
+        self.directories.insert(name.into(), access);
+        access
+    }
 }
 
 pub(super) fn count_files(listing: &Listing) -> usize {

@@ -26,11 +26,12 @@ use tierkeep::{
         strided::Address,
         value::{Lib, TensorRef, Value},
     },
+    tier::Access,
 };
 
 use super::{
     layout::Pointers,
-    listing::{Entry, Listing, is_users, parent},
+    listing::{Entry, Listing, Permissions, is_users, parent},
     messages::{At, Result, failure},
 };
 
@@ -52,6 +53,13 @@ pub(super) struct Index {
 impl Index {
     pub(super) fn bytes(&self) -> u64 {
         self.entries.values().map(Entry::bytes).fold(0, u64::saturating_add)
+    }
+
+    /// Who may read all its content.
+    fn access(&self, folder: &Path) -> Access {
+        let mut permissions = Permissions::of(folder);
+        let files = self.entries.iter().filter(|(_, entry)| entry.bytes() > 0);
+        files.map(|(name, entry)| permissions.access(name, entry)).min().unwrap_or_default()
     }
 
     /// Fails if writing the entries could touch anything outside the step, by name or through a link.
@@ -194,10 +202,11 @@ pub(super) fn request(step: u64, folder: &Path, index: Index, confirm: Confirm) 
         let leaf = TensorRef { name: name.into(), lib: Lib::Numpy, param: false, whole: None };
         (Value::Str(name.into()), Value::Tensor(leaf))
     });
+    let tags = Vec::from_iter(index.access(folder).tag().map(String::from));
     SaveRequest {
         step,
         state: State { tree: Value::Dict(leaves.collect()), tensors },
-        meta: Meta::default(),
+        meta: Meta { tags, ..Meta::default() },
         overlap: false,
         bring: Some(Box::new(FileCopier { step, folder: folder.into(), index, lengths, confirm })),
         skip_if_busy: false,
@@ -220,6 +229,7 @@ pub(super) fn check_has_files(shard: &ShardReader) -> Result<()> {
 pub(super) struct FileShard {
     pub(super) rank: u32,
     pub(super) index: Index,
+    pub(super) access: Access,
     lengths: Vec<u64>,
     restore: Mutex<ShardRestore>,
 }
@@ -230,9 +240,14 @@ impl FileShard {
         let sizes: std::collections::HashMap<_, _> =
             reader.tensors().map(|it| (it.name.clone(), it.at[1] - it.at[0])).collect();
         let lengths = (0..).map_while(|number| sizes.get(&segment_name(number)).copied()).collect();
-        let (rank, restore) = (reader.rank.0, Mutex::new(ShardRestore::of(reader)));
-        let (mut shard, mut json) =
-            (Self { rank, index: Index::default(), lengths, restore }, vec![]);
+        let mut shard = Self {
+            rank: reader.rank.0,
+            index: Index::default(),
+            access: Access::of_shard(&reader.manifest().meta),
+            lengths,
+            restore: Mutex::new(ShardRestore::of(reader)),
+        };
+        let mut json = Vec::new();
         shard.fill(INDEX.into(), sizes[INDEX], &mut json)?;
         shard.index = serde_json::from_slice(&json).map_err(|e| {
             failure(format!("unknown list of files ({e}): written by a newer tierkeep?"))

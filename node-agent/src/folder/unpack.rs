@@ -15,11 +15,14 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use tierkeep::util::clock::{Clock, SystemClock};
+use tierkeep::{
+    tier::Access,
+    util::clock::{Clock, SystemClock},
+};
 
 use super::{
     layout::Pointer,
-    listing::{Entry, Listing, OWN, check_closed, list, parent},
+    listing::{self, Entry, Listing, OWN, check_closed, list, parent},
     messages::{At, Result, warn},
     shard::{FileShard, Index, read_at},
 };
@@ -98,6 +101,13 @@ impl<'a> Merged<'a> {
                     symlink(to, staging.join(name)).at("create", &folder.join(name))?
                 }
                 _ => {}
+            }
+        }
+        // The permissions of directories are not stored, and one of them may have hidden a file.
+        let top = staging.join(&self.index.name);
+        if top.exists() && !top.is_symlink() {
+            for shard in self.shards {
+                shard.access.restrict(&top);
             }
         }
         missing()
@@ -190,6 +200,7 @@ pub(super) fn staged(folder: &Path, work: impl FnOnce(&Path) -> Result<()>) -> R
     let (own, staging) = (folder.join(OWN), folder.join(OWN).join("restoring"));
     let _ = fs::remove_dir_all(&staging); // A killed restore has left it.
     fs::create_dir_all(&own).and_then(|()| fs::create_dir(&staging)).at("create", &staging)?;
+    Access::Owner.restrict(&staging);
     let done = work(&staging);
     let _ = fs::remove_dir_all(&staging).and_then(|()| fs::remove_dir(own));
     done
@@ -204,6 +215,7 @@ pub(super) fn move_aside(folder: &Path, name: &str, why: &str) -> Result<()> {
     check_closed(&from)?;
     let aside = folder.join(OWN).join("aside").join(SystemClock.unix_ms().to_string());
     create_dirs(&aside, parent(name))?;
+    listing::Permissions::of(folder).access(parent(name), &Entry::Dir).restrict(&aside);
     rename(&from, &aside.join(name))?;
     warn(format_args!("moved {name} to {}, because {why}", aside.display()));
     Ok(())

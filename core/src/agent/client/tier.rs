@@ -27,7 +27,9 @@ use crate::{
     format::paths::CheckpointKey,
     ids::Rank,
     session::extension::{FileRequest, StartRequest},
-    tier::{CheckedShards, Created, Entry, Payload, Receipt, Source, Tier, TierKind, directory},
+    tier::{
+        Access, CheckedShards, Created, Entry, Payload, Receipt, Source, Tier, TierKind, directory,
+    },
     util::{buffer::AlignedBuf, notify::locked},
 };
 
@@ -73,6 +75,11 @@ impl AgentTier {
             _ => None,
         };
         bytes.ok_or_else(|| connection::unexpected_answer("File"))
+    }
+
+    fn write(&self, name: &str, bytes: &[u8], access: Access) -> Result<()> {
+        let base64 = BASE64_STANDARD.encode(bytes);
+        self.ask_file(FileRequest::Write { name: name.into(), base64, access }).map(drop)
     }
 
     fn refused<T>(&self) -> Result<T> {
@@ -138,14 +145,17 @@ impl Tier for AgentTier {
         let length = payload.len();
         let one_block = usize::try_from(length).ok().filter(|_| length <= payload.block_bytes());
         let Some(len) = one_block else { return self.refused() };
-        self.create(name, &payload.block(0, len, &mut AlignedBuf::new(1))?[..len])?;
+        self.write(
+            name,
+            &payload.block(0, len, &mut AlignedBuf::new(1))?[..len],
+            payload.access(),
+        )?;
         Ok(Receipt { tier: self.kind, name: name.into(), length })
     }
 
     /// As with `put`, the same bytes count as new, and other bytes are an error.
     fn create(&self, name: &str, bytes: &[u8]) -> Result<Created> {
-        let base64 = BASE64_STANDARD.encode(bytes);
-        self.ask_file(FileRequest::Write { name: name.into(), base64 }).map(|_| Created::New)
+        self.write(name, bytes, Access::All).map(|()| Created::New)
     }
 
     fn check_shards(&self, _key: &CheckpointKey, _ranks: &[Rank]) -> Result<Option<CheckedShards>> {

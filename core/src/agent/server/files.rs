@@ -42,14 +42,14 @@ pub(super) fn answer(from: &Connection, hosted: &HostedRank, request: FileReques
             source.read_at(0, &mut bytes)?;
             text = BASE64_STANDARD.encode(bytes);
         }
-        FileRequest::Write { name, base64 } => {
+        FileRequest::Write { name, base64, access } => {
             let reset = format!("{FILES}/{RESET}{}", hosted.attempt()?.record.attempt.number);
             check_name(&name, is_of_rank(&name, rank) || name == reset)?;
             // Quotas do not count empty files.
             let bytes = BASE64_STANDARD.decode(base64).ok().filter(|bytes| !bytes.is_empty());
             let bytes = bytes.ok_or_else(|| Error::invalid(format!("{name} has no content")))?;
             checked_len(&name, bytes.len() as u64)?;
-            drop(tier.put(&name, &SlicePayload(&bytes))?);
+            drop(tier.put(&name, &access.payload(&SlicePayload(&bytes)))?);
         }
         FileRequest::Delete { names } => {
             names.iter().try_for_each(|name| check_name(name, is_of_rank(name, rank)))?;

@@ -163,7 +163,8 @@ impl BucketLane {
             save.iter().for_each(|save| save.add_bytes(Level::Object, bytes.len() as u64));
             Ok(())
         };
-        let receipt = self.tier.put(&key.file(&name), &ObservedPayload::new(payload, on_block))?;
+        let observed = ObservedPayload::new(payload, on_block).with_access(full_payload.access());
+        let receipt = self.tier.put(&key.file(&name), &observed)?;
         if self.context.lifecycle.is_fenced() {
             return Err(Error::Fenced { why: "a newer start of this run has begun".into() });
         }

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use super::{Opened, ShardReader};
 use crate::{
     error::Result,
-    tier::Payload,
+    tier::{Access, Payload},
     util::{
         buffer::{AlignedBuf, padded},
         notify::locked,
@@ -50,6 +50,10 @@ impl Payload for CheckedPayload<'_> {
 
     fn crc32(&self, offset: u64, len: u64) -> Option<u32> {
         self.shard.manifest().payload.crc32(offset, len)
+    }
+
+    fn access(&self) -> Access {
+        Access::of_shard(&self.shard.manifest().meta)
     }
 }
 

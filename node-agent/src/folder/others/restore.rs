@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     folder::{
-        listing::{Entry, check_closed, is_below, parent},
+        listing::{Entry, Permissions, check_closed, is_below, parent},
         messages::{At, Result, failure, info},
         metrics::best_steps,
         shard::in_parallel,
@@ -102,11 +102,17 @@ pub(super) fn write_all(
     let mut failures = Vec::new();
     for (name, file, replaces) in files {
         let written = match file.entry {
-            Entry::Dir => create_dirs(folder, name),
+            Entry::Dir => {
+                create_dirs(folder, name).map(|()| file.access.restrict(&folder.join(name)))
+            }
             _ => staged(folder, |staging| {
                 let path = staging.join("file");
                 create_dirs(folder, parent(name))?;
                 write(store, file, &path)?;
+                let is_file = matches!(file.entry, Entry::File { .. });
+                if is_file && Permissions::of(folder).access(name, &file.entry) > file.access {
+                    file.access.restrict(&path); // Its directory was private, and this one is not.
+                }
                 replaces.iter().try_for_each(|why| move_aside(folder, name, why))?;
                 rename(&path, &folder.join(name))
             }),

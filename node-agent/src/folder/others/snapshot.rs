@@ -16,7 +16,10 @@ use std::{
     time::Duration,
 };
 
-use tierkeep::util::clock::{Clock, SystemClock};
+use tierkeep::{
+    tier::Access,
+    util::clock::{Clock, SystemClock},
+};
 
 use super::{
     select::{LeftOut, Scope, Selection, is_log, is_model},
@@ -25,7 +28,7 @@ use super::{
 };
 use crate::folder::{
     formats::is_complete,
-    listing::{CLOCK_TICK_MS, Entry, Listing, is_below, open_files},
+    listing::{CLOCK_TICK_MS, Entry, Listing, Permissions, is_below, open_files},
     messages::Result,
     shard::{in_parallel, read_at},
 };
@@ -171,9 +174,13 @@ impl Recorder {
         };
         // After the command's end, only a program such as `tee` still writes.
         let may_grow = |name: &str| is_log(name) || scope.has_succeeded && !is_model(name);
+        let mut permissions = Permissions::of(folder);
         for (name, entry) in units.iter().flat_map(|(_, unit)| unit) {
+            let access = permissions.access(name, entry);
             match old.get(name) {
-                Some(old) if old.entry == *entry => _ = files.insert(name.clone(), old.clone()),
+                Some(old) if old.entry == *entry && old.access == access => {
+                    files.insert(name.clone(), old.clone());
+                }
                 _ if !may_grow(name) && is_open(name) => _ = busy.insert(name),
                 Some(old) if is_log(name) && entry.is_empty_file() && old.entry.bytes() > 0 => {
                     left.push((name.clone(), LeftOut::Truncated));
@@ -183,15 +190,18 @@ impl Recorder {
                 {
                     left.push((name.clone(), LeftOut::Truncated));
                 }
-                _ => changed.push((name, entry)),
+                _ => changed.push((name, entry, access)),
             }
         }
-        for ((name, entry), chunks) in changed.iter().zip(self.upload(folder, &changed, old)?) {
+        for ((name, entry, access), chunks) in
+            changed.iter().zip(self.upload(folder, &changed, old)?)
+        {
             let now = Entry::at(&folder.join(name));
             let has_grown = now.as_ref().is_some_and(|now| now.bytes() > entry.bytes());
             match chunks {
                 Some(chunks) if now.as_ref() == Some(entry) || has_grown && may_grow(name) => {
-                    files.insert((*name).clone(), StoredFile { entry: (*entry).clone(), chunks });
+                    let stored = StoredFile { entry: (*entry).clone(), chunks, access: *access };
+                    files.insert((*name).clone(), stored);
                 }
                 None if now.as_ref() == Some(entry)
                     && entry.modified_ns() < Some(self.began_ns) =>
@@ -218,7 +228,7 @@ impl Recorder {
     fn upload(
         &self,
         folder: &Path,
-        files: &[(&String, &Entry)],
+        files: &[(&String, &Entry, Access)],
         old: &Files,
     ) -> Result<Vec<Option<Vec<String>>>> {
         let offsets = |entry: &Entry| (0..entry.bytes()).step_by(CHUNK_BYTES as usize);
@@ -229,20 +239,21 @@ impl Recorder {
         }
         // After a failed restore, stored chunks may be damaged. The tier then compares them.
         let trusted = old.values().filter(|_| self.start.is_some());
-        let sent: Mutex<HashSet<_>> =
-            Mutex::new(trusted.flat_map(|it| it.chunks.clone()).collect());
+        // A chunk is sent again for a file with other readers, so that the tier can restrict it.
+        let sent = trusted.flat_map(|it| it.chunks.iter().map(|hash| (hash.clone(), it.access)));
+        let sent = Mutex::new(sent.collect::<HashSet<_>>());
         in_parallel(parts.len(), |number, buffer| {
-            let ((name, entry), at, result) = &parts[number];
+            let ((name, entry, access), at, result) = &parts[number];
             *buffer = vec![0; (entry.bytes() - at).min(CHUNK_BYTES) as usize];
             if read_at(&folder.join(name), *at, buffer).is_err() {
                 return Ok(());
             }
             let hash = result.get_or_init(|| hash(buffer));
-            let is_sent = sent.lock().is_ok_and(|mut sent| !sent.insert(hash.clone()));
-            if is_sent { Ok(()) } else { self.store.put_chunk(hash, buffer) }
+            let is_sent = sent.lock().is_ok_and(|mut sent| !sent.insert((hash.clone(), *access)));
+            if is_sent { Ok(()) } else { self.store.put_chunk(hash, buffer, *access) }
         })?;
         let mut hashes = parts.into_iter().map(|(.., hash)| hash.into_inner());
         let mut next = |count| Vec::from_iter(hashes.by_ref().take(count)).into_iter().collect();
-        Ok(files.iter().map(|(_, entry)| next(offsets(entry).count())).collect())
+        Ok(files.iter().map(|(_, entry, _)| next(offsets(entry).count())).collect())
     }
 }

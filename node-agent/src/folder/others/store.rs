@@ -22,7 +22,7 @@ use tierkeep::{
     config::job::AGENT_DIR_PREFIX,
     format::paths::{ATTEMPTS, CheckpointKey, FILES, RESET, parse_step_dir},
     restore::reader::Reader,
-    tier::{SlicePayload, Tier, TierKind, disk::DiskTier, label, read_record},
+    tier::{Access, SlicePayload, Tier, TierKind, disk::DiskTier, label, read_record},
     util::clock::{Clock, SystemClock},
 };
 
@@ -37,6 +37,9 @@ pub(super) const CHUNK_BYTES: u64 = 4 << 20;
 pub(super) struct StoredFile {
     pub(super) entry: Entry,
     pub(super) chunks: Vec<String>,
+    /// Who may read it, also considering its directories. Its chunks have no more readers.
+    #[serde(default)]
+    pub(super) access: Access,
 }
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -196,9 +199,9 @@ impl Store {
         self.read(&format!("chunks/{hash}"))?
     }
 
-    pub(super) fn put_chunk(&self, hash: &str, bytes: &[u8]) -> Result<()> {
+    pub(super) fn put_chunk(&self, hash: &str, bytes: &[u8], access: Access) -> Result<()> {
         let name = format!("{}/chunks/{hash}", self.dir);
-        self.request(|tier| tier.put(&name, &SlicePayload(bytes)).map(drop))
+        self.request(|tier| tier.put(&name, &access.payload(&SlicePayload(bytes))).map(drop))
     }
 
     /// The snapshot that goes with `step`.
@@ -255,11 +258,13 @@ impl Store {
     /// The inner error: a chunk cannot be read, and all others were copied.
     fn copy_chunks(&self, source: &Self, snapshot: &Snapshot) -> Result<Result<()>> {
         let mut present: HashSet<_> = self.list(&format!("{}/chunks", self.dir))?.collect();
-        let (hashes, mut outcome) = (snapshot.files.values().flat_map(|it| &it.chunks), Ok(()));
-        for hash in hashes.filter(|hash| present.insert((*hash).clone())) {
-            match source.chunk(hash) {
-                Ok(chunk) => self.put_chunk(hash, &chunk)?,
-                Err(e) => outcome = Err(e),
+        let mut outcome = Ok(());
+        for file in snapshot.files.values() {
+            for hash in file.chunks.iter().filter(|hash| present.insert((*hash).clone())) {
+                match source.chunk(hash) {
+                    Ok(chunk) => self.put_chunk(hash, &chunk, file.access)?,
+                    Err(e) => outcome = Err(e),
+                }
             }
         }
         Ok(outcome)
