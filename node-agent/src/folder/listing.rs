@@ -75,8 +75,11 @@ pub(super) fn modified_ns(metadata: &Metadata) -> i64 {
 
 /// `None` on a file system that does not record it.
 pub(super) fn created_ns(path: &Path) -> Option<i64> {
-    let created = path.symlink_metadata().ok()?.created().ok()?;
-    created.duration_since(UNIX_EPOCH).ok()?.as_nanos().try_into().ok()
+    birth_ns(&path.symlink_metadata().ok()?)
+}
+
+pub(super) fn birth_ns(metadata: &Metadata) -> Option<i64> {
+    metadata.created().ok()?.duration_since(UNIX_EPOCH).ok()?.as_nanos().try_into().ok()
 }
 
 /// Of this thread. Listings are paced by what they cost.

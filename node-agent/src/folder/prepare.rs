@@ -32,7 +32,7 @@ use super::{
     layout::{Candidate, Folder, INCOMPLETE, Pointer, rank_files},
     listing::{Entry, Listing, OWN, check_formats, count_files, last_modified_ns, list},
     messages::{At, Result, error, failure, info, warn},
-    others::{self, Others},
+    others::{self, CurrentPeriod, Others},
     shard::FileShard,
     unpack::{Merged, move_aside},
     watch::{Newest, Sighting, Watcher},
@@ -122,6 +122,9 @@ impl Watcher<'_> {
                 Err(e) => return Err(e),
             }
         }
+        let begin = || CurrentPeriod::begin(&self.folder.path, self.note(LAST_START).is_some());
+        self.period =
+            self.rank.group.all_succeed(self.rank.owns_folder().then(begin).transpose())?;
         let newest = self.newest.as_ref().map(|it| (it.number, &*it.name));
         let entries = newest.and_then(|(_, name)| list(&self.folder.path, name).ok());
         let (number, name) = newest.unwrap_or_default();
@@ -495,6 +498,9 @@ impl Watcher<'_> {
                 return Ok(false);
             }
             fs::create_dir_all(&own).at("create", &own)?;
+            if let Some(period) = &self.period {
+                period.record()?;
+            }
             write_note(&own.join(UNFINISHED), b"")?;
             write_note(&own.join(LAST_ATTEMPT), self.rank.attempt().to_string().as_bytes())?;
             write_note(&own.join(LAST_RUN), self.rank.run_id().as_bytes())?;

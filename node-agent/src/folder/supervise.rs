@@ -133,6 +133,7 @@ fn train(watcher: &mut Watcher<'_>) -> Result<(i32, bool)> {
         let is_preempted = is_preempted(watcher, watched.is_ok());
         let has_succeeded = code == OK && !is_preempted && !child::is_stopping();
         let others = save_others(watcher, has_succeeded, is_last && code == OK);
+        watcher.period = None;
         let others = watched.and_then(|_| watcher.rank.group.all_succeed(others));
         if is_last {
             let code = if code == OK && is_preempted { preempted() } else { code };

@@ -22,7 +22,7 @@ use super::{
     },
     messages::{Result, error, failure, info, warn},
     metrics::best_steps,
-    others::{Others, STALL, Scope},
+    others::{CurrentPeriod, Others, STALL, Scope},
     rank::Rank,
     shard::Index,
     unsaved::{RETRY, Unsaved},
@@ -79,6 +79,7 @@ pub(super) struct Watcher<'a> {
     pub(super) unsaved: Unsaved,
     /// While the command runs, on the first node of each folder.
     pub(super) others: Option<(Others, Scope)>,
+    pub(super) period: Option<CurrentPeriod>,
     /// Marks the processes of the command's current start.
     pub(super) tag: String,
     /// The number of the command's ranks, once it has begun the run's first step.
@@ -110,6 +111,7 @@ impl<'a> Watcher<'a> {
             newest: None,
             unsaved: Unsaved::default(),
             others: None,
+            period: None,
             tag: String::new(),
             world_size: None,
             baselines: HashMap::new(),
@@ -448,6 +450,7 @@ impl<'a> Watcher<'a> {
         Ok(Scope {
             folder: Arc::new(folder),
             tiers: self.rank.directories(),
+            periods: self.period.as_ref().map(|it| it.periods.clone()).unwrap_or_default(),
             attempt: self.rank.attempt(),
             number,
             step: name.into(),

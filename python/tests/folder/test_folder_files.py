@@ -178,7 +178,7 @@ def test_a_stale_folder_is_updated_and_a_current_one_keeps_the_users_changes(run
 
 @pytest.mark.system
 def test_a_damaged_file_is_reported_and_stays_in_the_run(run, out):
-    write(out, files := {"best.pt": "best", "log.txt": "log"} | step(1))
+    write(out, files := {"best.pt": "best", "ema.pt": "ema"} | step(1))
     end(*start(run, [out], *DONE, resumes="step-1"))
     (chunk,) = (it for it in run.glob("_files/0/chunks/*") if it.read_text() == "best")
     shutil.rmtree(out)

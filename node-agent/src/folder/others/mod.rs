@@ -11,6 +11,7 @@
 //! - Every entry of the folder belongs to a step, is in the snapshot, or is logged as left out (`select`).
 
 mod commands;
+mod periods;
 mod restore;
 mod snapshot;
 mod select;
@@ -33,6 +34,7 @@ pub(crate) use self::{
     store::record_reset,
 };
 pub(super) use self::{
+    periods::CurrentPeriod,
     restore::restore,
     select::{Scope, is_model},
     store::Store,

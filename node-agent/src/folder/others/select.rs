@@ -2,14 +2,24 @@
 //!
 //! # Invariants
 //!
+//! - A file that no start of the command has written is stored only as a part of a model or of the best
+//!   step. The folder may be a project with keys and data.
 //! - The limits apply to a directory as a unit, so that no start finds a part of a data set.
 //! - They do not apply to the command's models, nor to anything that it wrote once it has succeeded.
 
-use std::{collections::BTreeSet, fmt, fs, io, path::PathBuf, sync::Arc};
+use std::{
+    collections::{BTreeSet, HashSet},
+    fmt, fs, io,
+    path::PathBuf,
+    sync::Arc,
+};
 
 use tierkeep::util::glob;
 
-use super::store::Snapshot;
+use super::{
+    periods::Periods,
+    store::{Snapshot, StoredFile},
+};
 use crate::{
     folder::{
         layout::{self, Folder},
@@ -24,10 +34,18 @@ const FILES_MAX: usize = 10_000;
 
 const MODELS: &str = "*.safetensors *.pt *.pth *.pth.tar *.ckpt *model*.bin *.distcp *.gguf *.onnx \
                       *.msgpack *.keras *.nemo";
+/// These weights cannot be loaded without the `METADATA` in their directory.
+const WITH_METADATA: &str = "*.safetensors *model*.bin *.distcp";
+const METADATA: &str = "config.json adapter_config.json generation_config.json *processor_config.json \
+                        *.index.json tokenizer.json tokenizer.model tokenizer_config.json vocab.json \
+                        vocab.txt merges.txt spiece.model special_tokens_map.json added_tokens.json \
+                        chat_template.* .metadata";
 const LOGS: &str = "log *.log *.out *.err *.txt *.csv *.tsv *.jsonl *.wandb *tfevents*";
 const PRIVATE: &str = ".* *.env *.pem *.key id_rsa* id_ed25519* *credentials* secrets secrets.*";
 const HIDDEN_RESULTS: &str = ".metadata .snapshot_metadata .zarray .zattrs .zgroup .hydra .done";
-const TEMPORARY: &str = "tmp tmp[-_.]* *[-_.]tmp *.orbax-checkpoint-tmp* *.lock *.pid __pycache__";
+const TEMPORARY: &str = "tmp tmp[-_.]* *[-_.]tmp *.orbax-checkpoint-tmp* *.lock *.pid";
+/// The command writes this, but it has the constants of the project's source files.
+const BYTECODE: &str = "__pycache__";
 
 fn matches(patterns: &str, name: &str) -> bool {
     patterns.split(' ').any(|pattern| glob::matches(pattern, base_name(name)))
@@ -48,6 +66,7 @@ pub(in crate::folder) struct Scope {
     pub(in crate::folder) folder: Arc<Folder>,
     /// Directories of tierkeep, which may be inside the folder.
     pub(in crate::folder) tiers: [PathBuf; 2],
+    pub(in crate::folder) periods: Periods,
     pub(in crate::folder) attempt: u32,
     /// The number and the name of the newest step. 0 and empty if there is none.
     pub(in crate::folder) number: u64,
@@ -64,6 +83,7 @@ pub(in crate::folder) struct Scope {
 #[derive(Clone, PartialEq)]
 pub(super) enum LeftOut {
     Step,
+    Input,
     Private,
     Temporary,
     Truncated,
@@ -76,7 +96,10 @@ pub(super) enum LeftOut {
 
 impl LeftOut {
     pub(super) fn is_lasting(&self) -> bool {
-        matches!(self, Self::Private | Self::Unreadable | Self::NoTier | Self::Limit(_))
+        matches!(
+            self,
+            Self::Input | Self::Private | Self::Unreadable | Self::NoTier | Self::Limit(_)
+        )
     }
 }
 
@@ -84,6 +107,7 @@ impl fmt::Display for LeftOut {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Step => "other steps; `tierkeep ls` shows those that the run keeps",
+            Self::Input => "not written by the command",
             Self::Private => "hidden, or named like a secret",
             Self::Temporary => "temporary",
             Self::Truncated => "truncated",
@@ -101,7 +125,8 @@ impl fmt::Display for LeftOut {
 pub(super) struct Selection<'a> {
     scope: &'a Scope,
     last: &'a Snapshot,
-    /// When tierkeep first started a command in this folder. Older files are its input.
+    stored_versions: HashSet<(u64, i64)>,
+    /// When tierkeep first started a command in this folder.
     since_ns: i64,
     has_succeeded: bool,
     /// Each is a file or a directory tree, beside the step or beside one of its parents.
@@ -109,65 +134,114 @@ pub(super) struct Selection<'a> {
     pub(super) left: Vec<(String, LeftOut)>,
 }
 
+/// A file or a directory tree, before the limits are applied.
+#[derive(Default)]
+struct Unit {
+    top: String,
+    entries: Listing,
+    /// The names of those that are stored even if the unit is over a limit.
+    results: HashSet<String>,
+    /// The size of the others.
+    bytes: u64,
+    files: usize,
+}
+
+impl Unit {
+    fn add_limited(&mut self, name: String, entry: Entry) {
+        self.bytes += entry.bytes();
+        self.files += 1;
+        self.entries.insert(name, entry);
+    }
+}
+
+/// The size and the modification time of a file.
+fn version(entry: &Entry) -> Option<(u64, i64)> {
+    Some((entry.bytes(), entry.modified_ns()?))
+}
+
 impl<'a> Selection<'a> {
     pub(super) fn of(scope: &'a Scope, last: &'a Snapshot, began_ns: i64) -> Self {
-        let since_ns = created_ns(&scope.folder.path.join(OWN)).unwrap_or(i64::MAX).min(began_ns);
-        let has_succeeded = scope.has_succeeded || last.has_succeeded;
-        let mut all =
-            Self { scope, last, since_ns, has_succeeded, units: Vec::new(), left: Vec::new() };
-        let (mut names, mut found) = (all.children(""), Vec::new());
-        let limit = BYTES_MAX.max(scope.step_bytes.saturating_mul(2));
+        let mut all = Self {
+            scope,
+            last,
+            stored_versions: last.files.values().filter_map(|it| version(&it.entry)).collect(),
+            since_ns: created_ns(&scope.folder.path.join(OWN)).unwrap_or(i64::MAX).min(began_ns),
+            has_succeeded: scope.has_succeeded || last.has_succeeded,
+            units: Vec::new(),
+            left: Vec::new(),
+        };
+        let mut names = all.children("");
         // A link such as `best` refers to a step too.
         let target = |name: &String| scope.folder.path.join(name).read_link().ok();
         let targets = names.iter().filter(|it| !scope.folder.is_pointer(it)).filter_map(target);
         let mut best = scope.best.clone();
         best.extend(targets.filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())));
+        let mut found = Vec::new();
         while let Some(name) = names.pop() {
             if !is_below(&scope.step, &name) {
-                found.push((all.walk(&name, best.contains(&name)), name));
+                found.push(all.walk(&name, best.contains(&name)));
             } else if name != scope.step {
                 names.extend(all.children(&name));
             }
         }
-        found.sort_by(|(a, first), (b, second)| (a.1, first).cmp(&(b.1, second)));
-        let (mut bytes, mut files) = (0, 0);
-        for ((listing, size), name) in found {
-            if bytes + size.0 <= limit && files + size.1 <= FILES_MAX {
-                (bytes, files) = (bytes + size.0, files + size.1);
-                all.units.push((name, listing));
-                continue;
-            }
-            // These are results, whatever else their directory has.
-            let mut results = listing;
-            results.retain(|name, entry| all.is_unlimited(name, entry) && *entry != Entry::Dir);
-            all.units.push((name.clone(), results));
-            all.left.push((name, LeftOut::Limit(limit)));
-        }
-        all.units.retain(|(_, unit)| !unit.is_empty());
+        all.add_within_limits(found);
         all
     }
 
-    fn is_unlimited(&self, name: &str, entry: &Entry) -> bool {
-        let is_new = entry.modified_ns().is_none_or(|time| time >= self.since_ns);
-        (is_new || self.last.files.contains_key(name)) && (self.has_succeeded || is_model(name))
+    fn add_within_limits(&mut self, mut found: Vec<Unit>) {
+        found.sort_by(|a, b| (a.bytes, a.files, &a.top).cmp(&(b.bytes, b.files, &b.top)));
+        let limit = BYTES_MAX.max(self.scope.step_bytes.saturating_mul(2));
+        let mut bytes = 0;
+        let mut files = 0;
+        for mut unit in found {
+            if bytes + unit.bytes <= limit && files + unit.files <= FILES_MAX {
+                bytes += unit.bytes;
+                files += unit.files;
+            } else {
+                unit.entries
+                    .retain(|name, entry| unit.results.contains(name) && *entry != Entry::Dir);
+                self.left.push((unit.top.clone(), LeftOut::Limit(limit)));
+            }
+            if !unit.entries.is_empty() {
+                self.units.push((unit.top, unit.entries));
+            }
+        }
     }
 
-    /// The entries at and below `top`, and the bytes and files of them that count towards the limits.
-    fn walk(&mut self, top: &str, is_best: bool) -> (Listing, (u64, usize)) {
-        let (mut listing, mut names) = (Listing::new(), vec![top.to_owned()]);
-        let (mut bytes, mut files, folder) = (0, 0, &self.scope.folder);
-        while let Some(name) = names.pop()
-            && (files <= FILES_MAX || self.has_succeeded)
-        {
+    /// Whether the run has this entry. A restore or a copy of the folder may have given it other times,
+    /// and the command another name.
+    fn is_stored(&self, name: &str, entry: &Entry) -> bool {
+        // Earlier releases have stored inputs too. A new version of one is not stored.
+        let was_written = |stored: &StoredFile| {
+            stored.entry.modified_ns().is_none_or(|time| time >= self.last.since_ns)
+        };
+        let Some(stored) = self.last.files.get(name) else {
+            let renamed = version(entry).filter(|(_, time)| *time >= self.last.since_ns);
+            return renamed.is_some_and(|it| self.stored_versions.contains(&it));
+        };
+        was_written(stored) || version(&stored.entry) == version(entry)
+    }
+
+    /// The entries at and below `top`.
+    fn walk(&mut self, top: &str, is_best: bool) -> Unit {
+        let Scope { folder, tiers, periods, .. } = self.scope;
+        let is_best_step = is_best && folder.is_named_like_step(top);
+        let mut unit = Unit { top: top.into(), ..Unit::default() };
+        let mut inputs = Listing::new();
+        let mut names = vec![top.to_owned()];
+        while let Some(name) = names.pop() {
+            // A step waits for this walk, and a data set may have millions of files.
+            if unit.files + inputs.len() > FILES_MAX && !self.has_succeeded {
+                unit.files += inputs.len();
+                return unit;
+            }
             let path = folder.path.join(&name);
-            if name.starts_with(OWN) || self.scope.tiers.contains(&path) || folder.is_pointer(&name)
-            {
+            if name.starts_with(OWN) || tiers.contains(&path) || folder.is_pointer(&name) {
                 continue;
             }
-            let found = path.symlink_metadata();
-            let found = found.and_then(|it| Ok((Entry::of(&path, &it)?, modified_ns(&it))));
-            let Some((Some(entry), time)) = self.checked(&name, found) else { continue };
-            let why = self.exclusion(&name, &entry, time);
+            let found = path.symlink_metadata().and_then(|it| Ok((Entry::of(&path, &it)?, it)));
+            let Some((Some(entry), metadata)) = self.checked(&name, found) else { continue };
+            let why = self.exclusion(&name, &entry, modified_ns(&metadata));
             if let Some(why) = why.filter(|why| !(is_best && *why == LeftOut::Step)) {
                 self.left.push((name, why));
                 continue;
@@ -175,12 +249,47 @@ impl<'a> Selection<'a> {
             if entry == Entry::Dir {
                 names.extend(self.children(&name));
             }
-            if !(self.is_unlimited(&name, &entry) || is_best && folder.is_named_like_step(top)) {
-                (bytes, files) = (bytes + entry.bytes(), files + 1);
+            let is_output = periods.has_written(&metadata) || self.is_stored(&name, &entry);
+            if is_best_step || is_output && (self.has_succeeded || is_model(&name)) {
+                unit.results.insert(name.clone());
+                unit.entries.insert(name, entry);
+            } else if is_output || self.is_part_of_model(&name) {
+                unit.add_limited(name, entry);
+            } else {
+                inputs.insert(name, entry);
             }
-            listing.insert(name, entry);
         }
-        (listing, (bytes, files))
+        self.leave_out(inputs, &mut unit);
+        unit
+    }
+
+    /// Whether `name` has weights, or is needed to load the weights beside it.
+    fn is_part_of_model(&self, name: &str) -> bool {
+        let has_weights = |dir: &str| {
+            let entries = fs::read_dir(self.scope.folder.path.join(dir)).into_iter().flatten();
+            entries.flatten().any(|it| matches(WITH_METADATA, &it.file_name().to_string_lossy()))
+        };
+        name.split('/').any(is_model) || matches(METADATA, name) && has_weights(parent(name))
+    }
+
+    /// Lists the topmost inputs. The directories of stored entries are stored, and so are inputs that
+    /// are only links and empty directories.
+    fn leave_out(&mut self, mut inputs: Listing, unit: &mut Unit) {
+        let has_content = inputs.values().any(|entry| matches!(entry, Entry::File { .. }));
+        let needed = Vec::from_iter(unit.entries.keys().map(|name| parent(name).to_owned()));
+        for mut dir in needed.iter().map(String::as_str) {
+            while let Some((name, entry)) = inputs.remove_entry(dir) {
+                unit.add_limited(name, entry);
+                dir = parent(dir);
+            }
+        }
+        for (name, entry) in &inputs {
+            if !has_content {
+                unit.add_limited(name.clone(), entry.clone());
+            } else if !inputs.contains_key(parent(name)) {
+                self.left.push((name.clone(), LeftOut::Input));
+            }
+        }
     }
 
     /// Whether `name` is one of the run's steps, or may become one.
@@ -206,7 +315,7 @@ impl<'a> Selection<'a> {
     fn exclusion(&self, name: &str, entry: &Entry, modified_ns: i64) -> Option<LeftOut> {
         if self.is_step(name, entry, modified_ns) {
             Some(LeftOut::Step)
-        } else if matches(TEMPORARY, name) && !self.scope.has_succeeded {
+        } else if matches(BYTECODE, name) || matches(TEMPORARY, name) && !self.scope.has_succeeded {
             Some(LeftOut::Temporary)
         } else {
             (matches(PRIVATE, name) && !matches(HIDDEN_RESULTS, name)).then_some(LeftOut::Private)

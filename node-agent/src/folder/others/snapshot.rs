@@ -103,7 +103,7 @@ impl Recorder {
         };
         for (name, old) in &last.files {
             let is_held = |(top, why): &(String, LeftOut)| match why {
-                LeftOut::Step | LeftOut::Private | LeftOut::Temporary => false,
+                LeftOut::Step | LeftOut::Input | LeftOut::Private | LeftOut::Temporary => false,
                 LeftOut::Limit(_) if !is_model(name) => name == top && old.entry != Entry::Dir,
                 _ => top.is_empty() || is_below(name, top),
             };
