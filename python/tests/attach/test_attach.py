@@ -122,6 +122,21 @@ def test_stopped_and_finished_jobs_resume(trainer: str, run: Path) -> None:
         assert result.log.count(f"resuming from step {step}, saving to {run}") == 1
 
 
+def test_a_changed_string_among_the_hyperparameters_is_not_shown(run, monkeypatch, caplog):
+    import torch
+
+    from tierkeep._attach import inputs
+
+    def described(login):
+        model = torch.nn.Identity()
+        model.hparams = {"login": login}
+        return inputs.of_model(model)
+
+    monkeypatch.setattr("tierkeep._attach.run", lambda: str(run))
+    inputs.check(described("hf_first"), described("hf_second"))
+    assert "login has changed" in caplog.text and "hf_" not in caplog.text
+
+
 @each_trainer
 def test_other_model_or_data_is_not_resumed(trainer: str, run: Path) -> None:
     expected = start(trainer, run).weights

@@ -111,6 +111,14 @@ def test_changed_hyperparameters_are_logged_in_one_line(run: Path, logged: Logge
         assert change in line
 
 
+@pytest.mark.parametrize(("old", "new"), [("hf_a", "hf_b"), (None, "hf_b"), ("hf_a", None)])
+def test_a_changed_string_is_logged_without_its_values(run, logged, old, new):
+    life(run, job(login=old))
+    life(run, job(login=new))
+    (line,) = logged()
+    assert "args/login" in line and "hf_" not in line
+
+
 def test_setting_excluded_from_a_restore_keeps_its_current_value_without_a_warning(
     run: Path, logged: Logged
 ) -> None:

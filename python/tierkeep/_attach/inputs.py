@@ -92,6 +92,8 @@ def check(saved: Inputs | None, live: Inputs) -> None:
             continue
         change = f"the {kind} has changed: {_attach.run()} has {before[0]}, this job has {now[0]}"
         if kind.startswith(_SETTING):
+            if _may_be_secret(before[0]) or _may_be_secret(now[0]):
+                change = f"the {kind} has changed: {_attach.run()} has another string"
             change += ". It resumes anyway: give a new experiment a run path of its own"
         elif switch("TIERKEEP_CHECK_STATE", default=True):
             command = "reset" if "://" in _attach.run() else "rm"
@@ -101,6 +103,11 @@ def check(saved: Inputs | None, live: Inputs) -> None:
                 "after a shuffle without a seed, set TIERKEEP_CHECK_STATE=0"
             )
         logger.warning("%s", change)
+
+
+def _may_be_secret(setting: str) -> bool:
+    """Whether this result of `_settings` was a string."""
+    return setting.isidentifier() and setting not in ("True", "False")
 
 
 def _rows(data: Any, is_inner: bool = False) -> Iterator[Any]:

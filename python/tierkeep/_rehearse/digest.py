@@ -49,6 +49,8 @@ def _checksum(data: Any) -> str:
 
 def _text(value: Any) -> str:
     text = ascii(value)
+    if type(value) is str and value:  # The report shows digests, and a string may be a secret.
+        return f"<string {_checksum(text.encode())}>"
     return text if len(text) <= _TEXT_MAX else f"<value {_checksum(text.encode())}>"
 
 

@@ -281,7 +281,9 @@ def _log_changes(changed: list[tuple[str, Any, Any]]) -> None:
     # A learning rate is in several places: show it once, but exclude all of them.
     firsts: dict[str, str] = {}
     for path, ours, now in changed:
-        firsts.setdefault(json.dumps([ours, now]), f"{path} {ours!r} -> {now!r}")
+        may_be_secret = isinstance(ours, str) or isinstance(now, str)
+        shown = path if may_be_secret else f"{path} {ours!r} -> {now!r}"
+        firsts.setdefault(json.dumps([ours, now]), shown)
     summary, more = ", ".join([*firsts.values()][:_LOGGED_MAX]), len(firsts) - _LOGGED_MAX
     # `exclude` with `lr` also keeps `initial_lr`, with which a scheduler begins.
     paths = dict.fromkeys(path.replace("/initial_lr", "/lr") for path, _, _ in changed)
