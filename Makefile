@@ -128,7 +128,7 @@ MKDOCS := $(DOCS_VENV)/bin/mkdocs
 REPORTS := build/reports
 CONSTRAINTS := python/constraints.txt
 # The releases whose API must keep working, oldest first.
-RELEASED := 68616a9 295e7d79
+RELEASED := 68616a9 295e7d79 4e5b677e
 
 # Without stored bytecode, every process would compile torch again.
 unexport PYTHONDONTWRITEBYTECODE

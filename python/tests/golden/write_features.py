@@ -222,6 +222,37 @@ def write_folder(out: Path, ram: Path) -> None:
         save_folder_step(out / "run", out / "out", step, TIERKEEP_RAM_DIR=str(ram))
 
 
+#: The first has two chunks, and the last was in the folder before the command started.
+OTHER_FILES = {"final/model.bin": "m" * (5 << 20), "logs/é.txt": "log", "empty": "", "notes": "n"}
+
+
+def write_other_files(out: Path, ram: Path) -> None:
+    """A run of `tierkeep run` with files beside its step, and the trainer's folder."""
+    *outputs, given = OTHER_FILES.items()
+    folder_jobs.write(out / "out", dict([given]))
+    os.utime(out / "out" / given[0], (1, 1))
+    job = folder_jobs.Wrapper(
+        out / "run", out / "out", *folder_jobs.DONE, TIERKEEP_RAM_DIR=str(ram)
+    )
+    job.started()
+    folder_jobs.write(out / "out", dict(outputs) | folder_step(1))
+    (out / "out/logs/é.txt").chmod(0o600)
+    folder_jobs.end(job)
+
+
+def write_leases(out: Path, ram: Path) -> None:
+    """The disk and the bucket of a job that was killed after step 2, and so has left its leases."""
+    (out / "bucket").mkdir()
+    if (child := os.fork()) == 0:
+        url = f"file://{out}/bucket/run"
+        ckpt = tierkeep.Checkpointer(url, disk=out, ram_dir=ram, agent=False, object_every=1)
+        ckpt.restore(state(0, 0))
+        for step in (1, 2):
+            ckpt.save(step, state(0, step)).wait("object")
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+
+
 def write_disk_replicas(out: Path, ram: Path) -> None:
     """The disks of three nodes, with step 3 and the pinned step 1. Needs root."""
     with lab(3) as made:
@@ -239,13 +270,15 @@ def _without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
 
 
 WRITERS = {
-    "ranges": write_ranges,  # First, because it forks.
+    "ranges": write_ranges,  # The first two fork.
+    "leases": write_leases,
     "summary": write_summary,
     "late_metrics": write_late_metrics,
     "parity": write_parity,
     "packed": write_packed,
     "timeline": write_timeline,
     "folder": write_folder,
+    "other_files": write_other_files,
     "disk_replicas": write_disk_replicas,
 }
 

@@ -20,24 +20,7 @@ from lab_release import ROOT, extract
 
 #: Tests of the last release that fail on purpose, by the beginning of their name. A program whose
 #: result was right must keep working, so that is never a reason. Empty this at each release.
-DIFFERENCES = {
-    "test_allowing_older_steps_skips_missing_storage": (
-        "a start without its bucket resumes by default, instead of being refused"
-    ),
-    "test_export_refuses_a_model_that_does_not_match_its_config[value_head": (
-        "an added head is exported with a warning, instead of being refused"
-    ),
-    "test_backend_that_manages_its_own_state_is_rejected[DEEPSPEED": "it is supported",
-    "test_state_saved_by_hooks_is_restored": "small files cause no warning",
-    "test_several_models_and_optimizers_use": "a trained parameter in no model is saved too",
-    "test_last_step_only_in_ram_warns": "the last save goes to disk, instead of a warning",
-    "test_pinning_keeps_a_step_on_disk_and_warns": "the step goes to disk, instead of a warning",
-    "test_metric_for_an_unsaved_step_warns_once[7": "the step is saved, instead of a warning",
-    "test_orbax_can_list_and_restore_a_step_that_is_only": "the last save goes to disk too",
-    "test_random_operation_sequences_match": "the last save and keep_every ignore disk_every",
-    "test_reader_and_writer_report_the_same_save_id": "it reads the private _items.VERSION",
-    "test_a_tilde_is_the_home_directory": "it calls the private _address.expanded",
-}
+DIFFERENCES = {}
 
 #: These check the release's repository and test tools, and not the installed package.
 OF_THE_REPOSITORY = {

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import shutil
 import subprocess
 import tarfile
@@ -23,6 +24,7 @@ from golden.write_features import (
     COMMAND,
     MANY_RANKS,
     NODES,
+    OTHER_FILES,
     PARITY_RANKS,
     cluster,
     folder_step,
@@ -176,6 +178,32 @@ def test_stored_folder_run_is_restored_and_continued(tmp_path: Path, folder: str
     assert folder_jobs.read(tmp_path / folder).items() >= folder_step(2).items()
     assert not folder_jobs.aside(tmp_path / folder)
     assert folder_jobs.saved_steps(run) == [2, 3]
+
+
+@pytest.mark.parametrize("folder", ["out", "empty"])
+def test_stored_files_beside_the_steps_are_restored_and_kept(tmp_path, folder):
+    run = unpack("other_files", tmp_path)
+    (private,) = (it for it in run.glob("_files/0/chunks/*") if it.read_bytes() == b"log")
+    os.utime(tmp_path / "out/notes", (1, 1))  # The archive has no times.
+    command("verify", run, "--deep")
+    assert save_folder_step(run, tmp_path / folder, 2) == "step-1"
+    assert folder_jobs.read(tmp_path / folder) == OTHER_FILES | folder_step(1) | folder_step(2)
+    command("restore", run, "--to", tmp_path / "copy")
+    assert folder_jobs.read(tmp_path / "copy") == OTHER_FILES | folder_step(2)
+    assert private.stat().st_mode & 0o077 == 0
+
+
+@pytest.mark.parametrize("tiers", ["disk", "bucket", "both"])
+def test_stored_leases_of_a_killed_job_keep_no_start_out(tmp_path, tiers):
+    run = unpack("leases", tmp_path)
+    assert list(tmp_path.glob("bucket/run/attempts/*.live"))
+    assert any('"renewals"' in lock.read_text() for lock in run.glob("_locks/*"))
+    address = run if tiers == "disk" else f"file://{tmp_path}/bucket/run"
+    command("verify", address)
+    with tierkeep.Checkpointer(address, disk=tmp_path if tiers == "both" else None) as ckpt:
+        assert_resumes(ckpt, 0, 2)
+        ckpt.save(3, state(0, 3))
+    np.testing.assert_equal(tierkeep.load(address), state(0, 3))
 
 
 @pytest.mark.system
