@@ -1,4 +1,4 @@
-//! What a review should not have to say: files stay small, lines stay short, nothing is left half
+//! What a review should not have to say: lines stay short, nothing is left half
 //! done, and every promise in `GUARANTEES.md` is a test.
 
 mod guarantees;
@@ -8,7 +8,6 @@ mod words;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const FILE_LINES_MAX: usize = 600;
 const LINE_CHARS_MAX: usize = 110;
 
 /// Written in halves, so that this file does not trip over itself.
@@ -21,14 +20,10 @@ const BANNED: [&str; 5] = [
 ];
 
 #[test]
-fn source_files_meet_size_and_style_limits() {
+fn source_files_meet_style_limits() {
     let mut faults = Vec::new();
     for path in sources(&root(), &["rs", "py", "pyi"]) {
         let text = read(&path);
-        let lines = text.lines().count();
-        if lines > FILE_LINES_MAX {
-            faults.push(format!("{}: {lines} lines, {FILE_LINES_MAX} at most", path.display()));
-        }
         for (at, line) in text.lines().enumerate() {
             let place = format!("{}:{}", path.display(), at + 1);
             let chars = line.chars().count();

@@ -5,7 +5,7 @@
 //!
 //! # Invariants
 //!
-//! - All times are those of the folder's file system, so the clocks of its server and of this node may differ.
+//! - All times are those of the folder's file system, so its server's clock may differ from this node's.
 //! - A change of a file's name, owner or permissions is no write, if the file system records creation times.
 
 use std::{
