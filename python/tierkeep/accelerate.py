@@ -56,6 +56,7 @@ from tierkeep._settings._address import keeping
 from tierkeep._settings._checks import flag
 from tierkeep._tierkeep import Save
 from tierkeep._versions.accelerate import fix_loader_positions
+from tierkeep._torch import _loader_start
 from tierkeep.errors import InvalidError
 
 if TYPE_CHECKING:
@@ -263,9 +264,7 @@ class _Loader:
         loader.set_epoch(state["epoch"])
         if state["place"] is not None and loader.use_stateful_dataloader:
             loader.load_state_dict(state["place"])
-            # `state_dict` makes the loader create its iterator now, which draws a random number. In
-            # the script's `for` loop, this would change the restored random numbers.
-            loader.base_dataloader.state_dict()
+            _loader_start.defer(loader.base_dataloader)
             loader.dl_state_dict = state["place"]
 
 

@@ -107,6 +107,8 @@ def test_how_to_snippets_are_found_in_the_docs() -> None:
 
 
 EPOCHS = """
+rank = 0
+world_size = 1
 import os
 
 dataset, epochs, trained = list(torch.randn(200, 4)), 4, []

@@ -40,7 +40,7 @@ from tierkeep._state._missing import MissingState
 from tierkeep._state._paths import Exclude, Include
 from tierkeep._state._script import Script
 from tierkeep._tierkeep import Found
-from tierkeep._torch import _fsdp1
+from tierkeep._torch import _fsdp1, _loader_start
 from tierkeep.errors import InvalidError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
@@ -141,12 +141,14 @@ class Restorer:
                 "with Checkpointer(path)"
             )
         _tree.leaves(state, tensors=False)  # Refuses cycles and excessive depth.
+        _loader_start.defer(state)
         session = self._session
         session.place_near(state)
         session.wait_for_copy(FENCE_SECONDS)
         if request.is_training_state:
             _fsdp1.check_savers(state, session.settings["savers"], session.world_size)
-            _early.examine(session, state)
+            with _loader_start.skipping_unstarted(state):
+                _early.examine(session, state)
 
     def restore_options(self, request: Request) -> RestoreOptions:
         """The request with the facts about this job that a plan needs."""
@@ -197,6 +199,7 @@ class Restorer:
             send = functools.partial(_send_directly, weakref.proxy(session), found)
             parts.append(Part(found, state, options, list if request.read_only else send))
             restored = fill(parts, session.run, session.settings["threads"], self.script)
+        _loader_start.defer(state)
         if not request.read_only:
             self.failed_step, self._lacks_source = None, False
         if request.is_training_state:
@@ -210,7 +213,8 @@ class Restorer:
     def prepare(self, state: Any, strict: bool = True) -> None:
         """Reserves memory for the first save of `state`, and raises what that save would raise."""
         self.script.follow(state)
-        _early.prepare(self._session, state)
+        with _loader_start.skipping_unstarted(state):
+            _early.prepare(self._session, state)
         self.left_out.look(state, strict)
         self.missing.begin(self.newest_step, state)
 

@@ -32,6 +32,9 @@ _MAIN = (
 LENGTH = "len(dataset)"
 #: The same for the number of data-parallel replicas, which tensor parallelism changes too.
 REPLICAS = "sampler.num_replicas"
+#: An extra key in the state of a loader that has never been iterated. It has the states of the
+#: samplers and the dataset, and replaces the position.
+UNSTARTED = "_tierkeep_unstarted"
 
 Count = Callable[[int], int]
 
@@ -61,7 +64,7 @@ def inexact(loader: Any, others: list[Any]) -> str | None:
     """Why the loader's own state is not enough to resume it, and the fix; None if it is enough.
     `others` are the other values of the state.
     """
-    data, sampler = sys.modules["torch"].utils.data, _sampler(loader)
+    data, sampler = sys.modules["torch"].utils.data, sampler_of(loader)
     if type(sampler) in (data.RandomSampler, data.WeightedRandomSampler, data.SubsetRandomSampler):
         return (
             f"its {type(sampler).__name__} has no state, so a resume within an epoch repeats some "
@@ -75,8 +78,9 @@ def inexact(loader: Any, others: list[Any]) -> str | None:
 def is_iterating(loader: Any) -> bool:
     """Whether the script has created an iterator of the loader, and has not used it up."""
     members = vars(loader)
-    is_open = not getattr(members.get("_iterator"), "_finished", True)
-    return is_open and not members.get("_initial_iter_for_state_dict")
+    if members.get("_initial_iter_for_state_dict"):
+        return False
+    return not getattr(members.get("_iterator"), "_finished", True)
 
 
 def fitted(
@@ -87,7 +91,11 @@ def fitted(
     Raises:
         InvalidError: each worker has its own position, and the number of workers has changed.
     """
-    if not saved or ("_snapshot" not in saved and "_num_yielded" not in saved):
+    if (
+        not saved
+        or UNSTARTED in saved
+        or ("_snapshot" not in saved and "_num_yielded" not in saved)
+    ):
         return saved
     other_ranks = worlds is not None and worlds.saved != worlds.now
     workers = _workers(saved)
@@ -110,6 +118,7 @@ def fitted(
             _warn(where, worlds, "only a DistributedSampler can divide its rows among other ranks")
     finished = saved["_iterator_finished"]
     if loader.num_workers == 0:
+        now = {key: value for key, value in now.items() if key != UNSTARTED}
         return {**now, **main, "_num_yielded": batches, "_iterator_finished": finished}
     snapshot = now["_snapshot"]
     snapshot = {
@@ -184,7 +193,7 @@ def _counted(main: dict[str, Any], rows: Count, batches: Count) -> dict[str, Any
     return {**walk(main), "_sampler_iter_yielded": batches(main["_sampler_iter_yielded"])}
 
 
-def _sampler(loader: Any) -> Any:
+def sampler_of(loader: Any) -> Any:
     """The sampler that chooses the rows."""
     torch = sys.modules["torch"]
     if isinstance(loader.batch_sampler, torch.utils.data.BatchSampler):
@@ -194,7 +203,7 @@ def _sampler(loader: Any) -> Any:
 
 def replicas(loader: Any) -> int | None:
     """Among how many ranks a `DistributedSampler` deals out the rows; None for other samplers."""
-    sampler = _sampler(loader)
+    sampler = sampler_of(loader)
     kind = sys.modules["torch"].utils.data.distributed.DistributedSampler
     return sampler.num_replicas if isinstance(sampler, kind) else None
 
@@ -205,7 +214,7 @@ def _redistributed(
     """The position from which all ranks go on together: after the last row that
     they had reached together.
     """
-    length, again = len(_sampler(loader)), 0
+    length, again = len(sampler_of(loader)), 0
 
     def rows(count: int) -> int:
         nonlocal again

@@ -10,7 +10,7 @@ from typing import Any
 from tierkeep._notes import add_note
 from tierkeep._rng import Rng
 from tierkeep._state import _markers
-from tierkeep._torch import _data_position
+from tierkeep._torch import _loader_start
 
 logger = logging.getLogger("tierkeep")
 
@@ -28,11 +28,7 @@ def load(live: Any, tree: Any, where: str) -> Any:
     try:
         with _with_saved_dtypes():
             live.load_state_dict(tree)
-        if _data_position.is_loader(live):
-            # `state_dict` makes the loader create its iterator now, which draws a random
-            # number. In the script's `for` loop, this would change the random numbers that
-            # `restore` puts back last.
-            live.state_dict()
+        _loader_start.defer(live)
     except Exception as error:
         add_note(error, f"(while restoring {where})")
         raise

@@ -364,6 +364,7 @@ class _Arranged:
         names = {str(key): key for key in now}
         rows = {names.get(str(key), key): value for key, value in _rows(saved).items()}
         absent = {key: value for key, value in now.items() if key not in rows}
+        absent.pop(_data_position.UNSTARTED, None)
         is_shorter = rows.keys() == set(range(len(rows))) and _has_values(absent)
         if isinstance(below, dict) or not is_shorter:
             rows |= dict.fromkeys(absent, MISSING)
