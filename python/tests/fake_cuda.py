@@ -76,6 +76,8 @@ class FakeCuda:
         self._memory: dict[str, dict[int, int]] = {"device": {}, "pinned": {}}
         #: The most bytes of each kind since `reset_peaks`.
         self.peak = {"device": 0, "pinned": 0}
+        #: The bytes that were copied between the host and the devices.
+        self.copied = {"to host": 0, "to device": 0}
         #: The length of each registered range, by its address.
         self.registered: dict[int, int] = {}
         #: For ranges whose file was truncated: how many of their bytes are still in the file.
@@ -384,6 +386,8 @@ class _Operators(TorchDispatchMode):
         on_host = [one for one in (target, source) if not cuda.holds(one)]
         indices = {cuda.index_of(target), cuda.index_of(source)} - {None}
         streams = [cuda.current_stream(index) for index in indices]
+        if len(on_host) == 1:
+            cuda.copied["to device" if cuda.holds(target) else "to host"] += source.nbytes
         if len(on_host) == 1 and cuda.is_pinned(on_host[0]) and non_blocking:
             streams[0].launch(self._transfer, streams[0].index, target.data, source.data)
         elif not on_host and len(streams) == 1:
@@ -451,6 +455,8 @@ class _Placement(TorchFunctionMode):
             raise RuntimeError("CUDA error: out of memory")
         if func is _BASE.to and index != cuda.index_of(args[0]):
             kwargs["copy"] = True
+            if index is None or not cuda.holds(args[0]):
+                cuda.copied["to host" if index is None else "to device"] += args[0].nbytes
         self.operators.is_placed_by_caller, self.operators.target = True, index
         try:
             result = func(*args, **{**kwargs, "device": "cpu"})

@@ -11,7 +11,7 @@ import torch
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 import tierkeep
-from tierkeep._torch import _trained
+from tierkeep._torch import _base_hash, _trained
 from tierkeep.transformers import CheckpointCallback
 
 pytestmark = pytest.mark.usefixtures("run")
@@ -189,7 +189,9 @@ def test_unused_original_of_a_trained_head_is_not_part_of_the_base(tmp_path):
 def test_hash_of_earlier_releases_with_that_original_is_accepted(run):
     state = _trained.split("model", model := with_new_head(0, 1))
     frozen = {name: param for name, param in model.named_parameters() if not param.requires_grad}
-    state["model_base"].sha256 = _trained._sha256(frozen, {}, False)
+    state["model_base"].identity = state["model_base"].first = _base_hash.identify(
+        frozen, _base_hash.Method.BYTES, {}
+    )
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.save(1, state)
     with tierkeep.Checkpointer(run) as ckpt:

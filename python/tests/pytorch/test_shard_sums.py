@@ -10,13 +10,15 @@ from torch import nn
 
 import tierkeep
 from tierkeep._torch import _shard_sums, _trained
+from tierkeep._torch._base_hash import Method, identify
 from tierkeep.torch import training_state
 
 
 @pytest.mark.parametrize("dtype", [torch.int8, torch.bfloat16, torch.float32, torch.float64])
-def test_hash_depends_on_values_and_positions_but_not_on_sharding(monkeypatch, dtype):
+@pytest.mark.parametrize("method", [Method.SUMS, Method.WORDS])
+def test_hash_depends_on_values_and_positions_but_not_on_sharding(monkeypatch, dtype, method):
     def total(tensor):
-        return _trained._sha256({"w": tensor}, {}, True)
+        return identify({"w": tensor}, method, {})
 
     tensor = (torch.arange(2 * 1100).view(2, 1100) % 97).to(dtype)
     totals = [total(one) for one in (tensor, -tensor, tensor.flip(0), tensor.roll(1, 1))]
@@ -28,8 +30,8 @@ def test_hash_depends_on_values_and_positions_but_not_on_sharding(monkeypatch, d
 def test_hash_of_frozen_weights_is_stable_and_both_hash_modes_take_the_same_samples():
     tensors = {"w": torch.arange(6000.0).view(3, 2000), "s": torch.tensor(2.0), "e": torch.ones(0)}
     of_sums, of_bytes = {}, {}
-    assert _trained._sha256(tensors, of_sums, True).startswith("1dddaf48680fc215")
-    _trained._sha256(tensors, of_bytes, False)
+    assert identify(tensors, Method.SUMS, of_sums).sha256.startswith("1dddaf48680fc215")
+    assert identify(tensors, Method.WORDS, of_bytes).sha256.startswith("ad03f037ef23a693")
     assert of_sums == of_bytes
 
 

@@ -21,7 +21,7 @@ from tierkeep._export._libraries import kept_in_fp32, plain_names
 from tierkeep._export._stored import TaskCheckpoint, Unread
 from tierkeep._state import _markers, _types
 from tierkeep._tierkeep import path_matches, split_path
-from tierkeep._torch._trained import probe
+from tierkeep._torch._base_hash import probe
 from tierkeep._versions.peft import merge_and_unload
 from tierkeep._versions.transformers import no_init_weights
 from tierkeep.errors import InvalidError

@@ -23,6 +23,8 @@ from tierkeep._state import _sharded, _types
 _BLOCK_ELEMENTS = 1 << 22
 # Tensors in one exchange. A value in torch's store can have 8 MiB.
 _BATCH = 128
+# The length of the rows in `of_words`.
+_ROW_BYTES = 1 << 13
 
 
 def is_sharded(tensor: Any) -> bool:
@@ -98,9 +100,29 @@ def add_up(summaries: Any) -> tuple[int, int]:
     return total, zlib.crc32(array.array("i", [bits for _, bits in samples]))
 
 
+def of_words(tensor: Any) -> int:
+    """Another checksum, for a tensor that is not sharded: that of its bytes, as rows of words.
+
+    The host computes a factor for each coordinate. For a single column, such as a packed 4-bit
+    weight, the factors of `summarize` are larger than the tensor.
+    """
+    torch = sys.modules["torch"]
+    data = tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+    if data.storage_offset() % 4:
+        data = data.clone()
+    end = len(data) - len(data) % _ROW_BYTES
+    total = 0
+    if end:
+        total += int(_sum(data[:end].view(torch.int32).view(-1, _ROW_BYTES // 4), (0, 0)))
+    if end < len(data):
+        total += int(_sum(data[end:], (0,)))
+    return total
+
+
 def _sum(box: Any, offset: tuple[int, ...]) -> Any:
     torch = sys.modules["torch"]
-    if box.numel() > _BLOCK_ELEMENTS:
+    # A CPU is faster with blocks that stay in its cache.
+    if box.numel() > (_BLOCK_ELEMENTS // 16 if box.is_cpu else _BLOCK_ELEMENTS):
         dim = next(dim for dim, length in enumerate(box.shape) if length > 1)
         first, second = box.chunk(2, dim)
         middle = (*offset[:dim], offset[dim] + first.shape[dim], *offset[dim + 1 :])

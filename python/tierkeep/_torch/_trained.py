@@ -9,23 +9,20 @@
 - A script may build its state again. The next start may then load the first base or the newest, so
   saves leave out only what both have in common, and name both hashes.
 - Names that began as one tensor are saved together, because the next start ties them again.
-- The hash does not depend on wrappers or devices. A sharded model hashes `_shard_sums`, and any
-  other its bytes. To compare with a checkpoint that has the other kind, both can compute both.
+- A checkpoint's hash may come from another `Method`. The restore then hashes the base again.
 """
 
 from __future__ import annotations
 
-import functools
-import hashlib
 import logging
 import sys
 import zlib
-from collections.abc import Callable, Iterable, Sequence, Sized
+from collections.abc import Iterable, Sized
 from typing import Any, NamedTuple
 
 from tierkeep._state import _encoded, _markers, _tree, _types
-from tierkeep._torch import _modules, _shard_sums, _tensors, _wrappers
-from tierkeep.errors import InvalidError
+from tierkeep._torch import _base_hash, _modules, _tensors, _wrappers
+from tierkeep._torch._base_hash import Identity, Method
 
 logger = logging.getLogger("tierkeep")
 
@@ -33,9 +30,6 @@ logger = logging.getLogger("tierkeep")
 _SUMS = 509
 #: A CPU prefetches about this many rows at once. Summing more in one pass takes twice as long.
 _BLOCK_ROWS = 16
-
-#: Ends a hash that was computed from `_shard_sums`.
-_OF_SUMS = "-sums"
 
 
 class _Checksums(NamedTuple):
@@ -66,16 +60,8 @@ class Trained:
         self._checksums = {name: _checksums(value) for name, value in base.items()}
         self._ties = {name: id(value) for name, value in base.items()}
         self._entries = len(state)
-        #: The `probe` of each frozen tensor, with which an export checks the base model.
-        self.probes: dict[str, int] = {}
-        of_sums = any(map(_shard_sums.is_sharded, base.values()))
-        # PEFT trains a copy in place of an `original_module`, which is random if it is a new head.
-        used = {name: value for name, value in base.items() if ".original_module." not in name}
-        again = functools.cache(functools.partial(_hash_again, model))
-        # Earlier releases hashed all of `base`.
-        others = [functools.partial(again, frozenset(names)) for names in (used, base)]
-        self.base = Base(_sha256(used, self.probes, of_sums), self.frozen, others)
-        self.base.sharding = _sharding(base)
+        self.base = Base(model, base, self.frozen)
+        self.probes = self.base.probes
 
     def state_dict(self) -> dict[str, Any]:
         """The module's state without its base."""
@@ -134,21 +120,33 @@ class Trained:
 class Base:
     """The hash of the frozen tensors. A restore onto others is refused."""
 
-    def __init__(
-        self, sha256: str, left_out: Sized, others: Sequence[Callable[[bool], str]]
-    ) -> None:
-        self.sha256 = sha256
-        #: The hash in the first state that the script has used in this run.
-        self.first = sha256
+    def __init__(self, model: Any, tensors: dict[str, Any], left_out: Sized) -> None:
+        self._model = model
+        self._left_out = left_out
+        self._names = set(_wrappers.plain(tensors))
+        self._recomputed: dict[tuple[Method, bool, int], Identity] = {}
+        #: The `probe` of each frozen tensor, with which an export checks the base model.
+        self.probes: dict[str, int] = {}
+        method = _base_hash.method_for(tensors)
+        self.identity = _base_hash.identify(_used(tensors), method, self.probes)
+        #: The identity in the first state that the script has used in this run.
+        self.first = self.identity
         #: A checksum of how the tensors are divided among the ranks; None if none is.
-        self.sharding: int | None = None
-        self._left_out, self._others = left_out, others
+        self.sharding = _sharding(tensors)
+
+    @property
+    def sha256(self) -> str:
+        """The hash, which is the same on all ranks that have this base."""
+        return self.identity.sha256
 
     def state_dict(self) -> dict[str, Any]:
         """The hash, and how many tensors are left out now: `tierkeep export` needs to know."""
-        state = {"sha256": self.sha256, "left_out": len(self._left_out)}
-        if self.first != self.sha256:
-            state["first"] = self.first
+        state: dict[str, Any] = {"sha256": self.sha256, "left_out": len(self._left_out)}
+        if self.identity.scales:
+            state["scales"] = self.identity.scales
+        if self.first != self.identity:
+            state["first"] = self.first.sha256
+            state["first_scales"] = self.first.scales
         if self.sharding is not None:
             state["sharding"] = self.sharding
         return state
@@ -164,25 +162,68 @@ class Base:
     def differs(self, saved: Any) -> str | None:
         """Why a checkpoint with this saved state needs another base; None if it does not."""
         entries = dict(saved.entries) if isinstance(saved, _markers.Mapping) else {}
-        sha256 = entries.get("sha256")
-        hashes = {sha256, entries.get("first")}
-        of_sums = str(sha256).endswith(_OF_SUMS)
-        is_same_kind = of_sums == self.sha256.endswith(_OF_SUMS)
-        of_used, of_all = self._others
-        ours = self.sha256 if is_same_kind else of_used(of_sums)
-        if hashes & {ours, self.first} or of_all(of_sums) in hashes:
+        newest = Identity(str(entries.get("sha256")), entries.get("scales", b""))
+        accepted = [newest]
+        if "first" in entries:
+            accepted.append(Identity(entries["first"], entries.get("first_scales", b"")))
+
+        def is_accepted(ours: Identity) -> bool:
+            return any(map(ours.matches, accepted))
+
+        if is_accepted(self.identity) or is_accepted(self.first):
             return None
+        tensors = self._tensors()
+        ours = self._identify_like(newest, _used(tensors))
+        # The first releases hashed the unused tensors too.
+        if is_accepted(ours) or is_accepted(self._identify_like(newest, tensors)):
+            return None
+        if newest.method is Method.BYTES and self._has_lost_its_bytes(tensors):
+            logger.warning(
+                "cannot check that this is the checkpoint's base model: an earlier release saved "
+                "it, and frozen weights were cast or changed between the creation of the state "
+                "and the restore. The job resumes, and its new checkpoints are checked again"
+            )
+            return None
+        if ours.sha256 == newest.sha256:
+            return "trained on quantized weights with other scales: load the same base model"
+        is_same_method = newest.method is self.identity.method
         return (
-            f"trained on frozen weights with the hash {str(sha256)[:12]}, and this model's have "
-            f"{ours[:12]}: load the same base model, in the same dtype, and freeze the same "
-            f"parameters{'' if is_same_kind else '. Call restore before you cast the model'}"
+            f"trained on frozen weights with the hash {newest.sha256[:12]}, and this model's have "
+            f"{ours.sha256[:12]}: load the same base model, in the same dtype, and freeze the same "
+            f"parameters{'' if is_same_method else '. Call restore before you cast the model'}"
         )
+
+    def _tensors(self) -> dict[str, Any]:
+        """The tensors of the base as they are now."""
+        state = _modules.module_state(self._model)
+        names = _wrappers.plain(state).items()
+        return {name: state[name] for plain, name in names if plain in self._names}
+
+    def _identify_like(self, saved: Identity, tensors: dict[str, Any]) -> Identity:
+        hashes_scales = not saved.scales
+        key = (saved.method, hashes_scales, len(tensors))
+        if key not in self._recomputed:
+            self._recomputed[key] = _base_hash.identify(tensors, saved.method, {}, hashes_scales)
+        return self._recomputed[key]
+
+    def _has_lost_its_bytes(self, tensors: dict[str, Any]) -> bool:
+        """Whether an unsharded base is no longer the one that earlier releases would have hashed
+        when the state was created.
+        """
+        if self.identity.method is not Method.WORDS:
+            return False
+        return self._identify_like(self.identity, _used(tensors)) != self.identity
 
 
 def split(name: str, model: Any) -> dict[str, Any]:
     """The entries of a state for what is trained of `model`, and for its base."""
     trained = Trained(model)
     return {name: trained, f"{name}_base": trained.base}
+
+
+def _used(tensors: dict[str, Any]) -> dict[str, Any]:
+    """PEFT trains a copy in place of an `original_module`, which is random if it is a new head."""
+    return {name: value for name, value in tensors.items() if ".original_module." not in name}
 
 
 def _sharding(tensors: dict[str, Any]) -> int | None:
@@ -272,63 +313,3 @@ def _column_sums(rows: Any) -> Any:
     odd = len(rows) % _BLOCK_ROWS
     blocks = rows[odd:].view(-1, _BLOCK_ROWS, _SUMS)
     return sum((part.sum(1).sum(0) for part in blocks.split(1024)), rows[:odd].sum(0))
-
-
-def probe(tensor: Any) -> int:
-    """A checksum of some values of a tensor."""
-    some = tensor.detach().reshape(-1)[:: _probe_step(tensor)]
-    return zlib.crc32(some.cpu().float().numpy().tobytes())
-
-
-def _probe_step(tensor: Any) -> int:
-    return int(tensor.numel()) // 1024 | 1
-
-
-def _has_probe(tensor: Any) -> bool:
-    return bool(tensor.is_floating_point() and tensor.element_size() > 1)
-
-
-def _summary(tensor: Any) -> Any:
-    return _shard_sums.summarize(tensor, _probe_step(tensor) if _has_probe(tensor) else None)
-
-
-def _hash_again(model: Any, names: frozenset[str], of_sums: bool) -> str:
-    state, wanted = _modules.module_state(model), _wrappers.plain(dict.fromkeys(names))
-    frozen = {
-        name: state[name] for plain, name in _wrappers.plain(state).items() if plain in wanted
-    }
-    return _sha256(frozen, {}, of_sums)
-
-
-def _sha256(tensors: dict[str, Any], probes: dict[str, int], of_sums: bool) -> str:
-    digest, torch = hashlib.sha256(), sys.modules["torch"]
-    for name, tensor in tensors.items():
-        if _tensors.lacks_storage(getattr(tensor, "_local_tensor", tensor).detach()):
-            raise InvalidError(
-                f"cannot hash the frozen tensor {name}: its storage was freed or is too small. "
-                "Load the tensor back before you create the state"
-            )
-    sharded = {
-        name: (_shard_sums.holders(tensor), _summary(tensor))
-        for name, tensor in tensors.items()
-        if of_sums and _shard_sums.is_sharded(tensor)
-    }
-    sums = _shard_sums.merged(sharded, _shard_sums.add_up)
-    for plain, name in sorted(_wrappers.plain(tensors).items()):
-        tensor = tensors[name].detach()
-        if hasattr(tensor, "full_tensor") and name not in sums:
-            tensor = tensor.full_tensor()
-        if _encoded.is_composite(tensor):
-            parts = _tree.leaves(_encoded.encode(tensor))
-            inner = {f"{plain}{keys}": t for keys, t in parts if _is_tensor(t)}
-            digest.update(_sha256(inner, {}, of_sums).encode())
-            continue
-        digest.update(f"{plain} {tensor.dtype} {list(tensor.shape)}\n".encode())
-        if of_sums:
-            total, crc = sums.get(name) or _shard_sums.add_up([_summary(tensor)])
-            digest.update(f"{total}\n".encode())
-        else:
-            digest.update(tensor.cpu().contiguous().reshape(-1).view(torch.uint8).numpy())
-        if _has_probe(tensor):
-            probes[name] = crc if of_sums else probe(tensor)
-    return digest.hexdigest() + (_OF_SUMS if of_sums else "")
