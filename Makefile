@@ -38,7 +38,7 @@
 ##   make test-hosts
 ##                 the trainers' own tests, with tierkeep in place of their files; HOSTS=deepspeed runs one of them
 ##   make compare  interrupt generated Trainer, Lightning and Accelerate jobs, and compare them with undisturbed
-##                 ones; SEEDS=1-300 by default, and SEEDS="7 -v" shows the starts of one
+##                 ones; SEEDS=1-600 by default, and SEEDS="7 -v" shows the starts of one
 ##   make test-tools
 ##                 interrupt LLaMA-Factory, TRL and Ray Train, and compare the weights; ten minutes, as root
 ##   make zoo      resume hundreds of real optimizers, schedulers and modules, and compare with torch.load;
@@ -528,7 +528,7 @@ zoo: $(ZOO) develop
 	set -f; $(LAB_PYTHON) -m zoo $(OBJECTS)
 
 compare: $(SETUP) develop
-	$(LAB_PYTHON) -m comparison --jobs $$(nproc) $(or $(SEEDS),1-300)
+	$(LAB_PYTHON) -m comparison --jobs $$(nproc) $(or $(SEEDS),1-600)
 
 gameday: $(SYSTEM) wheel lab-tools faketime
 	old=$$($(BIN)/python python/tests/labs/lab_release.py) && $(LAB_PYTHON) -m gameday \

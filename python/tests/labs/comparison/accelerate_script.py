@@ -54,11 +54,16 @@ class Job:
             accelerator.register_load_state_pre_hook(self.load_average)
         else:
             accelerator.register_for_checkpointing(self.average)
+        if options.side_effects:
+            accelerator.register_save_state_pre_hook(self.back_up)
         self.progress = Progress()
         accelerator.register_for_checkpointing(self.progress)
 
     def save_average(self, models: Any, weights: Any, folder: str) -> None:
         torch.save(self.average.state_dict(), Path(folder, "average.pt"))
+
+    def back_up(self, models: Any, weights: Any, folder: str) -> None:
+        torch.save(weights[0], self.probe.own_file(f"backup-{self.progress.step}/weights.pt"))
 
     def load_average(self, models: Any, folder: str) -> None:
         self.average.load_state_dict(torch.load(Path(folder, "average.pt")))
@@ -115,6 +120,8 @@ def _with_keeper(job: Job, probe: Probe) -> None:
     def save(step: int, metrics: dict[str, float]) -> None:
         stops = keeper.stop_requested()
         must_save = stops or metrics or job.is_finished()
+        if options.side_effects and job.is_due(options.saving):
+            must_save = True
         (keeper.save if must_save else keeper.step)(step, metrics=metrics)
         if stops:
             sys.exit(143)

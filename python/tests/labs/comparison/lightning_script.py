@@ -14,7 +14,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, random_split
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from comparison.probe import BATCH, EPOCHS, Probe, Rows, network
+from comparison.probe import BATCH, EPOCHS, STEPS_PER_PAUSE, Probe, Rows, network
 
 
 class Module(pl.LightningModule):
@@ -100,6 +100,54 @@ class Halve(pl.Callback):
         module.net[-1].bias.data.mul_(0.5)
 
 
+class Pause(pl.Callback):
+    """Stops, as a job does before its time limit."""
+
+    def __init__(self, probe: Probe) -> None:
+        self.probe = probe
+        self.step_before = 0
+
+    def is_due(self, moment: str) -> bool:
+        return self.probe.options.pause == moment
+
+    def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
+        self.step_before = trainer.global_step
+
+    def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
+        has_stepped = trainer.global_step > self.step_before
+        if self.is_due("steps") and has_stepped and trainer.global_step % STEPS_PER_PAUSE == 0:
+            trainer.should_stop |= self.probe.pauses()
+
+    def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
+        if self.is_due("epoch"):
+            trainer.should_stop |= self.probe.pauses()
+
+
+class Snapshots(pl.Callback):
+    """Writes the weights at both ends of each epoch, and those of each checkpoint."""
+
+    def __init__(self, probe: Probe) -> None:
+        self.probe = probe
+
+    def on_train_epoch_start(self, trainer: Any, module: Any) -> None:
+        path = self.probe.own_file(f"epoch-{trainer.current_epoch}-start.pt")
+        torch.save(module.state_dict(), path)
+
+    def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
+        path = self.probe.own_file(f"epoch-{trainer.current_epoch}-end.pt")
+        torch.save(module.state_dict(), path)
+
+    def on_save_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
+        path = self.probe.own_file(f"backup-{trainer.global_step}/weights.pt")
+        torch.save(checkpoint["state_dict"], path)
+
+
+class BackupCheckpoint(callbacks.ModelCheckpoint):
+    def _save_checkpoint(self, trainer: Any, filepath: str) -> None:
+        super()._save_checkpoint(trainer, filepath)
+        trainer.lightning_module.probe.back_up(filepath, trainer.global_step)
+
+
 class Tracker(pl.loggers.CSVLogger):
     """Lightning's default logger, which also reports to the probe."""
 
@@ -126,10 +174,15 @@ def _callbacks(probe: Probe) -> list[Any]:
         chosen.append(
             callbacks.ModelCheckpoint(folder, "best-{step}", "val", save_top_k=options.top_k)
         )
+    saver = BackupCheckpoint if options.side_effects == "subclass" else callbacks.ModelCheckpoint
     if options.saving == "steps":
-        chosen.append(callbacks.ModelCheckpoint(folder, every_n_train_steps=2, save_last=True))
+        chosen.append(saver(folder, every_n_train_steps=2, save_last=True))
     elif options.saving != "no":
-        chosen.append(callbacks.ModelCheckpoint(folder, save_last=options.save_last))
+        chosen.append(saver(folder, save_last=options.save_last))
+    if options.side_effects == "hooks":
+        chosen.append(Snapshots(probe))
+    if options.pause:
+        chosen.append(probe.renamed(Pause))
     if options.end_hook:
         chosen.append(Halve())
         probe.record("end hook", "Halve.on_fit_end")

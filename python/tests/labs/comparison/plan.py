@@ -12,6 +12,9 @@ PAIRS = [
     ("transformers", "folder"), ("lightning", "folder"), ("accelerate", "folder"),
     ("transformers", "run"), ("lightning", "run"),
 ]  # fmt: skip
+#: Seeds up to this one have no plain loops and no `EXTRAS`, because tests name some of them.
+LAST_BASIC_SEED = 300
+ALL_PAIRS = [*PAIRS, ("torch", "callback"), ("torch", "callback")]
 
 OFTEN, SOMETIMES = (False, True), (False, False, False, True)
 
@@ -66,6 +69,23 @@ OPTIONS: dict[str, dict[str, tuple[Any, ...]]] = {
         "averaging": (None, "ema"),
         "shuffle": OFTEN,
     },
+    "torch": {
+        "scheduler": (None, "step", "epoch"),
+        "sampler": ("distributed", "distributed", "stateful", "shuffle", "generator"),
+        "workers": (0, 0, 1, 2),
+        "persistent_workers": OFTEN,
+        "first_epoch": (0, 1),
+        "training_state": OFTEN,
+        "saves_step_0": OFTEN,
+    },
+}
+EXTRAS: dict[str, tuple[Any, ...]] = {
+    # A callback stops the job every few steps, or after each epoch. It is then started again.
+    "pause": (None, None, "steps", "epoch"),
+    # The name of that callback and of its helper, which must not matter.
+    "pause_name": ("minutes_left", "time_left", "quota", "early_stopping", "sentiment_goal"),
+    # What writes files of the script's own: a saver's subclass, or hooks.
+    "side_effects": (None, "subclass", "hooks"),
 }
 
 
@@ -77,6 +97,8 @@ class Plan(NamedTuple):
     options: dict[str, Any]
     #: Steps at which the framework writes a checkpoint outside its schedule.
     also_saves: tuple[int, ...] = ()
+    #: If False, a pausing callback does everything except stop the job.
+    may_pause: bool = True
 
     @property
     def must_be_exact(self) -> bool:
@@ -100,12 +122,20 @@ class Interruption(NamedTuple):
 
 
 def plan_of(seed: int) -> Plan:
-    trainer, way = PAIRS[seed % len(PAIRS)]
+    is_basic = seed <= LAST_BASIC_SEED
+    pairs = PAIRS if is_basic else ALL_PAIRS
+    trainer, way = pairs[seed % len(pairs)]
     # Each option has its own generator, so that a new option leaves the others as they are.
     options = {
         name: random.Random(f"{seed} {name}").choice(values)
-        for name, values in (COMMON | OPTIONS[trainer]).items()
+        for name, values in (COMMON | OPTIONS[trainer] | EXTRAS).items()
     }
+    if is_basic:
+        options |= dict.fromkeys(EXTRAS)
+    if way == "folder" or trainer not in ("transformers", "lightning"):
+        options["pause"] = None
+    if options["pause"]:
+        options |= _unaffected_by_pauses(trainer, options)
     if not options["evaluation"]:
         options |= {"best": False, "patience": None}
         if options["scheduler"] == "plateau":
@@ -119,6 +149,18 @@ def plan_of(seed: int) -> Plan:
     if way == "run" and options["every"] == 5:
         options["every"] = None
     return Plan(seed, trainer, way, options)
+
+
+def _unaffected_by_pauses(trainer: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Options with which a paused job must end as one that never pauses."""
+    changes: dict[str, Any] = {"noisy_rows": False}
+    if options["pause"] == "epoch":
+        return changes
+    # Both trainers run the end of an epoch when they stop within it.
+    if trainer == "transformers":
+        return changes | {"evaluation": options["evaluation"] and "steps"}
+    changes |= {"evaluation": None, "epoch_metrics": False, "averaging": None, "pruning": False}
+    return changes | {"scheduler": options["scheduler"] and "step"}
 
 
 def interruptions_of(seed: int, points: Mapping[int, int]) -> list[Interruption]:

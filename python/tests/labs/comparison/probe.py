@@ -8,22 +8,27 @@ from __future__ import annotations
 
 import hashlib
 import importlib
+import inspect
 import json
 import logging
 import os
+import shutil
 import signal
 import subprocess
 import sys
 import threading
 from collections.abc import Mapping
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import torch
+from safetensors.torch import load_file
 
 from comparison.plan import Interruption
 
 BATCH, EPOCHS = 4, 3
+STEPS_PER_PAUSE = 4
 #: The trainers import these if they are installed, which would triple the cost of a start.
 _UNUSED_PACKAGES = ("deepspeed", "gcsfs", "s3fs", "adlfs")
 _FILE_EVENTS = {"open", "os.mkdir", "os.rename", "os.remove", "os.rmdir", "shutil.rmtree"}
@@ -34,10 +39,13 @@ class Probe:
         self.way, self.run, self.out = request["way"], request["run"], request["out"]
         self.seed, self.options = request["seed"], SimpleNamespace(**request["options"])
         self.also_saves = request["also_saves"]
+        self._may_pause = request["may_pause"]
+        self._own = Path(request["own"])
         self._planned, self._wrapper = Interruption(*request["interruption"]), request["wrapper"]
         self._records = os.open(request["records"], os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
         self._thread = os.getpid(), threading.get_ident()
         self._step, self._point = -1, 0
+        self._is_copying = False
 
     def record(self, kind: str, value: Any) -> None:
         os.write(self._records, f"{json.dumps([kind, value])}\n".encode())
@@ -47,8 +55,46 @@ class Probe:
             self.record("result", [f"{name} at step {step}", repr(float(value))])
 
     def model(self, name: str, weights: Mapping[str, torch.Tensor]) -> None:
-        values = repr([(key, weights[key].tolist()) for key in sorted(weights)])
-        self.record("result", [name, hashlib.sha256(values.encode()).hexdigest()[:12]])
+        self.record("result", [name, _digest(weights)])
+
+    def own_file(self, name: str) -> Path:
+        """A path for a file that the script itself writes. It survives a wipe."""
+        path = self._own / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        return path
+
+    def back_up(self, checkpoint: str | Path, step: int) -> None:
+        """Copies a trainer's checkpoint, which is a folder or a file, without interruption."""
+        self._is_copying = True
+        backup = self.own_file(f"backup-{step}")
+        shutil.rmtree(backup, ignore_errors=True)
+        if os.path.isdir(checkpoint):
+            shutil.copytree(checkpoint, backup)
+        else:
+            shutil.copy(checkpoint, self.own_file(f"backup-{step}/model.ckpt"))
+        self._is_copying = False
+
+    def record_own_files(self) -> None:
+        paths = sorted(self._own.rglob("*"))
+        self.record("own files", {str(one.relative_to(self._own)): _content(one) for one in paths})
+
+    def pauses(self) -> bool:
+        """Called when a pause is due. Returns whether the callback is to stop the job."""
+        if self._may_pause:
+            self.record("paused", self._step)
+        return self._may_pause
+
+    def renamed(self, callback: type) -> Any:
+        """An instance of `callback`, as if its author had given the seed's name to the class, and
+        to its method `is_due`.
+        """
+        name = self.options.pause_name
+        callback.__name__ = callback.__qualname__ = name.title().replace("_", "")
+        setattr(callback, name, callback.is_due)
+        for method in filter(inspect.isfunction, vars(callback).values()):
+            names = (name if one == "is_due" else one for one in method.__code__.co_names)
+            method.__code__ = method.__code__.replace(co_names=tuple(names))
+        return callback(self)
 
     def trains(self, completed_steps: int) -> None:
         """Called in each forward pass of the training."""
@@ -58,7 +104,7 @@ class Probe:
         self.point("forward")
 
     def point(self, name: str) -> None:
-        if self._thread != (os.getpid(), threading.get_ident()):
+        if self._is_copying or self._thread != (os.getpid(), threading.get_ident()):
             return
         planned, here = self._planned, (self._step, self._point)
         self._point += 1
@@ -87,6 +133,30 @@ class Probe:
         names = (name for name in vars(base) if name.startswith("on_") and "checkpoint" not in name)
         hooks = {name: lambda *_, name=name, **__: self.point(name) for name in names}
         return type("Points", (base,), hooks)()
+
+
+def _digest(weights: Mapping[str, torch.Tensor]) -> str:
+    if not weights:
+        return "empty"
+    values = repr([(key, weights[key].tolist()) for key in sorted(weights)])
+    return hashlib.sha256(values.encode()).hexdigest()[:12]
+
+
+def _content(path: Path) -> str:
+    """What is compared of a file. A trainer's other files contain paths and times."""
+    if path.suffix == ".txt":
+        return path.read_text()
+    if path.suffix == ".safetensors":
+        return _digest(load_file(path))
+    if path.suffix == ".ckpt":
+        return _digest(torch.load(path, weights_only=False)["state_dict"])
+    if path.name == "optimizer.pt":
+        moments = torch.load(path)["state"]
+        rows = ((f"{at} {key}", one) for at in moments for key, one in moments[at].items())
+        return _digest({name: one for name, one in rows if torch.is_tensor(one)})
+    if path.name == "weights.pt" or path.match("epoch-*.pt"):
+        return _digest(torch.load(path))
+    return "present" if path.is_dir() or path.stat().st_size else "empty"
 
 
 class Rows(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
@@ -133,4 +203,5 @@ def main() -> None:
     sys.addaudithook(probe.on_audit_event)
     torch.manual_seed(probe.seed)
     script.train(probe)
+    probe.record_own_files()
     probe.record("finished", True)

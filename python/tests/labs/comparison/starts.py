@@ -103,7 +103,7 @@ class Node:
 
     def _fork(self, interruption: Interruption, wrapper: int | None, added: Any) -> Start:
         request = self._plan._asdict()
-        request |= {name: str(self._root / name) for name in ("run", "out", "records")}
+        request |= {name: str(self._root / name) for name in ("run", "out", "own", "records")}
         request |= {"interruption": interruption, "wrapper": wrapper, "variables": added}
         source = f"import {self._plan.trainer}, comparison.probe; comparison.probe.main()"
         process = processes.python(source, cwd=LABS, **self._variables)

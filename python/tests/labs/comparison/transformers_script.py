@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import get_last_checkpoint
 
-from comparison.probe import BATCH, EPOCHS, Probe, Rows, network
+from comparison.probe import BATCH, EPOCHS, STEPS_PER_PAUSE, Probe, Rows, network
 
 _TIMES = ("_runtime", "_per_second", "_time")
 
@@ -120,6 +120,49 @@ class Halve(transformers.TrainerCallback):
         optimizer.param_groups[0]["params"][-1].data.mul_(0.5)
 
 
+class Pause(transformers.TrainerCallback):
+    """Saves and stops, as a job does before its time limit."""
+
+    def __init__(self, probe: Probe) -> None:
+        self.probe = probe
+
+    def is_due(self, moment: str) -> bool:
+        return self.probe.options.pause == moment
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if self.is_due("steps") and state.global_step % STEPS_PER_PAUSE == 0:
+            control.should_save = True
+            control.should_training_stop |= self.probe.pauses()
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if self.is_due("epoch"):
+            control.should_save = True
+            control.should_training_stop |= self.probe.pauses()
+
+
+class Backup(transformers.TrainerCallback):
+    def __init__(self, probe: Probe) -> None:
+        self.probe = probe
+
+    def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        step = state.global_step
+        self.probe.back_up(Path(args.output_dir, f"checkpoint-{step}"), step)
+
+
+def _with_backup(base: type, probe: Probe) -> type:
+    class BackupTrainer(base):
+        def train(self, *args: Any, **more: Any) -> Any:
+            probe.own_file("status.txt").write_text("started")
+            return super().train(*args, **more)
+
+        def _save_checkpoint(self, model: Any, trial: Any) -> None:
+            super()._save_checkpoint(model, trial)
+            step = self.state.global_step
+            probe.back_up(Path(self.args.output_dir, f"checkpoint-{step}"), step)
+
+    return BackupTrainer
+
+
 class Tracker(transformers.TrainerCallback):
     def __init__(self, probe: Probe) -> None:
         self.probe = probe
@@ -186,8 +229,15 @@ def train(probe: Probe) -> None:
         probe.record("end hook", "Halve.on_train_end")
     if options.overrides and options.best:
         probe.record("end hook", "Trainer._load_best_model")
+    if options.pause:
+        callbacks.append(probe.renamed(Pause))
+    kind = ScalingTrainer if options.overrides == "subclass" else transformers.Trainer
+    if options.side_effects == "subclass":
+        kind = _with_backup(kind, probe)
+    elif options.side_effects == "hooks":
+        callbacks.append(Backup(probe))
     rows = Rows(options.rows, options.noisy_rows)
-    trainer = (ScalingTrainer if options.overrides == "subclass" else transformers.Trainer)(
+    trainer = kind(
         model,
         _arguments(probe),
         train_dataset=Stream(rows) if options.stream else rows,

@@ -20,6 +20,8 @@ _NOTICES = re.compile(
     "|the planned interruption"
 )
 _HALF_WRITTEN = re.compile("is NOT saved: it has no|^moved .* because it has no")
+#: More than any job needs. One that still pauses then has the wrong final model.
+_PAUSES_MAX = 10
 
 
 class Verdict(NamedTuple):
@@ -30,7 +32,7 @@ class Verdict(NamedTuple):
 
 def compare(plan: Plan) -> Verdict:
     logger.info("%s", plan)
-    (undisturbed,) = _without_tierkeep(plan, [])
+    (undisturbed,) = _without_tierkeep(plan._replace(may_pause=False), [])
     assert undisturbed.all("finished"), undisturbed.errors
     points = collections.Counter(undisturbed.all("point"))
     with new_node(plan) as node:
@@ -69,7 +71,10 @@ def compare(plan: Plan) -> Verdict:
     failures += [f"warning: {text}" for text in warnings if not _NOTICES.search(text)]
 
     expected, found = _results([undisturbed]), _results(starts)
-    wrong = _differences(expected, found)
+    failures += _incomplete_backups(undisturbed, starts[-1])
+    # tierkeep saves more often than the framework, so a saver may have made more backups.
+    more_backups = {name for name in found.keys() - expected if name.startswith("file backup-")}
+    wrong = _differences(expected, found) - more_backups
     is_exact = not wrong
     # A newer checkpoint of the Trainer itself may cost logged values, but not the model.
     took_own = any(start.all("own checkpoint") for start in starts)
@@ -100,10 +105,16 @@ def compare(plan: Plan) -> Verdict:
 def _run(node: Node, interruptions: Iterable[Interruption]) -> list[Start]:
     starts = []
     for interruption in (*interruptions, UNDISTURBED):
-        starts.append(start := node.start(interruption))
-        facts = [start.all(kind) for kind in ("interrupted", "step", "written")]
-        logger.info("%s in %s: trained %s, wrote %s, exit %d", interruption, *facts, start.code)
-        logger.debug("%s%s", start.errors, start.all("result"))
+        for _ in range(_PAUSES_MAX):
+            starts.append(start := node.start(interruption))
+            facts = [start.all(kind) for kind in ("interrupted", "step", "written")]
+            logger.info("%s in %s: trained %s, wrote %s, exit %d", interruption, *facts, start.code)
+            logger.debug("%s%s", start.errors, start.all("result"))
+            has_paused = start.all("paused") and start.code == 0 and not start.all("interrupted")
+            # A resume may repeat the end of an epoch, and with it the pause.
+            advances = any(one.all("step") for one in starts[-2:])
+            if not (has_paused and advances):
+                break
         if interruption.wipes:
             node.wipe()
     return starts
@@ -136,8 +147,33 @@ def _same_points(starts: list[Start]) -> Iterator[Interruption]:
 
 
 def _results(starts: list[Start]) -> dict[str, str]:
-    """The models, and the last value that was logged for each metric and step."""
-    return dict(row for start in starts for row in start.all("result"))
+    """The models, the script's own files, and the last value of each metric and step."""
+    logged = dict(row for start in starts for row in start.all("result"))
+    return logged | {f"file {path}": text for path, text in _own_files(starts[-1]).items()}
+
+
+def _own_files(start: Start) -> dict[str, str]:
+    return next(iter(start.all("own files")), {})
+
+
+def _backups(start: Start) -> dict[str, set[str]]:
+    """The names of the files in each backup, except the empty ones."""
+    backups: dict[str, set[str]] = {}
+    for path, content in _own_files(start).items():
+        folder, _, name = path.partition("/")
+        if folder.startswith("backup-"):
+            names = backups.setdefault(folder, set())
+            if name and content != "empty":
+                names.add(name)
+    return backups
+
+
+def _incomplete_backups(undisturbed: Start, last: Start) -> Iterator[str]:
+    needed = min(_backups(undisturbed).values(), key=len, default=set())
+    backups = _backups(last)
+    if folders := [one for one, names in backups.items() if not names or needed - names]:
+        first = folders[0]
+        yield f"{len(folders)} backups are incomplete: {first} has {sorted(backups[first])}"
 
 
 def _differences(one: dict[str, str], other: dict[str, str]) -> set[str]:
@@ -152,7 +188,7 @@ def _wrong_exits(plan: Plan, starts: list[Start]) -> Iterator[str]:
             return
         if start.code == 0 and not start.all("finished"):
             yield f"start {number} exits with 0 before the script has finished"
-        if start.code == 0 and plan.must_be_exact:
+        if start.code == 0 and plan.must_be_exact and not start.all("paused"):
             models = {_results([one]).get("final model") for one in (start, starts[-1])}
             if len(models) > 1:
                 yield f"start {number} exits with 0, but a later one ends with another model"
