@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import importlib
+import inspect
 import logging
 import re
 
@@ -42,6 +43,8 @@ _IMPORTABLE = {
 }
 
 _MODULES = {"pytorch-lightning": "pytorch_lightning", "orbax-checkpoint": "orbax.checkpoint"}
+
+_ADVICE = "upgrade tierkeep, or install a release that docs/reference/support.md lists"
 
 
 class TooOldError(InvalidError, ImportError):
@@ -82,6 +85,30 @@ def check(adapter: str, *packages: str) -> None:
     for package in packages:
         if is_before(package, OLDEST[package]):
             _warn_once(package)
+
+
+def require_names(library: str, owner: object, *names: str) -> None:
+    """Raises if `owner`, a module, class or object of the package `library`, lacks one of `names`.
+
+    An adapter calls it at its start with the private names that it writes. Python would create a
+    missing attribute without an error, and the library would never read it.
+    """
+    if problem := _missing_names(library, owner, names):
+        raise InvalidError(f"{problem}, without which tierkeep cannot resume exactly: {_ADVICE}")
+
+
+def _missing_names(library: str, owner: object, names: tuple[str, ...]) -> str | None:
+    missing = [name for name in names if not _has(owner, name)]
+    if not missing:
+        return None
+    named = owner if inspect.ismodule(owner) or inspect.isclass(owner) else type(owner)
+    listed = ", ".join(f"{named.__name__}.{name}" for name in missing)
+    return f"{library} {_installed(library)} has no {listed}"
+
+
+def _has(owner: object, name: str) -> bool:
+    """Does not run a property, which may fail before the training has begun."""
+    return hasattr(type(owner), name) or hasattr(owner, name)
 
 
 @functools.cache
