@@ -64,7 +64,7 @@ from tierkeep._hosts import (
 from tierkeep._hosts._accelerate_common import Order, RankState, State
 from tierkeep._hosts._carried_files import FILES
 from tierkeep._hosts._patches import replaced
-from tierkeep._hosts._stop_rules import StopRules, log_finished
+from tierkeep._hosts._stop_rules import StopRules, log_no_step_left
 from tierkeep._hosts._trainer_log import Log, plain, rows_of
 from tierkeep._hosts._trainer_own import OwnCheckpoints
 from tierkeep._notes import add_note
@@ -83,8 +83,11 @@ from tierkeep.errors import InvalidError, TierkeepError
 logger = logging.getLogger("tierkeep")
 
 #: Our entry in `stateful_callbacks["TrainerControl"]`, which the Trainer ignores:
-#: `StopRules.record` if the job has finished early, else None.
+#: `StopRules.record` if the job has stopped before its limit, else None.
 _FINISHED = "tierkeep_finished"
+
+#: Another such entry: `state.max_steps` if the last epoch has ended before that step.
+_RAN_OUT = "tierkeep_ran_out"
 
 
 class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
@@ -100,7 +103,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     `Checkpointer.stop_requested`. The process then writes no final model and exits with 143, unless
     the script reads `stopped`. If it trains again with this keeper, only another signal stops it.
 
-    A finished job that is started again does not train, also if a callback has stopped it early.
+    A finished job that is started again does not train. A job is finished at its limit, after
+    `EarlyStoppingCallback` has stopped it, or if the callback that stops it sets
+    `self.tierkeep_finished = True`. After any other stop it continues.
 
     With `keep_best`, each evaluated step is saved with its metric. `load_best_model_at_end` sets
     `keep_best=1` by default, and loads the best model from the run if `output_dir` has lost it.
@@ -133,7 +138,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._open: dict[str, Any] = {"destination": destination, "every": every, **options}
         self._trainable_only = trainable_only
         self._log = Log()
-        self._rules = StopRules()
+        self._rules = StopRules(EarlyStoppingCallback)
+        self._has_evaluated = False
         self._evaluations = _trainer_best.Evaluations()
         #: The Trainer's best checkpoint, if it was gone when this training began.
         self._lost: str | None = None
@@ -212,7 +218,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         if self not in trainer.callback_handler.callbacks:
             trainer.add_callback(self)
         limits = trainer.args.max_steps, trainer.args.num_train_epochs
-        self._rules = StopRules(trainer.callback_handler.callbacks, *limits)
+        self._rules = StopRules(EarlyStoppingCallback, limits, trainer.callback_handler.callbacks)
+        self._has_evaluated = False
         plan_resume(trainer, self._is_finished, _trainer_loop.stream_position)
         args, self._scheduled, self._lost = trainer.args, None, None
         self.ckpt = ckpt = _best_model.open_run(
@@ -266,19 +273,24 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         """Whether a job that resumes from the checkpoint at `path` has nothing left to train."""
         assert self._trainer is not None
         state = TrainerState.load_from_json(os.path.join(path, TRAINER_STATE_NAME))
-        if state.global_step >= max_steps:
-            return True
         control = state.stateful_callbacks.get("TrainerControl", {})
+        logs = self._trainer.is_world_process_zero()
+        if state.global_step >= max_steps or control.get(_RAN_OUT) == max_steps:
+            if logs:
+                log_no_step_left(self._open["destination"], state.global_step)
+            return True
+        exhausted = [
+            callback
+            for callback, saved in _early_stopping(self._trainer, state.stateful_callbacks)
+            if _has_no_patience(callback, saved)
+        ]
         if _FINISHED in control:
-            is_finished = bool(control[_FINISHED] == self._rules.record)
-        else:  # The Trainer or an earlier release has written it.
-            is_finished = any(
-                _has_no_patience(callback, saved)
-                for callback, saved in _early_stopping(self._trainer, state.stateful_callbacks)
-            )
-        if is_finished and self._trainer.is_world_process_zero():
-            log_finished(state.global_step)
-        return is_finished
+            self._rules.resume(control[_FINISHED], exhausted)
+        elif exhausted:  # The Trainer or an earlier release has written the checkpoint.
+            self._rules.finisher = exhausted[0]
+        if logs:
+            self._rules.log_resume(control.get(_FINISHED), state.global_step)
+        return self._rules.finisher is not None
 
     # -- events of the Trainer ---------------------------------------------------------------
 
@@ -419,6 +431,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
     ) -> None:
         """Notes the metrics for the save of this step."""
+        self._has_evaluated = True
         self._evaluations.was_evaluated(state.global_step, more.get("metrics") or {})
 
     def on_save(
@@ -453,8 +466,12 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         Trainer still logs or evaluates, this belongs to the step and may find the best model: then
         `on_log` saves.
         """
-        control, state = callbacks(*args, **more), args[1]
-        self._epoch_ended_at = None if control.should_training_stop else state.global_step
+        state = args[1]
+        stops_within_epoch = args[2].should_training_stop
+        assert self._trainer is not None
+        control = callbacks(*args, **more)
+        self._trainer.control = control  # A callback may return a new one.
+        self._epoch_ended_at = None if stops_within_epoch else state.global_step
         has_more = control.should_log or control.should_evaluate or control.should_save
         if control.should_training_stop and not has_more:
             self._save_last(state)
@@ -509,14 +526,18 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
 
     def _is_cut_short(self, state: TrainerState) -> bool:
         """Whether the training would have continued without the signal."""
-        return self._stopped and not self._stops_early() and state.global_step < state.max_steps
+        has_steps_left = state.global_step < state.max_steps
+        return self._stopped and has_steps_left and self._stop_record() is None
 
-    def _stops_early(self) -> bool:
+    def _stop_record(self) -> str | None:
+        """`StopRules.record` of a training that ends now."""
         assert self._trainer is not None
-        return any(
-            isinstance(one, EarlyStoppingCallback) and _has_no_patience(one, one.state())
-            for one in self._trainer.callback_handler.callbacks
-        )
+        callbacks = self._trainer.callback_handler.callbacks
+        for one in callbacks:
+            has_decided = self._has_evaluated and isinstance(one, EarlyStoppingCallback)
+            if has_decided and one.early_stopping_patience_counter >= one.early_stopping_patience:
+                self._rules.finisher = one
+        return self._rules.record(callbacks, self._stopped)
 
     def _save_last(self, state: TrainerState) -> None:
         """Saves the newest step between two epochs, because the next epoch may never begin."""
@@ -530,15 +551,19 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             # beginning of the epoch.
             self._epoch_rng.note()
             self._rng.forget()
-        is_final = self._stops_early() or not (self._stopped or self._rules.may_pause)
-        self._save(state, has_finished_early=is_final and state.global_step < state.max_steps)
+        self._save(state, is_last=True)
         self.ckpt.fence()
 
-    def _save(self, state: TrainerState, has_finished_early: bool = False) -> None:
+    def _save(self, state: TrainerState, is_last: bool = False) -> None:
         assert self.ckpt is not None and self._held is not None and self._trainer is not None
         exported = _trainer_loop.exported(self._trainer, state, self._log.stored(state.log_history))
         control = exported["state"]["stateful_callbacks"].get("TrainerControl", {})
-        control[_FINISHED] = self._rules.record if has_finished_early else None
+        control[_FINISHED] = None
+        if is_last and state.global_step < state.max_steps:
+            if self._trainer.control.should_training_stop or self._rules.finisher is not None:
+                control[_FINISHED] = self._stop_record()
+            else:
+                control[_RAN_OUT] = state.max_steps
         control[_trainer_loop.EPOCH_ENDED] = self._epoch_ended_at == state.global_step
         control["tierkeep_end_hooks"] = self._end_hooks  # `export` names them.
         if self._subclass and (files := self._subclass.collect()):

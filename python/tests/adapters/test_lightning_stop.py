@@ -4,7 +4,7 @@ import signal
 
 import pytest
 import test_lightning
-from lightning.pytorch.callbacks import EarlyStopping
+from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback
 from same import fingerprint
 from test_lightning import STEPS, Counts, fit
 
@@ -36,7 +36,8 @@ class StopAt(Counts):
         self.at = at
 
     def on_train_batch_end(self, trainer, *_):
-        trainer.should_stop |= trainer.global_step == self.at
+        if trainer.global_step == self.at:
+            self.tierkeep_finished = trainer.should_stop = True
 
     def on_train_end(self, trainer, pl_module):
         pl_module.net[0].bias.data += self.validations
@@ -51,14 +52,31 @@ ENDINGS = {
     "epochs": lambda n: {"max_epochs": n, "callbacks": [lambda: StopAt(0)]},
     "patience": lambda n: {"max_epochs": 9, "callbacks": impatient(n), "max_time": {"days": 1}},
     "within an epoch": lambda n: {"val_check_interval": 1, "callbacks": impatient(n)},
-    "callback": lambda n: {"callbacks": [lambda: StopAt(n)], "keeps": {"every": 100}},
+    "callback": lambda n: {"callbacks": [lambda: StopAt(n)], "max_epochs": n, "keeps": {"every": 9}},
+    "threshold": lambda n: {
+        "callbacks": [lambda: EarlyStopping("val", stopping_threshold=100 * (2 - n))]
+    },
 }
 
 
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_finished_job_trains_again_only_with_a_higher_limit(run, ending):
+def test_finished_job_trains_again_only_with_a_higher_limit(run, caplog, ending):
     first, again, longer = (fit(run / "same", **ENDINGS[ending](n))[2] for n in (1, 1, 3))
     assert not again.model.seen
+    assert caplog.text.count("no step is left" if ending == "epochs" else "has stopped early") == 1
     assert fingerprint(again.model) == fingerprint(first.model)
     undisturbed = fit(run / "other", **ENDINGS[ending](3))[2]
     assert longer.global_step == undisturbed.global_step > first.global_step
+
+
+def test_paused_job_continues_until_it_stops_early(run, caplog):
+    def pause(trainer, _):
+        trainer.should_stop = True
+
+    callbacks = [lambda: LambdaCallback(on_train_epoch_end=pause), *impatient(2)]
+    options = {"max_epochs": 9, "keeps": {"every": 100}}
+    starts = [fit(run / "paused", callbacks=callbacks, **options)[2] for _ in range(4)]
+    assert [one.global_step / STEPS for one in starts] == [1, 2, 3, 3]
+    assert caplog.text.count("tierkeep_finished") == 2
+    undisturbed = fit(run / "other", callbacks=impatient(2), **options)[2]
+    assert fingerprint(starts[-1].model) == fingerprint(undisturbed.model)

@@ -87,6 +87,8 @@ def train(
     folder: Path, model: Any, stop: int, cls: Any = Penalised, keeps: bool = True, **how: Any
 ) -> Any:
     class Stop(TrainerCallback):
+        tierkeep_finished = False
+
         def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
             control.should_training_stop |= state.global_step == stop
 

@@ -1,5 +1,6 @@
 """A Trainer script that a signal stops does not pass for a finished one, nor the reverse."""
 
+import json
 import signal
 import time
 
@@ -12,6 +13,7 @@ from test_transformers import STEPS, all_of, data, make
 from transformers import EarlyStoppingCallback, TrainerCallback
 
 from tierkeep._hosts import _unfinished
+from tierkeep._hosts._stop_rules import StopRules
 from tierkeep.transformers import CheckpointCallback
 
 
@@ -82,6 +84,22 @@ class StopAt(TrainerCallback):
         control.should_training_stop |= state.global_step == self.at
 
 
+class FinishAt(StopAt):
+    def on_step_end(self, args, state, control, **more):
+        if state.global_step == self.at:
+            self.tierkeep_finished = control.should_training_stop = True
+
+
+class PauseEachEpoch(TrainerCallback):
+    def on_epoch_end(self, args, state, control, **more):
+        control.should_training_stop = True
+
+
+class ShortEpochs(TrainerCallback):
+    def on_step_end(self, args, state, control, **more):
+        control.should_epoch_stop = True
+
+
 class TimeLimit(TrainerCallback):
     def __init__(self, seconds):
         self.seconds = seconds
@@ -105,8 +123,8 @@ ENDINGS = {
     "epochs": lambda n: ([], {"num_train_epochs": n / 2}),
     "patience": lambda n: ([EarlyStoppingCallback(n, 100), TimeLimit(1e9)], {}),
     "best model": lambda n: ([EarlyStoppingCallback(n, 100)], BEST),
-    "callback": lambda n: ([StopAt(4 + n)], {"restore_callback_states_from_checkpoint": False}),
-    "stream": lambda n: ([StopAt(1 + n)], {"max_steps": 9}),
+    "callback": lambda n: ([FinishAt(4 + n)], {"max_steps": 9 + n}),
+    "stream": lambda n: ([FinishAt(1 + n)], {"max_steps": 9 + n}),
 }
 
 
@@ -121,10 +139,57 @@ def test_finished_job_trains_again_only_with_a_higher_limit(run, tmp_path, caplo
         return trainer.state.global_step, fingerprint([trainer.model, torch.get_rng_state()])
 
     expected = job(1)
-    for _ in range(5 if ending == "max_steps" else 2):
+    for restarts in range(5 if ending == "max_steps" else 2):
         assert job(1, CheckpointCallback(run, every=100)) == expected
+        notice = "no step is left" if ending in ("max_steps", "epochs") else "has stopped early"
+        assert caplog.text.count(notice) == restarts
     assert "in a row" not in caplog.text
     assert job(3, CheckpointCallback(run, every=100))[0] == job(3)[0] > expected[0]
+
+
+def test_job_whose_epochs_end_early_is_finished_after_the_last_one(run, tmp_path):
+    for _ in range(2):
+        trainer = train(CheckpointCallback(run), tmp_path / "out", None, ShortEpochs())
+        assert trainer.state.global_step == 3
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_paused_job_continues_until_it_stops_early(run, tmp_path, caplog, is_stream):
+    def job(keeper, *more):
+        trainer = make(tmp_path / "out", 0, EarlyStoppingCallback(5, 100), *more, max_steps=20)
+        if is_stream:
+            trainer.train_dataset = Stream()
+        trainer.train(resume_from_checkpoint=keeper and keeper.newest(trainer))
+        return trainer.state.global_step, fingerprint(trainer.model)
+
+    starts = [job(CheckpointCallback(run, every=100), PauseEachEpoch()) for _ in range(4)]
+    assert [step for step, _ in starts] == [5, 10, 12, 12]
+    assert starts[-1] == job(None)
+    assert caplog.text.count("tierkeep_finished") == 2
+
+
+def test_signal_does_not_finish_a_job_whose_callback_always_has_the_attribute(run, tmp_path):
+    stopper = StopAt(4)
+    stopper.tierkeep_finished = True
+    keeper = CheckpointCallback(run)
+    steps = [train(keeper, tmp_path, at, stopper).state.global_step for at in (2, None, None)]
+    assert steps == [2, 4, 4]
+
+
+@pytest.mark.parametrize("pause", [3, 100])
+def test_record_of_an_earlier_release_counts_only_for_early_stopping(
+    run, tmp_path, monkeypatch, pause
+):
+    def job():
+        callbacks = EarlyStoppingCallback(2, 100), StopAt(pause)
+        return train(CheckpointCallback(run), tmp_path, None, *callbacks).state.global_step
+
+    numbers = sorted(vars(EarlyStoppingCallback(2, 100)).items())
+    stoppers = [["EarlyStoppingCallback", numbers], ["StopAt", [["at", pause]]]]
+    with monkeypatch.context() as released:
+        released.setattr(StopRules, "record", lambda *_: json.dumps([[-1, 3], stoppers]))
+        assert job() == min(pause, 6)
+    assert job() == 6
 
 
 def test_interrupted_job_keeps_its_patience_with_the_trainers_defaults(run, tmp_path):

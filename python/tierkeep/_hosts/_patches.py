@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+import functools
+from collections.abc import Callable, Iterator
 from typing import Any
 
 
@@ -17,4 +18,11 @@ def replaced(owner: Any, **values: Any) -> Iterator[None]:
             else:
                 undo.callback(delattr, owner, name)
             setattr(owner, name, value)
+        yield
+
+
+@contextlib.contextmanager
+def wrapped(owner: Any, name: str, around: Callable[..., Any]) -> Iterator[None]:
+    """Calls `around` in place of a method, with that method as its first argument."""
+    with replaced(owner, **{name: functools.partial(around, getattr(owner, name))}):
         yield

@@ -1,79 +1,134 @@
-"""Decides whether a job that a callback has stopped is finished.
+"""Decides whether a job that has stopped before its limit is finished.
 
-Trainers forget such a stop, and would train on at the next start. So the last checkpoint records
-the limits under which the job has ended, and a start with the same limits does not train.
+Trainers have one flag for two things: an early stop, and a pause until the next allocation. They
+forget it, and train on at the next start. So the last checkpoint records which one it was.
 
-A callback may also stop a job so that it is queued again, as before the end of its allocation. It
-sets the same flag, so only its code shows the difference: it reads a clock, a signal or a file.
+# Invariants
+
+- Only the framework's early stopping, or a callback that has set `tierkeep_finished`, finishes a
+  job before its limit. Any other stop is a pause.
+- A job stays finished while it has the same limits, and the callback that finished it.
 """
 
 from __future__ import annotations
 
-import contextlib
-import inspect
 import json
 import logging
-import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from typing import Any
 
 logger = logging.getLogger("tierkeep")
 
-_FLAGS = {"should_training_stop", "should_stop"}
-_OUTSIDE_EVENT = re.compile(
-    r"(?<!run)time(?!s)|monotonic|perf_counter|elapsed|deadline"
-    r"|signal|sigterm|sigusr|preempt|requeue|request|is_set|exists|is_?file",
-    re.IGNORECASE,
+ATTRIBUTE = "tierkeep_finished"
+
+#: The record of a stop that does not finish the job.
+PAUSED = "paused"
+
+#: The arguments of the early stopping of transformers, and of Lightning.
+_SETTINGS = (
+    *("early_stopping_patience", "early_stopping_threshold"),
+    *("patience", "min_delta", "stopping_threshold", "divergence_threshold"),
 )
 
 
 class StopRules:
-    """The `limits` of a trainer, and the numeric settings of the `callbacks` that can stop it.
-    Create it before the callbacks are restored.
+    """The rules for one call of `train` or `fit`.
+
+    Args:
+        early_stopping: the framework's class for that.
+        limits: the numbers of steps and epochs.
+        callbacks: all that may stop the job.
     """
 
-    def __init__(self, callbacks: Iterable[object] = (), *limits: float | None) -> None:
-        stoppers = [one for one in callbacks if _names(one)]
-        pausers = [one for one in stoppers if any(map(_OUTSIDE_EVENT.search, _names(one)))]
-        #: Whether a stop may be meant to last only until the next start.
-        self.may_pause = bool(pausers)
-        settings = sorted(_settings(one, one in pausers) for one in stoppers)
-        #: What the checkpoint of a finished job stores.
-        self.record = json.dumps([limits, settings], default=float)
+    def __init__(
+        self,
+        early_stopping: type,
+        limits: Sequence[float | None] = (),
+        callbacks: Iterable[object] = (),
+    ) -> None:
+        self._early_stopping = early_stopping
+        self._limits = list(limits)
+        self._callbacks = list(callbacks)
+        self._always_final = [type(one) for one in self._callbacks if _is_final(one)]
+        #: The early stopping that has ended this start, or whatever has finished an earlier one.
+        self.finisher: object | None = None
+
+    def record(self, callbacks: Iterable[object], is_signalled: bool) -> str | None:
+        """What the checkpoint of a job that stops now stores. None if only a signal stops it."""
+        if self.finisher is not None:
+            return self._finished_by(self.finisher)
+        for callback in filter(_is_final, callbacks):
+            # If the attribute was set from the start, it does not show who stops the job.
+            if not (is_signalled and type(callback) in self._always_final):
+                return self._finished_by(callback)
+        return None if is_signalled else PAUSED
+
+    def resume(self, record: str | None, exhausted: Iterable[object]) -> None:
+        """Sets `finisher` from the `record` of a checkpoint. `exhausted` is each early stopping
+        whose saved state shows that it has stopped the job.
+        """
+        if record is None or record == PAUSED:
+            return
+        if _is_guessed(record):
+            found = [one for one in exhausted if self._is_in_guessed(record, one)]
+        else:
+            found = [one for one in self._callbacks if self._finished_by(one) == record]
+        self.finisher = found[0] if found else None
+
+    def log_resume(self, record: str | None, step: int) -> None:
+        """Explains what a start with steps left does about the stop in `record`."""
+        was_paused = record is not None and (record == PAUSED or _is_guessed(record))
+        if self.finisher is not None:
+            logger.warning(
+                "this run has stopped early at step %d, so it does not train again. To continue "
+                "it, raise the steps, the epochs or the patience, or remove %s",
+                *(step, type(self.finisher).__name__),
+            )
+        elif was_paused and not any(hasattr(one, ATTRIBUTE) for one in self._callbacks):
+            logger.warning(
+                "a callback stopped this run at step %d, and training now continues. A callback "
+                "that ends the run for good must set self.%s = True when it stops. Set it to False "
+                "to hide this message",
+                *(step, ATTRIBUTE),
+            )
+
+    def _finished_by(self, callback: object) -> str:
+        name = type(callback).__name__
+        record = {"limits": self._limits, "by": name, "settings": self._settings(callback)}
+        return json.dumps(record, default=float)
+
+    def _settings(self, callback: object) -> dict[str, Any]:
+        if not isinstance(callback, self._early_stopping):
+            return {}
+        values = {name: getattr(callback, name, None) for name in _SETTINGS}
+        return {name: value for name, value in values.items() if value is not None}
+
+    def _is_in_guessed(self, record: str, callback: object) -> bool:
+        limits, stoppers = json.loads(record)
+        for name, numbers in stoppers:
+            saved = {key: value for key, value in numbers if key in _SETTINGS}
+            has_same_settings = saved.items() <= self._settings(callback).items()
+            if name == type(callback).__name__ and has_same_settings:
+                return bool(limits == self._limits)
+        return False
 
 
-def log_finished(step: int) -> None:
-    """Explains why a start does not train although it has steps left."""
+def log_no_step_left(run: object, step: int) -> None:
+    """Explains why a start that has restored its last step does not train."""
     logger.warning(
-        "this run has stopped early at step %d, so it does not train again. To continue it, raise "
-        "the number of steps or epochs, or change the callback that stopped it",
-        step,
+        "no step is left to train: %s has reached this job's limit, so the model is the restored "
+        "one of step %d. To continue the run, raise the limit. To train another model, use another "
+        "path",
+        *(run, step),
     )
 
 
-def _names(callback: object) -> set[str]:
-    """The globals and attributes that `callback` uses, up to its last base with a stop flag."""
-    classes = (cls for cls in type(callback).__mro__ if not cls.__module__.startswith("tierkeep."))
-    used = list(map(_names_in, classes))
-    while used and not used[-1] & _FLAGS:
-        used.pop()
-    return set().union(*used)
+def _is_final(callback: object) -> bool:
+    return bool(getattr(callback, ATTRIBUTE, False))
 
 
-def _names_in(cls: type) -> set[str]:
-    methods = filter(inspect.isfunction, vars(cls).values())
-    codes = (getattr(inspect.unwrap(one), "__code__", one.__code__) for one in methods)
-    return {name for code in codes for name in code.co_names}
-
-
-def _settings(callback: object, may_pause: bool) -> tuple[str, list[tuple[str, float]]]:
-    values = dict(vars(callback))
-    for method in filter(inspect.isfunction, vars(type(callback)).values()):
-        if _FLAGS.intersection(method.__code__.co_names):  # Its limit may be a variable around it.
-            with contextlib.suppress(ValueError):  # A variable has no value yet.
-                around = inspect.getclosurevars(method)
-                constants = {name: v for name, v in around.globals.items() if name.isupper()}
-                values = {**constants, **around.nonlocals, **values}
-    numbers = [row for row in values.items() if type(row[1]) in (int, float)]
-    if may_pause:  # A deadline is different at each start.
-        numbers = [row for row in numbers if "patience" in row[0]]
-    return type(callback).__name__, sorted(numbers)
+def _is_guessed(record: str) -> bool:
+    """An earlier release stored a list, also for many pauses: the limits, and the name and the
+    numeric attributes of each callback that might stop the job.
+    """
+    return record.startswith("[")

@@ -17,8 +17,8 @@ from tierkeep import _versions
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
 from tierkeep._hosts import _best_model, _unfinished
-from tierkeep._hosts._patches import replaced
-from tierkeep._hosts._stop_rules import StopRules, log_finished
+from tierkeep._hosts._patches import replaced, wrapped
+from tierkeep._hosts._stop_rules import StopRules, log_no_step_left
 from tierkeep._notes import add_note
 from tierkeep._rng import Rng
 from tierkeep._run import _stop
@@ -64,7 +64,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     ranks.
 
     `fit(ckpt_path=...)` is ignored once the run has a checkpoint. A finished job that is started
-    again does not train, also if `trainer.should_stop` has ended it early.
+    again does not train. A job is finished at its limit, after `EarlyStopping` has stopped it, or
+    if the callback or module that stops it sets `self.tierkeep_finished = True`. After any other
+    stop it continues.
 
     `strict_loading` and edits in `on_load_checkpoint` apply. But names and shapes are compared
     before that hook runs: pass `rename` or `exclude` if they have changed.
@@ -115,7 +117,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._stopped = False
         # Whether `trainer.should_stop` is set only because of the signal, with steps left.
         self._is_cut_short = False
-        self._rules = StopRules()
+        self._rules = StopRules(_host.EarlyStopping)
         self._loaded_attributes: list[str] = []
         self._validations: _best.Validations | None = None
         # The newest step that `_look` has seen, and whether a save waits for the end of the epoch.
@@ -161,9 +163,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if self._stopped:
             _stop.forget()
             self._stopped = self._is_cut_short = False
-        self._rules = StopRules(
-            [*trainer.callbacks, pl_module], trainer.max_steps, trainer.max_epochs
-        )
+        limits = trainer.max_steps, trainer.max_epochs
+        self._rules = StopRules(_host.EarlyStopping, limits, _hook_owners(trainer))
         if self._stop_on_sigterm and threading.current_thread() is threading.main_thread():
             ckpt.stop_requested()  # Installs our signal handler before Lightning's.
             self._handler = signal.getsignal(signal.SIGTERM)
@@ -229,16 +230,32 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._seen = trainer.global_step
         loop, epochs = trainer.fit_loop, trainer.current_epoch + (not self._rest.at_epoch_start)
         self._is_ahead = 0 <= trainer.max_epochs < epochs or 0 <= trainer.max_steps < self._seen
-        if self._rest.finished == self._rules.record:
+        exhausted = filter(_has_stopped, trainer.early_stopping_callbacks)
+        self._rules.resume(self._rest.stop_record, exhausted)
+        if self._rules.finisher is not None:
             trainer.should_stop = True
-            if loop._can_stop_early and trainer.is_global_zero:
-                log_finished(trainer.global_step)
+        for callback in trainer.callbacks:
+            if isinstance(callback, _host.Timer):  # It has checked `max_time` before the restore.
+                _host.Timer.on_fit_start(callback, trainer)
+        if trainer.is_global_zero:
+            self._log_resume(trainer, self._rest.stop_record)
         if self._rest.at_epoch_start:
             # All counts are at the end of an epoch, so this is no restart,
             # whatever `max_steps` says.
             loop._restarting = loop._resuming_from_checkpoint = False
             loop.epoch_loop.restarting = False
             loop.epoch_loop.val_loop.restarting = True  # No sanity check in a resumed run.
+
+    def _log_resume(self, trainer: Any, stop_record: str | None) -> None:
+        step = trainer.global_step
+        has_all_steps = 0 <= trainer.max_steps <= step
+        has_all_epochs = 0 <= trainer.max_epochs <= trainer.current_epoch
+        is_out_of_time = _stops(trainer) and self._rules.finisher is None
+        is_below_minimum = trainer.should_stop and not _stops(trainer)
+        if has_all_steps or has_all_epochs or is_out_of_time:
+            log_no_step_left(self._destination, step)
+        elif not is_below_minimum:
+            self._rules.log_resume(stop_record, step)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Puts back loaders and random numbers. This must wait until here, because loaders draw
@@ -312,10 +329,23 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._wrap(fit_loop, "setup_data", rest.loaders.around_setup_data)
         for writer in writers_of(trainer):
             self._wrap(writer, "_save_checkpoint", functools.partial(_best.write, writer))
+        for early in trainer.early_stopping_callbacks:
+            check = functools.partial(self._check_early_stopping, early)
+            self._wrap(early, "_run_early_stopping_check", check)
 
     def _wrap(self, owner: Any, name: str, around: Callable[..., None]) -> None:
-        around = functools.partial(around, getattr(owner, name))
-        self._wrapped.enter_context(replaced(owner, **{name: around}))
+        self._wrapped.enter_context(wrapped(owner, name, around))
+
+    def _check_early_stopping(
+        self, early: Any, check: Callable[..., None], trainer: Any, *args: Any, **kwargs: Any
+    ) -> None:
+        """Notes whether `early` stops the job, even if another callback has just paused it."""
+        was_stopping = trainer.should_stop
+        trainer.should_stop = False
+        check(trainer, *args, **kwargs)
+        if trainer.should_stop:
+            self._rules.finisher = early
+        trainer.should_stop = trainer.should_stop or was_stopping
 
     def _look(self, trainer: Any) -> None:
         """Saves if a save is due. At the last batch of an epoch, leaves the save
@@ -329,8 +359,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if self._ckpt is None or self._validations is None:
             return
         if step == before:
-            is_finished = self._has_finished_early(trainer) and trainer.fit_loop._can_stop_early
-            if is_finished and step > self._validations.saved_step:
+            if _stops(trainer) and step > self._validations.saved_step:
                 self._is_due = True
                 self._save(trainer)
             self._validations.drop(trainer)
@@ -340,7 +369,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         ends_epoch = trainer.fit_loop.epoch_loop._num_ready_batches_reached()
         is_last = 0 < trainer.max_steps <= step
         is_last |= ends_epoch and 0 < trainer.max_epochs <= trainer.current_epoch + 1
-        is_last |= bool(trainer.should_stop) and trainer.fit_loop._can_stop_early
+        is_last |= _stops(trainer)
         if self._stop_on_sigterm and self._ckpt.stop_requested():
             self._is_cut_short |= not is_last
             is_last = trainer.should_stop = self._stopped = True
@@ -369,14 +398,13 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     def _save(self, trainer: Any, may_skip: bool = False) -> None:
         is_due, self._is_due = self._is_due, False
         if self._validations is not None and self._rest is not None:
-            self._rest.finished = self._rules.record if self._has_finished_early(trainer) else None
+            self._rest.stop_record = self._stop_record(trainer)
             self._validations.save(trainer, self._state, is_due, may_skip)
 
-    def _has_finished_early(self, trainer: Any) -> bool:
-        early = trainer.early_stopping_callbacks
-        has_no_patience = any(one.wait_count >= max(one.patience, 1) for one in early)
-        is_final = has_no_patience or not (self._is_cut_short or self._rules.may_pause)
-        return bool(trainer.should_stop and is_final)
+    def _stop_record(self, trainer: Any) -> str | None:
+        if not trainer.should_stop:
+            return None
+        return self._rules.record(_hook_owners(trainer), self._is_cut_short)
 
     # -- end of fit --------------------------------------------------------------------------
 
@@ -422,7 +450,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Waits until the newest checkpoint is on disk, and in the bucket where it goes there."""
-        is_unfinished = self._is_cut_short and self._rest is not None and not self._rest.finished
+        is_unfinished = self._is_cut_short and self._rest is not None and not self._rest.stop_record
         ckpt = self._forget()
         if ckpt is not None:
             ckpt.close()
@@ -436,6 +464,21 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._state, self._rest, self._rng = {}, None, None
         self._wrapped.close()
         return ckpt
+
+
+def _hook_owners(trainer: Any) -> list[Any]:
+    return [*trainer.callbacks, trainer.lightning_module]
+
+
+def _stops(trainer: Any) -> bool:
+    """Lightning ignores `should_stop` until `min_steps` and `min_epochs` are reached."""
+    return bool(trainer.should_stop and trainer.fit_loop._can_stop_early)
+
+
+def _has_stopped(early: Any) -> bool:
+    """Whether the state of an `EarlyStopping` shows a stop. Older releases keep no reason."""
+    has_reason = bool(getattr(early, "stopping_reason_message", None))
+    return has_reason or early.stopped_epoch > 0 or early.wait_count >= max(early.patience, 1)
 
 
 def _count_epoch(fit_loop: Any) -> None:

@@ -27,6 +27,8 @@ PACKAGE = "lightning" if _trainer == "lightning.pytorch" else "pytorch-lightning
 _versions.check("tierkeep.lightning", "torch", PACKAGE)
 
 Callback: Any = importlib.import_module(f"{_trainer}.callbacks").Callback
+EarlyStopping: Any = importlib.import_module(f"{_trainer}.callbacks").EarlyStopping
+Timer: Any = importlib.import_module(f"{_trainer}.callbacks").Timer
 CheckpointIO: Any = importlib.import_module(f"{_fabric}.plugins.io.checkpoint_io").CheckpointIO
 TorchCheckpointIO: Any = importlib.import_module(f"{_fabric}.plugins.io.torch_io").TorchCheckpointIO
 get_filesystem: Any = importlib.import_module(f"{_fabric}.utilities.cloud_io").get_filesystem

@@ -89,8 +89,8 @@ class LightningState:
         self.loaders, self.metrics = Loaders(trainer.fit_loop), Metrics(trainer)
         #: Set during a restore.
         self.edits: Edits | None = None
-        #: `StopRules.record`, if a callback or the module has ended the job.
-        self.finished: str | None = None
+        #: `StopRules.record`, if a callback or the module has stopped the job.
+        self.stop_record: str | None = None
         self._warned: set[str] = set()
 
     def state_dict(self) -> dict[str, Any]:
@@ -117,8 +117,8 @@ class LightningState:
         ):
             if isinstance(state, dict) and callable(state.get("anneal_func")):
                 del state["anneal_func"]  # SWALR of older PyTorch releases
-        if self.finished is not None:
-            dump["tierkeep_finished"] = self.finished
+        if self.stop_record is not None:
+            dump["tierkeep_finished"] = self.stop_record
         for callback in writers_of(self._trainer):
             state = dump["callbacks"].get(_text(callback.state_key), {})
             state.update({name: getattr(callback, name, 0) for name in _WRITTEN})
@@ -153,7 +153,7 @@ class LightningState:
         self.at_epoch_start = tree.pop("at_epoch_start")
         ours = tree.pop(_markers.PER_RANK, {"loaders": {"orders": tree.pop("orders")}})
         is_own = ours.get("rank") in (None, trainer.global_rank)
-        self.finished = tree.pop("tierkeep_finished", None)
+        self.stop_record = tree.pop("tierkeep_finished", None)
         keys = {_text(callback.state_key): callback.state_key for callback in trainer.callbacks}
         tree["callbacks"] = {keys.get(key, key): state for key, state in tree["callbacks"].items()}
         for callback in trainer.early_stopping_callbacks:  # The script may have raised it.
