@@ -18,7 +18,8 @@ they meet, in the store of the process group.)
 Functions that a script has given to `register_save_state_pre_hook` write files, often an average of
 the weights. `Keeper` calls them at each save with a temporary directory, and stores their files in
 the checkpoint. `restore` gives these files to the functions of `register_load_state_pre_hook`. The
-training waits while the files are written. An object with `state_dict` in
+training waits while the files are written. With FSDP and DeepSpeed a hook may use their files, so
+they save to that directory first, in `project_dir` if it is set. An object with `state_dict` in
 `register_for_checkpointing` needs no files.
 
 `Keeper` does not use `register_save_state_pre_hook` itself, because that hook can only keep
@@ -171,7 +172,9 @@ class Keeper:
     ) -> Save:
         """Saves now. See `Checkpointer.save`."""
         held = self._all()
-        self._hooks.call()
+        if self._hooks.savers and driver(self.ckpt).has_begun:
+            driver(self.ckpt).begin_stall()
+        self._hooks.call(step)
         return self.ckpt.save(step, held.saved, metrics=metrics, tags=tags)
 
     def stop_requested(self) -> bool:

@@ -24,8 +24,8 @@ where the Trainer draws the order of the rows. So the run resumes bit for bit, w
 if rows are made with random numbers of the process itself, one or two of them were fetched before
 the save, as in the Trainer's own resume.
 
-No collective is called. At the start, all ranks learn through the store of the process group which
-of the Trainer's own checkpoints the first rank sees. `newest`
+No collective is called, except for the files of a subclass. At the start, all ranks learn through
+the store of the process group which of the Trainer's own checkpoints the first rank sees. `newest`
 begins the attempt, because nodes with directories of their own know only then which checkpoints of
 the run are complete. All ranks follow this one decision.
 """
@@ -55,6 +55,7 @@ from tierkeep._hosts import (
     _accelerate_common,
     _best_model,
     _carried_files,
+    _extra_checkpoint,
     _overrides,
     _trainer_best,
     _trainer_files,
@@ -63,8 +64,8 @@ from tierkeep._hosts import (
 )
 from tierkeep._hosts._accelerate_common import Order, RankState, State
 from tierkeep._hosts._carried_files import FILES
-from tierkeep._hosts._patches import replaced
-from tierkeep._hosts._stop_rules import StopRules, log_no_step_left
+from tierkeep._hosts._patches import replaced, wrapped
+from tierkeep._hosts._stop_rules import PAUSED, StopRules, log_no_step_left
 from tierkeep._hosts._trainer_log import Log, plain, rows_of
 from tierkeep._hosts._trainer_own import OwnCheckpoints
 from tierkeep._notes import add_note
@@ -89,6 +90,9 @@ _FINISHED = "tierkeep_finished"
 #: Another such entry: `state.max_steps` if the last epoch has ended before that step.
 _RAN_OUT = "tierkeep_ran_out"
 
+#: Another one: `SubclassFiles.have_model`.
+_MODEL_FILES = "tierkeep_model_files"
+
 
 class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     """Saves the full training state every `every` steps. Training waits only for a copy to RAM.
@@ -97,7 +101,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     `TrainerState` with the state of stateful callbacks, the seed for the order of the rows, and the
     sums that are not logged yet. If all ranks have the same model (DistributedDataParallel), the
     first rank saves it, as in the Trainer. If it is sharded (FSDP2, DeepSpeed), every rank saves
-    its part. Files that a subclass of the Trainer adds to its checkpoints are saved too.
+    its part. Files that a subclass of the Trainer adds to its checkpoints are saved too. To get
+    them, the Trainer writes a checkpoint at each save, and training waits for that.
 
     After SIGTERM all ranks save the same step and stop, and `train` returns. See
     `Checkpointer.stop_requested`. The process then writes no final model and exits with 143, unless
@@ -124,6 +129,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
 
     #: Whether `newest` considers the Trainer's own checkpoints.
     _uses_output_dir = True
+    #: Whether the `train` of a subclass sees the result of `newest`.
+    _train_gets_path = True
 
     def __init__(
         self,
@@ -211,7 +218,10 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._cleanup.close()
         self._trainer, self._held = trainer, None
         self._how.update(exclude=exclude, strict=strict, rename=rename, cast=cast, grow=grow)
-        self._subclass = _trainer_files.SubclassFiles(trainer)
+        self._subclass = _trainer_files.SubclassFiles(trainer, self._train_gets_path)
+        if self._subclass.are_needed:
+            around = self._subclass.around_own_save
+            self._cleanup.enter_context(wrapped(trainer, "_save_checkpoint", around))
         if self._stopped:
             _stop.forget()
         self._resumes = self._unsaved = self._stopped = False
@@ -245,20 +255,36 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         elif ckpt.rank == 0 and self._uses_output_dir and step is None:
             theirs = own.newest(_step_of(found), fields["log_history"])
         if theirs := _of_first_rank(ckpt, theirs):
+            self._subclass.was_written(int(theirs.rpartition("-")[2]))
             return self._resume_from(theirs)
         if found is None:
             return None
         for callback, saved in _early_stopping(trainer, fields["stateful_callbacks"]):
             saved["args"] = callback.state()["args"]  # The script may have raised the patience.
             vars(callback).update(saved.get("attributes", {}))  # By default the Trainer does not.
+        is_changed = bool(exclude or rename or grow) or strict is not True
+        return self._resume_from(self._write_folder(found, fields, is_changed))
+
+    def _write_folder(self, found: Found, fields: State, is_changed: bool) -> str:
+        """Creates the folder from which the Trainer resumes `found`. `is_changed`: the restore
+        does not take all tensors as they are.
+        """
+        assert self.ckpt is not None and self._subclass is not None
         scratch = self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="tierkeep-"))
-        path = _trainer_files.new_folder(scratch, found.step)
-        for shard in dict.fromkeys((_accelerate_common.first_shard(ckpt, found), found)):
-            _carried_files.write(path, _carried_files.saved(shard, "trainer"))
+        path = str(_extra_checkpoint.folder_of(scratch, found.step))
+        os.mkdir(path)
+        files: _carried_files.Files = []
+        for shard in dict.fromkeys((_accelerate_common.first_shard(self.ckpt, found), found)):
+            files += _carried_files.saved(shard, "trainer")
+        has_model = fields["stateful_callbacks"].get("TrainerControl", {}).get(_MODEL_FILES, False)
+        if is_changed:
+            files = _trainer_files.without_tensors(files)
+            has_model = False
+        _carried_files.write(path, files)
+        self._cleanup.enter_context(self._subclass.resuming(path, bool(files), has_model))
         with open(os.path.join(path, TRAINER_STATE_NAME), "w", encoding="utf-8") as file:
             json.dump(fields, file, default=plain)
-        self._cleanup.enter_context(_trainer_files.without_weights(trainer, path))
-        return self._resume_from(path)
+        return path
 
     def _resume_from(self, path: str) -> str:
         assert self.ckpt is not None and self._trainer is not None
@@ -271,6 +297,11 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
 
     def _is_finished(self, path: str, max_steps: int) -> bool:
         """Whether a job that resumes from the checkpoint at `path` has nothing left to train."""
+        assert self.ckpt is not None
+        # A callback may have set its attribute only on the first rank.
+        return bool(_of_first_rank(self.ckpt, self._has_finished_here(path, max_steps)))
+
+    def _has_finished_here(self, path: str, max_steps: int) -> bool:
         assert self._trainer is not None
         state = TrainerState.load_from_json(os.path.join(path, TRAINER_STATE_NAME))
         control = state.stateful_callbacks.get("TrainerControl", {})
@@ -403,9 +434,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             self._resumes = False
         elif step > self._begun_at and step in (self._scheduled, self._evaluations.due):
             self._rng.note()
-            if step != self._evaluations.due:
-                driver(self.ckpt).allow_skip()
-            self._save(state)
+            self._save(state, may_skip=step != self._evaluations.due)
 
     def on_pre_optimizer_step(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
@@ -439,6 +468,10 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     ) -> None:
         """Notes a step that may have become the Trainer's best checkpoint."""
         self._evaluations.was_written(state.global_step)
+        if self._subclass is not None:
+            self._subclass.was_written(state.global_step)
+            if self._subclass.have_failed:
+                self._scheduled = state.global_step
         if state.is_world_process_zero:
             OwnCheckpoints(args.output_dir, self._open["destination"]).was_written(
                 state.global_step
@@ -501,6 +534,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._found, self._unsaved = None, False
         self._cleanup.close()
         ckpt.close()
+        self._remove_extra_checkpoint(args, state)
         if self._resumes:  # No step was left.
             self._epoch_rng.put_back()
             self._rng.put_back()
@@ -514,6 +548,15 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
                 )
             owners = [self._trainer, *self._trainer.model.modules()]
             _unfinished.guard(os.fspath(self._open["destination"]), owners)
+
+    def _remove_extra_checkpoint(self, args: TrainingArguments, state: TrainerState) -> None:
+        """A subclass may have made it the newest one of the script, as with a link. So it stays if
+        the next start will replace it with one of the Trainer's own.
+        """
+        assert self._subclass is not None
+        continues = state.global_step < state.max_steps and self._stop_record() in (None, PAUSED)
+        if self._subclass.are_needed and (args.save_strategy == "no" or not continues):
+            _extra_checkpoint.remove(self._trainer)
 
     def _load_best_model(self, load: Callable[[], None], is_own: bool) -> None:
         assert self._trainer is not None and self._held is not None
@@ -554,7 +597,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._save(state, is_last=True)
         self.ckpt.fence()
 
-    def _save(self, state: TrainerState, is_last: bool = False) -> None:
+    def _save(self, state: TrainerState, is_last: bool = False, may_skip: bool = False) -> None:
         assert self.ckpt is not None and self._held is not None and self._trainer is not None
         exported = _trainer_loop.exported(self._trainer, state, self._log.stored(state.log_history))
         control = exported["state"]["stateful_callbacks"].get("TrainerControl", {})
@@ -566,10 +609,18 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
                 control[_RAN_OUT] = state.max_steps
         control[_trainer_loop.EPOCH_ENDED] = self._epoch_ended_at == state.global_step
         control["tierkeep_end_hooks"] = self._end_hooks  # `export` names them.
-        if self._subclass and (files := self._subclass.collect()):
-            exported[FILES] = files
+        if self._subclass is not None and self._subclass.are_needed:
+            driver(self.ckpt).begin_stall()
+            files = self._subclass.collect()
+            if files is None:
+                return
+            if files:
+                exported[FILES] = files
+            control[_MODEL_FILES] = self._subclass.have_model
         self._held.saved["trainer"] = exported
         metrics = self._evaluations.metrics(state, self._trainer.args.eval_strategy != "no")
+        if may_skip:
+            driver(self.ckpt).allow_skip()
         _trainer_best.save(self._trainer, self._best, self._held.saved, metrics)
 
 

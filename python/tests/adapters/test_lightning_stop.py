@@ -80,3 +80,33 @@ def test_paused_job_continues_until_it_stops_early(run, caplog):
     assert caplog.text.count("tierkeep_finished") == 2
     undisturbed = fit(run / "other", callbacks=impatient(2), **options)[2]
     assert fingerprint(starts[-1].model) == fingerprint(undisturbed.model)
+
+
+@pytest.mark.parametrize("repeats", [None, False, True])
+def test_finished_job_keeps_the_results_that_a_hook_has_written(run, tmp_path, caplog, repeats):
+    class Reports(test_lightning.Net):
+        def on_train_start(self):
+            (tmp_path / "steps").write_text("")
+
+        def on_train_end(self):
+            (tmp_path / "steps").write_text(str(len(self.seen)))
+
+    if repeats is not None:
+        Reports.tierkeep_repeat_hooks = repeats
+    for _ in range(2):
+        fit(run, net=Reports, max_steps=2)
+    assert (tmp_path / "steps").read_text() == ("0" if repeats else "2")
+    assert ("Reports.on_train_end" in caplog.text) == (repeats is None)
+
+
+def test_error_in_a_repeated_hook_is_raised_with_advice_that_works(run):
+    class NeedsLastEpoch(test_lightning.Net):
+        def on_train_epoch_start(self):
+            if self.global_step == STEPS + 1:
+                raise IndexError
+
+    fit(run, (STEPS + 1, test_lightning.died), net=NeedsLastEpoch)
+    with pytest.raises(IndexError, match="tierkeep_repeat_hooks = False"):
+        fit(run, net=NeedsLastEpoch)
+    NeedsLastEpoch.tierkeep_repeat_hooks = False
+    assert fit(run, net=NeedsLastEpoch)[1] == STEPS + 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -76,6 +77,19 @@ class WithModel(Penalised):
 class NeedsWeights(WithCheckpoint):
     def write(self, folder: str) -> None:
         Path(folder, "model.safetensors").read_bytes()
+        super().write(folder)
+
+
+class OwnFormat(Penalised):
+    """Calls neither method that it overrides."""
+
+    def _save(self, folder: str, state_dict: Any = None) -> None:
+        Path(folder).mkdir(exist_ok=True)
+        torch.save([self.model.state_dict(), self.penalty], Path(folder, "pytorch_model.bin"))
+
+    def _load_from_checkpoint(self, folder: str) -> None:
+        weights, self.penalty = torch.load(Path(folder, "pytorch_model.bin"))
+        self.model.load_state_dict(weights)
 
 
 def net(seed: int = 0) -> Any:
@@ -107,7 +121,7 @@ def train(
     return trainer
 
 
-@pytest.mark.parametrize("cls", [WithCheckpoint, WithOptimizer, WithModel])
+@pytest.mark.parametrize("cls", [WithCheckpoint, WithOptimizer, WithModel, NeedsWeights, OwnFormat])
 def test_files_of_a_subclass_and_parameters_of_a_loss_come_back(tmp_path, caplog, cls):
     expected = train(tmp_path, net(), 7, cls, keeps=False).model.state_dict()
     train(tmp_path, net(), 4, cls)
@@ -119,9 +133,65 @@ def test_files_of_a_subclass_and_parameters_of_a_loss_come_back(tmp_path, caplog
     assert not list((tmp_path / "out").iterdir())
 
 
-def test_subclass_that_needs_the_trainers_files_gets_one_warning(tmp_path, caplog):
-    assert train(tmp_path, net(), 4, NeedsWeights).state.global_step == 4
-    assert caplog.text.count("files that NeedsWeights adds") == 1
+def test_loader_of_a_subclass_does_not_load_excluded_weights(tmp_path):
+    penalty = train(tmp_path, net(), 9, WithModel).penalty
+    trainer = train(tmp_path, net(1), 9, WithModel, exclude=["model/2.*"])
+    assert trainer.penalty == penalty
+    assert trainer.model[2].weight.equal(net(1)[2].weight)
+
+
+def with_backup(root: Path, crash: int = 0, keeps: bool = True, fails: bool = False) -> Any:
+    """Returns the files of a job, with the content of those that are reproducible."""
+
+    class WithBackup(WithCheckpoint):
+        def _save_checkpoint(self, model: Any, trial: Any) -> None:
+            step = self.state.global_step
+            if fails and step % 3:
+                raise KeyError("eval_loss")
+            super()._save_checkpoint(model, trial)
+            shutil.rmtree(root / "backup", ignore_errors=True)
+            shutil.copytree(root / f"out/checkpoint-{step}", root / "backup")
+
+        def training_step(self, *args: Any) -> Any:
+            if crash and self.state.global_step == crash:
+                raise InterruptedError
+            return super().training_step(*args)
+
+    args = TrainingArguments(
+        str(root / "out"), max_steps=9, save_steps=3, save_total_limit=2, report_to="none",
+        use_cpu=True, disable_tqdm=True,
+    )  # fmt: skip
+    trainer = WithBackup(net(), args, train_dataset=[{"input": row} for row in torch.eye(4)] * 6)
+    keeper = CheckpointCallback(f"{root}-run", every=2)
+    try:
+        trainer.train(keeper.newest(trainer) if keeps else None)
+    except InterruptedError:
+        keeper.ckpt.close()
+    files = {}
+    for path in root.rglob("*"):
+        is_reproducible = path.name in ("model.safetensors", "penalty")
+        if path.name != ".tierkeep-run":
+            files[str(path.relative_to(root))] = is_reproducible and path.read_bytes()
+    return files
+
+
+def test_subclass_writes_the_same_files_as_without_tierkeep(tmp_path):
+    expected = with_backup(tmp_path / "plain", keeps=False)
+    foreign = tmp_path / "ours/out/checkpoint-2/penalty"
+    foreign.parent.mkdir(parents=True)
+    foreign.write_text("of another job")
+    assert "backup/optimizer.pt" in with_backup(tmp_path / "ours", crash=4)
+    assert foreign.read_text() == "of another job"
+    assert [name for name, _ in tierkeep.load(tmp_path / "ours-run")["trainer"]["files"]] == [
+        "penalty"
+    ]
+    assert with_backup(tmp_path / "ours") == expected
+
+
+def test_saver_that_works_only_at_its_own_steps_gets_those_saved(tmp_path, caplog):
+    with_backup(tmp_path / "job", crash=5, fails=True)
+    assert caplog.text.count("is NOT saved") == 1
+    assert tierkeep.load(tmp_path / "job-run")["trainer"]["state"]["global_step"] == 3
 
 
 def test_newest_takes_the_arguments_that_errors_name(tmp_path):

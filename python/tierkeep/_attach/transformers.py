@@ -17,6 +17,8 @@ from tierkeep.transformers import CheckpointCallback
 class AttachedCallback(CheckpointCallback):
     """Also checks that the run belongs to this model and data set."""
 
+    _train_gets_path = False  # It is attached to `Trainer.train`, below any subclass.
+
     def __init__(self, trainer: Any) -> None:
         super().__init__(**_attach.options(trainer.model))
         self._inputs = inputs.of_model(trainer.model)

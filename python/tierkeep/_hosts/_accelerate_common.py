@@ -5,15 +5,20 @@ Trainer runs on Accelerate.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 import torch
+from accelerate import PartialState
+from accelerate.utils import gather_object
 from torch.distributed.tensor import DTensor
 
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._export._kinds import is_a
 from tierkeep._facts import Restored
+from tierkeep._hosts._carried_files import Files
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
 from tierkeep._restore._request import Request
@@ -216,6 +221,25 @@ def first_shard(ckpt: Checkpointer, found: Found) -> Found:
     with contextlib.suppress(TierkeepError):
         return driver(ckpt).reader().choose_for(first, found.step, found.attempt)
     return next(shard for shard in found.others() if shard.rank == first)
+
+
+def share_of_files(folder: Path, is_wanted: Callable[[str], bool]) -> Files:
+    """This rank's share of the files that all ranks have finished writing to `folder`. The first
+    rank takes all that it sees, and the others what only their node has. All ranks must call it.
+    """
+    listing = []
+    for path in sorted(folder.rglob("*")):
+        name = str(path.relative_to(folder))
+        if path.is_file() and is_wanted(name):
+            listing.append((name, path.stat().st_mtime_ns))
+    processes = PartialState()
+    of_first = set(gather_object(listing if processes.is_main_process else []))
+    files: Files = []
+    for name, written_at in listing:
+        if processes.is_main_process or (name, written_at) not in of_first:
+            files.append((name, np.fromfile(folder / name, dtype=np.uint8)))
+    processes.wait_for_everyone()  # The caller may delete the folder.
+    return files
 
 
 def _is_sharded(state: State) -> bool:

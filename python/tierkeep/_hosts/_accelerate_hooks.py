@@ -1,13 +1,23 @@
-"""Files that a script writes in an `Accelerator`'s hooks, as a part of the checkpoint."""
+"""Files that a script writes in an `Accelerator`'s hooks, as a part of the checkpoint.
+
+A save hook gets what `save_state` would give it: the live models and weights and an empty folder,
+or with FSDP and DeepSpeed a folder to which they have already saved.
+"""
 
 from __future__ import annotations
 
 import logging
+import shutil
 import tempfile
+import uuid
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
+from accelerate.utils import gather_object, save_fsdp_model, save_fsdp_optimizer
+
 from tierkeep._hosts import _carried_files
+from tierkeep._hosts._accelerate_common import numbered, share_of_files
 from tierkeep._rng import Rng
 from tierkeep._tierkeep import Found
 
@@ -30,32 +40,63 @@ class Hooks:
         #: From the newest save or from a restore.
         self.files: _carried_files.Files = []
         self._has_warned = False
+        #: Whether FSDP or DeepSpeed saves for the hooks. All ranks agree on it at the first save.
+        self._saves_shards: bool | None = None
 
-    def call(self) -> None:
-        """Lets the script write its files for the next save."""
+    @property
+    def savers(self) -> list[Callable[..., None]]:
+        """The functions that run at each save."""
+        return list(self._accelerator._save_model_state_pre_hook.values())
+
+    def call(self, step: int) -> None:
+        """Lets the script write its files for the save of `step`."""
+        self.files = []
         acc = self._accelerator
-        hooks = list(acc._save_model_state_pre_hook.values())
-        if not hooks:
-            self.files = []
-            return
-        weights = (
-            []
-            if acc.distributed_type.name in _SHARDED
-            else [model.state_dict() for model in acc._models]
-        )
-        with tempfile.TemporaryDirectory(prefix="tierkeep-") as folder:
-            for hook in hooks:
-                hook(list(acc._models), weights, folder)
-            self.files = _carried_files.read(folder)
-        size = sum(data.nbytes for _, data in self.files)
+        is_sharded = acc.distributed_type.name in _SHARDED
+        if self._saves_shards is None:  # A script may register its hooks on one rank only.
+            self._saves_shards = is_sharded and any(gather_object([bool(self.savers)]))
+        size = 0
+        if self._saves_shards:
+            size = self._call_after_sharded_save(step)
+        elif self.savers:
+            weights = [] if is_sharded else [model.state_dict() for model in acc._models]
+            with tempfile.TemporaryDirectory(prefix="tierkeep-") as parent:
+                folder = _new_folder(Path(parent), step)
+                self._call_savers(weights, folder)
+                self.files = _carried_files.read(str(folder))
+            size = sum(data.nbytes for _, data in self.files)
         if size > _SMALL_BYTES and not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "the hooks of register_save_state_pre_hook write %d bytes to files at each save, "
+                "the hooks of register_save_state_pre_hook need %d bytes of files at each save, "
                 "and the training waits for them. To avoid this, give an object with state_dict "
                 "to accelerator.register_for_checkpointing: tierkeep copies it without files",
                 size,
             )
+
+    def _call_savers(self, weights: list[Any], folder: Path) -> None:
+        for hook in self.savers:
+            hook(list(self._accelerator._models), weights, str(folder))
+
+    def _call_after_sharded_save(self, step: int) -> int:
+        """All ranks use one folder. Returns the size of its files."""
+        acc = self._accelerator
+        root = acc.project_dir or tempfile.gettempdir()
+        parent = gather_object([Path(root, f".tierkeep-{uuid.uuid4().hex}")])[0]
+        parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        try:
+            folder = _new_folder(parent, step)
+            _save_sharded(acc, str(folder))
+            acc.wait_for_everyone()
+            theirs = {str(path.relative_to(folder)) for path in folder.rglob("*")}
+            size = sum(path.stat().st_size for path in folder.rglob("*"))
+            acc.wait_for_everyone()
+            self._call_savers([], folder)
+            acc.wait_for_everyone()
+            self.files = share_of_files(folder, lambda name: name not in theirs)
+        finally:
+            shutil.rmtree(parent, ignore_errors=True)
+        return size + sum(data.nbytes for _, data in self.files)
 
     def load(self, found: Found, first: Callable[[], Found]) -> None:
         """Gives the files of a checkpoint to the script's hooks: those of this rank, which are
@@ -90,3 +131,23 @@ class Hooks:
             for hook in hooks:
                 hook(models, folder)
         Rng().load_state_dict(rng)
+
+
+def _new_folder(parent: Path, step: int) -> Path:
+    """It is alone in `parent`, because a hook may delete the folders beside it as old ones."""
+    folder = parent / f"checkpoint-{step}"
+    folder.mkdir(exist_ok=True)
+    return folder
+
+
+def _save_sharded(acc: Any, folder: str) -> None:
+    """Writes the files that exist when `save_state` calls the hooks."""
+    if acc.distributed_type.name == "DEEPSPEED":
+        for index, engine in enumerate(acc._models):
+            engine.save_checkpoint(folder, numbered("pytorch_model", index))
+        return
+    plugin = acc.state.fsdp_plugin
+    for index, model in enumerate(acc._models):
+        save_fsdp_model(plugin, acc, model, folder, index)
+    for index, (optimizer, model) in enumerate(zip(acc._optimizers, acc._models, strict=False)):
+        save_fsdp_optimizer(plugin, acc, optimizer, model, folder, index)

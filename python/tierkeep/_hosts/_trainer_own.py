@@ -19,6 +19,7 @@ from typing import Any
 from transformers.trainer import SCHEDULER_NAME, TRAINER_STATE_NAME
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
+from tierkeep._hosts import _extra_checkpoint
 from tierkeep._settings._address import run_key
 
 logger = logging.getLogger("tierkeep")
@@ -37,7 +38,8 @@ class OwnCheckpoints:
 
     def newest(self, step: int, log: Log) -> str | None:
         """The newest one that continues the run, which has reached `step` with this `log`."""
-        later = self._after(step)
+        extra = _extra_checkpoint.find(self._output_dir)
+        later = [path for path in self._after(step) if Path(path) != extra]
         path = next((path for path in later if self._continues(path, step, log)), None)
         if later and path is None and step == 0:
             logger.warning(

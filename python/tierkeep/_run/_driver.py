@@ -42,6 +42,8 @@ class Driver:
         self.is_scheduled = saver.is_scheduled
         #: Before such a save, unless it is the last one: an outage may skip it.
         self.allow_skip = saver.allow_skip
+        #: Before slow preparations for a save, so that `every="auto"` knows their cost.
+        self.begin_stall = saver.begin_stall
         #: Before the rank is taken: chooses the NUMA node for a state.
         self.place_near = session.place_near
         #: What `keep_best` has seen.

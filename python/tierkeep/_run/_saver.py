@@ -109,6 +109,7 @@ class Saver:
         self.guarded = Guarded(session)
         self._keeping = RetentionCheck(session.settings, policy.every)
         self.best = BestSteps(session.settings, saves)
+        self._has_stall_begun = False
         self._last_step = _stop.LastStep(policy.stop_signals)
         _stop.protect_workers(policy.stop_signals)
         self._saved_at = self._opened_at = time.monotonic()
@@ -175,6 +176,11 @@ class Saver:
         """The next save is only due by the schedule, so an outage may skip it."""
         self._is_asked = True
 
+    def begin_stall(self) -> None:
+        """The time from now on counts towards the stall of the next save."""
+        self._session.handle.will_save()
+        self._has_stall_begun = True
+
     def skip(self, state: Any) -> None:
         """Called in place of `save` for a step that is not due."""
         self._restorer.rank_check.after_step(self._restorer.newest_step, state, is_saved=False)
@@ -194,7 +200,9 @@ class Saver:
         handle, stager = self._session.handle, self._session.stager
         if handle.shard_rank == self._session.rank:
             stager.wait_for_training(state, may_overlap=self._policy.capture == "overlap")
-        handle.will_save()
+        if not self._has_stall_begun:
+            handle.will_save()
+        self._has_stall_begun = False
         metadata = (numbers(metrics), words("tags", tags))
         self.best.was_saved(number, metadata[0])
         may_skip = self._policy.busy == "skip" if self._policy.busy else self._is_asked

@@ -25,14 +25,11 @@ from tierkeep._run import _stop
 from tierkeep._settings import _ignored
 from tierkeep._torch import _rates
 from tierkeep.errors import InvalidError, MismatchError, TierkeepError
-from tierkeep.lightning import _best, _epoch_start, _host, _pruning
+from tierkeep.lightning import _best, _epoch_start, _host, _pruning, _repeats
 from tierkeep.lightning._edits import Edits
 from tierkeep.lightning._state import LightningState, state_of, writers_of
 
 logger = logging.getLogger("tierkeep")
-
-#: What a hook raises if it finds no results of training steps.
-_LACKS_VALUES = (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
 
 _OF_RESTORE = (
     "step", "attempt", "rollback", "accept_older", "strict", "exclude", "rename", "cast", "grow",
@@ -125,6 +122,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._is_due = False
         # Whether the last `fit` has restored a step beyond its limits, which a later one saved.
         self._is_ahead = False
+        # Whether `_run` is calling the hooks of a finished job.
+        self._has_no_steps = False
         self._wrapped = contextlib.ExitStack()
 
     @property
@@ -232,7 +231,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._is_ahead = 0 <= trainer.max_epochs < epochs or 0 <= trainer.max_steps < self._seen
         exhausted = filter(_has_stopped, trainer.early_stopping_callbacks)
         self._rules.resume(self._rest.stop_record, exhausted)
-        if self._rules.finisher is not None:
+        # A callback may have set its attribute only on the first rank.
+        if trainer.strategy.broadcast(self._rules.finisher is not None):
             trainer.should_stop = True
         for callback in trainer.callbacks:
             if isinstance(callback, _host.Timer):  # It has checked `max_time` before the restore.
@@ -273,7 +273,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
                 f"{type(trainer.strategy).__name__} has loaded fit(ckpt_path=...) over the newest "
                 f"step of {self._destination}: leave out ckpt_path= once the run has checkpoints"
             )
-        if not self._rest.at_epoch_start:
+        if not self._rest.at_epoch_start and not self._has_no_steps:
             _epoch_start.repeat(trainer, self._loaded_attributes)
         self._rest.loaders.put_back(self._rest.at_epoch_start)
         Rng().load_state_dict(self._rng)
@@ -417,7 +417,13 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if self._rng is None or self._rest is None or loop._combined_loader is None:
             return
         is_within_epoch = not self._rest.at_epoch_start
-        loop.on_run_start()
+        owners = _repeats.of_finished_job(trainer)
+        with contextlib.ExitStack() as skipped:
+            skipped.enter_context(replaced(self, _has_no_steps=True))
+            for owner in _hook_owners(trainer):
+                if owner is not self and owner not in owners:
+                    skipped.enter_context(replaced(owner, on_train_start=lambda *_: None))
+            loop.on_run_start()
         if is_within_epoch:
             # Most other hooks at the end of an epoch need the outputs of its steps.
             for callback in _pruning.callbacks(trainer):
@@ -428,17 +434,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
                         writer.on_train_epoch_end(trainer, module)
             _count_epoch(loop)
         self._put_newest_back(trainer)
-        for owner in (*(one for one in trainer.callbacks if type(one) is not _First), module):
-            try:
-                owner.on_train_end(*(() if owner is module else (trainer, module)))
-            except _LACKS_VALUES as error:
-                logger.log(
-                    # Stochastic weight averaging only fails to reset a setting of the trainer.
-                    logging.DEBUG if hasattr(owner, "swa_end") else logging.WARNING,
-                    "%s.on_train_end raised %r in a job that had already finished. If it needs "
-                    "values from the training steps, save them in on_save_checkpoint",
-                    *(type(owner).__name__, error),
-                )
+        for owner in owners:
+            _repeats.call(trainer, owner, "on_train_end")
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         """Closes within seconds. Saved checkpoints stay in the tiers that they have reached."""

@@ -6,13 +6,12 @@ Such a hook often sets what no checkpoint has, such as a dropout rate or the acc
 
 - What the hook changes in weights, optimizers, schedulers, metrics and restored attributes of the
   module is undone, because the checkpoint already has that effect.
-- The hook of a callback that saves state of its own is not repeated.
+- It runs on the restored objects. `_repeats.py` decides whose hook is repeated.
 """
 
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Collection, Iterator
 from typing import Any
 
@@ -21,11 +20,7 @@ import torch
 from tierkeep._hosts._patches import replaced
 from tierkeep._restore._loads import copied
 from tierkeep._state._tree import is_object
-from tierkeep.lightning import _host
-
-logger = logging.getLogger("tierkeep")
-
-_HOOK = "on_train_epoch_start"
+from tierkeep.lightning import _host, _repeats
 
 
 def repeat(trainer: Any, restored: Collection[str]) -> None:
@@ -33,7 +28,7 @@ def repeat(trainer: Any, restored: Collection[str]) -> None:
     the module's `on_load_checkpoint` has set.
     """
     module = trainer.lightning_module
-    owners = [one for one in (*trainer.callbacks, module) if _needs_it(one, trainer)]
+    owners = _repeats.of_epoch_start(trainer)
     if not owners:
         return
     with (
@@ -42,22 +37,7 @@ def repeat(trainer: Any, restored: Collection[str]) -> None:
         replaced(module, log=lambda *_, **__: None),
     ):
         for owner in owners:
-            try:
-                getattr(owner, _HOOK)(*(() if owner is module else (trainer, module)))
-            except Exception as error:  # It may need values of the epoch before.
-                logger.warning(
-                    "%s.%s raised %r at the resume. If the rest of this epoch needs what it sets, "
-                    "save that in on_save_checkpoint",
-                    *(type(owner).__name__, _HOOK, error),
-                )
-
-
-def _needs_it(owner: Any, trainer: Any) -> bool:
-    if type(owner).__module__.startswith("tierkeep.") or owner is trainer.progress_bar_callback:
-        return False
-    if owner is trainer.lightning_module or not _host.is_overridden(_HOOK, owner):
-        return bool(_host.is_overridden(_HOOK, owner))
-    return not (owner.state_dict() or _host.is_overridden("on_save_checkpoint", owner))
+            _repeats.call(trainer, owner, "on_train_epoch_start")
 
 
 @contextlib.contextmanager
