@@ -78,7 +78,12 @@ from tierkeep._settings._checks import flag
 from tierkeep._state import _markers
 from tierkeep._tierkeep import Found
 from tierkeep._versions.accelerate import keep_epoch_when_skipping
-from tierkeep._versions.transformers import expecting_lost, plan_resume
+from tierkeep._versions.transformers import (
+    RunningLoss,
+    check_trainer,
+    expecting_lost,
+    planning_resume,
+)
 from tierkeep.errors import InvalidError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
@@ -208,6 +213,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         """
         _unfinished.will_train(os.fspath(self._open["destination"]))
         _accelerate_common.check(trainer.accelerator)
+        check_trainer(trainer)
         if trainer.args.auto_find_batch_size:
             raise InvalidError(
                 "auto_find_batch_size restarts training several times, which tierkeep does not "
@@ -230,7 +236,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         limits = trainer.args.max_steps, trainer.args.num_train_epochs
         self._rules = StopRules(EarlyStoppingCallback, limits, trainer.callback_handler.callbacks)
         self._has_evaluated = False
-        plan_resume(trainer, self._is_finished, _trainer_loop.stream_position)
+        self._cleanup.enter_context(
+            planning_resume(trainer, self._is_finished, _trainer_loop.stream_position)
+        )
         args, self._scheduled, self._lost = trainer.args, None, None
         self.ckpt = ckpt = _best_model.open_run(
             self._open,
@@ -363,8 +371,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         if state.global_step and args.eval_on_start:  # It would count for early stopping.
             self._cleanup.enter_context(replaced(args, eval_on_start=False))
         self._log.stored(state.log_history)  # So the first save encodes only new rows, too.
+        self._loss = RunningLoss(trainer, self._cleanup)
         rest: State = {
-            "trainer": _trainer_loop.exported(trainer, state, None),
+            "trainer": _trainer_loop.exported(trainer, state, None, self._loss),
             "scheduler": lr_scheduler,
             "order": Order(train_dataloader),
             "rng": self._rng,
@@ -409,7 +418,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             self._held.fill(found, skipped=[f"trainer/{FILES}"] if has_files else [], **self._how)
         self._resumes = found is not None
         if found is not None:
-            _trainer_loop.put_sums_back(trainer, rest["trainer"]["sums"])
+            _trainer_loop.put_sums_back(trainer, rest["trainer"]["sums"], self._loss)
 
     def on_epoch_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
@@ -599,7 +608,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
 
     def _save(self, state: TrainerState, is_last: bool = False, may_skip: bool = False) -> None:
         assert self.ckpt is not None and self._held is not None and self._trainer is not None
-        exported = _trainer_loop.exported(self._trainer, state, self._log.stored(state.log_history))
+        log = self._log.stored(state.log_history)
+        exported = _trainer_loop.exported(self._trainer, state, log, self._loss)
         control = exported["state"]["stateful_callbacks"].get("TrainerControl", {})
         control[_FINISHED] = None
         if is_last and state.global_step < state.max_steps:

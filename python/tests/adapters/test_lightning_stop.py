@@ -52,7 +52,11 @@ ENDINGS = {
     "epochs": lambda n: {"max_epochs": n, "callbacks": [lambda: StopAt(0)]},
     "patience": lambda n: {"max_epochs": 9, "callbacks": impatient(n), "max_time": {"days": 1}},
     "within an epoch": lambda n: {"val_check_interval": 1, "callbacks": impatient(n)},
-    "callback": lambda n: {"callbacks": [lambda: StopAt(n)], "max_epochs": n, "keeps": {"every": 9}},
+    "callback": lambda n: {
+        "callbacks": [lambda: StopAt(n)],
+        "max_epochs": n,
+        "keeps": {"every": 9},
+    },
     "threshold": lambda n: {
         "callbacks": [lambda: EarlyStopping("val", stopping_threshold=100 * (2 - n))]
     },

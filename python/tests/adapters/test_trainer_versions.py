@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import pytest
 from same import fingerprint
 from test_transformers import killed, make
+from transformers import EarlyStoppingCallback, Trainer
 
 import tierkeep
 import tierkeep.transformers
@@ -27,9 +29,24 @@ def test_checkpoint_without_the_running_loss_resumes(run, tmp_path, monkeypatch)
     baseline = make(tmp_path / "baseline", 0)
     baseline.train()
     with monkeypatch.context() as patch:
-        patch.setattr("tierkeep._hosts._trainer_loop.running_loss", lambda _: None)
+        patch.setattr("tierkeep._versions.transformers.RunningLoss.get", lambda _: None)
         killed(run, tmp_path / "out", 5)
     callback = CheckpointCallback(run)
     trainer = make(tmp_path / "out", 1, callback)
     trainer.train(resume_from_checkpoint=callback.newest(trainer))
     assert fingerprint(trainer.model) == fingerprint(baseline.model)
+
+
+def test_finished_job_is_recognized_under_a_renamed_training_loop(run, tmp_path, monkeypatch):
+    loop = Trainer._inner_training_loop
+    monkeypatch.setattr(loop, "__code__", loop.__code__.replace(co_name="_fast_loop"))
+    for _ in range(2):
+        trainer = make(tmp_path / "out", 0, EarlyStoppingCallback(1, 100))
+        trainer.train(resume_from_checkpoint=CheckpointCallback(run).newest(trainer))
+        assert trainer.state.global_step == 4
+
+
+def test_trainer_without_a_replaced_method_is_refused_at_the_start(run, tmp_path, monkeypatch):
+    monkeypatch.delattr(Trainer, "_load_best_model")
+    with pytest.raises(tierkeep.InvalidError, match=r"has no Trainer\._load_best_model"):
+        CheckpointCallback(run).newest(make(tmp_path / "out", 0))

@@ -13,7 +13,7 @@ from transformers.trainer_callback import ExportableState
 
 from tierkeep._hosts._accelerate_common import State
 from tierkeep._rng import Rng
-from tierkeep._versions.transformers import running_loss
+from tierkeep._versions.transformers import RunningLoss
 
 #: With the loss, the sums since the Trainer has last logged. It keeps them in none of its files.
 _SINCE_LOGGED = ("_globalstep_last_logged", "current_flos")
@@ -50,7 +50,7 @@ class Numbers:
         self._noted = state
 
 
-def exported(trainer: Trainer, state: TrainerState, log: Any) -> State:
+def exported(trainer: Trainer, state: TrainerState, log: Any, loss: RunningLoss) -> State:
     """The content of the Trainer's `trainer_state.json`, and the sums that are not logged yet."""
     parts = [*trainer.callback_handler.callbacks, trainer.control]
     callbacks = [part for part in parts if isinstance(part, ExportableState)]
@@ -60,18 +60,16 @@ def exported(trainer: Trainer, state: TrainerState, log: Any) -> State:
     # The Trainer sets these on each rank when it resumes. Its own file has the values of rank 0.
     fields.update(is_local_process_zero=True, is_world_process_zero=True)
     sums = {name: getattr(trainer, name) for name in _SINCE_LOGGED if hasattr(trainer, name)}
-    if (loss := running_loss(trainer)) is not None:
-        sums["_tr_loss"] = loss
+    if (tensor := loss.get()) is not None:
+        sums["_tr_loss"] = tensor
     return {"state": fields, "sums": sums}
 
 
-def put_sums_back(trainer: Trainer, sums: State) -> None:
+def put_sums_back(trainer: Trainer, sums: State, loss: RunningLoss) -> None:
     trainer.current_flos = sums.get("current_flos", trainer.current_flos)
-    if "_tr_loss" in sums and (loss := running_loss(trainer)) is not None:
-        loss.data = sums["_tr_loss"].to(loss.device)
+    if "_tr_loss" in sums:
+        loss.restore(sums["_tr_loss"])
         trainer._globalstep_last_logged = sums["_globalstep_last_logged"]
-        # The `train_loss` at the end is the mean over the steps of this call of `train` only.
-        trainer._total_loss_scalar = -sums["_tr_loss"].item()
 
 
 def stream_position(args: TrainingArguments, path: str) -> tuple[int, int]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import collections
 import contextlib
-import inspect
 import logging
 import re
 import sys
@@ -12,7 +11,8 @@ import types
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
-from tierkeep._versions import is_before
+from tierkeep._hosts._patches import wrapped
+from tierkeep._versions import is_before, require_names
 
 
 def is_version_4() -> bool:
@@ -27,45 +27,102 @@ def _modeling() -> Any:
 # -- the Trainer -----------------------------------------------------------------------------
 
 
-def running_loss(trainer: Any) -> Any:
-    """The tensor with the sum of the losses since the last log, or None. Call it from a callback:
-    in older releases it is a local variable of the training loop.
+def check_trainer(trainer: Any) -> None:
+    """Raises if the Trainer lacks a name that the callback replaces."""
+    loop = ("_inner_training_loop", "set_initial_training_values", "current_flos")
+    files = ("_save_checkpoint", "_load_from_checkpoint", "_load_best_model")
+    require_names("transformers", trainer, *loop, *files)
+    module = sys.modules["transformers.trainer"]
+    if trainer.is_deepspeed_enabled:
+        require_names("transformers", module, "deepspeed_load_checkpoint")
+    if trainer.is_fsdp_enabled:
+        require_names("transformers", module, "load_fsdp_model")
+
+
+class RunningLoss:
+    """The sum of the losses since the last log. Create it when training begins.
+
+    In older releases it is a local variable of the training loop. The loop adds each result of
+    `training_step` to it, and passes it to `_maybe_log_save_evaluate` after each step.
     """
-    return trainer._tr_loss if hasattr(trainer, "_tr_loss") else _loop_variable("tr_loss")
+
+    def __init__(self, trainer: Any, undo: contextlib.ExitStack) -> None:
+        require_names("transformers", trainer, "_globalstep_last_logged", "_total_loss_scalar")
+        self._trainer = trainer
+        self._is_local = not hasattr(trainer, "_tr_loss")
+        self._seen: Any = None
+        #: A restored sum that the loop does not have yet.
+        self._pending: Any = None
+        if self._is_local:
+            require_names("transformers", trainer, "_maybe_log_save_evaluate")
+            undo.enter_context(wrapped(trainer, "training_step", self._around_step))
+            undo.enter_context(wrapped(trainer, "_maybe_log_save_evaluate", self._around_log))
+
+    def get(self) -> Any:
+        """The tensor, or None before the first step."""
+        return self._seen if self._is_local else self._trainer._tr_loss
+
+    def restore(self, saved: Any) -> None:
+        """Called before the first step."""
+        self._pending = saved
+        if not self._is_local:
+            self._add_pending(self._trainer._tr_loss)
+
+    def _add_pending(self, loss: Any) -> None:
+        if self._pending is not None:
+            loss.data = loss.data + self._pending.to(loss.device)
+            # The `train_loss` at the end is the mean over the steps of this call of `train` only.
+            self._trainer._total_loss_scalar = -self._pending.item()
+            self._pending = None
+
+    def _around_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        loss = step(*args, **kwargs)
+        if self._pending is not None:  # Adding it first gives the same rounding.
+            loss = loss.detach()
+            self._add_pending(loss)
+        return loss
+
+    def _around_log(self, log: Callable[..., Any], tr_loss: Any, *args: Any, **kwargs: Any) -> Any:
+        self._add_pending(tr_loss)
+        self._seen = tr_loss
+        return log(tr_loss, *args, **kwargs)
 
 
-def _loop_variable(name: str) -> Any:
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_code.co_name != "_inner_training_loop":
-        frame = frame.f_back
-    return None if frame is None else frame.f_locals.get(name)
-
-
-def plan_resume(
+@contextlib.contextmanager
+def planning_resume(
     trainer: Any,
     is_finished: Callable[[str, int], bool],
     position: Callable[[Any, str], tuple[int, int]],
-) -> None:
-    """Gives the next `train` no epochs if `is_finished(checkpoint, max_steps)`. A callback cannot
-    do that, because the Trainer reads `should_training_stop` only after a step.
+) -> Iterator[None]:
+    """Gives `train` no epochs if `is_finished(checkpoint, max_steps)`. A callback cannot do that,
+    because the Trainer reads `should_training_stop` only after a step.
 
     The Trainer assumes that data without a length is in its first epoch. This makes it resume at
     `position(args, checkpoint)`: an epoch, and the steps in it that are done.
     """
-    plan = trainer.set_initial_training_values
+    path: str | None = None
 
-    def plan_once(*args: Any, **kwargs: Any) -> tuple[Any, ...]:
-        trainer.set_initial_training_values = plan
+    def note_path(loop: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        nonlocal path  # The script may pass another one than the callback has returned.
+        path = args[2] if len(args) > 2 else kwargs.get("resume_from_checkpoint")
+        return loop(*args, **kwargs)
+
+    def change_plan(plan: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[Any, ...]:
+        nonlocal path
         epochs, steps_per_epoch, *rest, max_steps = plan(*args, **kwargs)
-        path = _loop_variable("resume_from_checkpoint")
         if path and is_finished(path, max_steps):
             epochs = 0
         elif path and epochs == sys.maxsize and (at := position(trainer.args, path))[0] > 0:
             steps_per_epoch = _StepsPerEpoch(steps_per_epoch)
             steps_per_epoch.position = at
+        path = None
         return (epochs, steps_per_epoch, *rest, max_steps)
 
-    trainer.set_initial_training_values = plan_once
+    with (
+        wrapped(trainer, "_inner_training_loop", note_path),
+        wrapped(trainer, "set_initial_training_values", change_plan),
+    ):
+        yield
 
 
 class _StepsPerEpoch(int):
