@@ -5,6 +5,7 @@ import signal
 import pytest
 import test_lightning
 from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback
+from lightning.pytorch.plugins.environments import SLURMEnvironment
 from same import fingerprint
 from test_lightning import STEPS, Counts, fit
 
@@ -114,3 +115,48 @@ def test_error_in_a_repeated_hook_is_raised_with_advice_that_works(run):
         fit(run, net=NeedsLastEpoch)
     NeedsLastEpoch.tierkeep_repeat_hooks = False
     assert fit(run, net=NeedsLastEpoch)[1] == STEPS + 1
+
+
+@pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP])
+def test_lightning_requeues_its_job_which_resumes_exactly(
+    run, tmp_path, monkeypatch, caplog, number
+):
+    expected = fit(run / "undisturbed", max_epochs=1)[2]
+    commands = []
+
+    def scontrol(command):
+        commands.append(command)
+        signal.raise_signal(signal.SIGTERM)
+        return 0
+
+    class Signalled(Counts):
+        """The signal arrives during one of our saves."""
+
+        saves = 0
+
+        def state_dict(self):
+            Signalled.saves += 1
+            if Signalled.saves == 1:
+                signal.raise_signal(number)
+            return super().state_dict()
+
+    def job():
+        trains = fit(
+            run / "requeued", callbacks=[Signalled], keeps={"every": 2, "stop_on_sigterm": True},
+            plugins=[SLURMEnvironment(requeue_signal=number)], default_root_dir=tmp_path,
+            max_epochs=1,
+        )[2]  # fmt: skip
+        return trains.callbacks[-1].stopped, len(trains.model.seen), fingerprint(trains.model)
+
+    monkeypatch.setattr("lightning.pytorch.trainer.connectors.signal_connector.call", scontrol)
+    for name, value in {"JOB_ID": 41, "NTASKS": 1, "PROCID": 0, "LOCALID": 0, "NODEID": 0}.items():
+        monkeypatch.setenv(f"SLURM_{name}", str(value))
+    before = signal.signal(number, signal.SIG_DFL)  # `nohup` ignores one of them.
+    try:
+        assert job()[:2] == (True, 3)
+        assert commands == [["scontrol", "requeue", "41"]]
+        _stop.forget()
+        assert job() == (False, 1, fingerprint(expected.model))
+    finally:
+        signal.signal(number, before)
+    assert "is ignored" not in caplog.text

@@ -20,6 +20,9 @@ class AttachedCallback(CheckpointCallback):
         self._inputs = inputs.of_model(model)
         self._is_checked = False
 
+    def _named_signals(self) -> frozenset[int]:
+        return frozenset()  # Those in the options are defaults, and not the script's choice.
+
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         _attach.begin()  # With `ddp_spawn`, this is another process.
         super().on_fit_start(trainer, pl_module)

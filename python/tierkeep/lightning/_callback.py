@@ -9,7 +9,6 @@ import functools
 import logging
 import os
 import signal
-import threading
 from collections.abc import Callable, Iterable
 from typing import Any, Literal
 
@@ -25,7 +24,7 @@ from tierkeep._run import _stop
 from tierkeep._settings import _ignored
 from tierkeep._torch import _rates
 from tierkeep.errors import InvalidError, MismatchError, TierkeepError
-from tierkeep.lightning import _best, _epoch_start, _host, _pruning, _repeats
+from tierkeep.lightning import _best, _epoch_start, _host, _pruning, _repeats, _signals
 from tierkeep.lightning._edits import Edits
 from tierkeep.lightning._state import LightningState, state_of, writers_of
 
@@ -78,7 +77,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         every: the number of optimizer steps between saves, or `"auto"`.
         stop_on_sigterm: after a SIGTERM all ranks save the same step and stop, and `fit` returns.
             The process then writes no final model and exits with 143, unless the script reads
-            `stopped`. Without this option, it exits with 143 at once.
+            `stopped`. Without this option, it exits with 143 at once. Lightning keeps the signal on
+            which it requeues a Slurm job, unless `stop_signals` names it.
         trainable_only: as in `tierkeep.torch.training_state`.
         options: passed to `tierkeep.Checkpointer`, or to its `restore`: `strict`, `exclude`,
             `rename`, `cast`, `grow`, `step`, `attempt`, `rollback` and `accept_older`.
@@ -164,9 +164,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             self._stopped = self._is_cut_short = False
         limits = trainer.max_steps, trainer.max_epochs
         self._rules = StopRules(_host.EarlyStopping, limits, _hook_owners(trainer))
-        if self._stop_on_sigterm and threading.current_thread() is threading.main_thread():
-            ckpt.stop_requested()  # Installs our signal handler before Lightning's.
-            self._handler = signal.getsignal(signal.SIGTERM)
+        if self._stop_on_sigterm:
+            self._handler = _signals.listen(trainer, ckpt, self._named_signals())
         self._seen, self._is_due, self.restored = trainer.global_step, False, None
         was_ahead, self._is_ahead = self._is_ahead, False
         if not was_ahead and self._seen > 0 and self._seen >= (ckpt.latest_step() or 0):
@@ -176,7 +175,11 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             self.restored = self._restore(trainer, ckpt)
             self._loaded_attributes = [name for name in new if new[name] is not old.get(name)]
         if self.restored is not None:
-            if trainer.ckpt_path:
+            # After a requeue Lightning itself chooses its file, which is from within a step.
+            if (
+                trainer.ckpt_path
+                and trainer.ckpt_path != trainer._checkpoint_connector._hpc_resume_path
+            ):
                 logger.warning(
                     "fit(ckpt_path=...) is ignored, because %s has a checkpoint: training resumes "
                     "from step %d",
@@ -189,6 +192,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if self.restored is not None:
             self._validations.put_best_back(trainer)
         self._watch(trainer)
+
+    def _named_signals(self) -> frozenset[int]:
+        return _stop.numbers(self._options.get("stop_signals")) or frozenset()
 
     def _open(self, trainer: Any) -> Checkpointer:
         options = {"destination": self._destination, **self._options}

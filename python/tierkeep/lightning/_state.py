@@ -7,9 +7,8 @@ the dict as they know it.
 
 from __future__ import annotations
 
-import contextlib
 import logging
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from tierkeep import _tierkeep
@@ -102,8 +101,7 @@ class LightningState:
         # The model is only in the dict for hooks that look at it.
         is_seen = _is_seen(self._trainer)
         model = self._trainer.lightning_module.state_dict() if is_seen else {}
-        with _live(self._trainer.strategy, dict(model), is_seen):
-            dump: dict[str, Any] = self._trainer._checkpoint_connector.dump_checkpoint(False)
+        dump = _dump_live(self._trainer, dict(model), is_seen)
         dump.pop("optimizer_states")
         weights = dump["state_dict"]
         if weights.keys() == model.keys() and all(weights[k] is model[k] for k in model):
@@ -227,18 +225,25 @@ def _is_seen(trainer: Any) -> bool:
     )
 
 
-@contextlib.contextmanager
-def _live(strategy: Any, model: dict[str, Any], is_seen: bool) -> Iterator[None]:
-    """Makes the strategy return the live tensors, without a copy or a collective."""
+def _dump_live(trainer: Any, model: dict[str, Any], is_seen: bool) -> dict[str, Any]:
+    """Lightning's checkpoint dict with the live tensors, without a copy or a collective."""
+    strategy = trainer.strategy
+    connector = trainer._checkpoint_connector
+    dump = connector.dump_checkpoint
 
     def of(optimizer: Any) -> Any:
         return getattr(optimizer, "_optimizer", optimizer).state_dict() if is_seen else {}
 
-    vars(strategy).update(lightning_module_state_dict=lambda: model, optimizer_state=of)
-    try:
-        yield
-    finally:
-        del strategy.lightning_module_state_dict, strategy.optimizer_state
+    live: dict[str, Any] = {"lightning_module_state_dict": lambda: model, "optimizer_state": of}
+    real = {name: getattr(strategy, name) for name in live}
+
+    def dump_real(*args: Any, **kwargs: Any) -> Any:
+        """A signal handler may save at any moment, as that of Lightning's requeue does."""
+        with replaced(strategy, **real):
+            return dump(*args, **kwargs)
+
+    with replaced(connector, dump_checkpoint=dump_real), replaced(strategy, **live):
+        return dict(dump(False))
 
 
 def without_code(
