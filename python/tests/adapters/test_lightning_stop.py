@@ -4,7 +4,8 @@ import signal
 
 import pytest
 import test_lightning
-from lightning.pytorch.callbacks import EarlyStopping
+from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback
+from lightning.pytorch.plugins.environments import SLURMEnvironment
 from same import fingerprint
 from test_lightning import STEPS, Counts, fit
 
@@ -36,7 +37,8 @@ class StopAt(Counts):
         self.at = at
 
     def on_train_batch_end(self, trainer, *_):
-        trainer.should_stop |= trainer.global_step == self.at
+        if trainer.global_step == self.at:
+            self.tierkeep_finished = trainer.should_stop = True
 
     def on_train_end(self, trainer, pl_module):
         pl_module.net[0].bias.data += self.validations
@@ -51,14 +53,110 @@ ENDINGS = {
     "epochs": lambda n: {"max_epochs": n, "callbacks": [lambda: StopAt(0)]},
     "patience": lambda n: {"max_epochs": 9, "callbacks": impatient(n), "max_time": {"days": 1}},
     "within an epoch": lambda n: {"val_check_interval": 1, "callbacks": impatient(n)},
-    "callback": lambda n: {"callbacks": [lambda: StopAt(n)], "keeps": {"every": 100}},
+    "callback": lambda n: {
+        "callbacks": [lambda: StopAt(n)],
+        "max_epochs": n,
+        "keeps": {"every": 9},
+    },
+    "threshold": lambda n: {
+        "callbacks": [lambda: EarlyStopping("val", stopping_threshold=100 * (2 - n))]
+    },
 }
 
 
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_finished_job_trains_again_only_with_a_higher_limit(run, ending):
+def test_finished_job_trains_again_only_with_a_higher_limit(run, caplog, ending):
     first, again, longer = (fit(run / "same", **ENDINGS[ending](n))[2] for n in (1, 1, 3))
     assert not again.model.seen
+    assert caplog.text.count("no step is left" if ending == "epochs" else "has stopped early") == 1
     assert fingerprint(again.model) == fingerprint(first.model)
     undisturbed = fit(run / "other", **ENDINGS[ending](3))[2]
     assert longer.global_step == undisturbed.global_step > first.global_step
+
+
+def test_paused_job_continues_until_it_stops_early(run, caplog):
+    def pause(trainer, _):
+        trainer.should_stop = True
+
+    callbacks = [lambda: LambdaCallback(on_train_epoch_end=pause), *impatient(2)]
+    options = {"max_epochs": 9, "keeps": {"every": 100}}
+    starts = [fit(run / "paused", callbacks=callbacks, **options)[2] for _ in range(4)]
+    assert [one.global_step / STEPS for one in starts] == [1, 2, 3, 3]
+    assert caplog.text.count("tierkeep_finished") == 2
+    undisturbed = fit(run / "other", callbacks=impatient(2), **options)[2]
+    assert fingerprint(starts[-1].model) == fingerprint(undisturbed.model)
+
+
+@pytest.mark.parametrize("repeats", [None, False, True])
+def test_finished_job_keeps_the_results_that_a_hook_has_written(run, tmp_path, caplog, repeats):
+    class Reports(test_lightning.Net):
+        def on_train_start(self):
+            (tmp_path / "steps").write_text("")
+
+        def on_train_end(self):
+            (tmp_path / "steps").write_text(str(len(self.seen)))
+
+    if repeats is not None:
+        Reports.tierkeep_repeat_hooks = repeats
+    for _ in range(2):
+        fit(run, net=Reports, max_steps=2)
+    assert (tmp_path / "steps").read_text() == ("0" if repeats else "2")
+    assert ("Reports.on_train_end" in caplog.text) == (repeats is None)
+
+
+def test_error_in_a_repeated_hook_is_raised_with_advice_that_works(run):
+    class NeedsLastEpoch(test_lightning.Net):
+        def on_train_epoch_start(self):
+            if self.global_step == STEPS + 1:
+                raise IndexError
+
+    fit(run, (STEPS + 1, test_lightning.died), net=NeedsLastEpoch)
+    with pytest.raises(IndexError, match="tierkeep_repeat_hooks = False"):
+        fit(run, net=NeedsLastEpoch)
+    NeedsLastEpoch.tierkeep_repeat_hooks = False
+    assert fit(run, net=NeedsLastEpoch)[1] == STEPS + 1
+
+
+@pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP])
+def test_lightning_requeues_its_job_which_resumes_exactly(
+    run, tmp_path, monkeypatch, caplog, number
+):
+    expected = fit(run / "undisturbed", max_epochs=1)[2]
+    commands = []
+
+    def scontrol(command):
+        commands.append(command)
+        signal.raise_signal(signal.SIGTERM)
+        return 0
+
+    class Signalled(Counts):
+        """The signal arrives during one of our saves."""
+
+        saves = 0
+
+        def state_dict(self):
+            Signalled.saves += 1
+            if Signalled.saves == 1:
+                signal.raise_signal(number)
+            return super().state_dict()
+
+    def job():
+        trains = fit(
+            run / "requeued", callbacks=[Signalled], keeps={"every": 2, "stop_on_sigterm": True},
+            plugins=[SLURMEnvironment(requeue_signal=number)], default_root_dir=tmp_path,
+            max_epochs=1,
+        )[2]  # fmt: skip
+        return trains.callbacks[-1].stopped, len(trains.model.seen), fingerprint(trains.model)
+
+    monkeypatch.setattr("lightning.pytorch.trainer.connectors.signal_connector.call", scontrol)
+    for name, value in {"JOB_ID": 41, "NTASKS": 1, "PROCID": 0, "LOCALID": 0, "NODEID": 0}.items():
+        monkeypatch.setenv(f"SLURM_{name}", str(value))
+    before = signal.signal(number, signal.SIG_DFL)  # `nohup` ignores one of them.
+    try:
+        assert job()[:2] == (True, 3)
+        assert commands == [["scontrol", "requeue", "41"]]
+        _stop.forget()
+        assert job() == (False, 1, fingerprint(expected.model))
+    finally:
+        signal.signal(number, before)
+    assert "is ignored" not in caplog.text

@@ -9,7 +9,6 @@ import functools
 import logging
 import os
 import signal
-import threading
 from collections.abc import Callable, Iterable
 from typing import Any, Literal
 
@@ -17,22 +16,19 @@ from tierkeep import _versions
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
 from tierkeep._hosts import _best_model, _unfinished
-from tierkeep._hosts._patches import replaced
-from tierkeep._hosts._stop_rules import StopRules, log_finished
+from tierkeep._hosts._patches import replaced, wrapped
+from tierkeep._hosts._stop_rules import StopRules, log_no_step_left
 from tierkeep._notes import add_note
 from tierkeep._rng import Rng
 from tierkeep._run import _stop
 from tierkeep._settings import _ignored
 from tierkeep._torch import _rates
 from tierkeep.errors import InvalidError, MismatchError, TierkeepError
-from tierkeep.lightning import _best, _epoch_start, _host, _pruning
+from tierkeep.lightning import _best, _epoch_start, _host, _pruning, _repeats, _signals
 from tierkeep.lightning._edits import Edits
 from tierkeep.lightning._state import LightningState, state_of, writers_of
 
 logger = logging.getLogger("tierkeep")
-
-#: What a hook raises if it finds no results of training steps.
-_LACKS_VALUES = (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
 
 _OF_RESTORE = (
     "step", "attempt", "rollback", "accept_older", "strict", "exclude", "rename", "cast", "grow",
@@ -64,7 +60,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     ranks.
 
     `fit(ckpt_path=...)` is ignored once the run has a checkpoint. A finished job that is started
-    again does not train, also if `trainer.should_stop` has ended it early.
+    again does not train. A job is finished at its limit, after `EarlyStopping` has stopped it, or
+    if the callback or module that stops it sets `self.tierkeep_finished = True`. After any other
+    stop it continues.
 
     `strict_loading` and edits in `on_load_checkpoint` apply. But names and shapes are compared
     before that hook runs: pass `rename` or `exclude` if they have changed.
@@ -79,7 +77,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         every: the number of optimizer steps between saves, or `"auto"`.
         stop_on_sigterm: after a SIGTERM all ranks save the same step and stop, and `fit` returns.
             The process then writes no final model and exits with 143, unless the script reads
-            `stopped`. Without this option, it exits with 143 at once.
+            `stopped`. Without this option, it exits with 143 at once. Lightning keeps the signal on
+            which it requeues a Slurm job, unless `stop_signals` names it.
         trainable_only: as in `tierkeep.torch.training_state`.
         options: passed to `tierkeep.Checkpointer`, or to its `restore`: `strict`, `exclude`,
             `rename`, `cast`, `grow`, `step`, `attempt`, `rollback` and `accept_older`.
@@ -115,7 +114,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._stopped = False
         # Whether `trainer.should_stop` is set only because of the signal, with steps left.
         self._is_cut_short = False
-        self._rules = StopRules()
+        self._rules = StopRules(_host.EarlyStopping)
         self._loaded_attributes: list[str] = []
         self._validations: _best.Validations | None = None
         # The newest step that `_look` has seen, and whether a save waits for the end of the epoch.
@@ -123,6 +122,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._is_due = False
         # Whether the last `fit` has restored a step beyond its limits, which a later one saved.
         self._is_ahead = False
+        # Whether `_run` is calling the hooks of a finished job.
+        self._has_no_steps = False
         self._wrapped = contextlib.ExitStack()
 
     @property
@@ -161,12 +162,10 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if self._stopped:
             _stop.forget()
             self._stopped = self._is_cut_short = False
-        self._rules = StopRules(
-            [*trainer.callbacks, pl_module], trainer.max_steps, trainer.max_epochs
-        )
-        if self._stop_on_sigterm and threading.current_thread() is threading.main_thread():
-            ckpt.stop_requested()  # Installs our signal handler before Lightning's.
-            self._handler = signal.getsignal(signal.SIGTERM)
+        limits = trainer.max_steps, trainer.max_epochs
+        self._rules = StopRules(_host.EarlyStopping, limits, _hook_owners(trainer))
+        if self._stop_on_sigterm:
+            self._handler = _signals.listen(trainer, ckpt, self._named_signals())
         self._seen, self._is_due, self.restored = trainer.global_step, False, None
         was_ahead, self._is_ahead = self._is_ahead, False
         if not was_ahead and self._seen > 0 and self._seen >= (ckpt.latest_step() or 0):
@@ -176,7 +175,11 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             self.restored = self._restore(trainer, ckpt)
             self._loaded_attributes = [name for name in new if new[name] is not old.get(name)]
         if self.restored is not None:
-            if trainer.ckpt_path:
+            # After a requeue Lightning itself chooses its file, which is from within a step.
+            if (
+                trainer.ckpt_path
+                and trainer.ckpt_path != trainer._checkpoint_connector._hpc_resume_path
+            ):
                 logger.warning(
                     "fit(ckpt_path=...) is ignored, because %s has a checkpoint: training resumes "
                     "from step %d",
@@ -189,6 +192,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if self.restored is not None:
             self._validations.put_best_back(trainer)
         self._watch(trainer)
+
+    def _named_signals(self) -> frozenset[int]:
+        return _stop.numbers(self._options.get("stop_signals")) or frozenset()
 
     def _open(self, trainer: Any) -> Checkpointer:
         options = {"destination": self._destination, **self._options}
@@ -229,16 +235,33 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._seen = trainer.global_step
         loop, epochs = trainer.fit_loop, trainer.current_epoch + (not self._rest.at_epoch_start)
         self._is_ahead = 0 <= trainer.max_epochs < epochs or 0 <= trainer.max_steps < self._seen
-        if self._rest.finished == self._rules.record:
+        exhausted = filter(_has_stopped, trainer.early_stopping_callbacks)
+        self._rules.resume(self._rest.stop_record, exhausted)
+        # A callback may have set its attribute only on the first rank.
+        if trainer.strategy.broadcast(self._rules.finisher is not None):
             trainer.should_stop = True
-            if loop._can_stop_early and trainer.is_global_zero:
-                log_finished(trainer.global_step)
+        for callback in trainer.callbacks:
+            if isinstance(callback, _host.Timer):  # It has checked `max_time` before the restore.
+                _host.Timer.on_fit_start(callback, trainer)
+        if trainer.is_global_zero:
+            self._log_resume(trainer, self._rest.stop_record)
         if self._rest.at_epoch_start:
             # All counts are at the end of an epoch, so this is no restart,
             # whatever `max_steps` says.
             loop._restarting = loop._resuming_from_checkpoint = False
             loop.epoch_loop.restarting = False
             loop.epoch_loop.val_loop.restarting = True  # No sanity check in a resumed run.
+
+    def _log_resume(self, trainer: Any, stop_record: str | None) -> None:
+        step = trainer.global_step
+        has_all_steps = 0 <= trainer.max_steps <= step
+        has_all_epochs = 0 <= trainer.max_epochs <= trainer.current_epoch
+        is_out_of_time = _stops(trainer) and self._rules.finisher is None
+        is_below_minimum = trainer.should_stop and not _stops(trainer)
+        if has_all_steps or has_all_epochs or is_out_of_time:
+            log_no_step_left(self._destination, step)
+        elif not is_below_minimum:
+            self._rules.log_resume(stop_record, step)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Puts back loaders and random numbers. This must wait until here, because loaders draw
@@ -256,7 +279,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
                 f"{type(trainer.strategy).__name__} has loaded fit(ckpt_path=...) over the newest "
                 f"step of {self._destination}: leave out ckpt_path= once the run has checkpoints"
             )
-        if not self._rest.at_epoch_start:
+        if not self._rest.at_epoch_start and not self._has_no_steps:
             _epoch_start.repeat(trainer, self._loaded_attributes)
         self._rest.loaders.put_back(self._rest.at_epoch_start)
         Rng().load_state_dict(self._rng)
@@ -312,10 +335,23 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._wrap(fit_loop, "setup_data", rest.loaders.around_setup_data)
         for writer in writers_of(trainer):
             self._wrap(writer, "_save_checkpoint", functools.partial(_best.write, writer))
+        for early in trainer.early_stopping_callbacks:
+            check = functools.partial(self._check_early_stopping, early)
+            self._wrap(early, "_run_early_stopping_check", check)
 
     def _wrap(self, owner: Any, name: str, around: Callable[..., None]) -> None:
-        around = functools.partial(around, getattr(owner, name))
-        self._wrapped.enter_context(replaced(owner, **{name: around}))
+        self._wrapped.enter_context(wrapped(owner, name, around))
+
+    def _check_early_stopping(
+        self, early: Any, check: Callable[..., None], trainer: Any, *args: Any, **kwargs: Any
+    ) -> None:
+        """Notes whether `early` stops the job, even if another callback has just paused it."""
+        was_stopping = trainer.should_stop
+        trainer.should_stop = False
+        check(trainer, *args, **kwargs)
+        if trainer.should_stop:
+            self._rules.finisher = early
+        trainer.should_stop = trainer.should_stop or was_stopping
 
     def _look(self, trainer: Any) -> None:
         """Saves if a save is due. At the last batch of an epoch, leaves the save
@@ -329,8 +365,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if self._ckpt is None or self._validations is None:
             return
         if step == before:
-            is_finished = self._has_finished_early(trainer) and trainer.fit_loop._can_stop_early
-            if is_finished and step > self._validations.saved_step:
+            if _stops(trainer) and step > self._validations.saved_step:
                 self._is_due = True
                 self._save(trainer)
             self._validations.drop(trainer)
@@ -340,7 +375,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         ends_epoch = trainer.fit_loop.epoch_loop._num_ready_batches_reached()
         is_last = 0 < trainer.max_steps <= step
         is_last |= ends_epoch and 0 < trainer.max_epochs <= trainer.current_epoch + 1
-        is_last |= bool(trainer.should_stop) and trainer.fit_loop._can_stop_early
+        is_last |= _stops(trainer)
         if self._stop_on_sigterm and self._ckpt.stop_requested():
             self._is_cut_short |= not is_last
             is_last = trainer.should_stop = self._stopped = True
@@ -369,14 +404,13 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     def _save(self, trainer: Any, may_skip: bool = False) -> None:
         is_due, self._is_due = self._is_due, False
         if self._validations is not None and self._rest is not None:
-            self._rest.finished = self._rules.record if self._has_finished_early(trainer) else None
+            self._rest.stop_record = self._stop_record(trainer)
             self._validations.save(trainer, self._state, is_due, may_skip)
 
-    def _has_finished_early(self, trainer: Any) -> bool:
-        early = trainer.early_stopping_callbacks
-        has_no_patience = any(one.wait_count >= max(one.patience, 1) for one in early)
-        is_final = has_no_patience or not (self._is_cut_short or self._rules.may_pause)
-        return bool(trainer.should_stop and is_final)
+    def _stop_record(self, trainer: Any) -> str | None:
+        if not trainer.should_stop:
+            return None
+        return self._rules.record(_hook_owners(trainer), self._is_cut_short)
 
     # -- end of fit --------------------------------------------------------------------------
 
@@ -389,7 +423,13 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if self._rng is None or self._rest is None or loop._combined_loader is None:
             return
         is_within_epoch = not self._rest.at_epoch_start
-        loop.on_run_start()
+        owners = _repeats.of_finished_job(trainer)
+        with contextlib.ExitStack() as skipped:
+            skipped.enter_context(replaced(self, _has_no_steps=True))
+            for owner in _hook_owners(trainer):
+                if owner is not self and owner not in owners:
+                    skipped.enter_context(replaced(owner, on_train_start=lambda *_: None))
+            loop.on_run_start()
         if is_within_epoch:
             # Most other hooks at the end of an epoch need the outputs of its steps.
             for callback in _pruning.callbacks(trainer):
@@ -400,17 +440,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
                         writer.on_train_epoch_end(trainer, module)
             _count_epoch(loop)
         self._put_newest_back(trainer)
-        for owner in (*(one for one in trainer.callbacks if type(one) is not _First), module):
-            try:
-                owner.on_train_end(*(() if owner is module else (trainer, module)))
-            except _LACKS_VALUES as error:
-                logger.log(
-                    # Stochastic weight averaging only fails to reset a setting of the trainer.
-                    logging.DEBUG if hasattr(owner, "swa_end") else logging.WARNING,
-                    "%s.on_train_end raised %r in a job that had already finished. If it needs "
-                    "values from the training steps, save them in on_save_checkpoint",
-                    *(type(owner).__name__, error),
-                )
+        for owner in owners:
+            _repeats.call(trainer, owner, "on_train_end")
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         """Closes within seconds. Saved checkpoints stay in the tiers that they have reached."""
@@ -422,7 +453,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Waits until the newest checkpoint is on disk, and in the bucket where it goes there."""
-        is_unfinished = self._is_cut_short and self._rest is not None and not self._rest.finished
+        is_unfinished = self._is_cut_short and self._rest is not None and not self._rest.stop_record
         ckpt = self._forget()
         if ckpt is not None:
             ckpt.close()
@@ -436,6 +467,21 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._state, self._rest, self._rng = {}, None, None
         self._wrapped.close()
         return ckpt
+
+
+def _hook_owners(trainer: Any) -> list[Any]:
+    return [*trainer.callbacks, trainer.lightning_module]
+
+
+def _stops(trainer: Any) -> bool:
+    """Lightning ignores `should_stop` until `min_steps` and `min_epochs` are reached."""
+    return bool(trainer.should_stop and trainer.fit_loop._can_stop_early)
+
+
+def _has_stopped(early: Any) -> bool:
+    """Whether the state of an `EarlyStopping` shows a stop. Older releases keep no reason."""
+    has_reason = bool(getattr(early, "stopping_reason_message", None))
+    return has_reason or early.stopped_epoch > 0 or early.wait_count >= max(early.patience, 1)
 
 
 def _count_epoch(fit_loop: Any) -> None:
