@@ -9,6 +9,8 @@ from seeds import SEED
 
 #: Each trainer, and each way to use tierkeep.
 QUICK = [2, 3, 7]
+#: A pause in Lightning, a Trainer that backs its checkpoints up, and a loop with `set_epoch`.
+QUICK += [327, 310, 389]
 LONG = [pytest.param(1000 * SEED + n, marks=pytest.mark.long) for n in range(300)]
 
 

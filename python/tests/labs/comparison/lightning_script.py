@@ -124,7 +124,7 @@ class Pause(pl.Callback):
 
 
 class Snapshots(pl.Callback):
-    """Writes the weights at both ends of each epoch, and those of each checkpoint."""
+    """Writes the weights at both ends of each epoch."""
 
     def __init__(self, probe: Probe) -> None:
         self.probe = probe
@@ -136,6 +136,11 @@ class Snapshots(pl.Callback):
     def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
         path = self.probe.own_file(f"epoch-{trainer.current_epoch}-end.pt")
         torch.save(module.state_dict(), path)
+
+
+class Backup(pl.Callback):
+    def __init__(self, probe: Probe) -> None:
+        self.probe = probe
 
     def on_save_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
         path = self.probe.own_file(f"backup-{trainer.global_step}/weights.pt")
@@ -180,7 +185,7 @@ def _callbacks(probe: Probe) -> list[Any]:
     elif options.saving != "no":
         chosen.append(saver(folder, save_last=options.save_last))
     if options.side_effects == "hooks":
-        chosen.append(Snapshots(probe))
+        chosen += [Snapshots(probe), Backup(probe)]
     if options.pause:
         chosen.append(probe.renamed(Pause))
     if options.end_hook:

@@ -104,10 +104,14 @@ def _with_checkpointer(job: Job, probe: Probe) -> None:
     import tierkeep.torch
 
     def save() -> None:
-        if ckpt.stop_requested():
-            ckpt.save(job.progress["step"], state)
+        step = job.progress["step"]
+        stops = ckpt.stop_requested()
+        if stops or step == EPOCHS * len(job.loader):
+            ckpt.save(step, state)
+        else:
+            ckpt.step(step, state)
+        if stops:
             sys.exit(143)
-        ckpt.step(job.progress["step"], state)
 
     options = probe.options
     names = ("scheduler", "loader", "held_out", "generator", "progress")

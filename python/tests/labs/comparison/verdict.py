@@ -51,7 +51,7 @@ def compare(plan: Plan) -> Verdict:
         ):
             failures.append("the Trainer warns that it ignores its best model")
     failures += _lost_steps(plan, starts)
-    warnings = dict.fromkeys(text for start in starts for text in start.all("warning"))
+    warnings = dict.fromkeys(_warnings(starts))
     if any(
         re.search(r" (step_|checkpoint-)\d", at) for one in starts for at in one.all("interrupted")
     ):
@@ -100,6 +100,19 @@ def compare(plan: Plan) -> Verdict:
         values = (f"{name} is {found.get(name)}, not {expected.get(name)}" for name in shown)
         failures.append(f"{len(names)} results differ: {', '.join(values)}")
     return Verdict(failures, is_exact)
+
+
+def _warnings(starts: list[Start]) -> Iterator[str]:
+    """The warnings, except those that rightly report a pause or a finished job."""
+    for number, start in enumerate(starts):
+        follows_pause = any(one.all("paused") for one in starts[:number])
+        was_finished = number > 0 and not any(one.all("step") for one in starts[number:])
+        for text in start.all("warning"):
+            if follows_pause and "a callback stopped this run" in text:
+                continue
+            if was_finished and "no step is left to train" in text:
+                continue
+            yield text
 
 
 def _run(node: Node, interruptions: Iterable[Interruption]) -> list[Start]:
