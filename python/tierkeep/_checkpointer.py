@@ -439,6 +439,10 @@ class Checkpointer:
         single-process job, it does not skip a second save of a skipped step either: so
         `save(total, state)` after the loop always stores the last step.
 
+        If `stop_requested` has ended a loop of `step` calls, and no rank's state has changed since
+        the last of them, a save under a number beyond the next one warns and returns the `Save` of
+        that last step. Otherwise a half-trained job would count as finished.
+
         Args:
             step: completed training steps; must increase from save to save.
             state: the same tree each time.

@@ -335,6 +335,11 @@ impl Snapshot {
         Floats::of(&self.layout, seen.into_iter())
     }
 
+    /// Whether no tensor is on a device.
+    pub(crate) fn is_on_host(&self) -> bool {
+        self.on_device.is_empty()
+    }
+
     /// Whether a copy would give `payload`. False if a tensor is on a device.
     ///
     /// # Safety

@@ -5,6 +5,8 @@ from __future__ import annotations
 import itertools
 import os
 import signal
+import uuid
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -12,7 +14,7 @@ import torch
 from processes import ended, python
 
 import tierkeep
-from tierkeep._run import _stop
+from tierkeep._run import _after_stop, _stop
 
 STATE = {"x": torch.arange(1000), "n": 1}
 
@@ -191,17 +193,82 @@ def test_final_save_after_a_stop_does_not_skip_the_remaining_steps(run, body, le
         assert f"training has stopped at step {step}," in caplog.text
 
 
-def test_stopped_loop_may_save_a_changed_state_as_the_next_step(run, caplog):
+def test_stopped_loop_may_save_the_same_state_as_the_next_step(run, caplog):
     with tierkeep.Checkpointer(run, every=1) as ckpt:
         step = stopped_loop(ckpt, "train step check", 1, signalled_in=6)
-        ckpt.save(step + 1, {"averaged": True})
-    assert tierkeep.load(run, step + 1) == {"averaged": True}
-    assert f"seems to have stopped at step {step}," in caplog.text
+        ckpt.save(step + 1, {"step": step})
+    assert tierkeep.latest_step(run) == step + 1
+    assert not caplog.messages
 
 
-@pytest.mark.parametrize("signalled_in", [2, 4, 6])
-def test_final_save_after_a_stop_is_reported_in_a_loop_without_step(run, signalled_in, caplog):
-    with tierkeep.Checkpointer(run) as ckpt:
-        step = stopped_loop(ckpt, "train save check", 1, signalled_in)
-        assert ckpt.save(7, {"step": step}).step == 7
-    assert f"seems to have stopped at step {step}," in caplog.text
+def test_save_at_a_stop_is_stored_in_a_resumed_loop_that_rarely_calls_step(run, caplog):
+    for first, last in ((1, 18), (19, 27)):
+        _stop.forget()
+        with tierkeep.Checkpointer(run) as ckpt:
+            ckpt.restore({})
+            for step in range(first, 100):
+                if step == last:
+                    signal.raise_signal(signal.SIGTERM)
+                if step % 10 == 0:
+                    ckpt.step(step, {})
+                if ckpt.stop_requested():
+                    ckpt.save(step, {}).wait("disk")
+                    break
+        assert tierkeep.latest_step(run) == last
+    assert not caplog.messages
+
+
+CHANGES = {
+    "nothing": lambda state: None,
+    "random numbers": lambda state: torch.rand(1),
+    "weight": lambda state: state["model"].weight.data[1, 2].add_(1),
+    "integer": lambda state: state["seen"][-1].add_(1),
+    "plain value": lambda state: state.update(epoch=1),
+    "long list": lambda state: state["order"].reverse(),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_save_after_a_stop_is_stored_if_the_state_has_changed(run, change):
+    model = torch.nn.Linear(3, 2)
+    state = {"model": model, "optimizer": torch.optim.Adam(model.parameters()), "epoch": 0}
+    state |= {"rng": tierkeep.Rng(), "seen": torch.arange(9), "order": list(range(50_000))}
+    expected = 1 if change in ("nothing", "random numbers") else 100
+    with tierkeep.Checkpointer(run, every=10, capture="overlap") as ckpt:
+        ckpt.guard(state["optimizer"])
+        ckpt.restore(state)
+        assert not ckpt.stop_requested()
+        model(torch.rand(3)).sum().backward()
+        state["optimizer"].step()
+        signal.raise_signal(signal.SIGTERM)
+        ckpt.step(1, state).staged()
+        assert ckpt.stop_requested()
+        CHANGES[change](state)
+        generator = torch.get_rng_state()
+        assert ckpt.save(100, state).wait("disk").step == expected
+        assert torch.equal(torch.get_rng_state(), generator)
+    assert tierkeep.latest_step(run) == expected
+
+
+@pytest.mark.parametrize("event", [None, 0, 1, "late"])
+def test_ranks_agree_on_a_save_after_a_stop(run, event, monkeypatch):
+    """`event`: the rank whose state changes, or each rank comes after the other's wait."""
+    options = {"world_size": 3, "ranks": [0, 1], "attempt_id": uuid.uuid4().hex}
+    ckpts = [tierkeep.Checkpointer(run, rank=n, replicated=["w"], **options) for n in range(3)]
+    states = [{"w": torch.ones(4), "own": torch.ones(4)} for _ in ckpts]
+    for ckpt in ckpts:
+        ckpt.restore(states[ckpt.rank])
+        ckpt.stop_requested()
+    signal.raise_signal(signal.SIGTERM)
+    for step, ckpt in itertools.product((1, 2, 3), ckpts):
+        ckpt.step(step, states[ckpt.rank])
+        assert ckpt.stop_requested() == (step == 3)
+    if event == "late":
+        monkeypatch.setattr(_after_stop, "_WAIT_SECONDS", 0)
+    elif event is not None:
+        states[event]["own"] += 1
+    with ThreadPoolExecutor(1 if event == "late" else 3) as threads:
+        steps = set(threads.map(lambda ckpt: ckpt.save(100, states[ckpt.rank]).step, ckpts))
+    for ckpt in ckpts:
+        ckpt.close()
+    assert steps == {tierkeep.latest_step(run)} == {3 if event is None else 100}

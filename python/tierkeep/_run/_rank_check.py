@@ -43,7 +43,7 @@ logger = logging.getLogger("tierkeep")
 _CHECKED_SAVES = (1, 2, 32, 1024)
 _WAIT_SECONDS = 600.0
 _CLOSE_SECONDS = 2.0
-_FOLDER = "_ranks"
+FOLDER = "_ranks"
 _ADVICE = (
     "Leave out ranks= so that every rank saves (replicated= stores identical CPU tensors once), or "
     "remove these values from the state"
@@ -194,7 +194,7 @@ class RankCheck:
     def _file(self, name: str) -> Path:
         if is_url(self._session.run):
             raise FileNotFoundError("the run has no folder")
-        return Path(self._session.run, _FOLDER, name)
+        return Path(self._session.run, FOLDER, name)
 
     def _write(self, name: str, text: str) -> None:
         self._file(name).parent.mkdir(exist_ok=True)  # No parents: a deleted run stays deleted.

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from tierkeep import _jax
 from tierkeep._run import _stop
+from tierkeep._run._after_stop import AfterStop
 from tierkeep._run._best import BestSteps
 from tierkeep._run._keeping import RetentionCheck
 from tierkeep._run._optimizer_guard import Guarded
@@ -114,7 +115,9 @@ class Saver:
         self._saved_at = self._opened_at = time.monotonic()
         # How often `step` was called.
         self._steps = 0
-        self._rounds = _stop.Rounds()
+        # Whether `stop_requested` has let the loop continue after the newest step.
+        self._has_continued = False
+        self._after_stop: AfterStop | None = None
         # The step of the last call of `save`, even if that failed.
         self._attempted_step: int | None = None
         # Whether `step` was called with a smaller number than before. The warning comes only once.
@@ -127,7 +130,6 @@ class Saver:
         """Whether `step` has to be saved. Called once for each step."""
         before, number = self._restorer.newest_step, self.note_step(step)
         self._steps += 1
-        self._rounds.stride = max(self._rounds.stride, number - before)
         if self._steps == 1:
             self._keeping.check_multiples()
         if number < before and not self._went_back:
@@ -183,7 +185,7 @@ class Saver:
         self, step: int, state: Any, metrics: Mapping[str, float | None] | None, tags: Iterable[str]
     ) -> Save:
         """See `Checkpointer.save`."""
-        if (last := self._save_at_stop(step)) is not None:
+        if (last := self._save_at_stop(step, state)) is not None:
             return last
         number = self.note_step(step)
         self._saved_at = time.monotonic()
@@ -213,34 +215,27 @@ class Saver:
             self._publisher.look_at(state)
         return save
 
-    def _save_at_stop(self, step: int) -> Save | None:
-        """Warns if a stopped loop cannot have reached `step`. Returns the save of its real last
-        step, if there is one. Otherwise the state is saved, because it would be lost.
-        """
-        newest, last = self._restorer.newest_step, self.saves.newest
-        reached = self._rounds.reached(self.saves.resumed_step, newest)
-        if reached is None or operator.index(step) <= reached:
+    def _save_at_stop(self, step: int, state: Any) -> Save | None:
+        """The save at which the loop has stopped, if this one only gives it a later number."""
+        stop = self._after_stop
+        if stop is None or not self._session.is_usable:
             return None
-        # A step is stored once, so the next number is the place for a changed state, such as EMA.
-        if self._rounds.stride and last is not None and last.step == newest and step > newest + 1:
-            logger.warning(
-                "training has stopped at step %d, so its state is not saved as step %d: the next "
-                "start would skip the steps in between. Put the final save into the loop's `else`",
-                *(newest, step),
-            )
-            return last
-        logger.warning(
-            "training seems to have stopped at step %d, but the script saves its state as step %d. "
-            "If so, the next start skips the steps in between: put the final save into the loop's "
-            "`else`, and go back with restore(state, step=..., rollback=True) or fresh=True",
-            *(reached, step),
-        )
-        return None
+        number = operator.index(step)
+        # Scripts count from 0 or from 1, and the next number is the place for a final state.
+        if number <= stop.last.step + 1:
+            return None
+        self._session.stager.wait_for_training(state, may_overlap=False)
+        return stop.last if stop.repeats(number, self._restorer.script.beside(state)) else None
 
     def stop_requested(self) -> bool:
         """See `Checkpointer.stop_requested`."""
         stops = self._ranks_stop()
-        self._rounds.note_check(stops)
+        if not stops:
+            self._has_continued = True
+        elif self._steps and not self._has_continued and self._after_stop is None:
+            last = self.saves.newest
+            if last is not None and last.step == self._restorer.newest_step:
+                self._after_stop = AfterStop(self._session, last)
         return stops
 
     def _ranks_stop(self) -> bool:
@@ -402,7 +397,8 @@ class Saver:
             )
         if number > self._restorer.newest_step:
             self._restorer.newest_step = number
-            self._rounds.note_step()
+            self._has_continued = False
+            self._after_stop = None
             if (handle := self._session.opened) is not None and number < 2**64:
                 handle.note_step(number)
         return number

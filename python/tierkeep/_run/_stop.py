@@ -212,39 +212,3 @@ class LastStep:
         waits = self._is_asked_for and self._has_stepped and not (self._has_come or is_saved)
         self._is_asked_for, self._has_stepped = True, False
         return asked and not waits
-
-
-class Rounds:
-    """Finds how far a loop has trained when it stops, from how often it has checked for a stop.
-
-    A `save(total)` after such a loop would mark a half-trained job as finished. Only the order of
-    calls counts, so all ranks get the same answer.
-    """
-
-    def __init__(self) -> None:
-        #: The most steps that have passed between two calls of `step`; 0 without such calls.
-        self.stride = 0
-        self._checks = self._checks_before_newest = 0
-        self._has_stopped = False
-
-    def note_step(self) -> None:
-        """The script has reported a new step."""
-        self._checks_before_newest, self._has_stopped = self._checks, False
-
-    def note_check(self, stops: bool) -> None:
-        """The script has called `stop_requested`."""
-        self._checks += 1
-        self._has_stopped = stops
-
-    def reached(self, first: int, newest: int) -> int | None:
-        """The highest step of a loop that began after `first`, and has last reported `newest`.
-        None if that is unknown, or if the loop has not stopped.
-        """
-        if not self._has_stopped:
-            return None
-        bounds = [newest + self.stride] if self.stride else []
-        steps_a_round = self.stride or 1
-        checks_each_round = newest <= first + (self._checks_before_newest + 1) * steps_a_round
-        if checks_each_round and self._checks > 1:
-            bounds.append(first + self._checks * steps_a_round)
-        return min(bounds, default=None)

@@ -22,7 +22,10 @@ use crate::{
         snapshot::{CopyChecksums, Snapshot},
     },
     error::{Error, Result},
-    format::{manifest::Meta, paths::CheckpointKey},
+    format::{
+        manifest::{Meta, ShardManifest},
+        paths::CheckpointKey,
+    },
     ids::{Rank, Step},
     persist::save::{Level, Save, WeightCheck},
     session::RunningAttempt,
@@ -51,6 +54,49 @@ impl Checkpointer {
         let newest = locked(&self.inner.saves).last_key_value()?.1.clone();
         let version = newest.remembered().version;
         version.filter(|_| newest.step() == step && !newest.is_void())
+    }
+
+    /// Whether `step` is the newest save, and this rank's shard of it has the values and checksums of `state`.
+    /// False if that is unknown.
+    ///
+    /// If tensors are on a device, only the floats on the host are compared: the caller must also check
+    /// [`saved_version`](Self::saved_version).
+    ///
+    /// # Safety
+    /// As [`save`](Self::save).
+    #[doc(hidden)]
+    #[must_use]
+    pub unsafe fn is_saved_as(&self, step: u64, state: State) -> bool {
+        let is_same = || {
+            let save = locked(&self.inner.saves).last_key_value()?.1.clone();
+            if save.step() != step || !save.poll(Level::Ram, true, self.config().slot_wait).ok()? {
+                return None;
+            }
+            let key = CheckpointKey::new(Step(step), &self.attempt()?.attempt);
+            let saved = self.own_manifest(&key)?;
+            let mut tree = Vec::new();
+            state.tree.write_json(&mut tree).ok()?;
+            if serde_json::from_slice::<serde_json::Value>(&tree).ok()? != saved.tree {
+                return Some(false);
+            }
+            let layout = self.layout(state.tensors.iter().map(|t| &t.spec)).ok()?;
+            let snapshot = Snapshot::new(state, layout, self.config().threads).ok()?;
+            if snapshot.is_on_host() {
+                // SAFETY: the caller's promise.
+                return Some(unsafe { snapshot.equals(&saved.payload) });
+            }
+            let before = save.remembered().floats.clone()?;
+            // SAFETY: the caller's promise.
+            Some(before.is_same(&unsafe { snapshot.inspect() }))
+        };
+        is_same() == Some(true)
+    }
+
+    fn own_manifest(&self, key: &CheckpointKey) -> Option<ShardManifest> {
+        let rank = Rank(self.config().rank);
+        let (saved, _) =
+            self.tiers().iter().find_map(|it| read_manifest(&**it, key, rank, None).ok())?;
+        Some(saved)
     }
 
     /// Handles a second save of a step: keeps what is new, or reports that it is not kept.
@@ -146,9 +192,7 @@ impl Checkpointer {
     /// As [`save`](Self::save).
     pub(super) unsafe fn warn_if_changed(&self, key: &CheckpointKey, state: State) {
         let is_same = || {
-            let rank = Rank(self.config().rank);
-            let (saved, _) =
-                self.tiers().iter().find_map(|it| read_manifest(&**it, key, rank, None).ok())?;
+            let saved = self.own_manifest(key)?;
             let layout = self.layout(state.tensors.iter().map(|t| &t.spec)).ok()?;
             let snapshot = Snapshot::new(state, layout, self.config().threads).ok()?;
             // SAFETY: the caller's promise.
