@@ -52,9 +52,7 @@ mod _tierkeep {
             agent_peers, check_bucket, is_local_folder, job_certificate, memory_left, node_facts,
             ram_limit,
         },
-        places::{
-            parse_boolean, parse_path, remove_rehearsal, similar_runs, size_in_bytes, size_in_words,
-        },
+        places::{parse_boolean, parse_path, remove_rehearsal, size_in_bytes, size_in_words},
         process::{force_kernel, ignore_signal_unless_from, replace_exit_code},
         reader::Reader,
         resumed_slot::ResumedSlot,

@@ -5,7 +5,6 @@ use std::{ffi::OsString, path::PathBuf};
 use pyo3::prelude::*;
 use tierkeep::{
     config,
-    restore::similar,
     tier::{
         Tier,
         object::{ObjectTier, address::Options},
@@ -17,17 +16,6 @@ use crate::{
     errors::{Raise, invalid},
     wait,
 };
-
-/// Runs with a path that is similar to this one, the most similar first. `options` are those of the
-/// bucket.
-#[pyfunction]
-pub(crate) fn similar_runs(
-    py: Python<'_>,
-    destination: PathBuf,
-    options: Options,
-) -> PyResult<Vec<String>> {
-    wait::apart(py, move || Ok(similar::similar_runs(&destination, &options)))
-}
 
 /// The number of bytes that a text such as `2GiB` stands for. `name` is the name of the setting, for the
 /// error.

@@ -49,7 +49,6 @@ __all__ = [
     "remove_rehearsal",
     "replace_exit_code",
     "settings_for",
-    "similar_runs",
     "size_in_bytes",
     "size_in_words",
     "split_path",
@@ -453,9 +452,6 @@ def join_path(keys: Iterable[Any]) -> str:
 
 def remove_rehearsal(url: str, options: Mapping[str, str]) -> None:
     """Deletes the scratch run of a rehearsal from its bucket."""
-
-def similar_runs(destination: str | os.PathLike[str], options: Mapping[str, str]) -> list[str]:
-    """Runs whose path is nearly this one, the most similar first."""
 
 def parse_boolean(text: str) -> bool | None:
     """None if the text is not a boolean."""

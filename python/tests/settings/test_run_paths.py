@@ -110,26 +110,14 @@ def test_bucket_bandwidth_limit_accepts_size_units(ram: Path, tmp_path: Path) ->
         assert ckpt.settings["object_bytes_per_second_max"] == 100_000_000
 
 
-@pytest.mark.parametrize(
-    ("typed", "line"),
-    [
-        ("ckpt/gtp", "ckpt/gtp{1}`gpt` exists beside it"),
-        ("ckpts/gpt", "ckpts/gpt{1}`{0}/ckpt/gpt` exists"),
-        ("ckpt/other", None),
-        ("ckpt/seed2", None),
-    ],
-)
-def test_mistyped_path_error_suggests_the_similar_run(
-    ram: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, typed: str, line: str | None
+def test_new_run_beside_one_with_a_similar_name_gets_no_warning(
+    ram: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    for run in ("gpt", "seed1"):
-        save(tmp_path / "ckpt" / run, 1)
+    save(tmp_path / "relu", 1)
     caplog.clear()
-    with tierkeep.Checkpointer(tmp_path / typed, agent=False) as ckpt:
+    with tierkeep.Checkpointer(tmp_path / "gelu", agent=False) as ckpt:
         ckpt.restore(state())
-    messages = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
-    begins = " has no checkpoint yet: training starts at step 0. Is the path right? "
-    assert messages == ([f"{tmp_path}/{line.format(tmp_path, begins)}"] if line else [])
+    assert not caplog.messages
 
 
 def test_step_copied_out_of_its_run_can_be_read_exported_and_resumed(

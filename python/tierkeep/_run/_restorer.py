@@ -223,12 +223,7 @@ class Restorer:
         if request.read_only:
             logger.warning("%s has no checkpoint: nothing was restored", session.run)
         elif session.rank == 0 and not self._was_fresh:
-            begins_new(
-                session.run,
-                session.storage_options,
-                is_new_folder=session.is_new_folder,
-                init_from=self.init_from,
-            )
+            begins_new(session.run, init_from=self.init_from)
         # An immutable state can reach the script only in the result.
         return None if filled is state else Restored(0, 0, "disk", filled, _no_meta())
 

@@ -85,8 +85,6 @@ class Session:
         self.stager = Stager()
         #: The handle, after its first use.
         self.opened: Handle | None = None
-        #: Whether the parent of the run's directory did not exist when the rank was taken.
-        self.is_new_folder = False
         #: The size of the state that `restore` was given.
         self.state_bytes = 0
         self.closed = False
@@ -135,8 +133,6 @@ class Session:
             if self.opened is None and self.closed:
                 raise InvalidError("this Checkpointer is closed: create a new one")
             if self.opened is None:
-                if not is_url(self._path):
-                    self.is_new_folder = not os.path.isdir(os.path.dirname(self._path) or ".")
                 if not self._is_set_up:
                     self._path, given = self.nodes.set_up()
                     if given is not self._given:
