@@ -550,6 +550,7 @@ class Checkpointer:
         own handler for SIGTERM, or for a signal that `stop_signals` names. A second SIGTERM, more
         than a second later, ends the process at once. If the loop runs in another thread, call
         this once on the main thread first: otherwise it cannot see signals, and logs a warning.
+        The previous handlers come back when the last Checkpointer that has called this is closed.
         """
         return self._saver.stop_requested()
 

@@ -102,12 +102,12 @@ class Keeper:
         _accelerate_common.check(accelerator)
         if accelerator._dataloaders:
             _versions.require("accelerate", "0.34", "a Keeper with data loaders")
-        fix_loader_positions()
         self.accelerator = accelerator
         if limit := accelerator.project_configuration.total_limit:
             options = keeping(destination, limit, options)
         self._trained: dict[int, State] | None = {} if trainable_only else None
         self.ckpt = Checkpointer(destination, every=every, **options)
+        fix_loader_positions(driver(self.ckpt).changes)
         self._hooks = Hooks(accelerator)
         self._held: RankState | None = None
         self._parts: list[int] = []

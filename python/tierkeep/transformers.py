@@ -350,7 +350,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._end_hooks = _of_first_rank(ckpt, ", ".join(loaders + hooks))
         load = functools.partial(self._load_best_model, trainer._load_best_model, bool(loaders))
         self._cleanup.enter_context(replaced(trainer, _load_best_model=load))
-        keep_epoch_when_skipping(transformers.trainer)
+        keep_epoch_when_skipping(driver(ckpt).changes, transformers.trainer)
         if state.global_step > _step_of(found):
             # The run goes on from the Trainer's checkpoint.
             driver(ckpt).prepare(self._held.saved)

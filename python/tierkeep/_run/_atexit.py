@@ -2,7 +2,8 @@
 Checkpointer is garbage-collected before that, its newest step still gets to disk.
 
 A script that returns from its function without `close` has its last step only in RAM. So a thread
-waits until the step is on disk, and the interpreter waits for this thread.
+waits until the step is on disk, and the interpreter waits for this thread. A worker of a pool
+waits at once instead, because the pool may end it as soon as it has the task's result.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import threading
 import weakref
 from typing import Protocol
 
+from tierkeep._run import _pool
 from tierkeep._run._saver import Saver
 from tierkeep._run._saves import Saves, most_durable
 from tierkeep._run._session import Session
@@ -34,17 +36,22 @@ def remember(handle: _Open, session: Session, saver: Saver) -> None:
     """
     _open.add(handle)
     weakref.finalize(handle, _see_to_disk, session, saver).atexit = False
+    if _pool.is_worker():
+        _pool.wait_before_end(session.changes, lambda: _wait(session, saver.saves))
 
 
 def _see_to_disk(session: Session, saver: Saver) -> None:
     if session.opened is None or not session.is_usable:
+        session.changes.undo()
         return
     saver.warn_of_unsaved_steps()
-    saves = saver.saves
-    if saves.newest is None:
-        return
-    with contextlib.suppress(RuntimeError):  # The interpreter is ending and starts no thread.
-        threading.Thread(target=_wait, args=[session, saves], name="tierkeep-close").start()
+    if _pool.is_worker():
+        _wait(session, saver.saves)
+    elif saver.saves.newest is not None:
+        thread = threading.Thread(target=_wait, args=[session, saver.saves], name="tierkeep-close")
+        with contextlib.suppress(RuntimeError):  # The interpreter is ending and starts no thread.
+            thread.start()
+    session.changes.undo()
 
 
 def _wait(session: Session, saves: Saves) -> None:

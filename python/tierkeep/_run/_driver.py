@@ -46,6 +46,8 @@ class Driver:
         self.place_near = session.place_near
         #: What `keep_best` has seen.
         self.best = saver.best
+        #: For patches that end with the Checkpointer.
+        self.changes = session.changes
         #: Closes after an exception.
         self.abort = saver.abort
 

@@ -19,7 +19,7 @@ from tierkeep._run._session import Session
 from tierkeep._settings._address import is_url
 from tierkeep._state import _tree, _types
 from tierkeep._tierkeep import memory_left, size_in_words
-from tierkeep._torch._hooks import uncompiled
+from tierkeep._torch._hooks import add_hook, uncompiled
 from tierkeep._torch._optimizers import unnamed
 from tierkeep.errors import InvalidError, TierkeepError
 
@@ -129,7 +129,7 @@ def _after_first_step(optimizer: Any, session: Session, state: Any) -> None:
         if left and there is not None and there.is_ours and not there.closed:
             _prepare(there, left.pop())
 
-    optimizer.register_step_post_hook(uncompiled(look))
+    add_hook(session.changes, optimizer.register_step_post_hook, uncompiled(look))
 
 
 def _size(file: Path) -> int:

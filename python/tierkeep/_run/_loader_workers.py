@@ -7,7 +7,8 @@ wraps the start of a `multiprocessing` process.
 Invariants:
 - From its first instruction on, a worker ignores the stop signals, except from its trainer.
 - A worker ends with its trainer, so a job that does not handle the signal leaves no process.
-- Other processes react to signals as they do without tierkeep.
+- Other processes react to signals as they do without tierkeep. A fork server passes the workers'
+  blocked signals on to all its children, so the wrapper that undoes this stays if one was used.
 """
 
 from __future__ import annotations
@@ -22,37 +23,73 @@ from collections.abc import Callable, Iterable
 from multiprocessing.process import BaseProcess
 from typing import Any
 
+from tierkeep._run._changes import Changes, Undo
 from tierkeep._tierkeep import ignore_signal_unless_from
+from tierkeep._versions import expect_names
+
+#: By library, the module with the function that its workers run.
+_WORKERS = {
+    "torch": "torch.utils.data._utils.worker",
+    "torchdata": "torchdata.stateful_dataloader.worker",
+}
+_LOOP = "_worker_loop"
+_HANDLING = "torch.utils.data._utils.signal_handling"
+_EFFECT = "a stop signal may end the workers of data loaders before the last step is saved"
 
 _signals: set[int] = set()
+_blocked_in_fork_server: set[int] = set()
 
 
-def protect(signals: frozenset[int]) -> None:
+def protect(changes: Changes, signals: frozenset[int]) -> None:
     """Makes the workers that start from now on survive `signals`."""
-    if signals and not _signals:
-        wrapped: Any = functools.partialmethod(_start, BaseProcess.start)
-        BaseProcess.start = wrapped  # type: ignore[method-assign]
-    _signals.update(signals)
+    if not signals:
+        return
+    expect_names("torch", sys.modules.get(_HANDLING), "_set_worker_signal_handlers", effect=_EFFECT)
+    for library, module in _WORKERS.items():
+        if library == "torch" or sys.modules.get(module) is not None:
+            expect_names(library, sys.modules.get(module), _LOOP, effect=_EFFECT)
+    _wrap_start(changes)
+    for number in signals:
+        changes.make((__name__, number), functools.partial(_add, number))
+
+
+def _wrap_start(changes: Changes) -> None:
+    changes.patch(BaseProcess, "start", lambda start: functools.partialmethod(_start, start))
+
+
+def _add(number: int) -> Undo:
+    _signals.add(number)
+    return lambda: _signals.discard(number)
 
 
 def _start(process: BaseProcess, start: Callable[[BaseProcess], None]) -> None:
     fields = vars(process)
+    signals = set(_signals)
+    is_protected = bool(signals) and _is_worker(fields.get("_target"))
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, [])
     try:
-        if _is_worker(fields.get("_target")):
-            fields["_target"] = functools.partial(_work, set(_signals), fields["_target"])
+        if is_protected:
+            fields["_target"] = functools.partial(_work, signals, fields["_target"])
             # The worker inherits this, and so does a fork server that is started for it.
-            signal.pthread_sigmask(signal.SIG_BLOCK, _signals)
-        elif "multiprocessing.forkserver" in sys.modules:
-            fields["_tierkeep_signals"] = _UnblockWhenUnpickled(_signals - blocked)
+            signal.pthread_sigmask(signal.SIG_BLOCK, signals)
+        elif _blocked_in_fork_server:
+            fields["_tierkeep_signals"] = _UnblockWhenUnpickled(_blocked_in_fork_server - blocked)
         start(process)
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+        if is_protected and _uses_fork_server(process):
+            _blocked_in_fork_server.update(signals)
+            _wrap_start(Changes())  # Nothing undoes these.
 
 
 def _is_worker(target: Any) -> bool:
-    is_loop = getattr(target, "__name__", None) == "_worker_loop"
-    return is_loop and target.__module__.startswith(("torch.", "torchdata."))
+    loops = (getattr(sys.modules.get(module), _LOOP, None) for module in _WORKERS.values())
+    return target is not None and any(target is loop for loop in loops)
+
+
+def _uses_fork_server(process: BaseProcess) -> bool:
+    default = multiprocessing.get_start_method(allow_none=True)
+    return (getattr(process, "_start_method", None) or default) == "forkserver"
 
 
 class _UnblockWhenUnpickled:
@@ -69,7 +106,7 @@ def _work(signals: Iterable[int], loop: Callable[..., None], /, *args: Any, **mo
     trainer = multiprocessing.parent_process()
     assert trainer is not None and trainer.pid is not None
     # `loop` would install PyTorch's handlers over ours, so they are installed here.
-    handling = sys.modules.get("torch.utils.data._utils.signal_handling")
+    handling = sys.modules.get(_HANDLING)
     if install := getattr(handling, "_set_worker_signal_handlers", None):
         install()
         vars(handling)["_set_worker_signal_handlers"] = lambda: None

@@ -7,7 +7,7 @@ import weakref
 from typing import Any
 
 from tierkeep._run._session import Session
-from tierkeep._torch._hooks import uncompiled
+from tierkeep._torch._hooks import add_hook, uncompiled
 from tierkeep.errors import DeadlineError, InvalidError
 
 # No copy takes this long, so something hangs.
@@ -15,9 +15,7 @@ FENCE_SECONDS = 600.0
 
 
 class Guarded:
-    """Adds hooks to optimizers, so that they wait. The hooks outlive the
-    Checkpointer, and then do nothing.
-    """
+    """Adds hooks to optimizers, so that they wait."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -47,9 +45,9 @@ class Guarded:
             if guarded is not None:
                 guarded.wait()
 
-        optimizer.register_step_pre_hook(uncompiled(wait))
+        add_hook(self._session.changes, optimizer.register_step_pre_hook, uncompiled(wait))
         if hasattr(optimizer, "register_load_state_dict_pre_hook"):
-            optimizer.register_load_state_dict_pre_hook(wait)
+            add_hook(self._session.changes, optimizer.register_load_state_dict_pre_hook, wait)
         self._optimizers.append(weakref.ref(optimizer))
 
     def wait(self) -> None:

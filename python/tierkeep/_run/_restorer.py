@@ -126,7 +126,7 @@ class Restorer:
         #: The step of a restore that has begun and not succeeded. `save` refuses while it is set.
         self.failed_step: int | None = None
         self.script = Script(session.rank, session.world_size)
-        self.left_out = LeftOut()
+        self.left_out = LeftOut(session.changes)
         self.missing = MissingState()
         self.rank_check = RankCheck(session, self.script)
 

@@ -110,8 +110,9 @@ class Saver:
         self.guarded = Guarded(session)
         self._keeping = RetentionCheck(session.settings, policy.every)
         self.best = BestSteps(session.settings, saves)
-        self._last_step = _stop.LastStep(policy.stop_signals)
-        _stop.protect_workers(policy.stop_signals)
+        self._listener = _stop.Listener(session, policy.stop_signals)
+        self._last_step = _stop.LastStep(self._listener)
+        _stop.protect_workers(session.changes, policy.stop_signals)
         self._saved_at = self._opened_at = time.monotonic()
         # How often `step` was called.
         self._steps = 0
@@ -224,7 +225,6 @@ class Saver:
         # Scripts count from 0 or from 1, and the next number is the place for a final state.
         if number <= stop.last.step + 1:
             return None
-        self._session.stager.wait_for_training(state, may_overlap=False)
         return stop.last if stop.repeats(number, self._restorer.script.beside(state)) else None
 
     def stop_requested(self) -> bool:
@@ -239,7 +239,7 @@ class Saver:
         return stops
 
     def _ranks_stop(self) -> bool:
-        asked = _stop.requested(self._policy.stop_signals)
+        asked = _stop.requested(self._listener)
         if self._session.world_size == 1:
             newest = self.saves.newest
             asked = self._last_step.ends(
@@ -257,6 +257,12 @@ class Saver:
         """See `Checkpointer.close`."""
         if not self._session.is_usable:
             return
+        try:
+            self._close_and_publish(timeout_s)
+        finally:
+            self._session.changes.undo()  # Last, so that no signal cuts the waits short.
+
+    def _close_and_publish(self, timeout_s: float | None) -> None:
         self._restorer.missing.close()
         left = self._session.countdown(timeout_s)
         try:
@@ -349,6 +355,8 @@ class Saver:
                 self._session.close(left, _ABORT_SECONDS, failed=True)
         except TierkeepError as trouble:
             logger.error("closing the Checkpointer failed: %s", trouble)
+        finally:
+            self._session.changes.undo()
 
     def _store_and_close(self, step: int) -> None:
         """A scheduler kills the job's agents when its trainers exit, and may delete their RAM."""

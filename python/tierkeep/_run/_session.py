@@ -33,6 +33,7 @@ from tierkeep._cuda import Stager
 from tierkeep._events import Callback, EventDispatcher
 from tierkeep._facts import StepInfo
 from tierkeep._nodes import Nodes
+from tierkeep._run._changes import Changes
 from tierkeep._settings import _numa
 from tierkeep._settings._address import is_url
 from tierkeep._settings._job_name import derived
@@ -83,6 +84,7 @@ class Session:
         self._lock = threading.Lock()
         self._dispatcher: EventDispatcher | None = None
         self.stager = Stager()
+        self.changes = Changes()
         #: The handle, after its first use.
         self.opened: Handle | None = None
         #: The size of the state that `restore` was given.

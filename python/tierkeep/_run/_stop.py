@@ -1,24 +1,37 @@
 """Notes the signals that ask a job to stop, until the training loop asks for them.
 
-`requested` installs the handlers at its first call. So in a script that never asks, each signal
-does what it always did. This module only knows the signals of this process. The core decides at
-which step several ranks stop.
+A Checkpointer listens from its first `stop_requested` until it is closed. So in a script that never
+asks, each signal does what it always did. This module only knows the signals of this process. The
+core decides at which step several ranks stop.
+
+# Invariants
+
+- When the last listener is closed, the previous handler comes back. If ours has to stay, it acts as
+  the previous one, and the next listener reuses it, on any thread.
+- A stop that is under way outlasts `close`: later Checkpointers stop too, and a launcher's copy of
+  the signal does not end the script.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import os
 import signal
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from tierkeep._run import _pool
+from tierkeep._run._changes import Changes, Undo
+from tierkeep._run._session import Session
+from tierkeep._state._types import torch_if_imported
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
@@ -65,58 +78,109 @@ def _number(name: str | int) -> int:
 
 
 class _Stop:
+    """The request to stop this process."""
+
     def __init__(self) -> None:
         self.requested = False
-        self._pid = 0
-        #: Maps each signal that is handled here to its previous handler.
-        self._before: dict[int, Any] = {}
-        #: The signals that `install` has looked at, whether they are handled here or not.
-        self._seen: set[int] = set()
         self.first_term = 0.0
         self.ignores_repeats = False
-        self._has_warned = False
+        self.has_warned = False
 
-    def install(self, wanted: frozenset[int] | None) -> None:
-        numbers = _UNLESS_HANDLED | {signal.SIGTERM} if wanted is None else wanted
-        if numbers <= self._seen:
-            return
-        if threading.current_thread() is not threading.main_thread():
-            if not self._has_warned:
-                self._has_warned = True
-                logger.warning(
-                    "stop_requested() cannot see %s in the thread %r, because only the main thread "
-                    "can install signal handlers: the job will not save before such a signal ends "
-                    "it. %s",
-                    ", ".join(sorted(signal.Signals(one).name for one in numbers - self._seen)),
-                    threading.current_thread().name,
-                    _ADVICE_FOR_RAY if _is_ray_worker() else _ADVICE,
-                )
-            return
-        self._pid = os.getpid()
-        for number in _chosen(wanted) - self._seen:
-            self._before[number] = signal.signal(number, self._handle)
-        self._seen |= numbers
-
-    def _handle(self, number: int, frame: FrameType | None) -> None:
-        before = self._before[number]
-        if callable(before):
-            before(number, frame)
-        if os.getpid() != self._pid:
-            # A forked child has inherited the handler but not the training loop. A data
-            # loader's worker goes on, because Slurm sends the signal to the whole job step, and
-            # the training must react.
-            if before == signal.SIG_DFL and number not in _UNLESS_HANDLED:
-                _end(number)
-            return
-        self.requested = True
+    def is_repeat(self, number: int) -> bool:
+        """Whether this signal only repeats the request."""
+        if not self.requested:
+            return False
         if number != signal.SIGTERM or self.ignores_repeats:
+            return True
+        return bool(self.first_term) and time.monotonic() - self.first_term <= _ONE_REQUEST_SECONDS
+
+    def note(self, number: int) -> None:
+        self.requested = True
+        if number != signal.SIGTERM:
             return
-        now = time.monotonic()
         if not self.first_term:
-            self.first_term = now
-        elif now - self.first_term > _ONE_REQUEST_SECONDS:
-            # A second SIGTERM ends the process at once.
+            self.first_term = time.monotonic()
+            if _pool.is_worker():
+                _pool.end_after_grace(lambda: self.requested)
+        elif not self.is_repeat(number):
+            _end(number)  # A second SIGTERM ends the process at once.
+
+
+class _Handler:
+    """Our handler of one signal, on top of `before`."""
+
+    def __init__(self, before: Any) -> None:
+        self.before = before
+        self.pid = os.getpid()
+        self.is_listening = False
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        if callable(self.before):
+            self.before(number, frame)
+        if os.getpid() != self.pid:
+            # A forked child has inherited the handler but not the training loop. It survives
+            # Slurm's warning, which goes to all processes of a job step.
+            is_handled = self.is_listening and number in _UNLESS_HANDLED
+        elif self.is_listening:
+            _stop.note(number)
+            is_handled = True
+        else:
+            is_handled = _stop.is_repeat(number)
+        # A later handler that calls this one has replaced the default action.
+        has_default = self.before in (signal.SIG_DFL, None) and signal.getsignal(number) is self
+        if has_default and not is_handled:
             _end(number)
+
+
+class Listener:
+    """Handles the `wanted` signals for one Checkpointer."""
+
+    def __init__(self, session: Session, wanted: frozenset[int] | None) -> None:
+        self._session = weakref.ref(session)
+        self._changes = session.changes
+        self._wanted = wanted
+        self._has_started = False
+
+    def start(self) -> None:
+        """Installs the handlers, once."""
+        if self._has_started or not self._changes.is_open:
+            return
+        unseen = []
+        for number in _chosen(self._wanted):
+            try:
+                self._changes.make((_stop, number), functools.partial(self._install, number))
+            except ValueError:  # This is not the main thread.
+                unseen.append(signal.Signals(number).name)
+        self._has_started = not unseen
+        if unseen and not _stop.has_warned:
+            _stop.has_warned = True
+            logger.warning(
+                "stop_requested() cannot see %s in the thread %r, because only the main thread "
+                "can install signal handlers: the job will not save before such a signal ends "
+                "it. %s",
+                ", ".join(sorted(unseen)),
+                threading.current_thread().name,
+                _ADVICE_FOR_RAY if _is_ray_worker() else _ADVICE,
+            )
+
+    def _install(self, number: int) -> Undo:
+        handler: Any = signal.getsignal(number)
+        if not isinstance(handler, _Handler):
+            handler = _Handler(handler)
+            signal.signal(number, handler)
+        handler.pid = os.getpid()
+        handler.is_listening = True
+        return functools.partial(self._uninstall, number, handler)
+
+    def _uninstall(self, number: int, handler: _Handler) -> None:
+        handler.is_listening = False
+        session = self._session()
+        # A Checkpointer that did nothing else has installed the handler for another thread's loop.
+        is_needed = _stop.requested or (session is not None and session.opened is None)
+        is_replaceable = signal.getsignal(number) is handler and handler.before is not None
+        if is_replaceable and not is_needed:
+            with contextlib.suppress(ValueError):  # This is not the main thread.
+                signal.signal(number, handler.before)
 
 
 def _is_ray_worker() -> bool:
@@ -128,15 +192,26 @@ def _chosen(wanted: frozenset[int] | None) -> frozenset[int]:
     """`wanted`, or the default signals without those that the script handles."""
     if wanted is not None:
         return wanted
-    unset = (number for number in _UNLESS_HANDLED if signal.getsignal(number) == signal.SIG_DFL)
-    return frozenset({signal.SIGTERM, *(number for number in unset if not _is_caught(number))})
+    return frozenset({signal.SIGTERM, *filter(_is_free, _UNLESS_HANDLED)})
+
+
+def _is_free(number: int) -> bool:
+    handler = signal.getsignal(number)
+    if isinstance(handler, _Handler):
+        return bool(handler.before == signal.SIG_DFL)
+    return handler == signal.SIG_DFL and not _is_caught(number)
+
+
+def _is_ignored(number: int) -> bool:
+    handler = signal.getsignal(number)
+    return bool((handler.before if isinstance(handler, _Handler) else handler) == signal.SIG_IGN)
 
 
 def with_ignored() -> list[int] | None:
     """The default signals and those of them that are ignored; None if none is. A batch script
     ignores one to protect launchers such as torchrun, and their workers inherit that.
     """
-    ignored = {number for number in _UNLESS_HANDLED if signal.getsignal(number) == signal.SIG_IGN}
+    ignored = set(filter(_is_ignored, _UNLESS_HANDLED))
     return sorted(_chosen(None) | ignored) if ignored else None
 
 
@@ -157,18 +232,18 @@ def _end(number: int) -> None:
 _stop = _Stop()
 
 
-def requested(wanted: frozenset[int] | None) -> bool:
-    """Whether this process has received one of the `wanted` signals."""
-    _stop.install(wanted)
+def requested(listener: Listener) -> bool:
+    """Whether this process was asked to stop. The first call starts `listener`."""
+    listener.start()
     return _stop.requested
 
 
-def protect_workers(wanted: frozenset[int] | None) -> None:
+def protect_workers(changes: Changes, wanted: frozenset[int] | None) -> None:
     """Lets data loaders survive the signals. They start before the first call of `requested`."""
-    if "torch" in sys.modules:
+    if torch_if_imported():
         from tierkeep._run import _loader_workers
 
-        _loader_workers.protect(_chosen(wanted))
+        _loader_workers.protect(changes, _chosen(wanted))
 
 
 def ignore_repeats() -> None:
@@ -189,8 +264,8 @@ class LastStep:
     the loop goes on to the next step that can be saved.
     """
 
-    def __init__(self, wanted: frozenset[int] | None) -> None:
-        self._wanted = wanted
+    def __init__(self, listener: Listener) -> None:
+        self._listener = listener
         #: The loop asks whether to end. Without that it goes on after a signal.
         self._is_asked_for = False
         self._has_stepped = self._has_come = False
@@ -200,7 +275,7 @@ class LastStep:
         `has_gradients`, because a checkpoint has no gradients.
         """
         self._has_stepped = True
-        if self._has_come or not self._is_asked_for or not requested(self._wanted):
+        if self._has_come or not self._is_asked_for or not requested(self._listener):
             return False
         self._has_come = not has_gradients()
         return self._has_come

@@ -20,10 +20,11 @@ from collections.abc import Iterator
 from typing import Any
 
 from tierkeep import _jax
+from tierkeep._run._changes import Changes
 from tierkeep._state import _encoded, _nnx, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._torch import _data_position, _tensors
-from tierkeep._torch._hooks import uncompiled
+from tierkeep._torch._hooks import add_hook, uncompiled
 
 logger = logging.getLogger("tierkeep")
 
@@ -67,7 +68,8 @@ def is_copy(live: Any) -> bool:
 class LeftOut:
     """What the saves of one Checkpointer leave out."""
 
-    def __init__(self) -> None:
+    def __init__(self, changes: Changes) -> None:
+        self._changes = changes
         #: Copies that the state had at the restore, with a part that each new copy makes anew.
         self._copies: list[tuple[Keys, Any]] = []
         self._gradients: _Gradients | None = None
@@ -102,7 +104,7 @@ class LeftOut:
         # With several optimizers, the backward pass for one leaves gradients at the parameters of
         # the others, and nobody needs them.
         if len(optimizers) == 1 and self._gradients is None:
-            self._gradients = _Gradients(*optimizers.values())
+            self._gradients = _Gradients(self._changes, *optimizers.values())
 
     def has_gradients(self) -> bool:
         """Whether a save now would be between a backward pass and the optimizer's step."""
@@ -150,7 +152,7 @@ class LeftOut:
 class _Gradients:
     """Finds out whether a backward pass has run since the last step of an optimizer."""
 
-    def __init__(self, optimizer: Any) -> None:
+    def __init__(self, changes: Changes, optimizer: Any) -> None:
         #: A parameter that gets gradients. It stands for all.
         self._param: weakref.ref[Any] | None = None
         #: Its gradient that the last step used, and the version.
@@ -163,7 +165,7 @@ class _Gradients:
                 watch.note(optimizer)
 
         if hasattr(optimizer, "_optimizer_step_post_hooks"):
-            optimizer.register_step_post_hook(uncompiled(note))
+            add_hook(changes, optimizer.register_step_post_hook, uncompiled(note))
 
     def note(self, optimizer: Any) -> None:
         gradient = self._gradient()

@@ -97,12 +97,19 @@ def require_names(library: str, owner: object, *names: str) -> None:
         raise InvalidError(f"{problem}, without which tierkeep cannot resume exactly: {_ADVICE}")
 
 
+def expect_names(library: str, owner: object, *names: str, effect: str) -> None:
+    """As `require_names`, but warns of the `effect`, which cannot be wrong weights."""
+    if problem := _missing_names(library, owner, names):
+        logger.warning("%s, so %s: %s", problem, effect, _ADVICE)
+
+
 def _missing_names(library: str, owner: object, names: tuple[str, ...]) -> str | None:
     missing = [name for name in names if not _has(owner, name)]
     if not missing:
         return None
     named = owner if inspect.ismodule(owner) or inspect.isclass(owner) else type(owner)
-    listed = ", ".join(f"{named.__name__}.{name}" for name in missing)
+    prefix = "" if owner is None else f"{named.__name__}."
+    listed = ", ".join(prefix + name for name in missing)
     return f"{library} {_installed(library)} has no {listed}"
 
 

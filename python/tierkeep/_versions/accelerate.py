@@ -7,19 +7,21 @@ from typing import Any
 
 from accelerate.data_loader import DataLoaderShard
 
+from tierkeep._run._changes import Changes
+
 
 def is_fsdp2(accelerator: Any) -> bool:
     """Whether the accelerator uses FSDP2. Before 1.6, there is only FSDP1."""
     return bool(getattr(accelerator, "is_fsdp2", False))
 
 
-def keep_epoch_when_skipping(module: Any) -> None:
+def keep_epoch_when_skipping(changes: Changes, module: Any) -> None:
     """Fixes the `skip_first_batches` that `module` has imported. In older releases its loader is at
     epoch 0, so a job that resumes within a later epoch would read its rows in the wrong order.
     """
-    skip = getattr(module, "skip_first_batches", None)
-    if skip is not None and getattr(skip, "func", None) is not _skip_within_epoch:
-        module.skip_first_batches = functools.partial(_skip_within_epoch, skip)
+    name = "skip_first_batches"
+    if hasattr(module, name):
+        changes.patch(module, name, lambda skip: functools.partial(_skip_within_epoch, skip))
 
 
 def _skip_within_epoch(skip: Any, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
@@ -29,9 +31,14 @@ def _skip_within_epoch(skip: Any, dataloader: Any, *args: Any, **kwargs: Any) ->
     return rest
 
 
-def fix_loader_positions() -> None:
+def fix_loader_positions(changes: Changes) -> None:
     """With several ranks, older releases subtract batches from the position of a stateful loader
     that has not read ahead. A resumed job would train on them again.
     """
-    if "adjust_state_dict_for_prefetch" not in vars(DataLoaderShard):
-        DataLoaderShard.adjust_state_dict_for_prefetch = lambda _: None
+    name = "adjust_state_dict_for_prefetch"
+    if vars(DataLoaderShard).get(name) in (None, _keep_position):
+        changes.patch(DataLoaderShard, name, lambda _: _keep_position)
+
+
+def _keep_position(loader: Any) -> None:
+    pass
