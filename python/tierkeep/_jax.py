@@ -28,7 +28,8 @@ from typing import Any
 from tierkeep._device import _copy_check
 from tierkeep._state import _types
 from tierkeep._state._sharded import Box, Sharded
-from tierkeep._versions.jax import on_current_mesh
+from tierkeep._versions import module_if_has
+from tierkeep._versions.jax import is_distributed, on_current_mesh
 from tierkeep.errors import InvalidError
 
 Offset = tuple[int, ...]
@@ -48,8 +49,7 @@ _after_training: contextvars.ContextVar[Callable[[], None]] = contextvars.Contex
 
 def if_imported() -> Any:
     """jax, if the script has imported it."""
-    jax = sys.modules.get("jax")
-    return jax if hasattr(jax, "Array") else None
+    return module_if_has("jax", "Array", "ShapeDtypeStruct", "tree_util")
 
 
 def is_array(value: Any) -> bool:
@@ -441,7 +441,7 @@ def processes() -> tuple[int, int] | None:
     initialised; else None.
     """
     jax = if_imported()
-    if jax is None or "jax.distributed" not in sys.modules or not jax.distributed.is_initialized():
+    if jax is None or not is_distributed():
         return None
     return jax.process_index(), jax.process_count()
 

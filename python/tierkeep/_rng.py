@@ -13,6 +13,8 @@ import sys
 import zlib
 from typing import Any
 
+from tierkeep._versions import module_if_has
+
 logger = logging.getLogger("tierkeep")
 
 # The state of a CUDA generator is its seed, followed by its offset, which is 0 until it is used.
@@ -33,7 +35,7 @@ class Rng:
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the current states of the generators."""
-        if "numpy" in sys.modules:
+        if module_if_has("numpy", "ndarray"):
             importlib.import_module("numpy.random")  # numpy imports it only at its first use.
         return imported_states()
 
@@ -76,7 +78,7 @@ class Rng:
     @staticmethod
     def has_other_seed(state: dict[str, Any]) -> bool:
         """Whether the script has seeded torch otherwise than on the rank that saved `state`."""
-        torch = sys.modules.get("torch")
+        torch = module_if_has("torch", "get_rng_state", "cuda")
         if torch is None or "torch" not in state:
             return False
         saved = torch.Generator()
@@ -117,9 +119,9 @@ def imported_states() -> dict[str, Any]:
     # 625 words of 32 bits. As bytes they take a tenth of the space of a list of ints.
     packed = array.array("I", words).tobytes()
     state: dict[str, Any] = {"python": {"version": version, "words": packed, "gauss": gauss}}
-    if "numpy.random" in sys.modules:
+    if module_if_has("numpy.random", "get_state"):
         state["numpy"] = sys.modules["numpy"].random.get_state(legacy=False)
-    torch = sys.modules.get("torch")
+    torch = module_if_has("torch", "get_rng_state", "cuda")
     if torch is not None:
         state["torch"] = torch.get_rng_state()
         if torch.cuda.is_initialized():
@@ -176,10 +178,10 @@ def _current_device(torch: Any) -> int | None:
 def checksums() -> dict[str, int]:
     """A checksum of each global generator that does not reveal its seed, by its module."""
     found = {"random": zlib.crc32(array.array("I", random.getstate()[1]))}
-    if "numpy.random" in sys.modules:
+    if module_if_has("numpy.random", "get_state"):
         state = sys.modules["numpy"].random.get_state(legacy=False)["state"]
         found["numpy.random"] = zlib.crc32(state["key"] if "key" in state else repr(state).encode())
-    elif "numpy" in sys.modules:
+    elif module_if_has("numpy", "ndarray"):
         # It will get a random seed when it is imported, which takes 15 ms.
         found["numpy.random"] = random.SystemRandom().getrandbits(32)
     return found

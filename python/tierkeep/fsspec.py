@@ -28,6 +28,7 @@ from fsspec.spec import AbstractBufferedFile, AbstractFileSystem
 from tierkeep._restore._builder import Key, Part, empty
 from tierkeep._settings._address import anywhere
 from tierkeep._settings._names import Place, place
+from tierkeep._state._types import torch_if_imported
 from tierkeep._tierkeep import Found, Reader
 from tierkeep._versions import OLDEST, is_before
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
@@ -251,7 +252,7 @@ def _join_torch() -> None:
     This also runs for each new `FileSystem`, because the script may have imported torch since the
     last time. torch creates the file system of a URL before it asks for a writer.
     """
-    if "torch" in sys.modules and not is_before("torch", OLDEST["torch"]):
+    if torch_if_imported() and not is_before("torch", OLDEST["torch"]):
         from tierkeep.torch import _titan
 
         _titan.notice()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import subprocess
 import sys
 import tomllib
 from types import SimpleNamespace
@@ -11,7 +12,7 @@ import pytest
 from processes import ended, python
 from repository import ROOT
 
-from tierkeep import _versions
+from tierkeep import InvalidError, _jax, _versions
 from tierkeep._versions import OLDEST, release
 
 PYTHON = ROOT / "python"
@@ -89,3 +90,66 @@ def test_too_old_library_fails_only_its_adapter(run, adapter, module, version):
         f"{package} {version} is too old for tierkeep.{adapter}: upgrade it with "
         f'pip install "{package}>={OLDEST[package]}"\n'
     )
+
+
+MERELY_IMPORTED = """
+import dataclasses, sys, types, tierkeep
+
+@dataclasses.dataclass
+class Config:
+    rate: float
+
+class Counter:
+    def state_dict(self): return dict(vars(self))
+    def load_state_dict(self, saved): vars(self).update(saved)
+
+def job(run):
+    for step in (1, 2):
+        state = {"config": Config(0.1), "counter": Counter(), "rng": tierkeep.Rng()}
+        with tierkeep.Checkpointer(run) as ckpt:
+            ckpt.restore(state)
+            assert getattr(state["counter"], "n", 0) == step - 1
+            state["counter"].n = step
+            ckpt.step(step, state)
+            ckpt.stop_requested()
+
+run, *names = sys.argv[1:]
+sys.modules.update(dict.fromkeys(names))
+job(f"{run}/blocked")
+sys.modules.update({name: types.ModuleType(name) for name in names})
+job(f"{run}/empty")
+sys.modules["jax"].Array = sys.modules["torch"].Tensor = type("Array", (), {})
+job(f"{run}/half")
+"""
+
+
+def test_library_that_is_blocked_or_half_imported_harms_nothing(run):
+    sources = "".join(file.read_text() for file in (PYTHON / "tierkeep").rglob("*.py"))
+    lookups = r'(?:modules\[|modules\.get\(|if_has\()"([\w.]+)"|"([\w.]+)" (?:not )?in sys\.modules'
+    names = {"".join(groups) for groups in re.findall(lookups, sources)}
+    own = {"tierkeep", *sys.stdlib_module_names}
+    others = [name for name in names if name.partition(".")[0] not in own]
+    command = [sys.executable, "-c", MERELY_IMPORTED, run, *others]
+    done = subprocess.run(command, capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (0, ""), done.stderr
+
+
+def test_ranks_are_found_in_a_jax_without_is_initialized(monkeypatch):
+    import jax
+
+    monkeypatch.delattr(jax.distributed, "is_initialized")
+    assert _jax.processes() is None
+    monkeypatch.setattr(jax, "process_index", lambda: 1)
+    monkeypatch.setattr(jax, "process_count", lambda: 2)
+    monkeypatch.setattr(jax._src.distributed.global_state, "client", object())
+    assert _jax.processes() == (1, 2)
+
+
+def test_missing_private_name_is_reported_with_its_library(monkeypatch, caplog):
+    monkeypatch.setattr(_versions, "_installed", lambda _: "9.1")
+    loop = type("Loop", (), {"_early": property(lambda _: 1 / 0)})()
+    _versions.require_names("lightning", loop, "_early")
+    with pytest.raises(InvalidError, match=r"lightning 9\.1 has no Loop\._gone, .*: upgrade"):
+        _versions.require_names("lightning", loop, "_early", "_gone")
+    _versions.expect_names("lightning", loop, "_gone", effect="it is slow")
+    assert "has no Loop._gone, so it is slow" in caplog.text

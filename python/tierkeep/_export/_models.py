@@ -47,7 +47,7 @@ class Models:
 
     def find(self, state: Any) -> None:
         """Looks for the models in `state`, and describes those that are new or have changed."""
-        if not any(name in sys.modules for name in LIBRARIES):
+        if not _types.torch_if_imported() or not any(name in sys.modules for name in LIBRARIES):
             return
         before, self._found = self._found, {}
         for keys, live in _tree.leaves(state, tensors=False):

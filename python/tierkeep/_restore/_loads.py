@@ -29,6 +29,7 @@ from tierkeep._rng import Rng
 from tierkeep._state import _encoded, _tree, _types
 from tierkeep._torch import _data_position, _tensors
 from tierkeep._torch._named_optimizer import NamedOptimizer
+from tierkeep._versions import module_if_has
 from tierkeep.errors import InvalidError, MismatchError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
@@ -258,7 +259,7 @@ def _mixed(ours: type[InvalidError], theirs: type[Exception]) -> type[TierkeepEr
 
 
 def _is_tensor(value: Any) -> bool:
-    torch, numpy = _types.torch_if_imported(), sys.modules.get("numpy")
+    torch, numpy = _types.torch_if_imported(), module_if_has("numpy", "ndarray")
     return (torch is not None and isinstance(value, torch.Tensor)) or (
         numpy is not None and isinstance(value, numpy.ndarray)
     )

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import os
 import shutil
-import sys
 import weakref
 from pathlib import Path
 from typing import Any
@@ -145,7 +144,8 @@ def _leaves(state: Any) -> list[Any]:
 
 def _is_shape_alone(leaf: Any) -> bool:
     """Whether `leaf` has no bytes yet: a shape of JAX, or a torch module with lazy parameters."""
-    jax, torch = sys.modules.get("jax"), sys.modules.get("torch")
+    jax = _jax.if_imported()
+    torch = _types.torch_if_imported()
     if jax is not None and isinstance(leaf, jax.ShapeDtypeStruct):
         return True
     if torch is None or not isinstance(leaf, torch.nn.Module):

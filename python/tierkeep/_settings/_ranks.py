@@ -9,7 +9,6 @@ import itertools
 import logging
 import operator
 import os
-import sys
 import threading
 import uuid
 from collections.abc import Iterable, Iterator
@@ -19,6 +18,7 @@ from typing import Any
 from tierkeep import _jax
 from tierkeep._settings import _launchers
 from tierkeep._settings._broadcast import broadcast
+from tierkeep._versions import module_if_has
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
@@ -64,7 +64,7 @@ def _given(rank: int | None, world_size: int | None) -> Ranks | None:
 
 def distributed() -> Any:
     """torch.distributed, if it is initialised."""
-    module = sys.modules.get("torch.distributed")
+    module = module_if_has("torch.distributed", "is_available", "is_initialized")
     if module is None or not module.is_available() or not module.is_initialized():
         return None
     return module

@@ -25,6 +25,7 @@ from tierkeep._state import _encoded, _tree, _types, _variables
 from tierkeep._state._paths import place
 from tierkeep._state._variables import attributes, kind_of
 from tierkeep._torch import _data_position
+from tierkeep._versions import module_if_has
 
 logger = logging.getLogger("tierkeep")
 
@@ -325,7 +326,7 @@ def _frozen(state: Any) -> Any:
 def _global_generators() -> dict[str, tuple[Any, Any]]:
     """Maps the name of each process-wide generator to its seed, if that is known, and its state."""
     found: dict[str, tuple[Any, Any]] = {"Python's random": (None, random.getstate())}
-    if numpy := sys.modules.get("numpy.random"):
+    if numpy := module_if_has("numpy.random", "get_state"):
         found["numpy.random"] = None, _frozen(numpy.get_state(legacy=False))
     if torch := _types.torch_if_imported():
         found["torch"] = torch.initial_seed(), _frozen(torch.get_rng_state())
@@ -338,7 +339,7 @@ def _worker_seeds(found: Iterable[tuple[str, str, Any]], steps: int) -> int:
     """How many numbers loaders may have drawn from torch without an effect on training: in each
     epoch, each one draws a seed for its workers. A shuffling one also draws a seed that matters.
     """
-    data = sys.modules.get("torch.utils.data")
+    data = module_if_has("torch.utils.data", "DataLoader")
     loaders = [value for _, _, value in found if data and isinstance(value, data.DataLoader)]
     samplers = [one.sampler if one.batch_sampler is None else one.batch_sampler for one in loaders]
     if any(getattr(getattr(one, "sampler", one), "generator", 0) is None for one in samplers):

@@ -12,13 +12,13 @@ from __future__ import annotations
 import collections
 import dataclasses
 import itertools
-import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
 from tierkeep import _jax
 from tierkeep._state import _omegaconf, _types
 from tierkeep._state._paths import Keys, place
+from tierkeep._versions import module_if_has
 from tierkeep.errors import InvalidError
 
 #: The same as `VALUE_DEPTH_MAX` in the core.
@@ -35,7 +35,7 @@ Children = dict[Any, Any] | Sequence[Any]
 
 def is_tensor(live: Any) -> bool:
     """Whether `live` is a tensor of torch, or an array of numpy or JAX."""
-    torch, numpy = _types.torch_if_imported(), sys.modules.get("numpy")
+    torch, numpy = _types.torch_if_imported(), module_if_has("numpy", "ndarray")
     return (
         (torch is not None and isinstance(live, torch.Tensor))
         or (numpy is not None and type(live) is numpy.ndarray)

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 from tierkeep import _tierkeep
 from tierkeep._state import _markers
+from tierkeep._versions import module_if_has
 from tierkeep.errors import InvalidError, UnavailableError
 
 TORCH_DTYPES: dict[str, str] = _tierkeep.torch_dtypes()
@@ -45,7 +46,7 @@ class UnknownEnum(NamedTuple):
 
 def torch_if_imported() -> Any:
     """torch, if the script has imported it."""
-    return sys.modules.get("torch")
+    return module_if_has("torch", "optim")  # `import torch` defines the tensors and `nn` before it.
 
 
 def is_optimizer(live: Any) -> bool:

@@ -14,6 +14,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from tierkeep._versions import module_if_has
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
@@ -45,7 +46,7 @@ class WorldSizes(NamedTuple):
 
 def is_loader(live: Any) -> bool:
     """Whether `live` is a `StatefulDataLoader`."""
-    module = sys.modules.get("torchdata.stateful_dataloader")
+    module = module_if_has("torchdata.stateful_dataloader", "StatefulDataLoader")
     return module is not None and isinstance(live, module.StatefulDataLoader)
 
 

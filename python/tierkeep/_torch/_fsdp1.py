@@ -32,7 +32,7 @@ def is_flat(optimizer: Any) -> bool:
 def sharded_optimizers(state: Any) -> list[Keys]:
     """The paths of the optimizers in `state` whose moments FSDP1 has divided among the ranks."""
     fsdp = sys.modules.get("torch.distributed.fsdp")
-    if fsdp is None:
+    if fsdp is None or not hasattr(fsdp, "FullyShardedDataParallel"):
         return []
     torch, leaves = sys.modules["torch"], _tree.leaves(state, tensors=False)
     flat = [keys for keys, live in leaves if is_flat(unnamed(live))]

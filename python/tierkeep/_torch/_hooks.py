@@ -7,11 +7,12 @@ from collections.abc import Callable
 from typing import Any
 
 from tierkeep._run._changes import Changes, Undo
+from tierkeep._versions import module_if_has
 
 
 def uncompiled(hook: Callable[..., None]) -> Callable[..., None]:
     """`hook`, which runs as it is written even if the optimizer's step is compiled."""
-    dynamo = sys.modules.get("torch._dynamo")  # Each optimizer of PyTorch imports it.
+    dynamo = module_if_has("torch._dynamo", "disable")  # Each optimizer of PyTorch imports it.
     return hook if dynamo is None else dynamo.disable(hook)
 
 

@@ -9,6 +9,7 @@ import sys
 from typing import Any, NamedTuple
 
 from tierkeep._notes import add_note
+from tierkeep._state._types import torch_if_imported
 from tierkeep._torch import _wrappers
 
 _HOOKS = ("_load_state_dict_pre_hooks", "_load_state_dict_post_hooks", "_state_dict_hooks")
@@ -26,7 +27,8 @@ def module_state(module: Any) -> dict[str, Any]:
 
 def is_partitioned(module: Any) -> bool:
     """Whether `deepspeed/_hosted.py` has marked the module's parameters as those of ZeRO 3."""
-    may_be = "deepspeed" in sys.modules and isinstance(module, sys.modules["torch"].nn.Module)
+    torch = torch_if_imported() if "deepspeed" in sys.modules else None
+    may_be = torch is not None and isinstance(module, torch.nn.Module)
     return may_be and any(hasattr(param, "tierkeep_partition") for param in module.parameters())
 
 

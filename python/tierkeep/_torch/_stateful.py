@@ -11,6 +11,7 @@ from tierkeep._notes import add_note
 from tierkeep._rng import Rng
 from tierkeep._state import _markers
 from tierkeep._torch import _data_position
+from tierkeep._versions import module_if_has
 
 logger = logging.getLogger("tierkeep")
 
@@ -41,7 +42,7 @@ def load(live: Any, tree: Any, where: str) -> Any:
 
 def is_scaler(live: Any) -> bool:
     """Whether `live` is a `GradScaler` of torch."""
-    module = sys.modules.get("torch.amp.grad_scaler")
+    module = module_if_has("torch.amp.grad_scaler", "GradScaler")
     return module is not None and isinstance(live, module.GradScaler)
 
 
@@ -68,7 +69,7 @@ def object_differs(saved: Any, live: Any, now: Any) -> str | None:
     if tree is saved and not isinstance(saved, _markers.Mapping):
         return f"saved as {_markers.kind(saved)}, an object with state_dict in the state"
     keys = {key for key, _ in tree.entries} if isinstance(tree, _markers.Mapping) else set()
-    schedulers = sys.modules.get("torch.optim.lr_scheduler")
+    schedulers = module_if_has("torch.optim.lr_scheduler", "LRScheduler")
     is_scheduler = schedulers is not None and isinstance(live, schedulers.LRScheduler)
     if is_scheduler and "last_epoch" in now and "last_epoch" not in keys:
         return "saved as something other than a scheduler"

@@ -11,6 +11,8 @@ import importlib
 import inspect
 import logging
 import re
+import sys
+from typing import Any
 
 from tierkeep.errors import InvalidError
 
@@ -55,6 +57,18 @@ def release(version: str) -> tuple[int, ...]:
     """The numbers that a version begins with. NVIDIA's torch `2.6.0a0+df5bbc0` counts as 2.6.0."""
     numbers = re.match(r"\d+(\.\d+)*", version)
     return tuple(map(int, numbers[0].split("."))) if numbers else ()
+
+
+def module_if_has(name: str, *attributes: str) -> Any:
+    """The module `name`, if the script has imported it and it has these attributes; else None.
+
+    An entry of `sys.modules` may be None, an old release, or half imported by another thread.
+    """
+    module = sys.modules.get(name)
+    for attribute in attributes:
+        if not hasattr(module, attribute):
+            return None
+    return module
 
 
 def _installed(package: str) -> str:

@@ -13,3 +13,11 @@ def on_current_mesh(sharding: Any) -> Any:
     if (mesh := get_mesh()) is None or mesh.empty:
         return None
     return module.NamedSharding(mesh, sharding.spec, memory_kind=sharding.memory_kind)
+
+
+def is_distributed() -> bool:
+    """Whether `jax.distributed` is initialised. JAX 0.4 has no function for that."""
+    if is_initialized := getattr(sys.modules.get("jax.distributed"), "is_initialized", None):
+        return bool(is_initialized())
+    state = getattr(sys.modules.get("jax._src.distributed"), "global_state", None)
+    return getattr(state, "client", None) is not None
