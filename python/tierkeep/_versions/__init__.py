@@ -44,7 +44,11 @@ _IMPORTABLE = {
     "orbax-checkpoint": "0.11.6",
 }
 
-_MODULES = {"pytorch-lightning": "pytorch_lightning", "orbax-checkpoint": "orbax.checkpoint"}
+_MODULES = {
+    "megatron-core": "megatron.core",
+    "pytorch-lightning": "pytorch_lightning",
+    "orbax-checkpoint": "orbax.checkpoint",
+}
 
 _ADVICE = "upgrade tierkeep, or install a release that docs/reference/support.md lists"
 

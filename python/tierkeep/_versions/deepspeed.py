@@ -9,6 +9,8 @@ import torch
 from deepspeed.runtime import engine as engine_module
 from deepspeed.utils import zero_to_fp32
 
+from tierkeep._versions import expect_names
+
 
 def committed_tag(info: Any) -> str:
     """The tag in the argument of `CheckpointEngine.commit`. Older releases pass only the tag."""
@@ -36,6 +38,9 @@ def read_with(engine: Any, read: Callable[[str], Any]) -> None:
     """
     if not hasattr(engine_module, "get_fp32_state_dict_from_zero_checkpoint"):
         return
+    effect = "loading ZeRO 3 without the optimizer's states may fail"
+    expect_names("deepspeed", engine, "_load_checkpoint", effect=effect)
+    expect_names("deepspeed", zero_to_fp32, "torch", effect=effect)
 
     def load_checkpoint(*arguments: Any, **options: Any) -> Any:
         zero_to_fp32.torch = _Torch(read)

@@ -24,6 +24,7 @@ from tierkeep._settings import _ignored
 from tierkeep._settings._address import anywhere
 from tierkeep._settings._broadcast import barrier
 from tierkeep._tierkeep import Reader, parse_path
+from tierkeep._versions import require_names
 from tierkeep._versions.deepspeed import committed_tag, read_with
 from tierkeep.deepspeed import _files, _values
 from tierkeep.deepspeed._reading import OWN, CheckpointShards, tag_of
@@ -53,6 +54,7 @@ def attach(
         InvalidError: the config asks for a checkpoint writer, or for optimizer states on NVMe,
             which DeepSpeed copies without its checkpoint engine.
     """
+    require_names("deepspeed", engine, "checkpoint_engine")
     before = engine.checkpoint_engine
     if isinstance(before, CheckpointEngine):
         before.cleanup()

@@ -19,6 +19,7 @@ from tierkeep._run._saves import most_durable
 from tierkeep._settings import _ignored
 from tierkeep._settings._address import run_key
 from tierkeep._tierkeep import Save
+from tierkeep._versions import expect_names
 from tierkeep.errors import InvalidError
 from tierkeep.torch._staged import LastWrite
 
@@ -74,6 +75,8 @@ def _take_back(run: str) -> None:
     """
     executor = sys.modules.get("torch.distributed.checkpoint._async_process_executor")
     if was_delegated(run) and executor is not None:
+        effect = "its background process keeps this rank, and this save may fail"
+        expect_names("torch", executor, "_CHECKPOINT_PROCESS", effect=effect)
         vars(executor)["_CHECKPOINT_PROCESS"] = None  # Its destructor waits for the end.
 
 
