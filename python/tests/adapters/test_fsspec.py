@@ -202,3 +202,10 @@ def test_retention_matches_the_torchtitan_checkpoint_manager(
     fsspec.filesystem("tierkeep").rm(f"{run}/step-3", recursive=True)
     _runs.close_all()
     assert [info.step for info in tierkeep.steps(run)] == [1, 4, 5, 6]
+
+
+def test_torchtitan_manager_that_is_not_found_is_reported_once(run, monkeypatch, caplog):
+    monkeypatch.setitem(sys.modules, "torchtitan.components.checkpointer", None)
+    for step in (1, 2):
+        dcp.save(state(), checkpoint_id=f"tierkeep://{run}/step-{step}")
+    assert caplog.text.count("found no CheckpointManager") == 1
