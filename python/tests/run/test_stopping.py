@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from processes import ended, python
+from processes import ended, python, start
 
 import tierkeep
 from tierkeep._run import _after_stop, _stop
@@ -272,3 +272,30 @@ def test_ranks_agree_on_a_save_after_a_stop(run, event, monkeypatch):
     for ckpt in ckpts:
         ckpt.close()
     assert steps == {tierkeep.latest_step(run)} == {3 if event is None else 100}
+
+
+IN_A_GROUP = """
+    import signal, sys, torch, tierkeep
+    import torch.distributed as dist
+
+    dist.init_process_group("gloo")
+    for changed in (1, None):
+        state = {"w": torch.ones(4)}
+        with tierkeep.Checkpointer(f"{sys.argv[1]}/{changed}") as ckpt:
+            ckpt.restore(state)
+            ckpt.stop_requested()
+            signal.raise_signal(signal.SIGUSR1)
+            for step in range(1, 100):
+                dist.barrier()
+                ckpt.step(step, state)
+                if ckpt.stop_requested():
+                    break
+            state["w"] += ckpt.rank == changed
+            print(ckpt.save(100, state).wait("disk").step == 100)
+"""
+
+
+def test_ranks_of_a_process_group_agree_on_a_save_after_a_stop(run):
+    results = [ended(rank) for rank in start(2, IN_A_GROUP, run)]
+    assert [result[:2] for result in results] == [(0, "True\nFalse\n")] * 2, results
+    assert not any(run.glob("*/_ranks"))
