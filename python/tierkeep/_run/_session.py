@@ -33,6 +33,7 @@ from tierkeep._cuda import Stager
 from tierkeep._events import Callback, EventDispatcher
 from tierkeep._facts import StepInfo
 from tierkeep._nodes import Nodes
+from tierkeep._run._changes import Changes
 from tierkeep._settings import _numa
 from tierkeep._settings._address import is_url
 from tierkeep._settings._job_name import derived
@@ -83,10 +84,9 @@ class Session:
         self._lock = threading.Lock()
         self._dispatcher: EventDispatcher | None = None
         self.stager = Stager()
+        self.changes = Changes()
         #: The handle, after its first use.
         self.opened: Handle | None = None
-        #: Whether the parent of the run's directory did not exist when the rank was taken.
-        self.is_new_folder = False
         #: The size of the state that `restore` was given.
         self.state_bytes = 0
         self.closed = False
@@ -135,8 +135,6 @@ class Session:
             if self.opened is None and self.closed:
                 raise InvalidError("this Checkpointer is closed: create a new one")
             if self.opened is None:
-                if not is_url(self._path):
-                    self.is_new_folder = not os.path.isdir(os.path.dirname(self._path) or ".")
                 if not self._is_set_up:
                     self._path, given = self.nodes.set_up()
                     if given is not self._given:

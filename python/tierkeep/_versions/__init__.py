@@ -11,6 +11,8 @@ import importlib
 import inspect
 import logging
 import re
+import sys
+from typing import Any
 
 from tierkeep.errors import InvalidError
 
@@ -42,7 +44,11 @@ _IMPORTABLE = {
     "orbax-checkpoint": "0.11.6",
 }
 
-_MODULES = {"pytorch-lightning": "pytorch_lightning", "orbax-checkpoint": "orbax.checkpoint"}
+_MODULES = {
+    "megatron-core": "megatron.core",
+    "pytorch-lightning": "pytorch_lightning",
+    "orbax-checkpoint": "orbax.checkpoint",
+}
 
 _ADVICE = "upgrade tierkeep, or install a release that docs/reference/support.md lists"
 
@@ -55,6 +61,18 @@ def release(version: str) -> tuple[int, ...]:
     """The numbers that a version begins with. NVIDIA's torch `2.6.0a0+df5bbc0` counts as 2.6.0."""
     numbers = re.match(r"\d+(\.\d+)*", version)
     return tuple(map(int, numbers[0].split("."))) if numbers else ()
+
+
+def module_if_has(name: str, *attributes: str) -> Any:
+    """The module `name`, if the script has imported it and it has these attributes; else None.
+
+    An entry of `sys.modules` may be None, an old release, or half imported by another thread.
+    """
+    module = sys.modules.get(name)
+    for attribute in attributes:
+        if not hasattr(module, attribute):
+            return None
+    return module
 
 
 def _installed(package: str) -> str:
@@ -97,12 +115,19 @@ def require_names(library: str, owner: object, *names: str) -> None:
         raise InvalidError(f"{problem}, without which tierkeep cannot resume exactly: {_ADVICE}")
 
 
+def expect_names(library: str, owner: object, *names: str, effect: str) -> None:
+    """As `require_names`, but warns of the `effect`, which cannot be wrong weights."""
+    if problem := _missing_names(library, owner, names):
+        logger.warning("%s, so %s: %s", problem, effect, _ADVICE)
+
+
 def _missing_names(library: str, owner: object, names: tuple[str, ...]) -> str | None:
     missing = [name for name in names if not _has(owner, name)]
     if not missing:
         return None
     named = owner if inspect.ismodule(owner) or inspect.isclass(owner) else type(owner)
-    listed = ", ".join(f"{named.__name__}.{name}" for name in missing)
+    prefix = "" if owner is None else f"{named.__name__}."
+    listed = ", ".join(prefix + name for name in missing)
     return f"{library} {_installed(library)} has no {listed}"
 
 
