@@ -101,6 +101,7 @@ class Keeper:
         **options: Any,
     ) -> None:
         _accelerate_common.check(accelerator)
+        _versions.require_names("accelerate", accelerator, "step")
         if accelerator._dataloaders:
             _versions.require("accelerate", "0.34", "a Keeper with data loaders")
         self.accelerator = accelerator
@@ -247,6 +248,8 @@ class _Loader:
     """
 
     def __init__(self, loader: Any) -> None:
+        if loader.use_stateful_dataloader:
+            _versions.require_names("accelerate", loader, "dl_state_dict")
         self._loader = loader
         self._order = Order(loader)
 

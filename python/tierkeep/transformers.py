@@ -64,7 +64,7 @@ from tierkeep._hosts import (
 )
 from tierkeep._hosts._accelerate_common import Order, RankState, State
 from tierkeep._hosts._carried_files import FILES
-from tierkeep._hosts._patches import replaced, wrapped
+from tierkeep._hosts._patches import end_with, replaced, wrapped
 from tierkeep._hosts._stop_rules import PAUSED, StopRules, log_no_step_left
 from tierkeep._hosts._trainer_log import Log, plain, rows_of
 from tierkeep._hosts._trainer_own import OwnCheckpoints
@@ -222,6 +222,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         if self.ckpt is not None:
             self.ckpt.close()
         self._cleanup.close()
+        self._cleanup = contextlib.ExitStack()
         self._trainer, self._held = trainer, None
         self._how.update(exclude=exclude, strict=strict, rename=rename, cast=cast, grow=grow)
         self._subclass = _trainer_files.SubclassFiles(trainer, self._train_gets_path)
@@ -245,6 +246,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             _trainer_best.metric_of(args),
             "max" if args.greater_is_better else "min",
         )
+        end_with(driver(ckpt).changes, self._cleanup)
         follows_trainer = not _best_model.is_chosen_by_user(self._open)
         self._evaluations = _trainer_best.Evaluations(ckpt.settings["metric"], follows_trainer)
         # This node's directory may lack checkpoints, so use the common decision of all ranks.

@@ -184,3 +184,12 @@ def test_changed_job_gets_advice_that_works(root: Path, host: str) -> None:
     assert changed["steps"][0][0] == 3
     assert "leave out ranks=" in one_saver["error"]
     torch.testing.assert_close(initialised["weights"], changed["weights"], rtol=0, atol=0)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("host", ["trainer", "accelerate"])
+def test_saver_of_the_script_finds_a_real_checkpoint(root: Path, host: str) -> None:
+    job = {"name": "run", "host": host, "stage": 3, "has_saver": True}
+    plain, _, ours = train(root, {**job, "name": "plain"}, {**job, "stop": 3}, job)
+    assert_resumed(ours, plain, 0)  # The saver has kept the list of the earlier steps.
+    assert not list(root.glob("run-out/*"))

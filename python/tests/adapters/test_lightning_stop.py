@@ -132,11 +132,14 @@ def test_lightning_requeues_its_job_which_resumes_exactly(
     class Signalled(Counts):
         """The signal arrives during one of our saves."""
 
-        saves = 0
+        is_due = False
+
+        def on_train_batch_end(self, trainer, *_):
+            self.is_due = trainer.global_step == 2
 
         def state_dict(self):
-            Signalled.saves += 1
-            if Signalled.saves == 1:
+            if self.is_due:
+                self.is_due = False
                 signal.raise_signal(number)
             return super().state_dict()
 
@@ -160,3 +163,15 @@ def test_lightning_requeues_its_job_which_resumes_exactly(
     finally:
         signal.signal(number, before)
     assert "is ignored" not in caplog.text
+
+
+@pytest.mark.parametrize("stop", [None, (2, test_lightning.died)])
+def test_fit_leaves_no_patch_behind(run, stop):
+    handlers = list(map(signal.getsignal, (signal.SIGTERM, signal.SIGUSR1)))
+    keeps = {"stop_on_sigterm": True}
+    trains = fit(run, stop, callbacks=impatient(9), keeps=keeps, max_epochs=1)[2]
+    assert list(map(signal.getsignal, (signal.SIGTERM, signal.SIGUSR1))) == handlers
+    assert len(trains.callbacks) == 3
+    loop = trains.fit_loop
+    for owner in (loop, loop.epoch_loop, trains.strategy, *trains.callbacks):
+        assert not [name for name in vars(owner) if callable(getattr(type(owner), name, None))]

@@ -9,6 +9,8 @@ from typing import Any
 import peft
 import pytest
 import torch
+from processes import ended, start
+from test_transformers import RANKS, parse_report
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 import tierkeep
@@ -192,6 +194,37 @@ def test_saver_that_works_only_at_its_own_steps_gets_those_saved(tmp_path, caplo
     with_backup(tmp_path / "job", crash=5, fails=True)
     assert caplog.text.count("is NOT saved") == 1
     assert tierkeep.load(tmp_path / "job-run")["trainer"]["state"]["global_step"] == 3
+
+
+#: Precedes the jobs of `test_transformers.RANKS`.
+SHRINKING = """
+    class Trainer(Trainer):
+        scale = 1.0
+
+        def compute_loss(self, *args, **more):
+            self.scale *= 0.9 - self.args.process_index / 10
+            return super().compute_loss(*args, **more) * self.scale
+
+        def _save_rng_state(self, folder):
+            super()._save_rng_state(folder)
+            torch.save(self.scale, f"{folder}/scale-{self.args.process_index}")
+
+        def _load_from_checkpoint(self, folder, *rest):
+            super()._load_from_checkpoint(folder, *rest)
+            self.scale = torch.load(f"{folder}/scale-{self.args.process_index}")
+
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["DDP", "FSDP2"])
+def test_files_of_each_rank_come_back(run, kind):
+    script = RANKS.replace("    class Kill(", SHRINKING + "    class Kill(")
+    first, second = ([ended(one) for one in start(2, script, run, at, kind)] for at in (7, 0))
+    assert [code for code, _, _ in first + second] == [-9, -9, 0, 0], (first[0][2], second[0][2])
+    for (_, undisturbed, _), (_, resumed, _) in zip(first, second, strict=True):
+        assert parse_report(resumed)["net"] == parse_report(undisturbed)["net"]
+    assert not list(Path(f"{run}-out").iterdir())
 
 
 def test_newest_takes_the_arguments_that_errors_name(tmp_path):

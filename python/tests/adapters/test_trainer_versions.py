@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import pytest
 from same import fingerprint
-from test_transformers import killed, make
+from test_transformers import Kill, Killed, killed, make
 from transformers import EarlyStoppingCallback, Trainer
 
 import tierkeep
@@ -50,3 +52,16 @@ def test_trainer_without_a_replaced_method_is_refused_at_the_start(run, tmp_path
     monkeypatch.delattr(Trainer, "_load_best_model")
     with pytest.raises(tierkeep.InvalidError, match=r"has no Trainer\._load_best_model"):
         CheckpointCallback(run).newest(make(tmp_path / "out", 0))
+
+
+@pytest.mark.parametrize("ending", ["finishes", "raises", "never trains"])
+def test_close_leaves_no_patch_behind(run, tmp_path, ending):
+    killed(run, tmp_path / "out", 3)
+    callback = CheckpointCallback(run)
+    trainer = make(tmp_path / "out", 0, Kill(4 if ending == "raises" else 0), max_steps=4)
+    path = callback.newest(trainer)
+    with contextlib.closing(callback.ckpt), contextlib.suppress(Killed):
+        if ending != "never trains":
+            trainer.train(resume_from_checkpoint=path)
+    for owner in (trainer, trainer.callback_handler):
+        assert not [name for name in vars(owner) if callable(getattr(type(owner), name, None))]

@@ -36,6 +36,8 @@ class Job:
     stop: int = 0
     kill: bool = False
     lr: float = 0.01
+    #: A saver needs DeepSpeed's files, and adds one for each rank.
+    has_saver: bool = False
     zero: dict[str, Any] = dataclasses.field(default_factory=dict)
     config: dict[str, Any] = dataclasses.field(default_factory=dict)
     arguments: dict[str, Any] = dataclasses.field(default_factory=dict)
@@ -90,6 +92,15 @@ class Job:
                 os.kill(os.getpid(), signal.SIGKILL)
             raise InterruptedError
 
+    def write(self, folder: str) -> None:
+        assert list(Path(folder).rglob("*optim_states.pt"))
+        torch.save(self.steps, Path(folder, f"steps-{os.environ['RANK']}"))
+
+    def read(self, folder: str | None) -> None:
+        if folder:
+            assert not list(Path(folder).rglob("*optim_states.pt"))
+            self.steps += torch.load(Path(folder, f"steps-{os.environ['RANK']}"))
+
     def trainer(self, config: dict[str, Any]) -> Any:
         args = transformers.TrainingArguments(
             f"{self.root}/{self.name}-out", max_steps=STEPS, learning_rate=self.lr, bf16=self.bf16,
@@ -104,6 +115,9 @@ class Job:
         trainer = transformers.Trainer(
             self.model(), args, train_dataset=ROWS, eval_dataset=ROWS[:2], callbacks=[watch]
         )
+        if self.has_saver:
+            trainer._save_scaler = self.write
+            trainer._load_scaler = self.read
         if self.name != "plain":
             self.keeper = tierkeep.transformers.CheckpointCallback(
                 f"{self.root}/{self.name}", **{"every": 2, **self.options}
@@ -117,6 +131,9 @@ class Job:
         optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], self.lr)
         scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.9**step)
         model, optimizer, scheduler = acc.prepare(model, optimizer, scheduler)
+        if self.has_saver:
+            acc.register_save_state_pre_hook(lambda _, __, folder: self.write(folder))
+            acc.register_load_state_pre_hook(lambda _, folder: self.read(folder))
         if self.name != "plain":
             run = f"{self.root}/{self.name}"
             self.keeper = tierkeep.accelerate.Keeper(acc, run, every=2, **self.options)

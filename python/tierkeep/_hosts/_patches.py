@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
+
+from tierkeep._run._changes import Changes
 
 
 @contextlib.contextmanager
@@ -26,3 +29,14 @@ def wrapped(owner: Any, name: str, around: Callable[..., Any]) -> Iterator[None]
     """Calls `around` in place of a method, with that method as its first argument."""
     with replaced(owner, **{name: functools.partial(around, getattr(owner, name))}):
         yield
+
+
+def end_with(changes: Changes, patches: contextlib.ExitStack) -> None:
+    """Closes `patches` with a Checkpointer, without keeping the patched objects alive."""
+    reference = weakref.ref(patches)
+
+    def undo() -> None:
+        if (stack := reference()) is not None:
+            stack.close()
+
+    changes.make(undo, lambda: undo)

@@ -17,12 +17,13 @@ from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
 from tierkeep._hosts import _best_model, _unfinished
 from tierkeep._hosts._patches import replaced, wrapped
-from tierkeep._hosts._stop_rules import StopRules, log_no_step_left
+from tierkeep._hosts._stop_rules import ATTRIBUTE, StopRules, log_no_step_left
 from tierkeep._notes import add_note
 from tierkeep._rng import Rng
 from tierkeep._run import _stop
 from tierkeep._settings import _ignored
 from tierkeep._torch import _rates
+from tierkeep._versions.lightning import check_trainer
 from tierkeep.errors import InvalidError, MismatchError, TierkeepError
 from tierkeep.lightning import _best, _epoch_start, _host, _pruning, _repeats, _signals
 from tierkeep.lightning._edits import Edits
@@ -145,8 +146,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         """Orders the callbacks: `_First` comes before all others, and this one after them."""
         if stage == "fit":
             _unfinished.will_train(os.fspath(self._destination))
-            ours = [self, *(c for c in trainer.callbacks if getattr(c, "owner", None) is self)]
-            others = [c for c in trainer.callbacks if c not in ours]
+            others = [c for c in trainer.callbacks if c is not self and not self._is_first(c)]
             # Make a new list, because Lightning is iterating over the old one.
             trainer.callbacks = [_First(self), *others, self]
 
@@ -158,6 +158,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if self._options.get("resume_from") is not None:
             raise InvalidError("with Lightning, pass fit(ckpt_path=...) instead of resume_from")
         self._state, self._rest = state_of(trainer, self._allow_pickle, self._trainable_only)
+        check_trainer(_host.PACKAGE, trainer, writers_of(trainer))
         self._ckpt = ckpt = self._open(trainer)
         if self._stopped:
             _stop.forget()
@@ -328,6 +329,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
                 self._is_due |= self._validations.will_change_weights()
             finish()
 
+        self._wrapped.callback(rest.loaders.close)
         self._wrap(fit_loop, "run", functools.partial(self._run, trainer))
         self._wrap(loop, "on_advance_end", end_batch)
         self._wrap(fit_loop, "on_advance_end", end_epoch)
@@ -336,22 +338,14 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         for writer in writers_of(trainer):
             self._wrap(writer, "_save_checkpoint", functools.partial(_best.write, writer))
         for early in trainer.early_stopping_callbacks:
-            check = functools.partial(self._check_early_stopping, early)
+            self._wrapped.enter_context(
+                replaced(early, **{ATTRIBUTE: getattr(early, ATTRIBUTE, False)})
+            )
+            check = functools.partial(_check_early_stopping, early)
             self._wrap(early, "_run_early_stopping_check", check)
 
     def _wrap(self, owner: Any, name: str, around: Callable[..., None]) -> None:
         self._wrapped.enter_context(wrapped(owner, name, around))
-
-    def _check_early_stopping(
-        self, early: Any, check: Callable[..., None], trainer: Any, *args: Any, **kwargs: Any
-    ) -> None:
-        """Notes whether `early` stops the job, even if another callback has just paused it."""
-        was_stopping = trainer.should_stop
-        trainer.should_stop = False
-        check(trainer, *args, **kwargs)
-        if trainer.should_stop:
-            self._rules.finisher = early
-        trainer.should_stop = trainer.should_stop or was_stopping
 
     def _look(self, trainer: Any) -> None:
         """Saves if a save is due. At the last batch of an epoch, leaves the save
@@ -447,14 +441,14 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         """Closes within seconds. Saved checkpoints stay in the tiers that they have reached."""
         if isinstance(exception, SystemExit) and trainer.received_sigterm and not exception.args:
             exception.code = _unfinished.EXIT_CODE  # Lightning would exit with 0.
-        ckpt = self._forget()
+        ckpt = self._forget(trainer)
         if ckpt is not None:
             driver(ckpt).abort()
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Waits until the newest checkpoint is on disk, and in the bucket where it goes there."""
         is_unfinished = self._is_cut_short and self._rest is not None and not self._rest.stop_record
-        ckpt = self._forget()
+        ckpt = self._forget(trainer)
         if ckpt is not None:
             ckpt.close()
         if is_unfinished:
@@ -462,11 +456,19 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
                 logger.warning("a signal has stopped training: start the same command again")
             _unfinished.guard(os.fspath(self._destination), pl_module.modules())
 
-    def _forget(self) -> Checkpointer | None:
+    def _forget(self, trainer: Any) -> Checkpointer | None:
+        if self._ckpt is not None and self._stop_on_sigterm:
+            # After an exception Lightning does this later, and would put our handlers back.
+            trainer._signal_connector.teardown()
+        self._handler = None
+        trainer.callbacks = [one for one in trainer.callbacks if not self._is_first(one)]
         ckpt, self._ckpt, self._validations = self._ckpt, None, None
         self._state, self._rest, self._rng = {}, None, None
         self._wrapped.close()
         return ckpt
+
+    def _is_first(self, callback: Any) -> bool:
+        return isinstance(callback, _First) and callback.owner is self
 
 
 def _hook_owners(trainer: Any) -> list[Any]:
@@ -476,6 +478,18 @@ def _hook_owners(trainer: Any) -> list[Any]:
 def _stops(trainer: Any) -> bool:
     """Lightning ignores `should_stop` until `min_steps` and `min_epochs` are reached."""
     return bool(trainer.should_stop and trainer.fit_loop._can_stop_early)
+
+
+def _check_early_stopping(
+    early: Any, check: Callable[..., None], trainer: Any, *args: Any, **kwargs: Any
+) -> None:
+    """Notes whether `early` stops the job, even if another callback has just paused it."""
+    was_stopping = trainer.should_stop
+    trainer.should_stop = False
+    check(trainer, *args, **kwargs)
+    if trainer.should_stop:
+        setattr(early, ATTRIBUTE, True)
+    trainer.should_stop = trainer.should_stop or was_stopping
 
 
 def _has_stopped(early: Any) -> bool:

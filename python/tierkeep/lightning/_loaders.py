@@ -30,6 +30,13 @@ class Loaders:
         self._saved: dict[str, Any] = {}
         self._states: list[dict[str, Any]] = []
         self._is_own = True
+        #: Our entries in `warnings.filters`.
+        self._filters: list[Any] = []
+
+    def close(self) -> None:
+        """Called at the end of `fit`."""
+        filters: Any = warnings.filters
+        filters[:] = [one for one in filters if one not in self._filters]
 
     def state_dict(self) -> dict[str, Any]:
         """What Lightning's own checkpoint lacks."""
@@ -97,7 +104,9 @@ class Loaders:
         for loader, iterator, length in zip(self._all(), iterators, lengths, strict=False):
             if length and length == _skippable_length(loader):
                 _skip(iterator, done % length)
+                before = list(warnings.filters)
                 warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended")
+                self._filters += [one for one in warnings.filters if one not in before]
         if getattr(loop._data_fetcher, "batches", None):
             logger.warning(
                 "the loader has no length, so Lightning had read one batch ahead when this "
