@@ -102,14 +102,15 @@ class Keeper:
         **options: Any,
     ) -> None:
         _accelerate_common.check(accelerator)
+        _versions.require_names("accelerate", accelerator, "step")
         if accelerator._dataloaders:
             _versions.require("accelerate", "0.34", "a Keeper with data loaders")
-        fix_loader_positions()
         self.accelerator = accelerator
         if limit := accelerator.project_configuration.total_limit:
             options = keeping(destination, limit, options)
         self._trained: dict[int, State] | None = {} if trainable_only else None
         self.ckpt = Checkpointer(destination, every=every, **options)
+        fix_loader_positions(driver(self.ckpt).changes)
         self._hooks = Hooks(accelerator)
         self._held: RankState | None = None
         self._parts: list[int] = []
@@ -248,6 +249,8 @@ class _Loader:
     """
 
     def __init__(self, loader: Any) -> None:
+        if loader.use_stateful_dataloader:
+            _versions.require_names("accelerate", loader, "dl_state_dict")
         self._loader = loader
         self._order = Order(loader)
 

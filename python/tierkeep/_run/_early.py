@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import os
 import shutil
-import sys
 import weakref
 from pathlib import Path
 from typing import Any
@@ -19,7 +18,7 @@ from tierkeep._run._session import Session
 from tierkeep._settings._address import is_url
 from tierkeep._state import _tree, _types
 from tierkeep._tierkeep import memory_left, size_in_words
-from tierkeep._torch._hooks import uncompiled
+from tierkeep._torch._hooks import add_hook, uncompiled
 from tierkeep._torch._optimizers import unnamed
 from tierkeep.errors import InvalidError, TierkeepError
 
@@ -129,7 +128,7 @@ def _after_first_step(optimizer: Any, session: Session, state: Any) -> None:
         if left and there is not None and there.is_ours and not there.closed:
             _prepare(there, left.pop())
 
-    optimizer.register_step_post_hook(uncompiled(look))
+    add_hook(session.changes, optimizer.register_step_post_hook, uncompiled(look))
 
 
 def _size(file: Path) -> int:
@@ -145,7 +144,8 @@ def _leaves(state: Any) -> list[Any]:
 
 def _is_shape_alone(leaf: Any) -> bool:
     """Whether `leaf` has no bytes yet: a shape of JAX, or a torch module with lazy parameters."""
-    jax, torch = sys.modules.get("jax"), sys.modules.get("torch")
+    jax = _jax.if_imported()
+    torch = _types.torch_if_imported()
     if jax is not None and isinstance(leaf, jax.ShapeDtypeStruct):
         return True
     if torch is None or not isinstance(leaf, torch.nn.Module):
