@@ -56,8 +56,8 @@ from tierkeep._rng import Rng
 from tierkeep._settings._address import keeping
 from tierkeep._settings._checks import flag
 from tierkeep._tierkeep import Save
-from tierkeep._versions.accelerate import fix_loader_positions
 from tierkeep._torch import _loader_start
+from tierkeep._versions.accelerate import fix_loader_positions
 from tierkeep.errors import InvalidError
 
 if TYPE_CHECKING:

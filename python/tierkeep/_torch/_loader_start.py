@@ -28,6 +28,7 @@ from tierkeep._notes import add_note
 from tierkeep._rng import Rng, imported_states
 from tierkeep._state import _encoded, _tree
 from tierkeep._torch._data_position import UNSTARTED, sampler_of
+from tierkeep._versions import module_if_has, require_names
 from tierkeep.errors import InvalidError
 
 State = dict[str, Any]
@@ -45,6 +46,7 @@ def defer(state: Any) -> None:
     leaves = _leaves(state)
     for loader in _loaders(leaves, set()):
         if loader._iterator is None:
+            require_names("torchdata", loader, "next_iter_state", "_initial_iter_for_state_dict")
             loader._iterator = _Deferred(loader, _take_position(loader))
             loader._initial_iter_for_state_dict = True
         if isinstance(loader._iterator, _Deferred):
@@ -167,7 +169,8 @@ def _finish_epoch(loader: Any, position: State) -> None:
     if loader.num_workers:
         iterator._shutdown_workers()
     sampler = sampler_of(loader)
-    if isinstance(sampler, sys.modules[f"{_PACKAGE}.sampler"].StatefulDistributedSampler):
+    samplers = module_if_has(f"{_PACKAGE}.sampler", "StatefulDistributedSampler")
+    if samplers is not None and isinstance(sampler, samplers.StatefulDistributedSampler):
         sampler.next_yielded = None  # Or it would skip all rows of the next epoch.
 
 
@@ -265,14 +268,17 @@ def _is_generator(value: Any) -> bool:
 
 
 def _leaves(state: Any) -> list[Any]:
-    if _PACKAGE not in sys.modules:
+    if module_if_has(_PACKAGE, "StatefulDataLoader") is None:
         return []
     return [leaf for _, leaf in _tree.leaves(state, tensors=False)]
 
 
 def _is_loader(value: Any) -> bool:
-    """`isinstance` would also accept Accelerate's wrappers."""
-    return issubclass(type(value), sys.modules[_PACKAGE].StatefulDataLoader)
+    """`isinstance` would also accept Accelerate's wrappers. A subclass that never calls the
+    constructor of torchdata has iterators of its own.
+    """
+    is_subclass = issubclass(type(value), sys.modules[_PACKAGE].StatefulDataLoader)
+    return is_subclass and "_iterator" in vars(value)
 
 
 def _loaders(values: Iterable[Any], seen: set[int]) -> Iterator[Any]:
