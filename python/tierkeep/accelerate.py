@@ -18,7 +18,8 @@ they meet, in the store of the process group.)
 Functions that a script has given to `register_save_state_pre_hook` write files, often an average of
 the weights. `Keeper` calls them at each save with a temporary directory, and stores their files in
 the checkpoint. `restore` gives these files to the functions of `register_load_state_pre_hook`. The
-training waits while the files are written. An object with `state_dict` in
+training waits while the files are written. With FSDP and DeepSpeed a hook may use their files, so
+they save to that directory first, in `project_dir` if it is set. An object with `state_dict` in
 `register_for_checkpointing` needs no files.
 
 `Keeper` does not use `register_save_state_pre_hook` itself, because that hook can only keep
@@ -55,6 +56,7 @@ from tierkeep._rng import Rng
 from tierkeep._settings._address import keeping
 from tierkeep._settings._checks import flag
 from tierkeep._tierkeep import Save
+from tierkeep._torch import _loader_start
 from tierkeep._versions.accelerate import fix_loader_positions
 from tierkeep.errors import InvalidError
 
@@ -100,14 +102,15 @@ class Keeper:
         **options: Any,
     ) -> None:
         _accelerate_common.check(accelerator)
+        _versions.require_names("accelerate", accelerator, "step")
         if accelerator._dataloaders:
             _versions.require("accelerate", "0.34", "a Keeper with data loaders")
-        fix_loader_positions()
         self.accelerator = accelerator
         if limit := accelerator.project_configuration.total_limit:
             options = keeping(destination, limit, options)
         self._trained: dict[int, State] | None = {} if trainable_only else None
         self.ckpt = Checkpointer(destination, every=every, **options)
+        fix_loader_positions(driver(self.ckpt).changes)
         self._hooks = Hooks(accelerator)
         self._held: RankState | None = None
         self._parts: list[int] = []
@@ -171,7 +174,9 @@ class Keeper:
     ) -> Save:
         """Saves now. See `Checkpointer.save`."""
         held = self._all()
-        self._hooks.call()
+        if self._hooks.savers and driver(self.ckpt).has_begun:
+            driver(self.ckpt).begin_stall()
+        self._hooks.call(step)
         return self.ckpt.save(step, held.saved, metrics=metrics, tags=tags)
 
     def stop_requested(self) -> bool:
@@ -244,6 +249,8 @@ class _Loader:
     """
 
     def __init__(self, loader: Any) -> None:
+        if loader.use_stateful_dataloader:
+            _versions.require_names("accelerate", loader, "dl_state_dict")
         self._loader = loader
         self._order = Order(loader)
 
@@ -263,9 +270,7 @@ class _Loader:
         loader.set_epoch(state["epoch"])
         if state["place"] is not None and loader.use_stateful_dataloader:
             loader.load_state_dict(state["place"])
-            # `state_dict` makes the loader create its iterator now, which draws a random number. In
-            # the script's `for` loop, this would change the restored random numbers.
-            loader.base_dataloader.state_dict()
+            _loader_start.defer(loader.base_dataloader)
             loader.dl_state_dict = state["place"]
 
 

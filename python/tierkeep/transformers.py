@@ -24,8 +24,8 @@ where the Trainer draws the order of the rows. So the run resumes bit for bit, w
 if rows are made with random numbers of the process itself, one or two of them were fetched before
 the save, as in the Trainer's own resume.
 
-No collective is called. At the start, all ranks learn through the store of the process group which
-of the Trainer's own checkpoints the first rank sees. `newest`
+No collective is called, except for the files of a subclass. At the start, all ranks learn through
+the store of the process group which of the Trainer's own checkpoints the first rank sees. `newest`
 begins the attempt, because nodes with directories of their own know only then which checkpoints of
 the run are complete. All ranks follow this one decision.
 """
@@ -55,6 +55,7 @@ from tierkeep._hosts import (
     _accelerate_common,
     _best_model,
     _carried_files,
+    _extra_checkpoint,
     _overrides,
     _trainer_best,
     _trainer_files,
@@ -63,8 +64,8 @@ from tierkeep._hosts import (
 )
 from tierkeep._hosts._accelerate_common import Order, RankState, State
 from tierkeep._hosts._carried_files import FILES
-from tierkeep._hosts._patches import replaced
-from tierkeep._hosts._stop_rules import StopRules, log_finished
+from tierkeep._hosts._patches import end_with, replaced, wrapped
+from tierkeep._hosts._stop_rules import PAUSED, StopRules, log_no_step_left
 from tierkeep._hosts._trainer_log import Log, plain, rows_of
 from tierkeep._hosts._trainer_own import OwnCheckpoints
 from tierkeep._notes import add_note
@@ -77,14 +78,25 @@ from tierkeep._settings._checks import flag
 from tierkeep._state import _markers
 from tierkeep._tierkeep import Found
 from tierkeep._versions.accelerate import keep_epoch_when_skipping
-from tierkeep._versions.transformers import expecting_lost, plan_resume
+from tierkeep._versions.transformers import (
+    RunningLoss,
+    check_trainer,
+    expecting_lost,
+    planning_resume,
+)
 from tierkeep.errors import InvalidError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
 
 #: Our entry in `stateful_callbacks["TrainerControl"]`, which the Trainer ignores:
-#: `StopRules.record` if the job has finished early, else None.
+#: `StopRules.record` if the job has stopped before its limit, else None.
 _FINISHED = "tierkeep_finished"
+
+#: Another such entry: `state.max_steps` if the last epoch has ended before that step.
+_RAN_OUT = "tierkeep_ran_out"
+
+#: Another one: `SubclassFiles.have_model`.
+_MODEL_FILES = "tierkeep_model_files"
 
 
 class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
@@ -94,13 +106,16 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     `TrainerState` with the state of stateful callbacks, the seed for the order of the rows, and the
     sums that are not logged yet. If all ranks have the same model (DistributedDataParallel), the
     first rank saves it, as in the Trainer. If it is sharded (FSDP2, DeepSpeed), every rank saves
-    its part. Files that a subclass of the Trainer adds to its checkpoints are saved too.
+    its part. Files that a subclass of the Trainer adds to its checkpoints are saved too. To get
+    them, the Trainer writes a checkpoint at each save, and training waits for that.
 
     After SIGTERM all ranks save the same step and stop, and `train` returns. See
     `Checkpointer.stop_requested`. The process then writes no final model and exits with 143, unless
     the script reads `stopped`. If it trains again with this keeper, only another signal stops it.
 
-    A finished job that is started again does not train, also if a callback has stopped it early.
+    A finished job that is started again does not train. A job is finished at its limit, after
+    `EarlyStoppingCallback` has stopped it, or if the callback that stops it sets
+    `self.tierkeep_finished = True`. After any other stop it continues.
 
     With `keep_best`, each evaluated step is saved with its metric. `load_best_model_at_end` sets
     `keep_best=1` by default, and loads the best model from the run if `output_dir` has lost it.
@@ -119,6 +134,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
 
     #: Whether `newest` considers the Trainer's own checkpoints.
     _uses_output_dir = True
+    #: Whether the `train` of a subclass sees the result of `newest`.
+    _train_gets_path = True
 
     def __init__(
         self,
@@ -133,7 +150,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._open: dict[str, Any] = {"destination": destination, "every": every, **options}
         self._trainable_only = trainable_only
         self._log = Log()
-        self._rules = StopRules()
+        self._rules = StopRules(EarlyStoppingCallback)
+        self._has_evaluated = False
         self._evaluations = _trainer_best.Evaluations()
         #: The Trainer's best checkpoint, if it was gone when this training began.
         self._lost: str | None = None
@@ -195,6 +213,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         """
         _unfinished.will_train(os.fspath(self._open["destination"]))
         _accelerate_common.check(trainer.accelerator)
+        check_trainer(trainer)
         if trainer.args.auto_find_batch_size:
             raise InvalidError(
                 "auto_find_batch_size restarts training several times, which tierkeep does not "
@@ -203,23 +222,31 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         if self.ckpt is not None:
             self.ckpt.close()
         self._cleanup.close()
+        self._cleanup = contextlib.ExitStack()
         self._trainer, self._held = trainer, None
         self._how.update(exclude=exclude, strict=strict, rename=rename, cast=cast, grow=grow)
-        self._subclass = _trainer_files.SubclassFiles(trainer)
+        self._subclass = _trainer_files.SubclassFiles(trainer, self._train_gets_path)
+        if self._subclass.are_needed:
+            around = self._subclass.around_own_save
+            self._cleanup.enter_context(wrapped(trainer, "_save_checkpoint", around))
         if self._stopped:
             _stop.forget()
         self._resumes = self._unsaved = self._stopped = False
         if self not in trainer.callback_handler.callbacks:
             trainer.add_callback(self)
         limits = trainer.args.max_steps, trainer.args.num_train_epochs
-        self._rules = StopRules(trainer.callback_handler.callbacks, *limits)
-        plan_resume(trainer, self._is_finished, _trainer_loop.stream_position)
+        self._rules = StopRules(EarlyStoppingCallback, limits, trainer.callback_handler.callbacks)
+        self._has_evaluated = False
+        self._cleanup.enter_context(
+            planning_resume(trainer, self._is_finished, _trainer_loop.stream_position)
+        )
         args, self._scheduled, self._lost = trainer.args, None, None
         self.ckpt = ckpt = _best_model.open_run(
             self._open,
             _trainer_best.metric_of(args),
             "max" if args.greater_is_better else "min",
         )
+        end_with(driver(ckpt).changes, self._cleanup)
         follows_trainer = not _best_model.is_chosen_by_user(self._open)
         self._evaluations = _trainer_best.Evaluations(ckpt.settings["metric"], follows_trainer)
         # This node's directory may lack checkpoints, so use the common decision of all ranks.
@@ -238,20 +265,36 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         elif ckpt.rank == 0 and self._uses_output_dir and step is None:
             theirs = own.newest(_step_of(found), fields["log_history"])
         if theirs := _of_first_rank(ckpt, theirs):
+            self._subclass.was_written(int(theirs.rpartition("-")[2]))
             return self._resume_from(theirs)
         if found is None:
             return None
         for callback, saved in _early_stopping(trainer, fields["stateful_callbacks"]):
             saved["args"] = callback.state()["args"]  # The script may have raised the patience.
             vars(callback).update(saved.get("attributes", {}))  # By default the Trainer does not.
+        is_changed = bool(exclude or rename or grow) or strict is not True
+        return self._resume_from(self._write_folder(found, fields, is_changed))
+
+    def _write_folder(self, found: Found, fields: State, is_changed: bool) -> str:
+        """Creates the folder from which the Trainer resumes `found`. `is_changed`: the restore
+        does not take all tensors as they are.
+        """
+        assert self.ckpt is not None and self._subclass is not None
         scratch = self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="tierkeep-"))
-        path = _trainer_files.new_folder(scratch, found.step)
-        for shard in dict.fromkeys((_accelerate_common.first_shard(ckpt, found), found)):
-            _carried_files.write(path, _carried_files.saved(shard, "trainer"))
+        path = str(_extra_checkpoint.folder_of(scratch, found.step))
+        os.mkdir(path)
+        files: _carried_files.Files = []
+        for shard in dict.fromkeys((_accelerate_common.first_shard(self.ckpt, found), found)):
+            files += _carried_files.saved(shard, "trainer")
+        has_model = fields["stateful_callbacks"].get("TrainerControl", {}).get(_MODEL_FILES, False)
+        if is_changed:
+            files = _trainer_files.without_tensors(files)
+            has_model = False
+        _carried_files.write(path, files)
+        self._cleanup.enter_context(self._subclass.resuming(path, bool(files), has_model))
         with open(os.path.join(path, TRAINER_STATE_NAME), "w", encoding="utf-8") as file:
             json.dump(fields, file, default=plain)
-        self._cleanup.enter_context(_trainer_files.without_weights(trainer, path))
-        return self._resume_from(path)
+        return path
 
     def _resume_from(self, path: str) -> str:
         assert self.ckpt is not None and self._trainer is not None
@@ -264,21 +307,31 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
 
     def _is_finished(self, path: str, max_steps: int) -> bool:
         """Whether a job that resumes from the checkpoint at `path` has nothing left to train."""
+        assert self.ckpt is not None
+        # A callback may have set its attribute only on the first rank.
+        return bool(_of_first_rank(self.ckpt, self._has_finished_here(path, max_steps)))
+
+    def _has_finished_here(self, path: str, max_steps: int) -> bool:
         assert self._trainer is not None
         state = TrainerState.load_from_json(os.path.join(path, TRAINER_STATE_NAME))
-        if state.global_step >= max_steps:
-            return True
         control = state.stateful_callbacks.get("TrainerControl", {})
+        logs = self._trainer.is_world_process_zero()
+        if state.global_step >= max_steps or control.get(_RAN_OUT) == max_steps:
+            if logs:
+                log_no_step_left(self._open["destination"], state.global_step)
+            return True
+        exhausted = [
+            callback
+            for callback, saved in _early_stopping(self._trainer, state.stateful_callbacks)
+            if _has_no_patience(callback, saved)
+        ]
         if _FINISHED in control:
-            is_finished = bool(control[_FINISHED] == self._rules.record)
-        else:  # The Trainer or an earlier release has written it.
-            is_finished = any(
-                _has_no_patience(callback, saved)
-                for callback, saved in _early_stopping(self._trainer, state.stateful_callbacks)
-            )
-        if is_finished and self._trainer.is_world_process_zero():
-            log_finished(state.global_step)
-        return is_finished
+            self._rules.resume(control[_FINISHED], exhausted)
+        elif exhausted:  # The Trainer or an earlier release has written the checkpoint.
+            self._rules.finisher = exhausted[0]
+        if logs:
+            self._rules.log_resume(control.get(_FINISHED), state.global_step)
+        return self._rules.finisher is not None
 
     # -- events of the Trainer ---------------------------------------------------------------
 
@@ -320,8 +373,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         if state.global_step and args.eval_on_start:  # It would count for early stopping.
             self._cleanup.enter_context(replaced(args, eval_on_start=False))
         self._log.stored(state.log_history)  # So the first save encodes only new rows, too.
+        self._loss = RunningLoss(trainer, self._cleanup)
         rest: State = {
-            "trainer": _trainer_loop.exported(trainer, state, None),
+            "trainer": _trainer_loop.exported(trainer, state, None, self._loss),
             "scheduler": lr_scheduler,
             "order": Order(train_dataloader),
             "rng": self._rng,
@@ -350,7 +404,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._end_hooks = _of_first_rank(ckpt, ", ".join(loaders + hooks))
         load = functools.partial(self._load_best_model, trainer._load_best_model, bool(loaders))
         self._cleanup.enter_context(replaced(trainer, _load_best_model=load))
-        keep_epoch_when_skipping(transformers.trainer)
+        keep_epoch_when_skipping(driver(ckpt).changes, transformers.trainer)
         if state.global_step > _step_of(found):
             # The run goes on from the Trainer's checkpoint.
             driver(ckpt).prepare(self._held.saved)
@@ -366,7 +420,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             self._held.fill(found, skipped=[f"trainer/{FILES}"] if has_files else [], **self._how)
         self._resumes = found is not None
         if found is not None:
-            _trainer_loop.put_sums_back(trainer, rest["trainer"]["sums"])
+            _trainer_loop.put_sums_back(trainer, rest["trainer"]["sums"], self._loss)
 
     def on_epoch_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
@@ -391,9 +445,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             self._resumes = False
         elif step > self._begun_at and step in (self._scheduled, self._evaluations.due):
             self._rng.note()
-            if step != self._evaluations.due:
-                driver(self.ckpt).allow_skip()
-            self._save(state)
+            self._save(state, may_skip=step != self._evaluations.due)
 
     def on_pre_optimizer_step(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
@@ -419,6 +471,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
     ) -> None:
         """Notes the metrics for the save of this step."""
+        self._has_evaluated = True
         self._evaluations.was_evaluated(state.global_step, more.get("metrics") or {})
 
     def on_save(
@@ -426,6 +479,10 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     ) -> None:
         """Notes a step that may have become the Trainer's best checkpoint."""
         self._evaluations.was_written(state.global_step)
+        if self._subclass is not None:
+            self._subclass.was_written(state.global_step)
+            if self._subclass.have_failed:
+                self._scheduled = state.global_step
         if state.is_world_process_zero:
             OwnCheckpoints(args.output_dir, self._open["destination"]).was_written(
                 state.global_step
@@ -453,8 +510,12 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         Trainer still logs or evaluates, this belongs to the step and may find the best model: then
         `on_log` saves.
         """
-        control, state = callbacks(*args, **more), args[1]
-        self._epoch_ended_at = None if control.should_training_stop else state.global_step
+        state = args[1]
+        stops_within_epoch = args[2].should_training_stop
+        assert self._trainer is not None
+        control = callbacks(*args, **more)
+        self._trainer.control = control  # A callback may return a new one.
+        self._epoch_ended_at = None if stops_within_epoch else state.global_step
         has_more = control.should_log or control.should_evaluate or control.should_save
         if control.should_training_stop and not has_more:
             self._save_last(state)
@@ -484,6 +545,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._found, self._unsaved = None, False
         self._cleanup.close()
         ckpt.close()
+        self._remove_extra_checkpoint(args, state)
         if self._resumes:  # No step was left.
             self._epoch_rng.put_back()
             self._rng.put_back()
@@ -498,6 +560,15 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             owners = [self._trainer, *self._trainer.model.modules()]
             _unfinished.guard(os.fspath(self._open["destination"]), owners)
 
+    def _remove_extra_checkpoint(self, args: TrainingArguments, state: TrainerState) -> None:
+        """A subclass may have made it the newest one of the script, as with a link. So it stays if
+        the next start will replace it with one of the Trainer's own.
+        """
+        assert self._subclass is not None
+        continues = state.global_step < state.max_steps and self._stop_record() in (None, PAUSED)
+        if self._subclass.are_needed and (args.save_strategy == "no" or not continues):
+            _extra_checkpoint.remove(self._trainer)
+
     def _load_best_model(self, load: Callable[[], None], is_own: bool) -> None:
         assert self._trainer is not None and self._held is not None
         state, lost = self._trainer.state, self._lost
@@ -509,14 +580,18 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
 
     def _is_cut_short(self, state: TrainerState) -> bool:
         """Whether the training would have continued without the signal."""
-        return self._stopped and not self._stops_early() and state.global_step < state.max_steps
+        has_steps_left = state.global_step < state.max_steps
+        return self._stopped and has_steps_left and self._stop_record() is None
 
-    def _stops_early(self) -> bool:
+    def _stop_record(self) -> str | None:
+        """`StopRules.record` of a training that ends now."""
         assert self._trainer is not None
-        return any(
-            isinstance(one, EarlyStoppingCallback) and _has_no_patience(one, one.state())
-            for one in self._trainer.callback_handler.callbacks
-        )
+        callbacks = self._trainer.callback_handler.callbacks
+        for one in callbacks:
+            has_decided = self._has_evaluated and isinstance(one, EarlyStoppingCallback)
+            if has_decided and one.early_stopping_patience_counter >= one.early_stopping_patience:
+                self._rules.finisher = one
+        return self._rules.record(callbacks, self._stopped)
 
     def _save_last(self, state: TrainerState) -> None:
         """Saves the newest step between two epochs, because the next epoch may never begin."""
@@ -530,21 +605,34 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             # beginning of the epoch.
             self._epoch_rng.note()
             self._rng.forget()
-        is_final = self._stops_early() or not (self._stopped or self._rules.may_pause)
-        self._save(state, has_finished_early=is_final and state.global_step < state.max_steps)
+        self._save(state, is_last=True)
         self.ckpt.fence()
 
-    def _save(self, state: TrainerState, has_finished_early: bool = False) -> None:
+    def _save(self, state: TrainerState, is_last: bool = False, may_skip: bool = False) -> None:
         assert self.ckpt is not None and self._held is not None and self._trainer is not None
-        exported = _trainer_loop.exported(self._trainer, state, self._log.stored(state.log_history))
+        log = self._log.stored(state.log_history)
+        exported = _trainer_loop.exported(self._trainer, state, log, self._loss)
         control = exported["state"]["stateful_callbacks"].get("TrainerControl", {})
-        control[_FINISHED] = self._rules.record if has_finished_early else None
+        control[_FINISHED] = None
+        if is_last and state.global_step < state.max_steps:
+            if self._trainer.control.should_training_stop or self._rules.finisher is not None:
+                control[_FINISHED] = self._stop_record()
+            else:
+                control[_RAN_OUT] = state.max_steps
         control[_trainer_loop.EPOCH_ENDED] = self._epoch_ended_at == state.global_step
         control["tierkeep_end_hooks"] = self._end_hooks  # `export` names them.
-        if self._subclass and (files := self._subclass.collect()):
-            exported[FILES] = files
+        if self._subclass is not None and self._subclass.are_needed:
+            driver(self.ckpt).begin_stall()
+            files = self._subclass.collect()
+            if files is None:
+                return
+            if files:
+                exported[FILES] = files
+            control[_MODEL_FILES] = self._subclass.have_model
         self._held.saved["trainer"] = exported
         metrics = self._evaluations.metrics(state, self._trainer.args.eval_strategy != "no")
+        if may_skip:
+            driver(self.ckpt).allow_skip()
         _trainer_best.save(self._trainer, self._best, self._held.saved, metrics)
 
 

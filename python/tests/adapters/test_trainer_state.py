@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 from typing import Any
 
 import peft
 import pytest
 import torch
+from processes import ended, start
+from test_transformers import RANKS, parse_report
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 import tierkeep
-from tierkeep._torch import _trained
+from tierkeep._torch import _base_hash, _trained
 from tierkeep.transformers import CheckpointCallback
 
 pytestmark = pytest.mark.usefixtures("run")
@@ -76,6 +79,19 @@ class WithModel(Penalised):
 class NeedsWeights(WithCheckpoint):
     def write(self, folder: str) -> None:
         Path(folder, "model.safetensors").read_bytes()
+        super().write(folder)
+
+
+class OwnFormat(Penalised):
+    """Calls neither method that it overrides."""
+
+    def _save(self, folder: str, state_dict: Any = None) -> None:
+        Path(folder).mkdir(exist_ok=True)
+        torch.save([self.model.state_dict(), self.penalty], Path(folder, "pytorch_model.bin"))
+
+    def _load_from_checkpoint(self, folder: str) -> None:
+        weights, self.penalty = torch.load(Path(folder, "pytorch_model.bin"))
+        self.model.load_state_dict(weights)
 
 
 def net(seed: int = 0) -> Any:
@@ -87,6 +103,8 @@ def train(
     folder: Path, model: Any, stop: int, cls: Any = Penalised, keeps: bool = True, **how: Any
 ) -> Any:
     class Stop(TrainerCallback):
+        tierkeep_finished = False
+
         def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
             control.should_training_stop |= state.global_step == stop
 
@@ -105,7 +123,7 @@ def train(
     return trainer
 
 
-@pytest.mark.parametrize("cls", [WithCheckpoint, WithOptimizer, WithModel])
+@pytest.mark.parametrize("cls", [WithCheckpoint, WithOptimizer, WithModel, NeedsWeights, OwnFormat])
 def test_files_of_a_subclass_and_parameters_of_a_loss_come_back(tmp_path, caplog, cls):
     expected = train(tmp_path, net(), 7, cls, keeps=False).model.state_dict()
     train(tmp_path, net(), 4, cls)
@@ -117,9 +135,96 @@ def test_files_of_a_subclass_and_parameters_of_a_loss_come_back(tmp_path, caplog
     assert not list((tmp_path / "out").iterdir())
 
 
-def test_subclass_that_needs_the_trainers_files_gets_one_warning(tmp_path, caplog):
-    assert train(tmp_path, net(), 4, NeedsWeights).state.global_step == 4
-    assert caplog.text.count("files that NeedsWeights adds") == 1
+def test_loader_of_a_subclass_does_not_load_excluded_weights(tmp_path):
+    penalty = train(tmp_path, net(), 9, WithModel).penalty
+    trainer = train(tmp_path, net(1), 9, WithModel, exclude=["model/2.*"])
+    assert trainer.penalty == penalty
+    assert trainer.model[2].weight.equal(net(1)[2].weight)
+
+
+def with_backup(root: Path, crash: int = 0, keeps: bool = True, fails: bool = False) -> Any:
+    """Returns the files of a job, with the content of those that are reproducible."""
+
+    class WithBackup(WithCheckpoint):
+        def _save_checkpoint(self, model: Any, trial: Any) -> None:
+            step = self.state.global_step
+            if fails and step % 3:
+                raise KeyError("eval_loss")
+            super()._save_checkpoint(model, trial)
+            shutil.rmtree(root / "backup", ignore_errors=True)
+            shutil.copytree(root / f"out/checkpoint-{step}", root / "backup")
+
+        def training_step(self, *args: Any) -> Any:
+            if crash and self.state.global_step == crash:
+                raise InterruptedError
+            return super().training_step(*args)
+
+    args = TrainingArguments(
+        str(root / "out"), max_steps=9, save_steps=3, save_total_limit=2, report_to="none",
+        use_cpu=True, disable_tqdm=True,
+    )  # fmt: skip
+    trainer = WithBackup(net(), args, train_dataset=[{"input": row} for row in torch.eye(4)] * 6)
+    keeper = CheckpointCallback(f"{root}-run", every=2)
+    try:
+        trainer.train(keeper.newest(trainer) if keeps else None)
+    except InterruptedError:
+        keeper.ckpt.close()
+    files = {}
+    for path in root.rglob("*"):
+        is_reproducible = path.name in ("model.safetensors", "penalty")
+        if path.name != ".tierkeep-run":
+            files[str(path.relative_to(root))] = is_reproducible and path.read_bytes()
+    return files
+
+
+def test_subclass_writes_the_same_files_as_without_tierkeep(tmp_path):
+    expected = with_backup(tmp_path / "plain", keeps=False)
+    foreign = tmp_path / "ours/out/checkpoint-2/penalty"
+    foreign.parent.mkdir(parents=True)
+    foreign.write_text("of another job")
+    assert "backup/optimizer.pt" in with_backup(tmp_path / "ours", crash=4)
+    assert foreign.read_text() == "of another job"
+    assert [name for name, _ in tierkeep.load(tmp_path / "ours-run")["trainer"]["files"]] == [
+        "penalty"
+    ]
+    assert with_backup(tmp_path / "ours") == expected
+
+
+def test_saver_that_works_only_at_its_own_steps_gets_those_saved(tmp_path, caplog):
+    with_backup(tmp_path / "job", crash=5, fails=True)
+    assert caplog.text.count("is NOT saved") == 1
+    assert tierkeep.load(tmp_path / "job-run")["trainer"]["state"]["global_step"] == 3
+
+
+#: Precedes the jobs of `test_transformers.RANKS`.
+SHRINKING = """
+    class Trainer(Trainer):
+        scale = 1.0
+
+        def compute_loss(self, *args, **more):
+            self.scale *= 0.9 - self.args.process_index / 10
+            return super().compute_loss(*args, **more) * self.scale
+
+        def _save_rng_state(self, folder):
+            super()._save_rng_state(folder)
+            torch.save(self.scale, f"{folder}/scale-{self.args.process_index}")
+
+        def _load_from_checkpoint(self, folder, *rest):
+            super()._load_from_checkpoint(folder, *rest)
+            self.scale = torch.load(f"{folder}/scale-{self.args.process_index}")
+
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["DDP", "FSDP2"])
+def test_files_of_each_rank_come_back(run, kind):
+    script = RANKS.replace("    class Kill(", SHRINKING + "    class Kill(")
+    first, second = ([ended(one) for one in start(2, script, run, at, kind)] for at in (7, 0))
+    assert [code for code, _, _ in first + second] == [-9, -9, 0, 0], (first[0][2], second[0][2])
+    for (_, undisturbed, _), (_, resumed, _) in zip(first, second, strict=True):
+        assert parse_report(resumed)["net"] == parse_report(undisturbed)["net"]
+    assert not list(Path(f"{run}-out").iterdir())
 
 
 def test_newest_takes_the_arguments_that_errors_name(tmp_path):
@@ -189,7 +294,9 @@ def test_unused_original_of_a_trained_head_is_not_part_of_the_base(tmp_path):
 def test_hash_of_earlier_releases_with_that_original_is_accepted(run):
     state = _trained.split("model", model := with_new_head(0, 1))
     frozen = {name: param for name, param in model.named_parameters() if not param.requires_grad}
-    state["model_base"].sha256 = _trained._sha256(frozen, {}, False)
+    state["model_base"].identity = state["model_base"].first = _base_hash.identify(
+        frozen, _base_hash.Method.BYTES, {}
+    )
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.save(1, state)
     with tierkeep.Checkpointer(run) as ckpt:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from tierkeep import _jax
 from tierkeep._run import _stop
+from tierkeep._run._after_stop import AfterStop
 from tierkeep._run._best import BestSteps
 from tierkeep._run._keeping import RetentionCheck
 from tierkeep._run._optimizer_guard import Guarded
@@ -109,12 +110,16 @@ class Saver:
         self.guarded = Guarded(session)
         self._keeping = RetentionCheck(session.settings, policy.every)
         self.best = BestSteps(session.settings, saves)
-        self._last_step = _stop.LastStep(policy.stop_signals)
-        _stop.protect_workers(policy.stop_signals)
+        self._has_stall_begun = False
+        self._listener = _stop.Listener(session, policy.stop_signals)
+        self._last_step = _stop.LastStep(self._listener)
+        _stop.protect_workers(session.changes, policy.stop_signals)
         self._saved_at = self._opened_at = time.monotonic()
         # How often `step` was called.
         self._steps = 0
-        self._rounds = _stop.Rounds()
+        # Whether `stop_requested` has let the loop continue after the newest step.
+        self._has_continued = False
+        self._after_stop: AfterStop | None = None
         # The step of the last call of `save`, even if that failed.
         self._attempted_step: int | None = None
         # Whether `step` was called with a smaller number than before. The warning comes only once.
@@ -127,7 +132,6 @@ class Saver:
         """Whether `step` has to be saved. Called once for each step."""
         before, number = self._restorer.newest_step, self.note_step(step)
         self._steps += 1
-        self._rounds.stride = max(self._rounds.stride, number - before)
         if self._steps == 1:
             self._keeping.check_multiples()
         if number < before and not self._went_back:
@@ -175,6 +179,11 @@ class Saver:
         """The next save is only due by the schedule, so an outage may skip it."""
         self._is_asked = True
 
+    def begin_stall(self) -> None:
+        """The time from now on counts towards the stall of the next save."""
+        self._session.handle.will_save()
+        self._has_stall_begun = True
+
     def skip(self, state: Any) -> None:
         """Called in place of `save` for a step that is not due."""
         self._restorer.rank_check.after_step(self._restorer.newest_step, state, is_saved=False)
@@ -183,7 +192,7 @@ class Saver:
         self, step: int, state: Any, metrics: Mapping[str, float | None] | None, tags: Iterable[str]
     ) -> Save:
         """See `Checkpointer.save`."""
-        if (last := self._save_at_stop(step)) is not None:
+        if (last := self._save_at_stop(step, state)) is not None:
             return last
         number = self.note_step(step)
         self._saved_at = time.monotonic()
@@ -194,7 +203,9 @@ class Saver:
         handle, stager = self._session.handle, self._session.stager
         if handle.shard_rank == self._session.rank:
             stager.wait_for_training(state, may_overlap=self._policy.capture == "overlap")
-        handle.will_save()
+        if not self._has_stall_begun:
+            handle.will_save()
+        self._has_stall_begun = False
         metadata = (numbers(metrics), words("tags", tags))
         self.best.was_saved(number, metadata[0])
         may_skip = self._policy.busy == "skip" if self._policy.busy else self._is_asked
@@ -213,38 +224,30 @@ class Saver:
             self._publisher.look_at(state)
         return save
 
-    def _save_at_stop(self, step: int) -> Save | None:
-        """Warns if a stopped loop cannot have reached `step`. Returns the save of its real last
-        step, if there is one. Otherwise the state is saved, because it would be lost.
-        """
-        newest, last = self._restorer.newest_step, self.saves.newest
-        reached = self._rounds.reached(self.saves.resumed_step, newest)
-        if reached is None or operator.index(step) <= reached:
+    def _save_at_stop(self, step: int, state: Any) -> Save | None:
+        """The save at which the loop has stopped, if this one only gives it a later number."""
+        stop = self._after_stop
+        if stop is None or not self._session.is_usable:
             return None
-        # A step is stored once, so the next number is the place for a changed state, such as EMA.
-        if self._rounds.stride and last is not None and last.step == newest and step > newest + 1:
-            logger.warning(
-                "training has stopped at step %d, so its state is not saved as step %d: the next "
-                "start would skip the steps in between. Put the final save into the loop's `else`",
-                *(newest, step),
-            )
-            return last
-        logger.warning(
-            "training seems to have stopped at step %d, but the script saves its state as step %d. "
-            "If so, the next start skips the steps in between: put the final save into the loop's "
-            "`else`, and go back with restore(state, step=..., rollback=True) or fresh=True",
-            *(reached, step),
-        )
-        return None
+        number = operator.index(step)
+        # Scripts count from 0 or from 1, and the next number is the place for a final state.
+        if number <= stop.last.step + 1:
+            return None
+        return stop.last if stop.repeats(number, self._restorer.script.beside(state)) else None
 
     def stop_requested(self) -> bool:
         """See `Checkpointer.stop_requested`."""
         stops = self._ranks_stop()
-        self._rounds.note_check(stops)
+        if not stops:
+            self._has_continued = True
+        elif self._steps and not self._has_continued and self._after_stop is None:
+            last = self.saves.newest
+            if last is not None and last.step == self._restorer.newest_step:
+                self._after_stop = AfterStop(self._session, last)
         return stops
 
     def _ranks_stop(self) -> bool:
-        asked = _stop.requested(self._policy.stop_signals)
+        asked = _stop.requested(self._listener)
         if self._session.world_size == 1:
             newest = self.saves.newest
             asked = self._last_step.ends(
@@ -262,6 +265,12 @@ class Saver:
         """See `Checkpointer.close`."""
         if not self._session.is_usable:
             return
+        try:
+            self._close_and_publish(timeout_s)
+        finally:
+            self._session.changes.undo()  # Last, so that no signal cuts the waits short.
+
+    def _close_and_publish(self, timeout_s: float | None) -> None:
         self._restorer.missing.close()
         left = self._session.countdown(timeout_s)
         try:
@@ -354,6 +363,8 @@ class Saver:
                 self._session.close(left, _ABORT_SECONDS, failed=True)
         except TierkeepError as trouble:
             logger.error("closing the Checkpointer failed: %s", trouble)
+        finally:
+            self._session.changes.undo()
 
     def _store_and_close(self, step: int) -> None:
         """A scheduler kills the job's agents when its trainers exit, and may delete their RAM."""
@@ -402,7 +413,8 @@ class Saver:
             )
         if number > self._restorer.newest_step:
             self._restorer.newest_step = number
-            self._rounds.note_step()
+            self._has_continued = False
+            self._after_stop = None
             if (handle := self._session.opened) is not None and number < 2**64:
                 handle.note_step(number)
         return number
