@@ -34,10 +34,8 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import json
 import logging
 import os
-import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Literal
 
@@ -47,15 +45,11 @@ _versions.check(__name__, "torch", "transformers", "accelerate")
 
 import transformers.trainer
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
-from transformers.trainer import TRAINER_STATE_NAME
-from transformers.trainer_callback import EarlyStoppingCallback
 
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._hosts import (
     _accelerate_common,
     _best_model,
-    _carried_files,
-    _extra_checkpoint,
     _overrides,
     _trainer_best,
     _trainer_files,
@@ -65,9 +59,9 @@ from tierkeep._hosts import (
 from tierkeep._hosts._accelerate_common import Order, RankState, State
 from tierkeep._hosts._carried_files import FILES
 from tierkeep._hosts._patches import end_with, replaced, wrapped
-from tierkeep._hosts._stop_rules import PAUSED, StopRules, log_no_step_left
-from tierkeep._hosts._trainer_log import Log, plain, rows_of
+from tierkeep._hosts._trainer_log import Log, rows_of
 from tierkeep._hosts._trainer_own import OwnCheckpoints
+from tierkeep._hosts._trainer_stop import Ending
 from tierkeep._notes import add_note
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
@@ -87,16 +81,6 @@ from tierkeep._versions.transformers import (
 from tierkeep.errors import InvalidError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
-
-#: Our entry in `stateful_callbacks["TrainerControl"]`, which the Trainer ignores:
-#: `StopRules.record` if the job has stopped before its limit, else None.
-_FINISHED = "tierkeep_finished"
-
-#: Another such entry: `state.max_steps` if the last epoch has ended before that step.
-_RAN_OUT = "tierkeep_ran_out"
-
-#: Another one: `SubclassFiles.have_model`.
-_MODEL_FILES = "tierkeep_model_files"
 
 
 class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
@@ -150,8 +134,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._open: dict[str, Any] = {"destination": destination, "every": every, **options}
         self._trainable_only = trainable_only
         self._log = Log()
-        self._rules = StopRules(EarlyStoppingCallback)
-        self._has_evaluated = False
+        self._ending: Ending | None = None
         self._evaluations = _trainer_best.Evaluations()
         #: The Trainer's best checkpoint, if it was gone when this training began.
         self._lost: str | None = None
@@ -234,9 +217,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._resumes = self._unsaved = self._stopped = False
         if self not in trainer.callback_handler.callbacks:
             trainer.add_callback(self)
-        limits = trainer.args.max_steps, trainer.args.num_train_epochs
-        self._rules = StopRules(EarlyStoppingCallback, limits, trainer.callback_handler.callbacks)
-        self._has_evaluated = False
+        self._ending = Ending(trainer, os.fspath(self._open["destination"]))
         self._cleanup.enter_context(
             planning_resume(trainer, self._is_finished, _trainer_loop.stream_position)
         )
@@ -269,32 +250,11 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             return self._resume_from(theirs)
         if found is None:
             return None
-        for callback, saved in _early_stopping(trainer, fields["stateful_callbacks"]):
-            saved["args"] = callback.state()["args"]  # The script may have raised the patience.
-            vars(callback).update(saved.get("attributes", {}))  # By default the Trainer does not.
+        self._ending.restore_patience(fields["stateful_callbacks"])
         is_changed = bool(exclude or rename or grow) or strict is not True
-        return self._resume_from(self._write_folder(found, fields, is_changed))
-
-    def _write_folder(self, found: Found, fields: State, is_changed: bool) -> str:
-        """Creates the folder from which the Trainer resumes `found`. `is_changed`: the restore
-        does not take all tensors as they are.
-        """
-        assert self.ckpt is not None and self._subclass is not None
-        scratch = self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="tierkeep-"))
-        path = str(_extra_checkpoint.folder_of(scratch, found.step))
-        os.mkdir(path)
-        files: _carried_files.Files = []
-        for shard in dict.fromkeys((_accelerate_common.first_shard(self.ckpt, found), found)):
-            files += _carried_files.saved(shard, "trainer")
-        has_model = fields["stateful_callbacks"].get("TrainerControl", {}).get(_MODEL_FILES, False)
-        if is_changed:
-            files = _trainer_files.without_tensors(files)
-            has_model = False
-        _carried_files.write(path, files)
-        self._cleanup.enter_context(self._subclass.resuming(path, bool(files), has_model))
-        with open(os.path.join(path, TRAINER_STATE_NAME), "w", encoding="utf-8") as file:
-            json.dump(fields, file, default=plain)
-        return path
+        shards = _accelerate_common.first_shard(ckpt, found), found
+        folder = self._subclass.resume_folder(shards, fields, is_changed)
+        return self._resume_from(self._cleanup.enter_context(folder))
 
     def _resume_from(self, path: str) -> str:
         assert self.ckpt is not None and self._trainer is not None
@@ -306,32 +266,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         return path
 
     def _is_finished(self, path: str, max_steps: int) -> bool:
-        """Whether a job that resumes from the checkpoint at `path` has nothing left to train."""
-        assert self.ckpt is not None
-        # A callback may have set its attribute only on the first rank.
-        return bool(_of_first_rank(self.ckpt, self._has_finished_here(path, max_steps)))
-
-    def _has_finished_here(self, path: str, max_steps: int) -> bool:
-        assert self._trainer is not None
-        state = TrainerState.load_from_json(os.path.join(path, TRAINER_STATE_NAME))
-        control = state.stateful_callbacks.get("TrainerControl", {})
-        logs = self._trainer.is_world_process_zero()
-        if state.global_step >= max_steps or control.get(_RAN_OUT) == max_steps:
-            if logs:
-                log_no_step_left(self._open["destination"], state.global_step)
-            return True
-        exhausted = [
-            callback
-            for callback, saved in _early_stopping(self._trainer, state.stateful_callbacks)
-            if _has_no_patience(callback, saved)
-        ]
-        if _FINISHED in control:
-            self._rules.resume(control[_FINISHED], exhausted)
-        elif exhausted:  # The Trainer or an earlier release has written the checkpoint.
-            self._rules.finisher = exhausted[0]
-        if logs:
-            self._rules.log_resume(control.get(_FINISHED), state.global_step)
-        return self._rules.finisher is not None
+        """The first rank decides, because a callback may have set its attribute only there."""
+        assert self.ckpt is not None and self._ending is not None
+        return bool(_of_first_rank(self.ckpt, self._ending.is_finished(path, max_steps)))
 
     # -- events of the Trainer ---------------------------------------------------------------
 
@@ -395,8 +332,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._best = _best_model.BestModels(
             ckpt, bool(state.best_model_checkpoint) and not ckpt.rank
         )
-        after = functools.partial(self._after_epoch_end, trainer.callback_handler.on_epoch_end)
-        self._cleanup.enter_context(replaced(trainer.callback_handler, on_epoch_end=after))
+        handler = trainer.callback_handler
+        self._cleanup.enter_context(wrapped(handler, "on_epoch_end", self._after_epoch_end))
         loaders = _overrides.names(
             [trainer] if args.load_best_model_at_end else [], "_load_best_model"
         )
@@ -471,7 +408,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
     ) -> None:
         """Notes the metrics for the save of this step."""
-        self._has_evaluated = True
+        if self._ending is not None:
+            self._ending.has_evaluated = True
         self._evaluations.was_evaluated(state.global_step, more.get("metrics") or {})
 
     def on_save(
@@ -497,7 +435,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             self._rng.put_back()
             self._resumes = False
         self._unsaved = state.global_step > self._begun_at
-        if self._is_cut_short(state) and not _is_between_epochs(state):
+        if self._is_cut_short() and not _is_between_epochs(state):
             # An undisturbed run does none of this here, and it could replace the best model.
             control.should_log = control.should_evaluate = control.should_save = False
             self._save_last(state)
@@ -545,11 +483,12 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._found, self._unsaved = None, False
         self._cleanup.close()
         ckpt.close()
-        self._remove_extra_checkpoint(args, state)
+        assert self._subclass is not None and self._ending is not None
+        self._subclass.end(self._ending.will_continue(self._stopped))
         if self._resumes:  # No step was left.
             self._epoch_rng.put_back()
             self._rng.put_back()
-        if self._is_cut_short(state):
+        if self._is_cut_short():
             assert self._trainer is not None
             if ckpt.rank == 0:
                 logger.warning(
@@ -560,15 +499,6 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             owners = [self._trainer, *self._trainer.model.modules()]
             _unfinished.guard(os.fspath(self._open["destination"]), owners)
 
-    def _remove_extra_checkpoint(self, args: TrainingArguments, state: TrainerState) -> None:
-        """A subclass may have made it the newest one of the script, as with a link. So it stays if
-        the next start will replace it with one of the Trainer's own.
-        """
-        assert self._subclass is not None
-        continues = state.global_step < state.max_steps and self._stop_record() in (None, PAUSED)
-        if self._subclass.are_needed and (args.save_strategy == "no" or not continues):
-            _extra_checkpoint.remove(self._trainer)
-
     def _load_best_model(self, load: Callable[[], None], is_own: bool) -> None:
         assert self._trainer is not None and self._held is not None
         state, lost = self._trainer.state, self._lost
@@ -578,20 +508,10 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         else:
             load()
 
-    def _is_cut_short(self, state: TrainerState) -> bool:
+    def _is_cut_short(self) -> bool:
         """Whether the training would have continued without the signal."""
-        has_steps_left = state.global_step < state.max_steps
-        return self._stopped and has_steps_left and self._stop_record() is None
-
-    def _stop_record(self) -> str | None:
-        """`StopRules.record` of a training that ends now."""
-        assert self._trainer is not None
-        callbacks = self._trainer.callback_handler.callbacks
-        for one in callbacks:
-            has_decided = self._has_evaluated and isinstance(one, EarlyStoppingCallback)
-            if has_decided and one.early_stopping_patience_counter >= one.early_stopping_patience:
-                self._rules.finisher = one
-        return self._rules.record(callbacks, self._stopped)
+        assert self._ending is not None
+        return self._stopped and self._ending.will_continue(is_signalled=True)
 
     def _save_last(self, state: TrainerState) -> None:
         """Saves the newest step between two epochs, because the next epoch may never begin."""
@@ -613,12 +533,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         log = self._log.stored(state.log_history)
         exported = _trainer_loop.exported(self._trainer, state, log, self._loss)
         control = exported["state"]["stateful_callbacks"].get("TrainerControl", {})
-        control[_FINISHED] = None
-        if is_last and state.global_step < state.max_steps:
-            if self._trainer.control.should_training_stop or self._rules.finisher is not None:
-                control[_FINISHED] = self._stop_record()
-            else:
-                control[_RAN_OUT] = state.max_steps
+        assert self._ending is not None
+        control.update(self._ending.entries(is_last, self._stopped))
         control[_trainer_loop.EPOCH_ENDED] = self._epoch_ended_at == state.global_step
         control["tierkeep_end_hooks"] = self._end_hooks  # `export` names them.
         if self._subclass is not None and self._subclass.are_needed:
@@ -628,7 +544,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
                 return
             if files:
                 exported[FILES] = files
-            control[_MODEL_FILES] = self._subclass.have_model
+            control[_trainer_files.HAS_MODEL] = self._subclass.have_model
         self._held.saved["trainer"] = exported
         metrics = self._evaluations.metrics(state, self._trainer.args.eval_strategy != "no")
         if may_skip:
@@ -651,19 +567,6 @@ def _step_of(found: Found | None) -> int:
 
 def _is_between_epochs(state: TrainerState) -> bool:
     return float(state.epoch).is_integer()
-
-
-def _early_stopping(trainer: Trainer, states: State) -> Iterator[tuple[Any, State]]:
-    """Each `EarlyStoppingCallback` of `trainer`, with its entry in the saved `states`."""
-    for name, saved in states.items():
-        named = (one for one in trainer.callback_handler.callbacks if type(one).__name__ == name)
-        early = (one for one in named if isinstance(one, EarlyStoppingCallback))
-        yield from zip(early, saved if isinstance(saved, list) else [saved], strict=False)
-
-
-def _has_no_patience(callback: Any, state: State) -> bool:
-    waited = state.get("attributes", {}).get("early_stopping_patience_counter", 0)
-    return bool(waited >= max(callback.early_stopping_patience, 1))
 
 
 @contextlib.contextmanager

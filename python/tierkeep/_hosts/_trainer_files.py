@@ -12,22 +12,29 @@ which the Trainer resumes a step of the run.
 from __future__ import annotations
 
 import contextlib
+import json
 import logging
 import os
 import re
-from collections.abc import Callable, Iterator
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
 import transformers.trainer
 from accelerate.utils import gather_object
-from transformers.trainer import SCHEDULER_NAME, Trainer
+from transformers.trainer import SCHEDULER_NAME, TRAINER_STATE_NAME, Trainer
 
 from tierkeep._hosts import _accelerate_common, _carried_files, _extra_checkpoint, _overrides
 from tierkeep._hosts._patches import wrapped
+from tierkeep._hosts._trainer_log import plain
+from tierkeep._tierkeep import Found
 
 logger = logging.getLogger("tierkeep")
+
+#: An entry in `stateful_callbacks["TrainerControl"]`: `SubclassFiles.have_model`.
+HAS_MODEL = "tierkeep_model_files"
 
 _LOAD_MODEL = "_load_from_checkpoint"
 _MODEL_WRITERS = ("save_model", "_save")
@@ -156,10 +163,43 @@ class SubclassFiles:
             )
         self.have_failed = True
 
+    def end(self, will_continue: bool) -> None:
+        """Called after the last save. A subclass may have made the extra checkpoint the script's
+        newest one, as with a link. So it stays if the next start will write a later one.
+        """
+        stays = will_continue and self._trainer.args.save_strategy != "no"
+        if self.are_needed and not stays:
+            _extra_checkpoint.remove(self._trainer)
+
     # -- resuming ----------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def resuming(self, folder: str, has_files: bool, has_model: bool) -> Iterator[None]:
+    def resume_folder(
+        self, shards: Sequence[Found], state: dict[str, Any], is_changed: bool
+    ) -> Iterator[str]:
+        """The folder from which the Trainer resumes, with its `state` and the files of `shards`.
+
+        `is_changed`: the restore excludes or changes tensors, so the Trainer must not load them.
+        """
+        files: _carried_files.Files = []
+        for shard in dict.fromkeys(shards):
+            files += _carried_files.saved(shard, "trainer")
+        has_model = state["stateful_callbacks"].get("TrainerControl", {}).get(HAS_MODEL, False)
+        if is_changed:
+            tensors = re.compile(f"{_MODEL_FILES}|{_OPTIMIZER_FILES}")
+            files = [(name, data) for name, data in files if not tensors.fullmatch(name)]
+            has_model = False
+        with tempfile.TemporaryDirectory(prefix="tierkeep-") as scratch:
+            folder = _extra_checkpoint.folder_of(scratch, shards[0].step)
+            folder.mkdir()
+            _carried_files.write(str(folder), files)
+            (folder / TRAINER_STATE_NAME).write_text(json.dumps(state, default=plain))
+            with self._loading(str(folder), bool(files), has_model):
+                files.clear()  # This generator lives until training ends.
+                yield str(folder)
+
+    @contextlib.contextmanager
+    def _loading(self, folder: str, has_files: bool, has_model: bool) -> Iterator[None]:
         """Lets the Trainer resume from `folder`, although it may have no model and no optimizer."""
         trainer = self._trainer
 
@@ -209,9 +249,3 @@ class SubclassFiles:
                     "`tierkeep run --folder` instead",
                     *(type(self._trainer).__name__, _LOAD_MODEL, error),
                 )
-
-
-def without_tensors(files: _carried_files.Files) -> _carried_files.Files:
-    """For a restore that changes or excludes something, which the Trainer would load as it is."""
-    tensors = re.compile(f"{_MODEL_FILES}|{_OPTIMIZER_FILES}")
-    return [(name, data) for name, data in files if not tensors.fullmatch(name)]
