@@ -598,4 +598,4 @@ class Checkpointer:
 
 def driver(ckpt: Checkpointer) -> Driver:
     """The interface of `ckpt` for adapters. It is a function to keep it out of the public API."""
-    return ckpt._driver
+    return ckpt._driver  # noqa: SLF001

@@ -64,7 +64,7 @@ def train(original: Callable[..., Any], trainer: Any, model: Any, *args: Any, **
         return original(trainer, model, *args, **kwargs)
     if keeper is not None and not isinstance(keeper, AttachedCallback):
         if trainer.is_global_zero:
-            _attach.announce_own(keeper._destination)
+            _attach.announce_own(keeper._destination)  # noqa: SLF001
         with _attach.training():
             return original(trainer, model, *args, **kwargs)
     _attach.claim(trainer, continues=trainer.lightning_module is model)

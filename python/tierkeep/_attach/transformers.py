@@ -64,7 +64,7 @@ def train(
     keeper = next((one for one in callbacks if isinstance(one, CheckpointCallback)), None)
     if keeper is not None and not isinstance(keeper, AttachedCallback):
         if trainer.is_world_process_zero():
-            _attach.announce_own(keeper._open["destination"])
+            _attach.announce_own(keeper._open["destination"])  # noqa: SLF001
         with _attach.training():
             return original(trainer, resume_from_checkpoint, *args, **kwargs)
     _attach.claim(trainer, continues=False)

@@ -46,8 +46,8 @@ class Quantized(NamedTuple):
 
     def decode(self, like: Any) -> Any:
         if self.axis is None:
-            return _torch()._make_per_tensor_quantized_tensor(*self[:3])
-        return _torch()._make_per_channel_quantized_tensor(*self)
+            return _torch()._make_per_tensor_quantized_tensor(*self[:3])  # noqa: SLF001
+        return _torch()._make_per_channel_quantized_tensor(*self)  # noqa: SLF001
 
 
 class Subclass(NamedTuple):
@@ -164,7 +164,7 @@ def _of_tensor(tensor: Any) -> Any:
         return Quantized(tensor.int_repr(), *scales, tensor.q_per_channel_axis())
     if layout == "sparse_coo":
         # Not coalesced first, because that would change the order of later additions.
-        rows, values = tensor._indices(), tensor._values()
+        rows, values = tensor._indices(), tensor._values()  # noqa: SLF001
         return Sparse(layout, shape, (rows,), values, tensor.is_coalesced())
     if layout in ("sparse_csr", "sparse_bsr"):
         indices = tensor.crow_indices(), tensor.col_indices()

@@ -88,7 +88,7 @@ def owns_memory(live: Any) -> bool:
     if type(live) not in _types.plain_tensor_types():
         return False
     storage = live.untyped_storage()  # This object is the second user.
-    return bool(sys.modules["torch"]._C._storage_Use_Count(storage._cdata) <= 2)
+    return bool(sys.modules["torch"]._C._storage_Use_Count(storage._cdata) <= 2)  # noqa: SLF001
 
 
 def assign(live: Any, source: Any) -> None:

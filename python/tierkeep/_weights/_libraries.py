@@ -68,7 +68,7 @@ def converted(view: View, names: Names, model: Any, live: Mapping[str, Any], rul
         return _timm(view, names, model)
 
     def fixed(state: dict[str, Any]) -> dict[str, Any]:
-        model._fix_state_dict_keys_on_load(state)
+        model._fix_state_dict_keys_on_load(state)  # noqa: SLF001
         return state
 
     return _through(view, names, fixed)
