@@ -217,7 +217,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._resumes = self._unsaved = self._stopped = False
         if self not in trainer.callback_handler.callbacks:
             trainer.add_callback(self)
-        self._ending = Ending(trainer, os.fspath(self._open["destination"]))
+        self._ending = Ending(trainer)
         self._cleanup.enter_context(
             planning_resume(trainer, self._is_finished, _trainer_loop.stream_position)
         )

@@ -127,7 +127,10 @@ def test_killed_job_resumes_on_fewer_ranks_and_merges_its_adapter(root: Path) ->
     for ours, expected, step in zip(train(root, *jobs), plain, (0, 4, 0), strict=True):
         assert_resumed(ours, expected, step)
     for ours, expected in zip(train(root, *jobs, ranks=1), plain, strict=True):
-        assert "was saved by 2 ranks" in ours["warnings"].pop(0)
+        notices = sorted(ours["warnings"], key=lambda text: "no step is left" in text)
+        resharded, finished = notices
+        assert "was saved by 2 ranks" in resharded and "no step is left" in finished
+        ours["warnings"].clear()
         assert_resumed(ours, expected, 6)
     merged = exported(root / "zero3-lora").merge_and_unload().state_dict()
     torch.testing.assert_close(exported(root / "zero3-lora", "--merge").state_dict(), merged)

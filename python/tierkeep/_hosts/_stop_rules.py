@@ -113,13 +113,13 @@ class StopRules:
         return False
 
 
-def log_no_step_left(run: object, step: int) -> None:
+def log_no_step_left(step: int) -> None:
     """Explains why a start that has restored its last step does not train."""
     logger.warning(
-        "no step is left to train: %s has reached this job's limit, so the model is the restored "
-        "one of step %d. To continue the run, raise the limit. To train another model, use another "
-        "path",
-        *(run, step),
+        "no step is left to train: the run has reached this job's limit, so the model is the "
+        "restored one of step %d. To continue the run, raise the limit. To train another model, "
+        "use another path",
+        step,
     )
 
 

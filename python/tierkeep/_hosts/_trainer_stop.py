@@ -21,11 +21,10 @@ _RAN_OUT = "tierkeep_ran_out"
 
 
 class Ending:
-    """The end of one call of `train`, which saves to `run`."""
+    """The end of one call of `train`."""
 
-    def __init__(self, trainer: Trainer, run: str) -> None:
+    def __init__(self, trainer: Trainer) -> None:
         self._trainer = trainer
-        self._run = run
         limits = trainer.args.max_steps, trainer.args.num_train_epochs
         self._rules = StopRules(EarlyStoppingCallback, limits, trainer.callback_handler.callbacks)
         #: Until then, the count of early stopping is that of an earlier start.
@@ -44,7 +43,7 @@ class Ending:
         logs = self._trainer.is_world_process_zero()
         if state.global_step >= max_steps or control.get(_RAN_OUT) == max_steps:
             if logs:
-                log_no_step_left(self._run, state.global_step)
+                log_no_step_left(state.global_step)
             return True
         exhausted = []
         for callback, saved in self._early_stopping(state.stateful_callbacks):

@@ -260,7 +260,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         is_out_of_time = _stops(trainer) and self._rules.finisher is None
         is_below_minimum = trainer.should_stop and not _stops(trainer)
         if has_all_steps or has_all_epochs or is_out_of_time:
-            log_no_step_left(self._destination, step)
+            log_no_step_left(step)
         elif not is_below_minimum:
             self._rules.log_resume(stop_record, step)
 
