@@ -438,10 +438,8 @@ class Checkpointer:
         newest checkpoint without them. `busy="skip"` never skips a save with metrics or tags. In a
         single-process job, it does not skip a second save of a skipped step either: so
         `save(total, state)` after the loop always stores the last step.
-
-        If `stop_requested` has ended a loop of `step` calls, and no rank's state has changed since
-        the last of them, a save under a number beyond the next one warns and returns the `Save` of
-        that last step. Otherwise a half-trained job would count as finished.
+        But if `stop_requested` has ended a loop of `step` calls and the state is unchanged, a save
+        beyond the next step warns and returns the stop's `Save`, so that the job stays unfinished.
 
         Args:
             step: completed training steps; must increase from save to save.
@@ -546,11 +544,10 @@ class Checkpointer:
         this, and training continues. Several ranks cannot agree before `restore` or the first save:
         until then it returns False.
 
-        The first call installs the signal handlers, on the main thread. They also call the script's
+        The first call installs signal handlers, which end with `close`. They also call the script's
         own handler for SIGTERM, or for a signal that `stop_signals` names. A second SIGTERM, more
         than a second later, ends the process at once. If the loop runs in another thread, call
         this once on the main thread first: otherwise it cannot see signals, and logs a warning.
-        The previous handlers come back when the last Checkpointer that has called this is closed.
         """
         return self._saver.stop_requested()
 

@@ -56,7 +56,7 @@ impl Checkpointer {
         version.filter(|_| newest.step() == step && !newest.is_void())
     }
 
-    /// Whether `step` is the newest save, and this rank's shard of it has the values and checksums of `state`.
+    /// Whether `step` is the newest save, and this rank's shard has the values and checksums of `state`.
     /// False if that is unknown.
     ///
     /// If tensors are on a device, only the floats on the host are compared: the caller must also check
