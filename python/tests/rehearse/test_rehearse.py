@@ -119,21 +119,19 @@ def test_exact_script_passes_beside_its_real_run(tmp_path: Path, ram: Path, hub:
             )
             for change, *rest in [
                 ("rate /= 1 + (step == 2)", "incomplete", "variable `rate`"),
-                ("rate /= 1 + (step == 99)", "exact", "--ignore rate"),
+                ("rate /= 1 + (step == 99)", "unproven", "--ignore rate"),
             ]
         ),
         long(("state = {", "n = 0; state = {", SAVE, f"n += 1; print(n); {SAVE}"), "exact", "`n`"),
-        long(("state = {", "n = 0; state = {", SAVE, f"n += 1; {SAVE}"), "exact", "--ignore n"),
+        long(("state = {", "n = 0; state = {", SAVE, f"n += 1; {SAVE}"), "unproven", "--ignore n"),
         long(
             ("state = {", "best = 0; state = {", SAVE, f"best = best or step; {SAVE}"),
-            "exact",
+            "unproven",
             "--ignore best",
         ),
         *(
             long(
-                ("state = {", f"x = {first}; state = {{", SAVE, f"{use}; {SAVE}"),
-                "exact",
-                "not restored: `x`",
+                ("state = {", f"x = {first}; state = {{", SAVE, f"{use}; {SAVE}"), "unproven", "`x`"
             )
             for first, use in [
                 ("np.zeros(4)", "x += step == 2"),
@@ -150,17 +148,17 @@ def test_exact_script_passes_beside_its_real_run(tmp_path: Path, ram: Path, hub:
         ),
         long(
             ("state = {", "n = m = 0; state = {", SAVE, f"n += 1; m += 1; print(n); {SAVE}"),
-            "exact",
+            "unproven",
             "--ignore m",
         ),
         *(
             long(("state = {", f"{before}\nstate = {{", SAVE, f"{use}; {SAVE}"), *rest)
             for before, use, *rest in [
-                ("x = np.random.rand(2)", "step > 99 and np.save('x', x)", "exact", "ignore x"),
+                ("x = np.random.rand(2)", "step > 99 and np.save('x', x)", "unproven", "ignore x"),
                 ("x = np.random.rand(2); np.sum(x)", "pass", "exact", "`x`"),
-                ("x = np.inf", "x = x if step < 99 else min(x, 1.0)", "exact", "ignore x"),
-                (STOPPER, "stop(1 / step) and sys.exit()", "exact", "ignore stop.best"),
-                (CLOSURE, "weights *= rate()", "exact", "ignore rate.n"),
+                ("x = np.inf", "x = x if step < 99 else min(x, 1.0)", "unproven", "ignore x"),
+                (STOPPER, "stop(1 / step) and sys.exit()", "unproven", "ignore stop.best"),
+                (CLOSURE, "weights *= rate()", "unproven", "ignore rate.n"),
                 (CLOSURE, "print(rate())", "exact", "`rate.n`"),
                 ("a = b = 0", "a += 1; b += 1; weights += a + b", "incomplete", "variable `b`"),
                 ("x = (n for n in range(999))", "weights += next(x)", "incomplete", "variable `x`"),

@@ -44,8 +44,8 @@ def test_lost_generator_is_incomplete_if_noise_hides_its_effect() -> None:
 @pytest.mark.parametrize(("noise", "kind"), [(0, "variable"), (1e-3, "variable"), (0, GENERATOR)])
 def test_ignore_is_advised_only_for_a_variable_without_noise(noise: float, kind: str) -> None:
     result = verdict(noise, kind, lambda steps: steps)
-    [cause] = [text for text in result.causes + result.notes if text.startswith("not restored")]
-    assert result.passes == (kind == "variable") and "Add each to the state" in cause
+    [cause] = result.causes
+    assert result.verdict == "unproven" and "Add each to the state" in cause
     assert ("--ignore x" in cause) == (kind == "variable" and not noise)
     assert ("noise" in cause) == bool(noise)
 

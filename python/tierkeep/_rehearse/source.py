@@ -1,7 +1,7 @@
 """Reads from the script's source which variables a resume may lose without harm.
 
-This is a guess, so it only chooses the variables that notes and causes name, and never the verdict.
-A statement of an unknown kind counts as an effect, and so does every variable without source.
+This decides only about lost variables that have had no effect in the rehearsed steps. A statement
+of an unknown kind counts as an effect, and so does every variable without source.
 """
 
 from __future__ import annotations

@@ -152,15 +152,12 @@ class Comparison:
                 previous[key[1:], path] = values
 
     def _has_random_indices(self) -> bool:
-        """Whether the resumes begin with different tensors of integers. Rounding cannot do that,
-        except to those that each step computes, such as predictions.
-        """
-        names = self._first[self._keys[0]]["outside"]
+        """Whether the resumes begin with different tensors of integers. Rounding cannot do that."""
+        names = set(self._first[self._keys[0]]["outside"]) - self._harmless
         rows = (row for name in names if not self._ignores(name) for row in self._compare(name))
         return any(
             row.key == self._keys[0] and row.values[0].startswith("<int") and not row.repeats
             for row in rows
-            if not row.has_moved
         )
 
     def _counts(self, row: Row) -> bool:
@@ -268,12 +265,10 @@ class Comparison:
         count = sum(row.key[0] == last and row.path not in self._unstable for row in self._all)
         summary = f"after a resume from step {self._checkpoint}, all {count} values of the state "
         summary += f"{'agree' if self._has_rounding else 'are identical'} up to step {last}"
-        if any(one.name in lost and one.kind != "variable" for one in self._suspects):
+        if lost:
             summary += ", but the script loses other values"
             return Verdict("unproven", summary, [self._advice(lost)])
         result = Verdict("within_noise" if self._has_rounding else "exact", summary)
-        if lost:  # Only a guess from the source says that these matter.
-            result.notes.append(self._advice(lost))
         if hidden := [step for step, share in self._shares.items() if share >= 1]:
             result.notes.append(
                 f"training amplifies rounding to {max(self._noise.values()):.0%} of what these "
@@ -291,7 +286,7 @@ class Comparison:
             )
         if names := _names(sorted({re.sub(r"/\d+\b", "/*", path) for path in self._unstable})):
             result.notes.append(f"not compared, because they differ at every start: {names}")
-        if names := _names(name for name in self._unsaved() if name not in lost):
+        if names := _names(self._unsaved()):
             result.notes.append(
                 f"the loop assigns {names}, which the state seems to lack. A resume may be right "
                 "by chance, as with a counter that is still 0: add each to the state, unless "
