@@ -88,7 +88,7 @@ def test_paused_job_continues_until_it_stops_early(run, caplog):
 
 
 @pytest.mark.parametrize("repeats", [None, False, True])
-def test_finished_job_keeps_the_results_that_a_hook_has_written(run, tmp_path, caplog, repeats):
+def test_finished_job_calls_its_last_hooks_unless_their_owner_declines(run, tmp_path, repeats):
     class Reports(test_lightning.Net):
         def on_train_start(self):
             (tmp_path / "steps").write_text("")
@@ -100,21 +100,35 @@ def test_finished_job_keeps_the_results_that_a_hook_has_written(run, tmp_path, c
         Reports.tierkeep_repeat_hooks = repeats
     for _ in range(2):
         fit(run, net=Reports, max_steps=2)
-    assert (tmp_path / "steps").read_text() == ("0" if repeats else "2")
-    assert ("Reports.on_train_end" in caplog.text) == (repeats is None)
+    assert (tmp_path / "steps").read_text() == ("2" if repeats is False else "0")
 
 
-def test_error_in_a_repeated_hook_is_raised_with_advice_that_works(run):
+def test_resume_within_an_epoch_keeps_a_snapshot_and_repeats_the_other_hooks(run):
+    snapshots = []
+    epochs = []
+
+    def snapshot(trainer, module):
+        snapshots.append((trainer.global_step, module.state_dict()))
+
+    def note(trainer, module):
+        epochs.append(trainer.global_step)
+
+    callbacks = [lambda it=it: LambdaCallback(on_train_epoch_start=it) for it in (snapshot, note)]
+    for stop in [(STEPS + 1, test_lightning.died), (STEPS + 2, test_lightning.died), None]:
+        fit(run, stop, callbacks=callbacks, max_epochs=2)
+    assert [step for step, _ in snapshots] == [0, STEPS]
+    assert epochs == [0, STEPS, STEPS + 1, STEPS + 2]
+
+
+def test_error_in_a_repeated_hook_is_logged_and_ends_no_job(run, caplog):
     class NeedsLastEpoch(test_lightning.Net):
         def on_train_epoch_start(self):
             if self.global_step == STEPS + 1:
                 raise IndexError
 
     fit(run, (STEPS + 1, test_lightning.died), net=NeedsLastEpoch)
-    with pytest.raises(IndexError, match="tierkeep_repeat_hooks = False"):
-        fit(run, net=NeedsLastEpoch)
-    NeedsLastEpoch.tierkeep_repeat_hooks = False
     assert fit(run, net=NeedsLastEpoch)[1] == STEPS + 1
+    assert caplog.text.count("NeedsLastEpoch.on_train_epoch_start raised IndexError") == 1
 
 
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP])

@@ -23,12 +23,11 @@ from tierkeep._state._tree import is_object
 from tierkeep.lightning import _host, _repeats
 
 
-def repeat(trainer: Any, restored: Collection[str]) -> None:
+def repeat(trainer: Any, owners: list[Any], restored: Collection[str]) -> None:
     """Call it before loaders and random numbers are put back. `restored` are the attributes that
     the module's `on_load_checkpoint` has set.
     """
     module = trainer.lightning_module
-    owners = _repeats.of_epoch_start(trainer)
     if not owners:
         return
     with (

@@ -132,7 +132,7 @@ class Probe:
         """A callback of a trainer, with a point in each hook."""
         names = (name for name in vars(base) if name.startswith("on_") and "checkpoint" not in name)
         hooks = {name: lambda *_, name=name, **__: self.point(name) for name in names}
-        return type("Points", (base,), {**hooks, "tierkeep_repeat_hooks": True})()
+        return type("Points", (base,), hooks)()
 
 
 def _digest(weights: Mapping[str, torch.Tensor]) -> str:
