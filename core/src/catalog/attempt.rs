@@ -13,7 +13,7 @@
 //! - An attempt that was no rollback changes the lineage only after it has a complete checkpoint.
 //! - Each tier holds every record twice. A record whose copies are all damaged stops a resume only if it is
 //!   newer than the lineage, because it may then hold a rollback that no other record shows.
-//! - For steps that have no attempt records at all, `copied` rebuilds the records from shard manifests.
+//! - `copied` rebuilds missing records from shard manifests.
 //! - Old records are deleted after a newer one has summarized them (`summary`). The lineage stays the same.
 
 mod claim;
@@ -30,6 +30,7 @@ use serde::{Deserialize, Serialize};
 use self::summary::{Outline, prune};
 pub(crate) use self::{
     claim::claim_with,
+    copied::rebuild,
     load::has_records,
     start_info::StartInfo,
     unsynced::{Durable, is_torn, sync_start},
@@ -177,6 +178,10 @@ pub struct Attempts {
     damaged: Vec<(u32, String)>,
     /// True if no tier has a record, so that `copied` rebuilt `records` from shard manifests.
     are_copied: bool,
+    /// The attempts whose records were rebuilt beside stored ones.
+    rebuilt: BTreeSet<AttemptRef>,
+    /// Whether a bucket was asked, and lists a record.
+    are_in_bucket: bool,
 }
 
 impl Attempts {
@@ -186,8 +191,12 @@ impl Attempts {
     /// # Errors
     /// The first tier did not answer.
     pub(crate) fn keep_copied(&self, tiers: &[&dyn Tier]) -> Result<()> {
-        let copied = self.records.iter().filter(|_| self.are_copied);
-        copied.into_iter().try_for_each(|record| create_once(tiers, record).map(drop))
+        for record in &self.records {
+            if self.are_copied || self.rebuilt.contains(&record.attempt) {
+                create_once(tiers, record)?;
+            }
+        }
+        Ok(())
     }
 
     /// Checks that `lineage` is certain even though some records are damaged.

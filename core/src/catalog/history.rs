@@ -8,7 +8,7 @@
 //! # Invariants
 //!
 //! - No checkpoint is deleted here. Without its record it is in no lineage, so it counts as abandoned.
-//! - A record on disk is copied to [`ASIDE`] before it is deleted.
+//! - A record on disk is copied to its [`aside_file`] before it is deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,13 +20,10 @@ use crate::{
         nodes::Roster,
     },
     error::{Error, Result},
-    format::paths::ATTEMPTS,
+    format::paths::{ATTEMPTS, aside_file},
     ids::{AttemptRef, Id},
     tier::{Tier, TierKind},
 };
-
-/// The directory of records that were set aside.
-const ASIDE: &str = "_aside";
 
 /// A run's id, and attempts that are known to belong together.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -111,7 +108,7 @@ impl History {
         Ok(self.foreign(&numbers.into_iter().filter_map(read).collect::<Vec<_>>()))
     }
 
-    /// Moves the records that contradict this history to [`ASIDE`], and deletes their marks and rosters.
+    /// Moves the records that contradict this history aside, and deletes their marks and rosters.
     ///
     /// # Errors
     /// The tier did not answer.
@@ -124,7 +121,7 @@ impl History {
                 Err(e) => return Err(e),
             };
             if tier.kind() != TierKind::Ram {
-                tier.create(&format!("{ASIDE}/{}.json", foreign.dir()), &bytes)?;
+                tier.create(&aside_file(foreign), &bytes)?;
             }
             Roster::delete(tier, foreign.number)?;
             attempt::delete(tier, foreign.number)?;

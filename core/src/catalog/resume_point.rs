@@ -1,5 +1,5 @@
-//! Chooses the checkpoint that a run resumes from. The leader decides once for each attempt and records the
-//! result; all other ranks follow the record.
+//! Finds the newest restorable checkpoint of the lineage, or a named one. Whether a start resumes from it is
+//! decided in `catalog::resume`.
 //!
 //! # Invariants
 //!

@@ -25,6 +25,10 @@ pub struct AttemptDir {
 }
 
 impl AttemptDir {
+    pub(crate) fn of(attempt: &AttemptRef) -> Self {
+        Self { number: attempt.number, id_head: attempt.id.short() }
+    }
+
     /// Parses a name such as `00000007-1a2b3c4d`.
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
@@ -61,8 +65,7 @@ impl CheckpointKey {
     /// The key of the checkpoint that `attempt` saved at `step`.
     #[must_use]
     pub fn new(step: Step, attempt: &AttemptRef) -> Self {
-        let attempt = AttemptDir { number: attempt.number, id_head: attempt.id.short() };
-        Self { step, attempt }
+        Self { step, attempt: AttemptDir::of(attempt) }
     }
 
     /// The checkpoint's directory in the run: `00000000000000001000/00000007-1a2b3c4d`.
@@ -105,6 +108,11 @@ pub use COMPLETE_MARK as WHOLE;
 /// The mark of a checkpoint that has NaN, or infinity where the attempt's first save had none. Names the
 /// tensors.
 pub const NON_FINITE: &str = "_nonfinite";
+
+/// Where the record of an attempt is stored after its history was given up.
+pub(crate) fn aside_file(attempt: &AttemptRef) -> String {
+    format!("_aside/{}.json", attempt.dir())
+}
 /// The directory of the attempt records.
 pub const ATTEMPTS: &str = "attempts";
 /// The directory of the files beside a trainer's steps.

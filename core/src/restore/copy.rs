@@ -186,13 +186,17 @@ fn record_of(from: &Reader, key: &CheckpointKey) -> Result<(attempt::AttemptReco
     let missing =
         || Error::NotFound { what: format!("the record of the job launch that saved {key}") };
     match attempt::read(&tiers, key.attempt.number) {
-        Ok((record, _)) if !key.attempt.is(&record.attempt) => Err(missing()),
-        Err(e) if e.is_not_found() => {
-            let record = from.attempts()?.find_or_rebuild(&key.attempt).ok_or_else(missing)?;
-            record.encode().map(|bytes| (record, bytes))
-        }
-        other => other,
+        Ok(found) if key.attempt.is(&found.0.attempt) => return Ok(found),
+        Err(e) if !e.is_not_found() => return Err(e),
+        _ => {}
     }
+    let record = match from.attempts()?.find_or_rebuild(&key.attempt) {
+        Some(record) => record,
+        // Its history was given up.
+        None => attempt::rebuild(&tiers, key)?.ok_or_else(missing)?,
+    };
+    let bytes = record.encode()?;
+    Ok((record, bytes))
 }
 
 /// Checks that the destination is empty or belongs to the same run.

@@ -213,7 +213,12 @@ impl Reader {
     /// # Errors
     /// A tier did not answer, or a record has a newer format.
     pub fn attempts(&self) -> Result<Attempts> {
-        Attempts::load(&self.durable_first())
+        let tiers = self.durable_first();
+        let mut attempts = Attempts::load(&tiers)?;
+        let mut disks = tiers.clone();
+        disks.retain(|tier| tier.kind() == TierKind::Disk);
+        attempts.rebuild_missing(&tiers, &survey(&disks)?)?;
+        Ok(attempts)
     }
 
     /// All checkpoints that the tiers list, the attempts, and the lineage.
@@ -312,7 +317,8 @@ impl Reader {
                 && self.elsewhere(&f.key).is_some()
                 && availability(&tiers, f, run_id).is_ok_and(|(_, it)| it.only_lacks_shards)
             {
-                let savers = self.attempts()?.find_or_rebuild(&f.key.attempt).map(|it| it.savers);
+                let attempts = Attempts::load(&self.durable_first())?;
+                let savers = attempts.find_or_rebuild(&f.key.attempt).map(|it| it.savers);
                 let missing = f
                     .listings
                     .iter()
@@ -425,7 +431,7 @@ impl Reader {
             Ok(CheckpointListing { key: key.clone(), listings: listings.collect::<Result<_>>()? })
         };
         let found = list()?;
-        let run_id = self.attempts()?.newest().map(|r| r.run_id);
+        let run_id = Attempts::load(&self.durable_first())?.newest().map(|r| r.run_id);
         let looked = copies_of(&tiers, &found, ranks, run_id.as_ref())?;
         let shard = |(rank, (good, bad)): (&Rank, (Vec<ShardCopy>, Vec<BadCopy>))| {
             if good.is_empty() {

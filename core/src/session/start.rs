@@ -27,6 +27,7 @@ mod long_fetch;
 mod other_job;
 pub(crate) mod other_ranks;
 mod rescue;
+mod revive;
 mod shared_copy;
 mod waiting;
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
 import pytest
+from agents import COMMAND
 
 import tierkeep
 
@@ -155,6 +157,30 @@ def test_start_without_the_bucket_gives_way_to_the_cluster_that_has_continued_th
             ckpt.save(step + 1, state_at(step + 1)).wait("object", 60)
     assert "another history of this run" in caplog.text
     assert tierkeep.load(tmp_path / "old/gpt", step=2, attempt=1 + here)["a"][0] == 2
+
+
+@pytest.mark.parametrize("starts_between", [0, 1])
+def test_step_of_a_history_that_was_given_up_can_be_copied_and_rolled_back_to(
+    bucket, open_on, starts_between, tmp_path
+):
+    with open_on("new") as ckpt:
+        ckpt.restore(state_at(0))
+    with contextlib.suppress(tierkeep.FencedError), open_on("old") as ckpt, outage(bucket):
+        ckpt.restore(state_at(0))
+        ckpt.save(500, state_at(500)).wait("disk", 60)
+        folder = ckpt.settings["destination"]
+    for _ in range(starts_between):
+        with open_on("old") as ckpt:
+            assert ckpt.restore(state_at(0)).step == 1
+    command = [COMMAND, "restore", folder, "--attempt", "2"]
+    subprocess.run([*command, "--to", tmp_path / "copy"], check=True)
+    assert tierkeep.load(tmp_path / "copy")["a"][0] == 500
+    rollback = {"step": 500, "attempt": 2, "rollback": True}
+    for disk, how in [("old", rollback), ("new", {}), ("old", {})]:
+        with open_on(disk) as ckpt:
+            state = state_at(0)
+            assert ckpt.restore(state, **how).step == state["a"][0] == 500
+    assert tierkeep.load(f"file://{bucket}/gpt", step=1)["a"][0] == 1
 
 
 def test_misspelled_value_of_the_variable_that_allows_older_steps_is_rejected(

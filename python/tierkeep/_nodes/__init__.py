@@ -123,7 +123,8 @@ class Nodes:
             chosen = plan.choose(seen, _is_staged(place))
             is_local = place.agent in ("none", "job", "off") and not place.bucket
             if is_local and chosen.action != "refuse" and not self._fresh:
-                refusal = last_nodes.refusal([node.place for node in seen])
+                is_shared = plan.needs_probe(seen) and all(node.home == "shared" for node in seen)
+                refusal = last_nodes.refusal([node.place for node in seen], is_shared=is_shared)
                 chosen = Plan("refuse", refusal) if refusal else chosen
             return {**dataclasses.asdict(chosen), "patience_s": chosen.patience_s - waited}
 

@@ -2,7 +2,7 @@
 
 A job's own agents know only that job's nodes. If the scheduler gives the next job other ones, the
 home is the only place where they can learn that the run is not new, or has gone on elsewhere.
-`tierkeep rm` deletes the record.
+`tierkeep rm` deletes the record. It never overrules the steps of a shared folder.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 from tierkeep._nodes.group import listed
 from tierkeep._nodes.place import Place, read, replace
 from tierkeep._settings._checks import switch
-from tierkeep._tierkeep import parse_path
+from tierkeep._tierkeep import is_local_folder, parse_path
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
@@ -53,8 +53,10 @@ def forget(run: str) -> None:
         _file(run).unlink()
 
 
-def refusal(places: list[Place]) -> str | None:
-    """Why a job on these nodes would miss the run's newest checkpoints, if it would."""
+def refusal(places: list[Place], *, is_shared: bool = False) -> str | None:
+    """Why a job on these nodes would miss the run's newest checkpoints, if it would. `is_shared`:
+    several nodes have seen each other's files in the run's folder.
+    """
     run = places[0].path
     try:
         hosts: dict[str, str] = json.loads(read(_file(run)) or "")["hosts"]
@@ -63,6 +65,14 @@ def refusal(places: list[Place]) -> str | None:
     if any(place.folder_id in hosts for place in places):
         return None
     names = sorted({*hosts.values()})
+    has_steps = any(Path(run).glob("0*/*/rank-*.json"))
+    if has_steps and (is_shared or not is_local_folder(run)):
+        logger.warning(
+            "%s resumes from the shared folder, and skips what a start has saved under this path "
+            "on the local disks of %s: check that the folder is mounted there",
+            *(run, listed(names)),
+        )
+        return None
     has_older = any(place.folder_id for place in places)
     if has_older and switch("TIERKEEP_ACCEPT_OLDER", default=False):
         logger.warning("the restore skips newer steps of %s on %s", run, listed(names))

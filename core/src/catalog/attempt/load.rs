@@ -14,7 +14,7 @@ use crate::{
     error::{Error, Result},
     format::paths::ATTEMPTS,
     ids::AttemptRef,
-    tier::Tier,
+    tier::{Tier, TierKind},
 };
 
 /// Records are read in batches of this size. The newest batch is first, because a summary in it makes older
@@ -26,6 +26,7 @@ const BATCH: usize = 64;
 struct ListedAttempts {
     records: BTreeSet<u32>,
     joined: BTreeSet<u32>,
+    are_in_bucket: bool,
 }
 
 impl ListedAttempts {
@@ -33,7 +34,10 @@ impl ListedAttempts {
         let mut listed = Self::default();
         for tier in tiers {
             for entry in tier.list(ATTEMPTS)? {
-                listed.records.extend(number_of(&entry.name));
+                if let Some(number) = number_of(&entry.name) {
+                    listed.records.insert(number);
+                    listed.are_in_bucket |= tier.kind() == TierKind::Object;
+                }
                 listed.joined.extend(joined_number(&entry.name));
             }
         }
@@ -78,7 +82,7 @@ impl Attempts {
         if listed.records.is_empty() {
             return Self::of_manifests(tiers);
         }
-        let mut all = Self::default();
+        let mut all = Self { are_in_bucket: listed.are_in_bucket, ..Self::default() };
         let mut left: Vec<u32> = listed.records.iter().copied().collect();
         while !left.is_empty() {
             let mut batch = Vec::new();
@@ -128,7 +132,7 @@ impl Attempts {
         self
     }
 
-    fn add(&mut self, record: AttemptRecord) {
+    pub(super) fn add(&mut self, record: AttemptRecord) {
         let older = record.summary.iter().flat_map(|summary| summary.0.iter().cloned());
         for outline in older.chain([Outline::of(&record)]) {
             let joined = outline.joined;

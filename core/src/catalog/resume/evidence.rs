@@ -48,6 +48,12 @@ impl Evidence {
     /// # Errors
     /// A tier did not answer.
     pub(super) fn gather(sources: &Sources<'_>) -> Result<Self> {
+        if sources.own.is_empty() && sources.others.is_none() {
+            // A reader without an agent knows no nodes, only the folders that it was given.
+            let mut found = survey(&sources.without_bucket())?;
+            found.retain(|it| !it.deleted());
+            return Ok(Self { found, ..Self::default() });
+        }
         let [rams, disks] = [TierKind::Ram, TierKind::Disk].map(|kind| sources.on_nodes(kind));
         let alone = Default::default();
         let nodes = sources.others.map_or(&alone, |others| others.liveness());
@@ -116,6 +122,11 @@ impl Evidence {
     pub(super) fn has_node_files(sources: &Sources<'_>) -> bool {
         let exists = |name| sources.dirs.as_ref().is_some_and(|(_, home)| home.join(name).exists());
         exists(ROSTER) || exists(DISK_REPLICAS)
+    }
+
+    /// Whether agents have recorded that `key` was complete.
+    pub(super) fn is_marked(&self, key: &CheckpointKey) -> bool {
+        self.sealed.contains(key) || self.on_peers.contains(key)
     }
 
     /// Whether the nodes have a shard of `key` for each of its ranks.

@@ -4,6 +4,7 @@
 //!
 //! - A read that fails is an error. A tier or a node that has not answered is a fact of its own. Neither is
 //!   taken for an empty one.
+//! - The same facts are gathered with and without agents.
 //! - Shards are checked only for the targets that the rules ask for.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -96,9 +97,11 @@ impl Checked {
 impl Facts {
     pub(super) fn gather(
         sources: &Sources<'_>,
-        attempts: Attempts,
+        mut attempts: Attempts,
         target: Target,
     ) -> Result<Self> {
+        let evidence = Evidence::gather(sources)?;
+        attempts.rebuild_missing(&sources.tiers, &evidence.found)?;
         let starter = sources.starter;
         let mut facts = Self {
             path: sources.path.clone(),
@@ -111,11 +114,11 @@ impl Facts {
                 .map_or(!sources.home.is_shared(), |it| it.has_node_disks(&attempts)),
             deleted_step: DeletedStep::find(sources, &attempts, target)?,
             attempts,
+            evidence,
             ..Self::default()
         };
         if let Some(others) = sources.others {
             facts.nodes = others.liveness().clone();
-            facts.evidence = Evidence::gather(sources)?;
             facts.deleted_on = facts.deletions(sources, "")?;
         } else if starter.is_some() && Evidence::has_node_files(sources) {
             facts.last_start = Some(LastStart::on(sources.home)?);
@@ -191,12 +194,6 @@ impl Facts {
         let mut checked =
             Checked { parent, savers, broken, has_history, place, ..Checked::default() };
         if let Some(starter) = sources.starter {
-            // Most starts without agents need no second listing.
-            let is_plain =
-                parent.is_some() && checked.broken.is_empty() && self.last_start.is_none();
-            if sources.others.is_none() && self.checked.is_empty() && !is_plain {
-                self.evidence = Evidence::gather(sources)?;
-            }
             checked.is_here = identity::is_here(sources, attempts, parent)?;
             if parent.is_none() && !target.goes_back() {
                 checked.damage = self.damage(sources, starter, &checked.broken)?;

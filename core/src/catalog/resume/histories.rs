@@ -265,7 +265,7 @@ fn bucket_differs(sources: &Sources<'_>, attempts: &Attempts) -> Result<bool> {
 /// Whether all shards of `key` are there now. `None`: it never was complete, or its attempt is unknown.
 fn completeness(evidence: &Evidence, attempts: &Attempts, key: &CheckpointKey) -> Option<bool> {
     let has_all = evidence.lacking(attempts, key)?.is_empty();
-    (has_all || evidence.sealed.contains(key) || evidence.on_peers.contains(key)).then_some(has_all)
+    (has_all || evidence.is_marked(key)).then_some(has_all)
 }
 
 /// Whether all complete checkpoints are of one attempt and its ancestors, as after ordinary restarts.

@@ -380,7 +380,8 @@ impl<'a> Decision<'a> {
         let deleted = self.facts.deleted_step.as_ref().filter(|it| it.goes_back_to().is_some());
         let own = deleted.map(|it| it.key.clone()).or(self.plan.found.key());
         let Some((key, other)) = self.left_behind(own.as_ref())? else { return Ok(()) };
-        if self.is_strict() {
+        // Strictness is the default in Rust, where a job without agents has always resumed here.
+        if self.is_strict() && self.facts.evidence.is_marked(key) {
             let own = self.plan.found.key().map(|own| (own, self.plan.found.place.clone()));
             return refuse(Refusal::Overtaken {
                 other: (key.clone(), other.place.clone()).into(),
@@ -422,7 +423,9 @@ impl<'a> Decision<'a> {
             attempts.newest().is_some_and(|last| key.attempt.is(&last.attempt))
                 && plan.found.parent.is_some_and(|parent| parent.step < key.step.0)
         };
+        let had_agents = self.facts.nodes.has_agents() || self.facts.last_start.is_some();
         if job.is_some()
+            && had_agents
             && *has_node_disks
             && plan.takes_newest
             && plan.skipped.is_empty()
@@ -439,7 +442,7 @@ impl<'a> Decision<'a> {
         &self,
         own: Option<&CheckpointKey>,
     ) -> Result<Option<(&'a CheckpointKey, &'a Checked)>, Stop> {
-        let Facts { attempts, evidence, checked, .. } = self.facts;
+        let Facts { attempts, evidence, checked, nodes, .. } = self.facts;
         let lineage = attempts.lineage(own);
         let beyond = evidence.found.iter().rev().map(|found| &found.key);
         for key in beyond.take_while(|key| own.is_none_or(|own| own.step < key.step)) {
@@ -447,7 +450,7 @@ impl<'a> Decision<'a> {
                 attempts.newest_first().take_while(|one| one.number > key.attempt.number);
             if lineage.head().is_some_and(|head| key.attempt.number < head.number)
                 && !lineage.contains(key)
-                && (evidence.sealed.contains(key) || evidence.on_peers.contains(key))
+                && (evidence.is_marked(key) || !nodes.has_agents())
                 && evidence.has_all(attempts, key)
                 && later.all(|one| attempts.start_info(&one).is_some_and(|info| info.took_newest))
             {

@@ -138,6 +138,10 @@ pub(crate) struct NodeLiveness {
 }
 
 impl NodeLiveness {
+    pub(super) fn has_agents(&self) -> bool {
+        !self.answering.is_empty()
+    }
+
     /// Whether a node that may have a part of the run has not answered.
     pub(crate) fn is_incomplete(&self) -> bool {
         self.is_unsettled || !self.missing.is_empty() || !self.silent.is_empty()

@@ -16,6 +16,7 @@ use std::{
 use super::{
     KnownReplicas,
     choice::{Choice, Round, choose},
+    revive::revive,
 };
 use crate::{
     catalog::{
@@ -63,7 +64,13 @@ pub(super) fn record_decision(
     request: Request,
     decision: u32,
 ) -> Result<Result<(AttemptRecord, KnownReplicas), Refusal>> {
-    let mut choice = match choose(storage, request, decision)? {
+    let mut chosen = choose(storage, request, decision);
+    if chosen.as_ref().is_err_and(Error::is_not_found)
+        && let Some(copy) = revive(storage, request, decision)?
+    {
+        chosen = choose(storage, copy, decision);
+    }
+    let mut choice = match chosen? {
         Ok(choice) => choice,
         Err(why) => return Ok(Err(why)),
     };
