@@ -44,6 +44,8 @@ pub(crate) const SLOTS_TO_BUCKET: usize = 3;
 
 /// The default of [`Config::slot_wait`].
 pub(crate) const SLOT_WAIT: Duration = Duration::from_secs(600);
+/// A scheduler may start a replacement while the old job uses its grace period, which is 30 s on Kubernetes.
+const LOCK_WAIT: Duration = Duration::from_secs(60);
 
 /// The settings of one rank's handle on a run.
 #[derive(Clone, Debug)]
@@ -96,7 +98,7 @@ pub struct Config {
     pub mode: Option<Mode>,
     /// Threads for one copy. `None`: as many as are useful and available. `TIERKEEP_THREADS`.
     pub threads: Option<usize>,
-    /// How long to wait for the rank's lock.
+    /// How long to wait for another job to release the rank or the run.
     pub lock_wait: Duration,
     /// How long ranks wait for rank 0's attempt record.
     pub attempt_wait: Duration,
@@ -163,7 +165,7 @@ impl Config {
             metric: word("TIERKEEP_METRIC"),
             mode: word("TIERKEEP_MODE").map(|text| text.parse()).transpose()?,
             threads: number("TIERKEEP_THREADS")?,
-            lock_wait: seconds(10),
+            lock_wait: LOCK_WAIT,
             attempt_wait: seconds(120),
             slot_wait: SLOT_WAIT,
             disk_wait: seconds(1800),
@@ -256,6 +258,17 @@ impl Config {
     #[doc(hidden)]
     pub fn limit_slot_wait(&mut self, limit: Duration) {
         self.slot_wait = limit + Duration::from_millis((limit == SLOT_WAIT).into());
+    }
+
+    /// Sets `lock_wait` to a value of the user's, which also applies to [`agent_wait`](Self::agent_wait).
+    #[doc(hidden)]
+    pub fn limit_lock_wait(&mut self, limit: Duration) {
+        self.lock_wait = limit + Duration::from_millis((limit == LOCK_WAIT).into());
+    }
+
+    /// How long to wait for an agent to start, or to finish a prefetch. Neither has a grace period.
+    pub(crate) fn agent_wait(&self) -> Duration {
+        if self.lock_wait == LOCK_WAIT { Duration::from_secs(10) } else { self.lock_wait }
     }
 
     fn is_in_its_bucket(&self) -> bool {

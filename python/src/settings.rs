@@ -174,7 +174,7 @@ fn configure(
             "metric" => config.metric = Some(value.extract()?),
             "mode" => config.mode = Some(value.extract::<String>()?.parse().raise(py)?),
             "threads" => config.threads = Some(value.extract()?),
-            "lock_wait_s" => config.lock_wait = seconds()?,
+            "lock_wait_s" => config.limit_lock_wait(seconds()?),
             "attempt_wait_s" => config.attempt_wait = seconds()?,
             "slot_wait_s" => config.limit_slot_wait(seconds()?),
             "numa_node" => extra.numa_node = extra.numa_node.or(Some(value.extract()?)),

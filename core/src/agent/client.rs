@@ -16,6 +16,7 @@
 mod attempt;
 mod begin;
 mod connection;
+mod open;
 mod discover;
 mod events;
 #[doc(hidden)]
@@ -278,7 +279,7 @@ impl AgentSession {
         let token = config.token_file.as_ref().filter(|file| file.exists());
         let is_pod = token.is_some() || discover::is_mounted_in_pod();
         let for_pod = if is_pod { config.attempt_wait } else { Duration::ZERO };
-        let wait = config.lock_wait.max(for_pod);
+        let wait = config.agent_wait().max(for_pod);
         let (stream, opened) = match (connection.first(wait), extra.disk_replicas) {
             (Err(e), Some(false)) if convert::is_extra_refused(&e) => {
                 // That agent makes none anyway.

@@ -365,7 +365,7 @@ impl AgentServer {
         let ground = SessionMode::Agent { budget: budget.into(), disk_quotas, start, nonce, peers };
         // Replicas that this node holds for the rank become the rank's own shards.
         let place = (crate::config::real(&config.destination), config.rank);
-        self.prefetcher.wait_for(&place, config.lock_wait);
+        self.prefetcher.wait_for(&place, config.agent_wait());
         self.replicas.release(&place, &config.ram_dir());
         // An older session of this rank has ended by now, so there is nothing to take over from.
         let mut session = LocalSession::open(config, ground, &|tier| tier, &|_| Ok(()))?;

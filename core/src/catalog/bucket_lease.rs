@@ -92,14 +92,14 @@ fn renew(bucket: &dyn Tier, attempt: &AttemptRef) -> Result<()> {
 }
 
 /// Whether the leader of `attempt` renews its lease. Waits only if the attempt has not released it.
-/// `outage`: how long the bucket has just been away. The holder may pause that long between two retries.
+/// `patience`: more time for the renewal, as after an outage, when the holder pauses between its retries.
 ///
 /// # Errors
 /// The bucket did not answer.
 pub(crate) fn is_alive(
     bucket: &dyn Tier,
     attempt: &AttemptRef,
-    outage: Duration,
+    patience: Duration,
     clock: &dyn Clock,
 ) -> Result<bool> {
     let name = name_of(attempt);
@@ -108,7 +108,7 @@ pub(crate) fn is_alive(
         return Ok(false);
     }
     tracing::info!("{attempt} has not closed the run: waiting for a sign of life in the bucket");
-    let deadline = Deadline::after(clock, RENEWED_WITHIN + outage);
+    let deadline = Deadline::after(clock, RENEWED_WITHIN + patience);
     while let Some(left) = deadline.left(clock) {
         clock.pause(left.min(RENEWED_WITHIN / 3));
         if find_record(bucket, &name)?.is_some_and(|now| now != before) {

@@ -42,7 +42,7 @@ use crate::{
 
 const POLL: Duration = Duration::from_millis(20);
 /// A shorter wait is most often for a process that is exiting.
-const LOG_AFTER: Duration = Duration::from_millis(500);
+pub(crate) const LOG_AFTER: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 struct Owned {
@@ -119,15 +119,26 @@ struct Rival {
 }
 
 impl Rival {
+    fn name(&self) -> String {
+        match (&self.lease, self.pid) {
+            (Some(lease), _) => format!("live {lease}"),
+            (None, pid @ 1..) => format!("live process {pid}"),
+            (None, _) => "a process on another host or in another container".into(),
+        }
+    }
+
+    fn log_wait(&self, what: &str, wait: Duration) {
+        let seconds = wait.as_secs();
+        tracing::warn!(
+            "{what} is locked by {}: waiting up to {seconds} s for it to end",
+            self.name()
+        );
+    }
+
     fn refusal(&self, what: &str, path: &Path) -> Error {
-        let (who, otherwise) = match (&self.lease, self.pid) {
-            (Some(lease), _) => (format!("live {lease}"), ""),
-            (None, pid @ 1..) => (format!("live process {pid}"), ""),
-            (None, _) => (
-                "a process on another host or in another container".into(),
-                ". If its host is down, delete that file",
-            ),
-        };
+        let who = self.name();
+        let is_unknown = self.lease.is_none() && self.pid <= 0;
+        let otherwise = if is_unknown { ". If its host is down, delete that file" } else { "" };
         let why = format!(
             "{what} is owned by {who} ({}): stop that process, or give this one another rank or \
              destination{otherwise}",
@@ -224,7 +235,9 @@ impl Ownership {
                 if waited >= LOG_AFTER && !std::mem::replace(&mut is_logged, true) {
                     let seconds = lease.as_secs();
                     tracing::warn!(
-                        "{what} is locked by {who}: waiting up to {seconds} s for its lease to expire"
+                        "{what} is locked by {who}: waiting up to {seconds} s for its lease to expire, \
+                         or {} s for it to end",
+                        wait.as_secs()
                     );
                 }
             };
@@ -250,6 +263,10 @@ impl Ownership {
             if may_refuse && waited >= wait {
                 return Err(rival.refusal(what, path));
             }
+            if waited >= LOG_AFTER && !is_logged {
+                is_logged = true;
+                rival.log_wait(what, wait);
+            }
             clock.pause((waited / 16).clamp(POLL, 25 * POLL));
         }
     }
@@ -263,14 +280,21 @@ impl Ownership {
     ) -> Result<Self> {
         make_dirs(path.parent().unwrap_or(path), false)?;
         let deadline = Deadline::after(clock, wait);
+        let quiet = Deadline::after(clock, LOG_AFTER);
+        let mut is_logged = false;
         loop {
-            match Self::try_take(path, how)? {
+            let rival = match Self::try_take(path, how)? {
                 Ok(owned) => return Ok(owned),
-                Err(rival) if deadline.left(clock).is_none() => {
-                    return Err(rival.refusal(what, path));
-                }
-                Err(_) => clock.pause(POLL),
+                Err(rival) => rival,
+            };
+            if deadline.left(clock).is_none() {
+                return Err(rival.refusal(what, path));
             }
+            if quiet.left(clock).is_none() && !is_logged {
+                is_logged = true;
+                rival.log_wait(what, wait);
+            }
+            clock.pause(POLL);
         }
     }
 

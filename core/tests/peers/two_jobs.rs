@@ -103,10 +103,13 @@ fn restart_on_another_node_does_not_wait_for_an_agent_whose_trainer_is_dead() {
 fn restart_waits_for_the_old_rank_0_to_exit() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
-    let (old, new) = (trained(&world, &["a"]), open(&world, &["c"], None));
+    let old = trained(&world, &["a"]);
+    let config = world.config("c", 0, 1, 1);
+    let Config { lock_wait, attempt_wait, .. } = Config::new(&config.destination).unwrap();
+    let new = Checkpointer::open(Config { lock_wait, attempt_wait, ..config }).unwrap();
     std::thread::scope(|scope| {
-        let resumed = scope.spawn(|| new.resume());
-        std::thread::sleep(Duration::from_secs(1));
+        let resumed = scope.spawn(|| common::resume(&new, &SIZES).unwrap());
+        std::thread::sleep(Duration::from_secs(30)); // The grace period of a pod.
         old.train([3], Level::Peer);
         drop(old);
         assert_eq!(resumed.join().unwrap(), 3);

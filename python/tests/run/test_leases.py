@@ -21,7 +21,7 @@ RANK = """
 import logging, sys, numpy, tierkeep
 logging.basicConfig(stream=sys.stdout, format="log: %(message)s")
 state = {"w": numpy.zeros(100_000)}
-waits = {"lock_wait_s": float(sys.argv[2])}
+waits = {} if sys.argv[2] == "None" else {"lock_wait_s": float(sys.argv[2])}
 every = {"object_every" if "://" in sys.argv[1] else "disk_every": 2}
 ckpt = tierkeep.Checkpointer(sys.argv[1], timeouts_s=waits, **every)
 def save(step, level):
@@ -61,7 +61,9 @@ class Trainer(subprocess.Popen[str]):
 def start(run: Path) -> Iterator[Callable[..., Trainer]]:
     with tempfile.TemporaryDirectory(dir="/dev/shm") as memory, ExitStack() as stack:
 
-        def start(node: str, wait: float = 0, agent: str = "off", scheme: str = "") -> Trainer:
+        def start(
+            node: str, wait: float | None = 0, agent: str = "off", scheme: str = ""
+        ) -> Trainer:
             env = os.environ | {"TIERKEEP_RAM_DIR": f"{memory}/{node}", "TIERKEEP_AGENT": agent}
             env["TIERKEEP_STATE_DIR"] = f"{memory}/state"
             command = [sys.executable, "-uc", RANK, f"{scheme}{run}", str(wait)]
@@ -132,6 +134,30 @@ def test_bucket_alone_protects_a_live_job_and_fences_a_frozen_one(run, start):
     assert new.ask("save(6, 'object'), ckpt.close()") == "(6, None)"
     assert not list(run.glob("0*8"))
     assert until(lambda: not list(run.glob("attempts/*.live")), 60)
+
+
+@pytest.mark.parametrize("node", ["a", "b"])
+@pytest.mark.parametrize("scheme", ["", "file://"])
+def test_replacement_logs_its_wait_and_resumes_from_the_last_step(run, start, scheme, node):
+    old = start("a", scheme=scheme)
+    new = start(node, wait=None, scheme=scheme)
+    assert old.ask("restore()") == "0"
+    assert not scheme or until(lambda: list(run.glob("attempts/*.live")), 60)
+    print("restore()", file=new.stdin, flush=True)
+    assert "60 s for it to end" in new.stdout.readline()
+    assert old.ask("save(2, 'ram'), ckpt.close()") == "(2, None)"
+    assert new.stdout.readline() == "2\n"
+
+
+@pytest.mark.long
+def test_replacement_logs_its_wait_at_an_agent(start, agent):
+    old = start("a", agent=str(agent.socket))
+    new = start("a", wait=None, agent=str(agent.socket))
+    assert old.ask("restore(), save(2, 'ram')") == "(0, 2)"
+    print("restore()", file=new.stdin, flush=True)
+    assert "that job gets 60 s to end" in new.stdout.readline()
+    old.kill()
+    assert new.ask("None") == "2"
 
 
 def test_other_ranks_get_the_error_of_a_leader_whose_rank_is_taken(run, start):

@@ -48,6 +48,8 @@ sys.exit(module.command(sys.argv[2:]))
 """
 
 _START_SECONDS = 60.0
+#: A shorter wait for the lease is most often for a process that is exiting.
+_QUIET_SECONDS = 0.5
 #: How long `close` waits for the other ranks to close. They may be waiting for this one.
 _OTHERS_SECONDS = 10.0
 
@@ -78,7 +80,7 @@ class JobAgent:
         self.socket = self._dir / "agent.sock"
         if earlier := _holders.get(self._dir):
             earlier.release()
-        if not until(self._take_lease, place.lock_wait_s):
+        if not self._wait_for_lease():
             raise FencedError(
                 f"{place.path} is in use by a live job on {place.host}: give this job a path of "
                 "its own, or stop the other job first"
@@ -86,6 +88,18 @@ class JobAgent:
         _holders[self._dir] = self
         for name in ("closed", "ending"):
             (self._dir / name).unlink(missing_ok=True)
+
+    def _wait_for_lease(self) -> bool:
+        place = self._place
+        if until(self._take_lease, min(place.lock_wait_s, _QUIET_SECONDS)):
+            return True
+        if place.lock_wait_s <= _QUIET_SECONDS:
+            return False
+        logger.warning(
+            "%s is locked by a job on %s: waiting up to %d s for it to end",
+            *(place.path, place.host, place.lock_wait_s),
+        )
+        return until(self._take_lease, place.lock_wait_s - _QUIET_SECONDS)
 
     def _take_lease(self) -> bool:
         self._dir.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -218,8 +218,7 @@ impl AgentConnection {
         // The agent may wait for a dying trainer, for a process without an agent, and for a lease.
         let lease = if open.back.is_none() { NETWORK_LEASE } else { Duration::ZERO };
         let wait = Duration::from_millis(open.lock_wait_ms.saturating_mul(2)) + lease;
-        socket.set_read_timeout(Some(wait + MESSAGE_WAIT)).map_err(away)?;
-        match exchange(&socket, 2, Call::Open(open.clone())).map_err(away)? {
+        match super::open::ask(&socket, open, wait + MESSAGE_WAIT).map_err(away)? {
             Answer::Opened(opened) => {
                 socket.set_read_timeout(None).map_err(away)?;
                 Ok((socket, opened))
@@ -492,22 +491,6 @@ fn answer((answer, fds): Response) -> Result<Response> {
     match answer {
         Answer::Failure(failure) => Err(convert::error(failure)),
         answer => Ok((answer, fds)),
-    }
-}
-
-/// Sends one request and waits for its answer, on a socket that nobody else uses yet.
-fn exchange(socket: &UnixStream, id: u64, call: Call) -> io::Result<Answer> {
-    send(socket, &Request { id, call: Some(call) }, &[])?;
-    loop {
-        let Some((reply, _)) = receive::<Reply>(socket, FRAME_BYTES_MAX)? else {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        };
-        match reply.answer {
-            Some(answer) if reply.id == id => return Ok(answer),
-            // A message that the agent sent before the answer. Its content will come again, or the
-            // agent counts it.
-            _ => {}
-        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Refuses a start while another job runs under the same path.
+//! Waits for another job under the same path to end, and refuses the start if it does not.
 //!
 //! The lock of a rank covers one host, and a run is its path on all nodes. So an agent reports in its
 //! inventory that it has a leader with a live trainer, and a new leader reads that from the answers that it
@@ -36,9 +36,8 @@ use crate::{
     session::context::RankStorage,
     tier::fallback::is_broken,
     util::{
-        clock::Deadline,
         lock::{
-            Ownership, is_held,
+            LOG_AFTER, Ownership, is_held,
             lease::{Lease, NETWORK_LEASE},
         },
         sys::host,
@@ -47,6 +46,43 @@ use crate::{
 
 /// How long a rank that has given up waits to learn the reason.
 const REASON_WITHIN: Duration = Duration::from_secs(2);
+
+/// A job that has shown to be alive gets this much more time for each renewal of its lease in the bucket.
+/// Otherwise one slow request during the long wait would let a duplicate displace it.
+const LIVE_PATIENCE: Duration = Duration::from_secs(4);
+
+/// The wait for another job's end. That job may be this one's predecessor, in its grace period.
+struct JobWait<'a> {
+    storage: &'a RankStorage,
+    begun: Duration,
+    is_logged: bool,
+}
+
+impl<'a> JobWait<'a> {
+    fn new(storage: &'a RankStorage) -> Self {
+        Self { storage, begun: storage.clock.monotonic(), is_logged: false }
+    }
+
+    /// Called while the job with its leader on `node` has the run at `path`. Fails when the time is over.
+    fn check(&mut self, path: impl std::fmt::Display, node: &str) -> Result<()> {
+        let storage = self.storage;
+        // The other ranks wait for all of `attempt_wait`.
+        let limit = storage.config.lock_wait.min(storage.config.attempt_wait / 2);
+        let waited = storage.clock.monotonic().saturating_sub(self.begun);
+        if waited >= limit {
+            return Err(Error::Fenced { why: refusal(path, node) });
+        }
+        if waited >= LOG_AFTER && !self.is_logged {
+            self.is_logged = true;
+            let text = format!(
+                "{path} is locked by a job on node {node}: waiting up to {} s for it to end",
+                limit.as_secs()
+            );
+            storage.event_log.warn("waiting", None, text);
+        }
+        storage.check_closed()
+    }
+}
 
 /// The nodes that did not answer, each with the reason.
 type UnreachableNodes = Vec<(String, Error)>;
@@ -61,10 +97,7 @@ pub(super) fn take_inventory(
     nodes: &[String],
     within: Duration,
 ) -> Result<(Arc<Inventory>, UnreachableNodes)> {
-    let (clock, config) = (&*storage.clock, &storage.config);
-    // The last start of this job may still be exiting. The other ranks wait for all of `attempt_wait`.
-    let longest = Deadline::after(clock, config.attempt_wait / 2);
-    let usual = Deadline::after(clock, config.lock_wait.min(config.attempt_wait / 2));
+    let mut wait = JobWait::new(storage);
     let mut other: Option<String> = None;
     loop {
         let stands_back = other.as_ref().is_some_and(|node| *node < peers.network.me());
@@ -78,16 +111,9 @@ pub(super) fn take_inventory(
         match &other {
             None if stands_back => continue,
             None => return Ok((found, silent)),
-            Some(node) => {
-                // A trainer that is being evicted has a grace period for its last save.
-                let deadline = if peers.members().leaving.contains(node) { longest } else { usual };
-                if deadline.left(clock).is_none() {
-                    return Err(Error::Fenced { why: refusal(config.destination.display(), node) });
-                }
-            }
+            Some(node) => wait.check(storage.config.destination.display(), node)?,
         }
-        clock.pause(AGAIN);
-        storage.check_closed()?;
+        storage.clock.pause(AGAIN);
     }
 }
 
@@ -108,14 +134,12 @@ pub(super) fn wait_for_bucket_lease(
     {
         return Ok(false);
     }
-    let (clock, config) = (&*storage.clock, &storage.config);
-    let deadline = Deadline::after(clock, config.lock_wait.min(config.attempt_wait / 2));
+    let mut wait = JobWait::new(storage);
+    let mut patience = outage;
     let mut was_alive = false;
-    while bucket_lease::is_alive(bucket, &last.attempt, outage, clock)? {
-        if deadline.left(clock).is_none() {
-            return Err(Error::Fenced { why: refusal(bucket.address(), &last.host) });
-        }
-        storage.check_closed()?;
+    while bucket_lease::is_alive(bucket, &last.attempt, patience, &*storage.clock)? {
+        wait.check(bucket.address(), &last.host)?;
+        patience = outage.max(LIVE_PATIENCE);
         was_alive = true;
     }
     Ok(was_alive)
