@@ -297,6 +297,18 @@ impl Handle {
         wait::apart(py, move || core.agree_on_init(&wish))
     }
 
+    /// Notes why this rank's restore has failed, or that it has not. `close` passes that to the other ranks.
+    fn set_refusal(&self, why: Option<String>) {
+        self.core.set_refusal(why);
+    }
+
+    /// That text of another rank.
+    fn refusal(&self, py: Python<'_>) -> PyResult<Option<String>> {
+        self.check_pid(py)?;
+        let core = self.core();
+        wait::apart(py, move || Ok(core.refusal()))
+    }
+
     /// Reports as an event which checkpoint the state was initialised from.
     fn report_init(&self, py: Python<'_>, text: String) -> PyResult<()> {
         self.check_pid(py)?;

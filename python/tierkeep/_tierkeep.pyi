@@ -348,6 +348,12 @@ class Handle:
     def agree_on_init(self, wish: str) -> str:
         """Which checkpoint of another run all ranks begin with."""
 
+    def set_refusal(self, why: str | None) -> None:
+        """Why this rank's restore has failed. `close` passes that to the other ranks."""
+
+    def refusal(self) -> str | None:
+        """That text of another rank."""
+
     def report_init(self, text: str) -> None: ...
     def save(
         self,

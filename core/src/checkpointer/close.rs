@@ -50,6 +50,9 @@ impl Checkpointer {
         if let Some(reading) = locked(&self.inner.reading).upgrade() {
             reading.report();
         }
+        if how != CloseMode::Now {
+            self.inner.report_refusal(how);
+        }
         loop {
             let seen = place.notifier.seen();
             let publishing = self.inner.publishing.load(Ordering::Acquire) > 0;

@@ -15,6 +15,7 @@
 
 mod auto;
 mod close;
+mod refusal;
 pub mod device;
 #[doc(hidden)]
 pub mod resumed_slot;
@@ -114,6 +115,8 @@ struct Inner {
     copier: Mutex<Option<mpsc::Sender<save::Work>>>,
     /// The restore that reads this start's checkpoint, while it exists.
     reading: Mutex<Weak<RestoreEnd>>,
+    /// Why that restore has failed.
+    refusal: Mutex<Option<String>>,
     auto: Mutex<Option<auto::AutoSchedule>>,
     stopwatch: Mutex<Option<stopwatch::Stopwatch>>,
     /// When the caller began to prepare the next save.
@@ -284,6 +287,7 @@ impl Checkpointer {
             publishing: AtomicUsize::new(0),
             copier: Mutex::new(None),
             reading: Mutex::default(),
+            refusal: Mutex::default(),
             auto: Mutex::default(),
             stopwatch: Mutex::default(),
             blocked_since: Mutex::default(),
@@ -316,6 +320,7 @@ impl Checkpointer {
         let found = inner
             .owner
             .begin(options.request(fallback), &quiet, &|| locked(&inner.saves).clear())?;
+        self.set_refusal(None);
         inner.start_stopwatch(called);
         let resumed = found.as_ref().map(|shard| (shard.step().0, shard.manifest().payload.length));
         *locked(&inner.auto) =

@@ -427,6 +427,16 @@ impl Decisions {
         Ok(self.store.record(&Topic::Init.name(), proposal)?.unwrap_or_else(|| proposal.to_owned()))
     }
 
+    /// Records why a saving rank leaves without having restored its state.
+    pub(crate) fn refuse(&self, why: &str) -> Result<()> {
+        self.store.record(&Topic::Refusal.name(), &reason(why)).map(drop)
+    }
+
+    /// The reason of the first rank that has done so.
+    pub(crate) fn refusal(&self) -> Result<Option<String>> {
+        Ok(self.store.get(&Topic::Refusal.name())?.map(|text| reason_in(&text)))
+    }
+
     /// Deletes the decisions about steps before `step`. The decision where the job stops is kept.
     ///
     /// # Errors

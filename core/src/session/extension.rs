@@ -21,6 +21,10 @@ pub(crate) enum Request {
     Plan { proposal: Plan, intervals: Option<Intervals> },
     /// Sends the newest step to the tiers that its plan has left out.
     Promote { step: u64 },
+    /// This rank closes, and its restore has failed.
+    Refuse { why: String },
+    /// Asks whether another rank has reported that.
+    Refusal,
 }
 
 /// Requests that may come before an attempt.
@@ -59,4 +63,5 @@ pub(crate) struct Reply {
     /// For the other ranks: the leader's.
     pub(crate) intervals: Option<Intervals>,
     pub(crate) experience: Experience,
+    pub(crate) refusal: Option<String>,
 }

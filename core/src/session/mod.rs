@@ -115,7 +115,7 @@ pub(crate) fn all_joined_name(attempt: &crate::ids::AttemptRef) -> String {
     format!("_claims/{}/all", attempt.dir())
 }
 
-/// If a finished job is started again, its leader has nothing to do and may end before a slower rank has
+/// The leader of a finished job, or one whose restore has failed, may end before a slower rank has
 /// started. That rank would then wait for a leader. So the leader calls this before it ends, and stays until
 /// all ranks have joined.
 pub(crate) fn wait_for_late_ranks(

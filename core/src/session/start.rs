@@ -321,10 +321,15 @@ fn report_absent_leader(storage: &RankStorage) {
         let or_asking = if storage.is_spread() { " or still asking other nodes" } else { "" };
         format!(
             "the restore waits for rank {leader}, not started yet in {path}{or_asking}{}",
-            if_alone(config)
+            absence_note(storage)
         )
     };
     storage.event_log.warn("waiting", None, text);
+}
+
+/// What may explain that no leader comes.
+fn absence_note(storage: &RankStorage) -> String {
+    failure::last_refusal(storage).unwrap_or_else(|| if_alone(&storage.config).into())
 }
 
 /// Ends the wait of a rank without an agent if one has started since, and no leader uses this directory.
@@ -360,7 +365,7 @@ fn no_record(storage: &RankStorage, deadline: &Deadline) -> Error {
                     "its node does not share this directory (several nodes need a shared \
                      directory, connected agents, or a process group before the Checkpointer)",
             }
-        ) + if_alone(config),
+        ) + &absence_note(storage),
     )
 }
 

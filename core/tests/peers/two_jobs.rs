@@ -73,6 +73,40 @@ fn second_job_is_refused_on_every_rank_and_the_first_continues() {
 }
 
 #[test]
+fn failed_restore_of_any_rank_reaches_the_other_node_and_no_later_start() {
+    let Some(_time) = simulated_time() else { return };
+    let cause = "the experts do not fit";
+    let wait = Duration::from_secs(10);
+    let world = World::new(&NODES);
+    drop(trained(&world, &["a", "b"]));
+    for (refusing, is_other_late) in [(0, false), (1, false), (0, true)] {
+        let job = open(&world, &["a", "b"], Some(Id::random().unwrap()));
+        let own = &job.ckpts[refusing].1;
+        let other = &job.ckpts[1 - refusing].1;
+        if is_other_late {
+            own.begin(&StartOptions::default()).unwrap();
+        } else {
+            assert_eq!(job.resume(), 2);
+        }
+        assert_eq!(own.refusal(), None);
+        own.set_refusal(Some(cause.into()));
+        if !own.close_failed(wait).unwrap() {
+            own.close(wait, true).unwrap();
+        }
+        let text = if is_other_late {
+            match other.begin(&StartOptions::default()) {
+                Ok(_) => other.refusal().unwrap(),
+                Err(e) => e.chain(),
+            }
+        } else {
+            let save = Model::at(other.config().rank, &SIZES, 3).save(other, 3);
+            save.and_then(|save| save.poll(Level::Disk, false, wait)).unwrap_err().chain()
+        };
+        assert!(text.contains(cause), "rank {refusing}: {text}");
+    }
+}
+
+#[test]
 fn only_one_of_two_simultaneously_started_jobs_runs() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);

@@ -8,6 +8,7 @@ not own how a state is filled (`_restore`), nor saves (`_saver`).
 - `fill` is the only code that restores a checkpoint of this run, also for adapters.
 - After a restore that failed, every save is refused, because it would replace good checkpoints with
   a state that does not continue them.
+- If a saving rank closes after that, the others get its error from their restore or their saves.
 - A run that has checkpoints goes on only after a call of `restore`, or with `fresh=True`.
 """
 
@@ -167,6 +168,27 @@ class Restorer:
         """Fills `state` from `found`, or else from `init_from` or `resume_from`. `shared` is
         another rank's shard, with more state to fill from it.
         """
+        session = self._session
+        if request.read_only or session.world_size == 1 or session.opened is None:
+            return self._restore(found, state, request, shared)
+        handle = session.opened
+        handle.set_refusal(None)
+        try:
+            restored = self._restore(found, state, request, shared)
+        except Exception as error:
+            if self.failed_step is not None or self._lacks_source:  # This rank cannot save now.
+                why = f"rank {session.rank} could not restore ({type(error).__name__}): {error}"
+                handle.set_refusal(why.encode(errors="replace").decode())
+            raise
+        # Only now, because a rank's own error says more.
+        if (refusal := handle.refusal()) is not None:
+            # Not a MismatchError, which promises an unchanged state.
+            raise InvalidError(f"this job cannot continue, because {refusal}")
+        return restored
+
+    def _restore(
+        self, found: Found | None, state: Any, request: Request, shared: tuple[Found, Any] | None
+    ) -> Restored | None:
         session, restored = self._session, None
         if found is None:
             self._lacks_source |= self.resume_from is not None and not request.read_only

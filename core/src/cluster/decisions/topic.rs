@@ -55,6 +55,8 @@ pub(super) enum Topic {
     Plan,
     /// The intervals that the leader has chosen for that schedule.
     Intervals,
+    /// A saving rank has closed after its restore failed, so no step will be complete.
+    Refusal,
 }
 
 /// What has to get past a step before its decisions are deleted.
@@ -73,7 +75,7 @@ pub(super) enum Expiry {
 }
 
 /// Each topic with the first word of its names.
-const TOPICS: [(Topic, &str, Expiry); 30] = [
+const TOPICS: [(Topic, &str, Expiry); 31] = [
     (Topic::Due, "due", Expiry::Disk),
     (Topic::Saving, "save", Expiry::Disk),
     (Topic::Report(RankProgress::InRam), "inram", Expiry::Disk),
@@ -104,6 +106,7 @@ const TOPICS: [(Topic, &str, Expiry); 30] = [
     (Topic::RestoreSource, "source", Expiry::Attempt),
     (Topic::Plan, "plan", Expiry::Attempt),
     (Topic::Intervals, "intervals", Expiry::Attempt),
+    (Topic::Refusal, "refusal", Expiry::Attempt),
 ];
 
 /// The name of a decision or report: `<topic>[-<step>][-<detail>]`.
@@ -174,7 +177,7 @@ mod tests {
         let words = TOPICS.map(|row| row.0.name().0).join(" ");
         let released = "due save inram alike ram carry ondisk gaveup sealed nonfinite stays copy held peers \
                         send inbucket bucket keep backlog bye stop init nodes writing replicating \
-                        uploading queued source plan intervals";
+                        uploading queued source plan intervals refusal";
         assert_eq!(words, released);
         let name = Topic::Report(RankProgress::Held).at(7).with(3);
         assert_eq!((&*name, step_of(&name)), ("held-00000000000000000007-3", Some((7, "3"))));

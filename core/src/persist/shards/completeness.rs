@@ -87,7 +87,7 @@ impl RamShards {
             return Ok(Some(recorded));
         }
         if !missing.is_empty() || decisions.topology.relies_on_leader()? {
-            return Ok(None);
+            return Ok(decisions.refusal()?.map(StepOutcome::GivenUp));
         }
         let mut seen = StepOutcome::Whole;
         if !self.has_equal_digests(key.step.0)? {

@@ -16,6 +16,7 @@ use crate::{
         CancelCheck, CloseMode, FilledSlot, RunningAttempt, Session, SlotLease,
         context::SessionContext,
         extension::{Reply, Request},
+        start::failure,
     },
     tier::{
         Tier,
@@ -162,6 +163,14 @@ impl RunningAttempt for LocalAttempt {
             Request::OpenProgress => return self.session.open_progress(&self.record),
             Request::FlushProgress => self.session.flush_progress(),
             Request::Promote { step } => self.persister.promote(step)?,
+            Request::Refuse { why } => {
+                self.persister.decisions().refuse(&why)?;
+                failure::report_refusal(&self.session.storage, why);
+            }
+            Request::Refusal => {
+                let refusal = self.persister.decisions().refusal()?;
+                return Ok(Reply { refusal, ..Reply::default() });
+            }
             Request::Plan { proposal, intervals } => {
                 let (decisions, leads) =
                     (self.persister.decisions(), self.session.storage.config.leads());

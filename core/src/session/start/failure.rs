@@ -7,12 +7,13 @@
 
 use tierkeep_proto::trainer::Failure;
 
-use super::rescue::messages;
+use super::rescue::{decisions_of, messages};
 use crate::{
+    catalog::attempt::{Attempts, is_claimed},
     cluster::{Peers, convert, notice::Notice},
     config::Config,
     error::{Error, Result},
-    ids::Id,
+    ids::{Id, Rank},
     session::context::RankStorage,
     util::{
         lock::{is_held, start_lock_path},
@@ -61,6 +62,26 @@ pub(crate) fn report(config: &Config, peers: Option<&Peers>, start: Id, error: &
         }
         None => {}
     }
+}
+
+/// For a leader that closes after its restore has failed. Its agent then admits no rank that could read the
+/// cause in the decisions.
+pub(crate) fn report_refusal(storage: &RankStorage, why: String) {
+    if storage.is_spread() && storage.config.attempt_id.is_some() {
+        report(&storage.config, storage.peers.as_ref(), storage.start, &Error::invalid(why));
+    }
+}
+
+/// For a rank that finds no leader: a note if the last attempt has ended by a refusal without this rank.
+/// That is no error, because it may have been an earlier launch.
+pub(super) fn last_refusal(storage: &RankStorage) -> Option<String> {
+    let attempts = Attempts::load(&[&*storage.disk]).ok()?;
+    let last = attempts.newest()?;
+    if is_claimed(&*storage.disk, &last.attempt, Rank(storage.config.rank)).ok()? {
+        return None;
+    }
+    let why = decisions_of(storage, last).refusal().ok()??;
+    Some(format!(". The run's last start has ended without this rank, because {why}"))
 }
 
 /// For another rank: fails with that error.
