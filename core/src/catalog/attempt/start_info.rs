@@ -93,6 +93,13 @@ impl Attempts {
         Self { starts, ..Self::of(records).with_joined(joined) }
     }
 
+    #[cfg(test)]
+    pub(crate) fn set_job(&mut self, job: &JobNames) {
+        for info in self.starts.values_mut() {
+            info.job = job.clone();
+        }
+    }
+
     pub(crate) fn start_info(&self, attempt: &AttemptRef) -> Option<&StartInfo> {
         self.starts.get(attempt)
     }

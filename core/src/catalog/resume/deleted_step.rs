@@ -111,6 +111,12 @@ impl DeletedStep {
         Ok(Some(Self { key, older, doubt, home }))
     }
 
+    /// A step that was certainly deleted by the user.
+    #[cfg(test)]
+    pub(super) fn certain(key: CheckpointKey, older: CheckpointKey) -> Self {
+        Self { key, older: Some(older), doubt: None, home: PathBuf::new() }
+    }
+
     pub(super) fn goes_back_to(&self) -> Option<&CheckpointKey> {
         self.older.as_ref().filter(|_| self.doubt.is_none())
     }

@@ -172,6 +172,23 @@ impl Histories {
         Ok(Some(Self { branches, in_bucket, may_give_way }))
     }
 
+    /// Each history has its records and its restorable checkpoints.
+    #[cfg(test)]
+    pub(super) fn of(all: Vec<(Attempts, Vec<CheckpointKey>)>, in_bucket: Attempts) -> Self {
+        let branch = |(attempts, keys): (Attempts, Vec<CheckpointKey>)| {
+            let record = attempts.newest().unwrap().clone();
+            Branch {
+                history: History::of(&record, &attempts),
+                starts: vec![Start::of(&record, &attempts, Vec::new())],
+                complete: keys.into_iter().map(|key| (key, true)).collect(),
+                nodes: BTreeSet::new(),
+                began_unix_ms: record.created_unix_ms,
+                attempts,
+            }
+        };
+        Self { branches: all.into_iter().map(branch).collect(), in_bucket, may_give_way: false }
+    }
+
     /// `None`: the records do not contradict each other after all. `me` is the leader's node.
     pub(super) fn choose(
         &self,

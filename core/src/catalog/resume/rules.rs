@@ -101,8 +101,20 @@ fn refuse(why: Refusal) -> Result<(), Stop> {
 /// A fallback is far if it repeats more than one in so many of the run's steps.
 const FAR: u64 = 10;
 
+pub(super) const RULE_COUNT: usize = 10;
+
 pub(super) fn decide(facts: &Facts, request: Request, waited: Waited) -> Stop {
-    let rules = [
+    decide_without(None, facts, request, waited)
+}
+
+/// Tests omit the rule with this index, to show that they would notice.
+pub(super) fn decide_without(
+    omitted: Option<usize>,
+    facts: &Facts,
+    request: Request,
+    waited: Waited,
+) -> Stop {
+    let rules: [_; RULE_COUNT] = [
         Decision::deleted_run,
         Decision::one_history,
         Decision::deleted_step,
@@ -116,8 +128,14 @@ pub(super) fn decide(facts: &Facts, request: Request, waited: Waited) -> Stop {
     ];
     let plan = Plan { target: request.target, ..Plan::default() };
     let mut decision = Decision { facts, request, waited, plan, head: None };
-    let passed = rules.iter().try_for_each(|rule| rule(&mut decision));
-    passed.err().unwrap_or_else(|| Verdict::Start(decision.plan).into())
+    for (index, rule) in rules.iter().enumerate() {
+        if omitted != Some(index)
+            && let Err(stop) = rule(&mut decision)
+        {
+            return stop;
+        }
+    }
+    Verdict::Start(decision.plan).into()
 }
 
 struct Decision<'a> {

@@ -1,7 +1,9 @@
 //! The rules on every history of three nodes, two attempts and two steps, against a model of the policy.
 //!
 //! Attempt 1 runs on the nodes 0 and 1, and attempt 2 on 1 and 2. Both nodes of an attempt have both shards
-//! in RAM, and each has its own on disk.
+//! in RAM, and each has its own on disk. `events` adds the other targets, and what people and other jobs do.
+
+mod events;
 
 use super::{
     Checked, Facts, Fallback, Request, Target, Verdict, Waited,
@@ -109,6 +111,7 @@ impl World {
                 .saved(Reached::Bucket)
                 .any(|it| it == (1, step))
                 .then_some(InBucket::Sealed),
+            created_unix_ms: 2,
             ..record(2, (step > 0).then_some((1, step)), false)
         });
         let records = [record(1, None, false)]
