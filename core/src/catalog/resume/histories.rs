@@ -172,6 +172,23 @@ impl Histories {
         Ok(Some(Self { branches, in_bucket, may_give_way }))
     }
 
+    /// Each history has its records and its restorable checkpoints.
+    #[cfg(test)]
+    pub(super) fn of(all: Vec<(Attempts, Vec<CheckpointKey>)>, in_bucket: Attempts) -> Self {
+        let branch = |(attempts, keys): (Attempts, Vec<CheckpointKey>)| {
+            let record = attempts.newest().unwrap().clone();
+            Branch {
+                history: History::of(&record, &attempts),
+                starts: vec![Start::of(&record, &attempts, Vec::new())],
+                complete: keys.into_iter().map(|key| (key, true)).collect(),
+                nodes: BTreeSet::new(),
+                began_unix_ms: record.created_unix_ms,
+                attempts,
+            }
+        };
+        Self { branches: all.into_iter().map(branch).collect(), in_bucket, may_give_way: false }
+    }
+
     /// `None`: the records do not contradict each other after all. `me` is the leader's node.
     pub(super) fn choose(
         &self,
@@ -265,7 +282,7 @@ fn bucket_differs(sources: &Sources<'_>, attempts: &Attempts) -> Result<bool> {
 /// Whether all shards of `key` are there now. `None`: it never was complete, or its attempt is unknown.
 fn completeness(evidence: &Evidence, attempts: &Attempts, key: &CheckpointKey) -> Option<bool> {
     let has_all = evidence.lacking(attempts, key)?.is_empty();
-    (has_all || evidence.sealed.contains(key) || evidence.on_peers.contains(key)).then_some(has_all)
+    (has_all || evidence.is_marked(key)).then_some(has_all)
 }
 
 /// Whether all complete checkpoints are of one attempt and its ancestors, as after ordinary restarts.

@@ -101,8 +101,20 @@ fn refuse(why: Refusal) -> Result<(), Stop> {
 /// A fallback is far if it repeats more than one in so many of the run's steps.
 const FAR: u64 = 10;
 
+pub(super) const RULE_COUNT: usize = 10;
+
 pub(super) fn decide(facts: &Facts, request: Request, waited: Waited) -> Stop {
-    let rules = [
+    decide_without(None, facts, request, waited)
+}
+
+/// Tests omit the rule with this index, to show that they would notice.
+pub(super) fn decide_without(
+    omitted: Option<usize>,
+    facts: &Facts,
+    request: Request,
+    waited: Waited,
+) -> Stop {
+    let rules: [_; RULE_COUNT] = [
         Decision::deleted_run,
         Decision::one_history,
         Decision::deleted_step,
@@ -116,8 +128,14 @@ pub(super) fn decide(facts: &Facts, request: Request, waited: Waited) -> Stop {
     ];
     let plan = Plan { target: request.target, ..Plan::default() };
     let mut decision = Decision { facts, request, waited, plan, head: None };
-    let passed = rules.iter().try_for_each(|rule| rule(&mut decision));
-    passed.err().unwrap_or_else(|| Verdict::Start(decision.plan).into())
+    for (index, rule) in rules.iter().enumerate() {
+        if omitted != Some(index)
+            && let Err(stop) = rule(&mut decision)
+        {
+            return stop;
+        }
+    }
+    Verdict::Start(decision.plan).into()
 }
 
 struct Decision<'a> {
@@ -380,7 +398,8 @@ impl<'a> Decision<'a> {
         let deleted = self.facts.deleted_step.as_ref().filter(|it| it.goes_back_to().is_some());
         let own = deleted.map(|it| it.key.clone()).or(self.plan.found.key());
         let Some((key, other)) = self.left_behind(own.as_ref())? else { return Ok(()) };
-        if self.is_strict() {
+        // Strictness is the default in Rust, where a job without agents has always resumed here.
+        if self.is_strict() && self.facts.evidence.is_marked(key) {
             let own = self.plan.found.key().map(|own| (own, self.plan.found.place.clone()));
             return refuse(Refusal::Overtaken {
                 other: (key.clone(), other.place.clone()).into(),
@@ -422,7 +441,9 @@ impl<'a> Decision<'a> {
             attempts.newest().is_some_and(|last| key.attempt.is(&last.attempt))
                 && plan.found.parent.is_some_and(|parent| parent.step < key.step.0)
         };
+        let had_agents = self.facts.nodes.has_agents() || self.facts.last_start.is_some();
         if job.is_some()
+            && had_agents
             && *has_node_disks
             && plan.takes_newest
             && plan.skipped.is_empty()
@@ -439,7 +460,7 @@ impl<'a> Decision<'a> {
         &self,
         own: Option<&CheckpointKey>,
     ) -> Result<Option<(&'a CheckpointKey, &'a Checked)>, Stop> {
-        let Facts { attempts, evidence, checked, .. } = self.facts;
+        let Facts { attempts, evidence, checked, nodes, .. } = self.facts;
         let lineage = attempts.lineage(own);
         let beyond = evidence.found.iter().rev().map(|found| &found.key);
         for key in beyond.take_while(|key| own.is_none_or(|own| own.step < key.step)) {
@@ -447,7 +468,7 @@ impl<'a> Decision<'a> {
                 attempts.newest_first().take_while(|one| one.number > key.attempt.number);
             if lineage.head().is_some_and(|head| key.attempt.number < head.number)
                 && !lineage.contains(key)
-                && (evidence.sealed.contains(key) || evidence.on_peers.contains(key))
+                && (evidence.is_marked(key) || !nodes.has_agents())
                 && evidence.has_all(attempts, key)
                 && later.all(|one| attempts.start_info(&one).is_some_and(|info| info.took_newest))
             {
