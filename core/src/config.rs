@@ -29,7 +29,7 @@ use crate::{
     format::paths::{AttemptDir, check_run_name, parse_step_dir},
     ids::Id,
     state::replicated::Rule,
-    tier::object::address::is_url,
+    tier::object::address::{self, is_url},
     util::{
         env::{self, number, variable, word},
         parse::absolute_path,
@@ -49,7 +49,8 @@ pub(crate) const SLOT_WAIT: Duration = Duration::from_secs(600);
 #[derive(Clone, Debug)]
 pub struct Config {
     /// `<root>/<run>`: the run's directory on disk. If nothing goes to disk, its URL in a bucket
-    /// (`s3://bucket/root/run`); see [`home`](Self::home).
+    /// (`s3://bucket/root/run`); see [`home`](Self::home). If the directory belongs to another URL than
+    /// that of `bucket`, the handle uses one beside it, and its `config` shows which.
     pub destination: PathBuf,
     /// The socket of the agent that owns the RAM tier and this rank. `None` if this process owns them.
     pub agent: Option<PathBuf>,
@@ -297,6 +298,15 @@ impl Config {
     #[must_use]
     pub fn is_bucket_only(&self) -> bool {
         self.destination.to_str().is_some_and(is_url)
+    }
+
+    /// The bucket, if the run's folder is one that another URL may lead to as well.
+    pub(crate) fn bucket_beside_usual_folder(&self) -> Option<&Bucket> {
+        let bucket = self.bucket.as_ref().filter(|_| !self.is_bucket_only())?;
+        let is_separate = self.destination.to_string_lossy().ends_with(&bucket.folder_suffix());
+        let is_in_bucket =
+            address::folder_of(&bucket.url).is_some_and(|dir| self.destination.starts_with(dir));
+        (!is_separate && !is_in_bucket).then_some(bucket)
     }
 
     /// The directory on this node that has the run's records, claims, decisions and locks: the

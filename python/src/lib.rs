@@ -30,6 +30,7 @@ mod gathered;
 mod compare;
 mod places;
 mod nodes;
+mod folder;
 mod process;
 mod envelope;
 mod command;
@@ -44,6 +45,7 @@ mod _tierkeep {
         compare::{are_disjoint, differing_tensors, plain_span},
         envelope::{KeyPair, encrypt},
         events::Events,
+        folder::{choose_folder, view_folder},
         found::Found,
         gathered::Gathered,
         handle::{Handle, no_counters},

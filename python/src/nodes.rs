@@ -43,7 +43,7 @@ pub(crate) fn check_bucket(
     let (config, ..) = configured(&destination, settings)?;
     let (done, answer) = std::sync::mpsc::channel();
     let list = move || {
-        let reader = Checkpointer::look(&config)?;
+        let reader = Checkpointer::look_in_chosen_folder(&config)?;
         reader.tiers().last().map_or(Ok(()), |bucket| bucket.list("attempts").map(drop))
     };
     // The bucket's own retries take minutes.

@@ -36,6 +36,7 @@ pub(crate) fn configured(
     let py = settings.py();
     let mut config = Config::new(destination).raise(py)?;
     let mut extra = ExtraConfig::from_env().raise(py)?;
+    extra.is_folder_chosen = true;
     let agent = configure(&mut config, &mut extra, settings)?;
     config.check().and_then(|()| extra.job.check()).raise(py)?;
     Ok((config, extra, agent))
@@ -66,7 +67,7 @@ pub(crate) fn settings_for<'py>(
     // This reports errors in a bucket's address or options now and not at the first save.
     wait::apart(py, {
         let config = config.clone();
-        move || Checkpointer::look(&config).map(drop)
+        move || Checkpointer::look_in_chosen_folder(&config).map(drop)
     })?;
     found.set_item("attempt_id", config.attempt_id.or(config.start).map(|id| id.to_string()))?;
     Ok(found)
@@ -87,8 +88,10 @@ pub(crate) fn reader_for(
         // An agent that identifies processes by tokens owns the files, and has the bucket's credentials.
         let is_readable = !(has_agent && config.token_file.is_some())
             || (config.bucket.is_none() && access.is_served());
-        let open =
-            || Checkpointer::look(&config).map(|local| access.attach(local, &config.destination));
+        let open = || {
+            Checkpointer::look_in_chosen_folder(&config)
+                .map(|local| access.attach(local, &config.destination))
+        };
         is_readable.then(open).transpose()
     };
     Ok(wait::apart(py, look)?.map(Reader::new))

@@ -71,7 +71,7 @@ class Checkpointer:
         destination: the run's directory, which may be shared or on each node's own disk; or a
             bucket URL, as in `s3://bucket/root/run` (`gs://`, `az://`, `file://`).
         disk: only for a destination in a bucket: a directory on this node. Checkpoints go to
-            `<disk>/<run>` first. Default: none; then they go from RAM straight to the bucket.
+            `<disk>/<run>` first, or beside it if another URL has that folder. Default: none.
         storage_options: settings of the bucket, under the names that Rust's `object_store` uses, as
             in `{"aws_endpoint": "http://host:9000"}`. They add to AWS_*, GOOGLE_* or AZURE_* in the
             environment.
@@ -226,12 +226,12 @@ class Checkpointer:
         session = Session(path, settings, pickled, _agent.explicit_setting(agent), fresh)
         if settings["attempt_id"] and not attempt_id:  # All ranks are here, in a process group.
             session.nodes.meet(found)
-        runs = [path] if url in (None, path) else [path, url]
+        session.find_folder(asks_agent=False)
         publisher = None
         if publish is not None:
             from tierkeep._weights._publish import Publisher  # Only here: most runs do not need it.
 
-            publisher = Publisher(publish, runs, storage_options)
+            publisher = Publisher(publish, session.addresses, storage_options)
         self._session, self._ranks, self._policy = session, found, policy
         self._publisher = publisher if found.rank == min(savers) else None
         self._saves = Saves(accepts_skips=policy.busy == "skip")

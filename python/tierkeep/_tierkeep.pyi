@@ -24,6 +24,7 @@ __all__ = [
     "agent_peers",
     "are_disjoint",
     "check_bucket",
+    "choose_folder",
     "command",
     "decode_tree",
     "describe",
@@ -54,6 +55,7 @@ __all__ = [
     "size_in_words",
     "split_path",
     "torch_dtypes",
+    "view_folder",
 ]
 
 @final
@@ -458,6 +460,14 @@ def similar_runs(destination: str | os.PathLike[str], options: Mapping[str, str]
 
 def parse_boolean(text: str) -> bool | None:
     """None if the text is not a boolean."""
+
+def view_folder(usual: str, settings: dict[str, Any], claims: bool) -> str:
+    """What this rank sees of the run's folders, as JSON. With `claims`, it reserves a free one."""
+
+def choose_folder(
+    usual: str, settings: dict[str, Any], views: list[str]
+) -> tuple[str, bool, str | None]:
+    """The folder for ranks with these views, whether that choice is final, and a warning."""
 
 def parse_path(path: str | os.PathLike[str]) -> str:
     """Expands `~` and `~user`, unless the path exists as written."""

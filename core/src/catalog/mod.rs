@@ -10,6 +10,7 @@ pub(crate) mod bucket_lease;
 pub mod commit;
 pub mod copies;
 pub(crate) mod disk_replicas;
+pub(crate) mod folder_owner;
 pub(crate) mod history;
 pub(crate) mod holds;
 pub(crate) mod last_start;

@@ -17,6 +17,8 @@ mod auto;
 mod close;
 pub mod device;
 #[doc(hidden)]
+pub mod folder;
+#[doc(hidden)]
 pub mod resumed_slot;
 mod save;
 pub mod snapshot;
@@ -183,8 +185,11 @@ impl Checkpointer {
     /// # Errors
     /// As [`open`](Self::open).
     #[doc(hidden)]
-    pub fn open_with(config: Config, extra: ExtraConfig) -> Result<Self> {
+    pub fn open_with(mut config: Config, extra: ExtraConfig) -> Result<Self> {
         extra.job.check()?;
+        if !extra.is_folder_chosen {
+            folder::choose(&config, &[folder::claim(&config)]).apply(&mut config);
+        }
         let Some(socket) = config.agent.clone() else {
             return Self::open_local(config, extra, &|tier| tier);
         };
@@ -232,6 +237,13 @@ impl Checkpointer {
     /// # Errors
     /// The options do not fit the bucket.
     pub fn look(config: &Config) -> Result<Reader> {
+        let destination = folder::choose(config, &[folder::look(config)]).folder;
+        Self::look_in_chosen_folder(&Config { destination, ..config.clone() })
+    }
+
+    /// The same as [`look`](Self::look), if the ranks have agreed on the destination already.
+    #[doc(hidden)]
+    pub fn look_in_chosen_folder(config: &Config) -> Result<Reader> {
         let clock: SharedClock = Arc::new(SystemClock);
         let mut tiers: Vec<Arc<dyn Tier>> = vec![
             Arc::new(MemoryTier::reader(&config.ram_dir())),
@@ -252,9 +264,10 @@ impl Checkpointer {
     /// # Errors
     /// As [`open`](Self::open).
     pub fn open_wrapped(
-        config: Config,
+        mut config: Config,
         wrap: &dyn Fn(Arc<dyn Tier>) -> Arc<dyn Tier>,
     ) -> Result<Self> {
+        folder::choose(&config, &[folder::claim(&config)]).apply(&mut config);
         Self::open_local(config, ExtraConfig::default(), wrap)
     }
 
@@ -315,7 +328,8 @@ impl Checkpointer {
         let called = inner.context().clock.monotonic();
         let found = inner
             .owner
-            .begin(options.request(fallback), &quiet, &|| locked(&inner.saves).clear())?;
+            .begin(options.request(fallback), &quiet, &|| locked(&inner.saves).clear())
+            .inspect_err(|_| folder::release(self.config()))?;
         inner.start_stopwatch(called);
         let resumed = found.as_ref().map(|shard| (shard.step().0, shard.manifest().payload.length));
         *locked(&inner.auto) =

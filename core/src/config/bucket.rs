@@ -1,11 +1,16 @@
 //! The settings for a run's bucket.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use crate::{
     config::size,
     error::{Error, Result},
-    format::paths::check_run_name,
+    format::{manifest::sha256, paths::check_run_name},
     tier::{
         Tier,
         object::{
@@ -135,6 +140,15 @@ impl Bucket {
         Err(Error::invalid(wrong))
     }
 
+    /// The run's local folder if `usual` belongs to another run.
+    pub(crate) fn separate_folder(&self, usual: &Path) -> PathBuf {
+        usual.with_file_name(short_name(usual) + &self.folder_suffix())
+    }
+
+    pub(super) fn folder_suffix(&self) -> String {
+        format!("-{}", &sha256(self.url.as_bytes())[..16])
+    }
+
     /// Opens the tier. Sends no request yet.
     ///
     /// # Errors
@@ -146,6 +160,13 @@ impl Bucket {
             None => tier,
         })
     }
+}
+
+/// As much of a run's name as leaves room for the suffix of a separate folder.
+pub(crate) fn short_name(run: &Path) -> String {
+    const BYTES_MAX: usize = 200;
+    let name = run.file_name().unwrap_or_default().to_string_lossy();
+    name[..name.floor_char_boundary(BYTES_MAX)].into()
 }
 
 /// Any positive number turns compression on too.

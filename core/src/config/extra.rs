@@ -21,6 +21,8 @@ pub struct ExtraConfig {
     pub job: JobNames,
     /// The NUMA node for the rank's slots. `TIERKEEP_NUMA_NODE`.
     pub numa_node: Option<u32>,
+    /// The ranks have agreed on the destination already (`checkpointer::folder`).
+    pub is_folder_chosen: bool,
 }
 
 impl ExtraConfig {
@@ -35,6 +37,11 @@ impl ExtraConfig {
         let disk_replicas =
             text.map(|text| parse::boolean(&text).ok_or_else(|| wrong(text))).transpose()?;
         let job = JobNames { given: word("TIERKEEP_JOB"), derived: None };
-        Ok(Self { disk_replicas, job, numa_node: number("TIERKEEP_NUMA_NODE")? })
+        Ok(Self {
+            disk_replicas,
+            job,
+            numa_node: number("TIERKEEP_NUMA_NODE")?,
+            is_folder_chosen: false,
+        })
     }
 }

@@ -19,6 +19,7 @@ use crate::{
         },
         commit::TierListing,
         copies::{BadCopy, ShardCopy, copies_of},
+        folder_owner::are_of_other_url,
         notes::Notes,
         resume_point::{ResumeRequest, lineage_of},
         retention,
@@ -107,12 +108,25 @@ pub struct Overview {
 
 /// The RAM tier of a job that has `disk=` beside this bucket. Its name depends on that folder.
 fn ram_beside_a_disk(root: &Path, url: &Path, bucket: &dyn Tier) -> Result<Option<Arc<dyn Tier>>> {
-    let prefix = format!("{}-", url.file_name().unwrap_or_default().to_string_lossy());
-    let run_id = |tier: &dyn Tier| Attempts::load(&[tier]).map(|all| Some(all.newest()?.run_id));
-    let mut of_name = entries(root).filter(|(name, _)| name.starts_with(&prefix)).peekable();
-    let wanted = if of_name.peek().is_some() { run_id(bucket)? } else { None };
-    let mut tiers = of_name.map(|(_, dir)| Arc::new(MemoryTier::reader(&dir)) as Arc<dyn Tier>);
-    Ok(tiers.find(|ram| wanted.is_some() && run_id(&**ram).is_ok_and(|id| id == wanted)))
+    let prefix = config::bucket::short_name(url);
+    let mut of_name = Vec::new();
+    for (_, dir) in entries(root).filter(|(name, _)| name.starts_with(&prefix)) {
+        let ram = MemoryTier::reader(&dir);
+        let attempts = Attempts::load(&[&ram]).unwrap_or_default();
+        // A copy of a run in another bucket has the same id.
+        if let Some(newest) = attempts.newest()
+            && !are_of_other_url(&attempts, &url.to_string_lossy())
+        {
+            of_name.push((newest.clone(), ram));
+        }
+    }
+    if of_name.is_empty() {
+        return Ok(None);
+    }
+    let wanted = Attempts::load(&[bucket])?.newest().map(|record| record.run_id);
+    of_name.retain(|(record, _)| Some(record.run_id) == wanted);
+    let newest = of_name.into_iter().max_by_key(|(record, _)| record.attempt.number);
+    Ok(newest.map(|(_, ram)| Arc::new(ram) as Arc<dyn Tier>))
 }
 
 impl Reader {

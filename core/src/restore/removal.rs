@@ -15,6 +15,7 @@ use std::{
 
 use super::origin::Origin;
 use crate::{
+    catalog::folder_owner::FIRST_URL,
     config::Config,
     error::{Context, Error, ErrorKind, Result},
     format::paths::{ATTEMPTS, AttemptDir, BAD, SLOTS_ON_DISK, parse_step_dir},
@@ -37,9 +38,10 @@ const GATE: &str = "_removing";
 pub(crate) const MARK: &str = "_removed";
 
 /// What a run's folder has besides its steps.
-const OURS: [&str; 22] = [
+const OURS: [&str; 23] = [
     ATTEMPTS,
     BAD,
+    FIRST_URL,
     MARK,
     "_aside",
     "_beacons",

@@ -20,6 +20,7 @@ pub(crate) mod deleted;
 pub(crate) mod failure;
 pub(crate) mod fetch;
 mod fetch_progress;
+mod folder_check;
 mod follower;
 mod leader;
 pub(crate) mod locate;

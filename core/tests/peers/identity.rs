@@ -58,6 +58,26 @@ pub(super) fn logged(ckpt: &Checkpointer, kind: &str) -> Vec<String> {
 }
 
 #[test]
+fn urls_with_the_same_folder_are_separate_runs_on_any_nodes() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&ALL);
+    let buckets = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    for (bucket, nodes, resumed, saved) in [
+        (0, ["a", "b"], 0, 2),
+        (1, ["spare", "b"], 0, 10),
+        (0, ["c", "spare"], 2, 4),
+        (1, ["a", "c"], 10, 12),
+    ] {
+        let url = format!("file://{}/run", buckets[bucket].path().display());
+        *world.bucket.lock().unwrap() = Some(url);
+        let job = Job::start(&world, &nodes, 2, 1);
+        assert_eq!(job.resume(), resumed);
+        job.train([saved], Level::Disk);
+        job.each(|ckpt| ckpt.close(Duration::from_secs(60), false).unwrap());
+    }
+}
+
+#[test]
 fn different_job_on_new_nodes_is_refused_but_a_restart_is_allowed() {
     let Some(_time) = simulated_time() else { return };
     let world = trained("slurm:one");

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use tierkeep::{
     Config,
     agent::client::{Agent, agent_of, ask_for_peers},
+    checkpointer::folder,
 };
 
 use super::{
@@ -110,6 +111,17 @@ impl Drop for Planner {
     fn drop(&mut self) {
         let _ = self.0.wait();
     }
+}
+
+/// Gives all nodes the same local folder for a run that has a bucket and a disk.
+pub(super) fn choose_folder(group: &Group, config: &mut Config) -> Result<()> {
+    let mut with_agent = config.clone();
+    if let Ok(Agent::At { socket, .. }) = agent_of(config, None) {
+        with_agent.agent = Some(socket);
+    }
+    let views = group.gather(folder::claim(&with_agent))?;
+    folder::choose(config, &views).apply(config);
+    Ok(())
 }
 
 fn check(group: &Group, config: &Config, needs_agents: bool) -> Result<()> {

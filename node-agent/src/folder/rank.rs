@@ -20,7 +20,7 @@ use tierkeep::{
 };
 
 use super::{
-    agents::Planner,
+    agents::{Planner, choose_folder},
     group::Group,
     launcher::Position,
     listing::{CLOCK_TICK_MS, Entry, Listing, last_modified_ns, leaves_step, list},
@@ -107,9 +107,11 @@ impl Rank {
         (config.rank, config.world) = (position.rank, position.nodes);
         config.savers = (0..position.nodes).collect();
         config.attempt_id = (group.nodes > 1).then(|| group.new_id()).transpose()?;
+        choose_folder(&group, &mut config)?;
         let mut planner =
             Planner::start(job.python.as_deref(), (&group, &position.coordinator), &mut config)?;
         let mut extra = ExtraConfig::from_env()?;
+        extra.is_folder_chosen = true;
         extra.job.derived.clone_from(&job.derived_job);
         let agent = config.agent.take().map(|agent| agent.into_os_string());
         let handle = Checkpointer::find_with(config, extra, agent.as_deref());

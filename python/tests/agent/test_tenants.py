@@ -75,6 +75,7 @@ class Node:
         self._tokens.mkdir()
         settings = ["--identity", "kubernetes", "--disk-dir", str(self.disk)]
         settings += ["--token-keys", str(self.cluster.keys)]
+        settings += ["--buckets", f"file://{self.disk}/.bucket/{{namespace}}/"]
         self.agent = Agent(ram, *settings, before=_as(AGENT))
 
     def train(
@@ -136,6 +137,18 @@ def test_tenant_is_identified_by_namespace_regardless_of_uid(node: Node) -> None
     assert node.train(team_a, 2003).stdout == "4 4\n"
     entries = sorted(str(p.relative_to(node.disk)) for p in node.disk.glob("[!.]*/*"))
     assert entries == ["team-a/trainer", "team-b/trainer"]
+
+
+def test_urls_of_a_tenant_with_the_same_disk_are_separate_runs(node: Node) -> None:
+    token = node.cluster.token("team-a", "trainer")
+    with_disk = (
+        "import functools, tierkeep\n"
+        "tierkeep.Checkpointer = functools.partial(tierkeep.Checkpointer, disk='/runs')"
+    )
+    for name, steps, resumed in (("a", 3, 0), ("b", 1, 0), ("a", 1, 3), ("b", 1, 1)):
+        url = f"file://{node.disk}/.bucket/team-a/{name}/gpt"
+        job = node.train(token, 2001, steps, url, first=with_disk)
+        assert job.stdout == f"{resumed} {resumed}\n", job.stderr
 
 
 def test_signing_keys_come_from_the_api_server_and_are_cached_for_outages(node: Node) -> None:

@@ -117,6 +117,19 @@ def test_restart_during_an_upload_resumes_and_later_jobs_need_no_old_node(lab):
     job.kill()
 
 
+@pytest.mark.long
+def test_all_nodes_leave_a_folder_that_has_another_url_on_one_of_them(lab):
+    a, b, c, _ = lab.nodes
+    for name, nodes, step in (("one", [a, b], 0), ("two", [c, b], 0), ("one", [b, c], 1)):
+        os.makedirs(f"{lab.root}/{name}", exist_ok=True)
+        job = Job(nodes)
+        assert job.restore(f"file://{lab.root}/{name}/gpt", disk=f"{lab.here}/disk") == step
+        (folder,) = set(job.each("ckpt.settings['destination']"))
+        assert (folder == lab.run) == (name == "one")
+        job.save(step + 1, "object")
+        job.close()
+
+
 def test_an_agent_outlasts_a_schedulers_signals_and_is_restarted_after_a_kill(lab):
     job = started(nodes := lab.nodes[:2])
     os.kill(*agents(nodes[1]), signal.SIGKILL)

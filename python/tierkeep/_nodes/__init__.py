@@ -21,6 +21,7 @@ import time
 from typing import Any
 
 from tierkeep._nodes import last_nodes, memory, plan
+from tierkeep._nodes.folder import Folder
 from tierkeep._nodes.group import Group
 from tierkeep._nodes.job_agent import JobAgent
 from tierkeep._nodes.mesh import Mesh
@@ -49,12 +50,10 @@ class Nodes:
     def __init__(
         self, path: str, given: dict[str, Any], requested_agent: str | None, fresh: bool
     ) -> None:
-        self._path, self._given, self._requested_agent, self._fresh = (
-            path,
-            given,
-            requested_agent,
-            fresh,
-        )
+        self.folder = Folder(path, given)
+        self._given = given
+        self._requested_agent = requested_agent
+        self._fresh = fresh
         self._rank: int = given["rank"]
         self._group: Group | None = None
         self._plan: Plan | None = None
@@ -62,6 +61,10 @@ class Nodes:
         self._mesh: Mesh | None = None
         self._beacon: Beacon | None = None
         self._has_saved = self._has_room = False
+
+    @property
+    def _path(self) -> str:
+        return self.folder.path
 
     def _look(self) -> Place:
         return Place.look(self._path, self._given, self._requested_agent)
@@ -77,6 +80,7 @@ class Nodes:
         self._group = self._find_group()
         if self._group is not None:
             with _ranks.warning_if_late(ranks):
+                self.folder.agree(self._group, _CREATED_WITHIN)
                 self._plan = self._survey(self._group, _CREATED_WITHIN)
 
     @property
@@ -141,6 +145,7 @@ class Nodes:
         Raises:
             TierkeepError: the job cannot save on these nodes.
         """
+        self._claim_folder()
         if self._has_nothing_to_do():
             return self._path, self._given
         place, begun = self._look(), time.monotonic()
@@ -167,6 +172,16 @@ class Nodes:
         if chosen.text and self._rank == 0:
             logger.warning("%s", chosen.text)
         return self._staged(place) if chosen.action == "staged" else (self._path, self._given)
+
+    def _claim_folder(self) -> None:
+        """The ranks wait for each other only if they would do so for the plan too."""
+        group = None
+        if self.may_refuse and not self.folder.is_final:
+            if self._plan is None and not self._look().has_token:
+                group = self._find_group()
+            elif self._plan and (self._plan.action == "own_agents" or self._plan.patience_s > 0):
+                group = self._group
+        self.folder.claim(group, self._look().wait_s if group else 0)
 
     def _has_nothing_to_do(self) -> bool:
         """True for most jobs. Asks no agent."""

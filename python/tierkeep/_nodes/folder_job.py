@@ -60,6 +60,7 @@ def main() -> None:
     path, coordinator = given.pop("path"), given.pop("coordinator")
     given["agent"] = _agent.requested(None, None, None, (path, given["object"]))
     nodes = _CommandNodes(path, given, _agent.explicit_setting(None), fresh=False)
+    nodes.folder.is_final = True  # The command has chosen it.
     nodes.host = coordinator.rpartition(":")[0].strip("[]") or None
     try:
         nodes.meet(_ranks.Ranks(given["rank"], given["world_size"], "tierkeep run"))

@@ -139,7 +139,7 @@ class Session:
                     self.is_new_folder = not os.path.isdir(os.path.dirname(self._path) or ".")
                 if not self._is_set_up:
                     self._path, given = self.nodes.set_up()
-                    if given is not self._given:
+                    if given is not self._given or self._path != self.run:
                         self._given, self._expected = given, settings_for(self._path, given)
                     self._is_set_up = True
                 is_on_disk = os.path.isdir(self._on_disk) and self._may_be_on_disk()
@@ -172,6 +172,20 @@ class Session:
     def settings(self) -> dict[str, Any]:
         """The settings in force, defaults and environment included."""
         return self._expected if self.opened is None else self.opened.settings
+
+    def addresses(self) -> list[str]:
+        """The run's directory and its URL, as far as it has them."""
+        url = self._given["object"]
+        return [self.run] if url in (None, self.run) else [self.run, url]
+
+    def find_folder(self, *, asks_agent: bool) -> None:
+        """Until the rank is taken: follows the choice of the local folder of a run in a bucket."""
+        if self._is_set_up:
+            return
+        path = self.nodes.folder.look(asks_agent=asks_agent)
+        if path != self._path:
+            self._path = path
+            self._expected = settings_for(path, self._given)
 
     def place_near(self, state: Any) -> None:
         """Chooses the NUMA node of the slots, unless the rank is taken already."""
@@ -272,6 +286,7 @@ class Session:
         node's agent may read the tiers: then this opens the handle.
         """
         if self.opened is None or self.closed:
+            self.find_folder(asks_agent=True)
             reader = reader_for(self._path, self._given)
             if reader is not None:
                 return reader

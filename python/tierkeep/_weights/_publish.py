@@ -18,7 +18,7 @@ import tempfile
 import threading
 import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from tierkeep._weights._hub import Repository
@@ -38,11 +38,13 @@ class Publisher:
     """Sends the models of some steps of one run, one after the other.
 
     Args:
-        runs: where the run is: its directory, and its place in a bucket. A node's own directory may
+        runs: returns the run's directory and its URL. A node's own directory may
             lack what other nodes saved.
     """
 
-    def __init__(self, address: str, runs: list[str], options: Mapping[str, str] | None) -> None:
+    def __init__(
+        self, address: str, runs: Callable[[], list[str]], options: Mapping[str, str] | None
+    ) -> None:
         self._repository = Repository.parse(address)
         if importlib.util.find_spec("huggingface_hub") is None:
             raise InvalidError(f"publish={address!r} needs a package: pip install huggingface_hub")
@@ -129,7 +131,7 @@ class Publisher:
             step,
             self._repository,
             why,
-            shlex.quote(self._runs[-1]),
+            shlex.quote(self._runs()[-1]),
             step,
             self._repository,
         )
@@ -143,7 +145,7 @@ class Publisher:
                 arguments.append(f"--config={folder}")
             until = time.monotonic() + _FOUND_WITHIN_S
             while True:
-                for run in self._runs:
+                for run in self._runs():
                     code, stderr = self._run(["export", run, *arguments])
                     if code != _NOT_FOUND or "no matching tensor" in stderr:
                         return code, stderr or f"exit code {code}"

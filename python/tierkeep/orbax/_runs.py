@@ -31,6 +31,7 @@ from orbax.checkpoint import multihost
 
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import StepInfo
+from tierkeep._nodes.folder import Folder
 from tierkeep._notes import add_note
 from tierkeep._restore._builder import Builder
 from tierkeep._restore._plan import RestoreOptions
@@ -216,7 +217,9 @@ def _find(reference: _places.Reference, how: HandlerSettings) -> Found:
     if known is not None and known.is_usable:
         return driver(known.ckpt).reader().choose_for(rank, step, attempt)
     options, ram_dir = how.options.get("storage_options"), how.options.get("ram_dir")
-    homes = dict.fromkeys((places(run, how.options.get("disk"))[0], run))
+    usual, url = places(run, how.options.get("disk"))
+    folder = Folder(usual, {"object": url, "storage_options": options, "ram_dir": ram_dir})
+    homes = dict.fromkeys((run if usual == url else folder.look(), run))
     for home in homes:
         run_options = options if home == run else None
         reader = Reader(

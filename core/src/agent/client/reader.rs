@@ -77,6 +77,14 @@ pub struct Access {
     ram_root: PathBuf,
 }
 
+/// The RAM and the disks that have a folder's files.
+pub(crate) struct AgentTiers {
+    pub(crate) ram: Arc<dyn Tier>,
+    pub(crate) disk: Arc<dyn Tier>,
+    pub(crate) are_of_cluster: bool,
+    pub(crate) are_of_tenant: bool,
+}
+
 impl Access {
     /// With the defaults of a job for what is `None`.
     #[must_use]
@@ -153,6 +161,28 @@ impl Access {
              with `tierkeep rm`",
             to.display()
         )))
+    }
+
+    /// What the agents of all nodes have in each of `folders`. `None` if this node's does not answer.
+    pub(crate) fn tiers_of(&self, folders: [&Path; 2]) -> Option<[AgentTiers; 2]> {
+        let socket = Path::new(self.agent.as_ref()?);
+        let tunnel = Arc::new(Tunnel::open(socket, self.token_file.clone()).ok()?);
+        let mut nodes = tunnel.names();
+        Some(folders.map(|folder| {
+            let (inventory, silent) = Inventory::take(&runs::own(&tunnel, folder), &nodes);
+            // Wait only once for a node that hangs.
+            let is_silent = |node: &String| {
+                silent.iter().any(|(name, e)| name == node && e.kind() != ErrorKind::Invalid)
+            };
+            nodes.retain(|node| !is_silent(node));
+            let [ram, disk] = PeersTier::both(&inventory);
+            AgentTiers {
+                ram: Arc::new(ram),
+                disk: Arc::new(disk),
+                are_of_cluster: tunnel.members.gossips,
+                are_of_tenant: tunnel.members.has_tenants,
+            }
+        }))
     }
 
     /// Whether an agent serves readers now.

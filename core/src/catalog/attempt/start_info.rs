@@ -24,6 +24,9 @@ use crate::{
 pub(crate) struct StartInfo {
     #[serde(skip_serializing_if = "JobNames::is_empty")]
     pub(crate) job: JobNames,
+    /// The run's URL, if it has a bucket (`catalog::folder_owner`).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) url: Option<String>,
     /// The retention settings, for `tierkeep ls`.
     pub(crate) disk_keeps: Option<Rules>,
     pub(crate) bucket_keeps: Option<Rules>,

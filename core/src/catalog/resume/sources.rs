@@ -80,7 +80,7 @@ impl<'a> Sources<'a> {
     }
 
     /// The RAM or the disks of all nodes that answer.
-    pub(super) fn on_nodes(&self, kind: TierKind) -> Vec<&'a dyn Tier> {
+    pub(crate) fn on_nodes(&self, kind: TierKind) -> Vec<&'a dyn Tier> {
         let others = self.others.map(|all| all.tiers()[usize::from(kind == TierKind::Disk)]);
         self.own.iter().copied().filter(|tier| tier.kind() == kind).chain(others).collect()
     }

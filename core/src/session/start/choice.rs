@@ -10,6 +10,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::{
     deleted::deleted_after,
+    folder_check::check_folder,
     other_job::{take_inventory, wait_for_bucket_lease},
     rescue,
     waiting::ResumeWait,
@@ -61,7 +62,11 @@ pub(super) fn choose(
         // A bucket has been asked again and again until now.
         let waited = if round.silent.is_empty() { waited } else { waiting.waited() };
         let sources = round.sources();
-        let settled = sources.attempts().and_then(|all| settle(&sources, all, request, waited));
+        let mut doubt = None;
+        let settled = sources.attempts().and_then(|all| {
+            doubt = check_folder(&storage.config, &sources)?;
+            settle(&sources, all, request, waited)
+        });
         let away = round.answers.as_ref().map(|all| &all.nodes).filter(|it| it.is_incomplete());
         let (facts, verdict) = match (settled, away) {
             (Ok(settled), _) => settled,
@@ -84,7 +89,10 @@ pub(super) fn choose(
             Verdict::Start(_)
                 if wait_for_bucket_lease(storage, &sources, &facts.attempts, waiting.outage())? => {
             }
-            Verdict::Start(plan) => return Ok(Ok(Choice { round, facts, plan, highest })),
+            Verdict::Start(mut plan) => {
+                plan.warnings.extend(doubt.map(|text| ("other_history", None, text)));
+                return Ok(Ok(Choice { round, facts, plan, highest }));
+            }
             Verdict::Wait { until, who } => waiting.pause(until, &who)?,
             Verdict::SetAside(conflict) if times_set_aside < SET_ASIDE_MAX => {
                 times_set_aside += 1;

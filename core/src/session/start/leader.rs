@@ -162,6 +162,7 @@ fn create_record(
     let known = if storage.peers.is_some() { StartInfo::KNEW_MAX } else { 0 };
     let info = StartInfo {
         job: plan.job.clone(),
+        url: config.bucket.as_ref().map(|bucket| bucket.url.clone()),
         disk_keeps: Some(config.disk_rules()),
         bucket_keeps: config.bucket_rules(),
         knew: attempts.newest_first().take(known).collect(),

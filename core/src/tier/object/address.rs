@@ -59,6 +59,19 @@ pub fn is_url(text: &str) -> bool {
     })
 }
 
+/// The folder of a `file://` URL.
+#[doc(hidden)]
+#[must_use]
+pub fn folder_of(url: &str) -> Option<&std::path::Path> {
+    url.strip_prefix("file://").map(AsRef::as_ref)
+}
+
+/// Whether two URLs name one run.
+pub(crate) fn is_same_run(one: &str, other: &str) -> bool {
+    let Some((one, other)) = folder_of(one).zip(folder_of(other)) else { return one == other };
+    one == other || one.canonicalize().is_ok_and(|real| other.canonicalize().ok() == Some(real))
+}
+
 impl FromStr for Address {
     type Err = Error;
 

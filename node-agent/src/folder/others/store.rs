@@ -114,7 +114,7 @@ impl Store {
         if has_agent && !may_have_access(config) {
             return Ok(none);
         }
-        let run = match Checkpointer::look(config) {
+        let run = match Checkpointer::look_in_chosen_folder(config) {
             Err(_) if has_agent => return Ok(none),
             other => other?,
         };

@@ -261,7 +261,7 @@ impl Drop for Hold {
 }
 
 /// The run of this process's user or tenant.
-fn own(tunnel: &Arc<Tunnel>, destination: &Path) -> Peers {
+pub(super) fn own(tunnel: &Arc<Tunnel>, destination: &Path) -> Peers {
     let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
     let location = RunLocation { destination: destination.into(), uid, gid, groups: Vec::new() };
     Peers { network: tunnel.clone(), location, cluster: Arc::default() }

@@ -1,0 +1,43 @@
+//! The local folder of a run that has a bucket and a disk (`tierkeep._nodes.folder`).
+
+use std::{ffi::OsString, path::PathBuf};
+
+use pyo3::{prelude::*, types::PyDict};
+use tierkeep::{
+    agent::client::{Agent, agent_of},
+    checkpointer::folder::{self, View},
+};
+
+use crate::{errors::invalid, settings::configured, wait};
+
+/// What this rank sees of the run's folders, as JSON. With `claims`, it reserves a free one.
+#[pyfunction]
+pub(crate) fn view_folder(
+    py: Python<'_>,
+    usual: PathBuf,
+    settings: &Bound<'_, PyDict>,
+    claims: bool,
+) -> PyResult<String> {
+    let (mut config, _, requested_agent) = configured(&usual, settings)?;
+    let view = wait::apart(py, move || {
+        if let Agent::At { socket, .. } = agent_of(&config, requested_agent.as_deref())? {
+            config.agent = Some(socket);
+        }
+        Ok(if claims { folder::claim(&config) } else { folder::look(&config) })
+    })?;
+    serde_json::to_string(&view).map_err(|e| invalid(py, e.to_string()))
+}
+
+/// The folder for ranks with these views, whether that choice is final, and a warning.
+#[pyfunction]
+pub(crate) fn choose_folder(
+    py: Python<'_>,
+    usual: PathBuf,
+    settings: &Bound<'_, PyDict>,
+    views: Vec<String>,
+) -> PyResult<(OsString, bool, Option<String>)> {
+    let (config, ..) = configured(&usual, settings)?;
+    let views: Result<Vec<View>, _> = views.iter().map(|view| serde_json::from_str(view)).collect();
+    let choice = folder::choose(&config, &views.map_err(|e| invalid(py, e.to_string()))?);
+    Ok((choice.folder.into(), choice.is_final, choice.warning))
+}
