@@ -386,7 +386,7 @@ pub fn ram_root(given: Option<&Path>) -> PathBuf {
 /// The URL or the full path of the run that a user has named.
 ///
 /// # Errors
-/// The path is empty, or there is no home directory.
+/// The path is empty or a mistyped URL, or there is no home directory.
 pub(crate) fn absolute(path: &Path) -> Result<PathBuf> {
     if path.as_os_str().is_empty() {
         return Err(Error::invalid(
@@ -396,8 +396,9 @@ pub(crate) fn absolute(path: &Path) -> Result<PathBuf> {
     if path.as_os_str().as_encoded_bytes().contains(&0) {
         return Err(Error::invalid(format!("the destination {path:?} contains a NUL character")));
     }
-    if let Some(url) = path.to_str().filter(|text| is_url(text)) {
-        return Ok(url.trim_end_matches('/').into());
+    let path = address::parse(path)?;
+    if path.to_str().is_some_and(is_url) {
+        return Ok(path);
     }
     run_of(absolute_path(path)?)
 }

@@ -40,7 +40,7 @@ _ADVICE = (
 def environment(flags: dict[str, Any], reports: str) -> dict[str, str]:
     """The variables that attach the callback. `reports` is an empty folder."""
     paths = (name for name in ("destination", "disk", "ram_dir") if flags.get(name))
-    options: dict[str, Any] = {name: _absolute(flags[name]) for name in paths}
+    options: dict[str, Any] = {name: flags[name] for name in paths}
     options["storage_options"] = flags.get("storage_options") or None
     folders = str(Path(__file__).with_name("startup")), os.environ.get("PYTHONPATH")
     return {
@@ -48,11 +48,6 @@ def environment(flags: dict[str, Any], reports: str) -> dict[str, str]:
         "PYTHONPATH": os.pathsep.join(filter(None, folders)),
         **({"TIERKEEP_ACCEPT_OLDER": "1"} if flags.get("accept_older") else {}),
     }
-
-
-def _absolute(path: str) -> str:
-    """The tool may change its directory. A mistyped URL stays as it is, to be refused."""
-    return path if ":/" in path or path.startswith("~") else os.path.join(os.getcwd(), path)
 
 
 class _Start:

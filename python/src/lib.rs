@@ -55,7 +55,8 @@ mod _tierkeep {
             ram_limit,
         },
         places::{
-            parse_boolean, parse_path, remove_rehearsal, similar_runs, size_in_bytes, size_in_words,
+            folder_of, is_supported, is_url, parse_address, parse_boolean, parse_local, parse_path,
+            remove_rehearsal, similar_runs, size_in_bytes, size_in_words,
         },
         process::{force_kernel, ignore_signal_unless_from, replace_exit_code},
         reader::Reader,

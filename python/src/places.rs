@@ -8,7 +8,10 @@ use tierkeep::{
     restore::similar,
     tier::{
         Tier,
-        object::{ObjectTier, address::Options},
+        object::{
+            ObjectTier,
+            address::{self, Options},
+        },
     },
     util::{parse, size},
 };
@@ -46,6 +49,36 @@ pub(crate) fn size_in_words(bytes: u64) -> String {
 #[pyfunction]
 pub(crate) fn parse_path(py: Python<'_>, path: PathBuf) -> PyResult<OsString> {
     py.detach(move || parse::path(path)).map(Into::into).raise(py)
+}
+
+/// A run's URL in its one spelling, or its path with `~` expanded. Refuses a mistyped URL.
+#[pyfunction]
+pub(crate) fn parse_address(py: Python<'_>, given: PathBuf) -> PyResult<OsString> {
+    py.detach(move || address::parse(given)).map(Into::into).raise(py)
+}
+
+/// The same for a `setting` that must not be a URL.
+#[pyfunction]
+pub(crate) fn parse_local(py: Python<'_>, setting: &str, given: PathBuf) -> PyResult<OsString> {
+    py.detach(move || address::parse_local(setting, &given)).map(Into::into).raise(py)
+}
+
+/// Whether this is a URL, as in `s3://bucket/root/run`, and not a path.
+#[pyfunction]
+pub(crate) fn is_url(text: OsString) -> bool {
+    text.to_str().is_some_and(address::is_url)
+}
+
+/// The folder of a `file://` URL.
+#[pyfunction]
+pub(crate) fn folder_of(url: OsString) -> Option<OsString> {
+    address::folder_of(url.to_str()?).map(Into::into)
+}
+
+/// Whether this is a path, or the URL of a store that tierkeep supports.
+#[pyfunction]
+pub(crate) fn is_supported(text: OsString) -> bool {
+    text.to_str().is_none_or(address::is_supported)
 }
 
 /// `None` if the text is not a boolean.

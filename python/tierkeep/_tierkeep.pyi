@@ -32,8 +32,11 @@ __all__ = [
     "encode_tree",
     "encrypt",
     "flush_log",
+    "folder_of",
     "ignore_signal_unless_from",
     "is_local_folder",
+    "is_supported",
+    "is_url",
     "job_certificate",
     "join_path",
     "memory_left",
@@ -41,7 +44,9 @@ __all__ = [
     "no_counters",
     "node_facts",
     "numpy_dtypes",
+    "parse_address",
     "parse_boolean",
+    "parse_local",
     "parse_path",
     "path_matches",
     "plain_span",
@@ -468,6 +473,21 @@ def choose_folder(
     usual: str, settings: dict[str, Any], views: list[str]
 ) -> tuple[str, bool, str | None]:
     """The folder for ranks with these views, whether that choice is final, and a warning."""
+
+def parse_address(given: str | os.PathLike[str]) -> str:
+    """A run's URL in its one spelling, or its path with `~` expanded. Refuses a mistyped URL."""
+
+def parse_local(setting: str, given: str | os.PathLike[str]) -> str:
+    """The same for a `setting` that must not be a URL."""
+
+def is_url(text: str) -> bool:
+    """Whether this is a URL, as in `s3://bucket/root/run`, and not a path."""
+
+def folder_of(url: str) -> str | None:
+    """The folder of a `file://` URL."""
+
+def is_supported(text: str) -> bool:
+    """Whether this is a path, or the URL of a store that tierkeep supports."""
 
 def parse_path(path: str | os.PathLike[str]) -> str:
     """Expands `~` and `~user`, unless the path exists as written."""

@@ -15,7 +15,7 @@ use crate::{
         Tier,
         object::{
             self,
-            address::{Options, is_url},
+            address::{Options, is_url, normalized},
         },
         retry::ThrottledTier,
     },
@@ -77,14 +77,14 @@ impl Bucket {
     /// # Errors
     /// `url` is not the URL of a run, or a variable is invalid.
     pub fn new(url: &str, disk_every: u64) -> Result<Self> {
-        let url = url.trim_end_matches('/');
-        if !is_url(url) {
+        let url = normalized(url);
+        if !is_url(&url) {
             return Err(Error::invalid(format!(
                 "{url:?} is not the URL of a run in a bucket: give one such as s3://bucket/root/run"
             )));
         }
         Ok(Self {
-            url: url.into(),
+            url,
             options: Options::new(),
             every: number("TIERKEEP_OBJECT_EVERY")?.unwrap_or(disk_every),
             every_minutes: number("TIERKEEP_OBJECT_EVERY_MINUTES")?,

@@ -6,7 +6,7 @@ use clap::builder::{PathBufValueParser, TypedValueParser};
 
 /// For every path except that of a run or a tier, which the core parses.
 pub(super) fn path() -> impl TypedValueParser<Value = PathBuf> {
-    PathBufValueParser::new().try_map(tierkeep::util::parse::path)
+    PathBufValueParser::new().try_map(tierkeep::tier::object::address::parse)
 }
 
 /// Parses every duration of a flag, a variable or the agent's file.

@@ -3,7 +3,7 @@
 use std::{io::Write, os::unix::ffi::OsStrExt};
 
 use serde::Serialize;
-use tierkeep::util::parse::absolute_path;
+use tierkeep::{tier::object::address, util::parse::absolute_path};
 use tierkeep_proto::control::{PrefetchReply, PrefetchRequest, Prefetched, User};
 
 use super::connect::ControlConnection;
@@ -30,8 +30,9 @@ struct RankData {
 
 /// Makes this node's agent fetch the shards that the ranks will resume from, and prints which are here.
 pub(crate) fn run(args: &Prefetch, json: bool, out: &mut dyn Write) -> Result<i32, Failure> {
-    let is_url = args.dest.to_str().is_some_and(tierkeep::tier::object::address::is_url);
-    let destination = if is_url { args.dest.clone() } else { absolute_path(&args.dest)? };
+    let dest = address::parse(&args.dest)?;
+    let is_url = dest.to_str().is_some_and(address::is_url);
+    let destination = if is_url { dest } else { absolute_path(dest)? };
     let ranks: Vec<u32> = args.ranks.iter().cloned().flatten().collect();
     let request = PrefetchRequest {
         destination: destination.as_os_str().as_bytes().to_vec(),

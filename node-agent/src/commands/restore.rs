@@ -14,6 +14,7 @@ use tierkeep::{
         reader::{Reader, StepInfo},
         shard::ShardReader,
     },
+    tier::object::address::is_url,
 };
 
 use super::{Context, choose};
@@ -64,7 +65,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
     let wants_run = args.as_run
         || args.all
         || args.to == args.dest
-        || args.to.to_string_lossy().contains("://")
+        || args.to.to_str().is_some_and(is_url)
         || args.to.join(ATTEMPTS).is_dir();
     let mut tries = 0;
     let (key, copied) = loop {

@@ -1,6 +1,6 @@
 //! `tierkeep rm`: removes a run from all nodes.
 
-use tierkeep::util::text::shell_word;
+use tierkeep::{tier::object::address::is_url, util::text::shell_word};
 
 use super::Context;
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
 };
 
 pub(super) fn run(context: &mut Context<'_>, args: &Rm) -> Result<i32, Failure> {
-    if context.dest.to_string_lossy().contains("://") {
+    if context.dest.to_str().is_some_and(is_url) {
         print_line(&format!(
             "note: the checkpoints in the bucket stay. To start at step 0, run `tierkeep reset {}`",
             shell_word(context.dest)

@@ -14,7 +14,7 @@ use std::{io::Write, os::unix::process::CommandExt as _, path::Path, process::Co
 use serde::Serialize;
 use tierkeep::{
     config,
-    tier::object::address::{Options, is_url},
+    tier::object::address::{self, Options, is_url},
 };
 
 use self::host::Host;
@@ -84,10 +84,9 @@ pub(crate) fn run(
     findings.extend(args.gossip.map(network::port));
     let seeds = args.seeds.iter().flat_map(|text| tierkeep::util::parse::list(text));
     findings.extend(network::seeds(&Vec::from_iter(seeds.map(String::from)), args.for_agent));
-    let dest = args.dest.as_deref();
-    // `file://` stands for a directory.
-    let dest =
-        dest.map(|dest| dest.strip_prefix("file:").map_or(dest.into(), |p| Path::new("/").join(p)));
+    let dest = args.dest.as_deref().map(address::parse).transpose()?;
+    let folder = dest.as_deref().and_then(Path::to_str).and_then(address::folder_of);
+    let dest = folder.map(|folder| Path::new("/").join(folder)).or(dest);
     match dest {
         Some(dest) => match dest.to_str().filter(|dest| is_url(dest)) {
             Some(url) => findings.extend(tiers::bucket(url, options, args.for_agent)),

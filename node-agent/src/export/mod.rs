@@ -42,6 +42,7 @@ use tierkeep::{
     ids::Rank,
     restore::{gather, reader::Reader, shard::ShardReader},
     state::region::path_of,
+    tier::object::address::parse_local,
     util::files::Staged,
     util::text::shell_word,
 };
@@ -340,6 +341,7 @@ fn format_of(to: &Path) -> Result<Format, Failure> {
              upload that",
         ));
     }
+    parse_local("--to", to)?;
     if to.as_os_str().as_bytes().ends_with(b"/") || to.is_dir() {
         return Ok(Format::Folder);
     }

@@ -12,6 +12,7 @@ use tierkeep::{
     config::{bucket::Bucket, extra::ExtraConfig},
     ids::Step,
     restore::{fill::ShardRestore, shard::ShardReader},
+    tier::object::address::parse_local,
     util::{
         clock::{Clock, SystemClock},
         events::Severity,
@@ -51,6 +52,7 @@ pub(crate) fn configure(cli: &Cli, job: &FolderJob) -> Result<Config> {
         return Err(Failure::own(USAGE, why, "--disk and --option are only for a run in a bucket"));
     }
     if let Some((disk, bucket)) = job.disk.as_ref().zip(config.bucket.clone()) {
+        let disk = parse_local("--disk", disk)?;
         config = Config::new(&disk.join(config.destination.file_name().unwrap_or_default()))?;
         config.bucket = Some(Bucket::new(&bucket.url, config.disk_every)?);
     }

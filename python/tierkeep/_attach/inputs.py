@@ -19,6 +19,7 @@ from torch.utils.data import ConcatDataset, Subset, TensorDataset
 from tierkeep import _attach
 from tierkeep._settings._checks import switch
 from tierkeep._state._script import Inputs
+from tierkeep._tierkeep import is_url
 from tierkeep.errors import MismatchError
 
 logger = logging.getLogger("tierkeep")
@@ -94,7 +95,7 @@ def check(saved: Inputs | None, live: Inputs) -> None:
         if kind.startswith(_SETTING):
             change += ". It resumes anyway: give a new experiment a run path of its own"
         elif switch("TIERKEEP_CHECK_STATE", default=True):
-            command = "reset" if "://" in _attach.run() else "rm"
+            command = "reset" if is_url(_attach.run()) else "rm"
             raise MismatchError(
                 f"{change}. Give a new experiment a run path of its own, or start this run over "
                 f"with `tierkeep {command} {_attach.run()}`. To resume anyway, as "

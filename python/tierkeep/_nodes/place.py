@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from tierkeep._settings._address import is_url
-from tierkeep._tierkeep import agent_peers, node_facts, settings_for
+from tierkeep._tierkeep import agent_peers, folder_of, node_facts, settings_for
 
 #: "lone" and "mesh" are installed agents, without and with gossip. "unknown" is one that is named
 #: but not there yet, or too old to say. "job": the user wants the job's own.
@@ -89,8 +89,7 @@ class Place:
     @property
     def bucket_folder(self) -> str | None:
         """The folder of a file:// URL."""
-        scheme, _, path = (self.bucket or "").partition("://")
-        return path if scheme == "file" else None
+        return folder_of(self.bucket or "")
 
     def mark(self, folder_id: str | None) -> None:
         """Notes that the run uses its own agents or, with None, installed ones."""

@@ -9,6 +9,7 @@ from typing import Any
 from tierkeep._rehearse import hooks, scratch
 from tierkeep._rehearse.hooks import process, wrap
 from tierkeep._rehearse.startup._tierkeep_files import AfterImport, protect
+from tierkeep._tierkeep import is_url
 
 
 def _require_scratch(path: Any, manager: str) -> None:
@@ -25,7 +26,7 @@ def _orbax() -> None:
         options = kwargs.get("options", args[1] if len(args) > 1 else None)
         if getattr(options, "read_only", False):
             directory = scratch.for_reading(os.fspath(directory))
-        elif "://" not in (directory := scratch.for_writing(directory)):
+        elif not is_url(directory := scratch.for_writing(directory)):
             os.makedirs(directory, exist_ok=True)
         original(manager, directory, *args, **kwargs)
 

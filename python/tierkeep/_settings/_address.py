@@ -1,4 +1,4 @@
-"""Tells directories from places in a bucket, and checks the settings that belong to each."""
+"""A run's directory and bucket, and the settings that belong to each. The core parses them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from tierkeep._settings._checks import size
-from tierkeep._tierkeep import parse_path
+from tierkeep._tierkeep import is_url as is_url
+from tierkeep._tierkeep import parse_address, parse_local, parse_path
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
@@ -26,18 +27,6 @@ _ATTEMPTS = "attempts/[0-9]*.json"
 redirect: Callable[[str, bool], str] | None = None
 
 
-def is_url(path: str) -> bool:
-    """Whether `path` is a place in a bucket, as in `s3://bucket/root/run`."""
-    return re.match(r"[A-Za-z][A-Za-z0-9]*://", path) is not None
-
-
-def _check_slashes(path: str) -> None:
-    """Refuses `s3:/bucket/run`, which would be a folder with the name `s3:`."""
-    found = re.match(r"(s3|gs|gcs|az|azure|file):/(?=[^/])", path)
-    if found and not os.path.exists(found[1] + ":"):
-        raise InvalidError(f"{path}: a bucket URL needs two slashes: {found[1]}://...")
-
-
 def absolute(path: str) -> str:
     """The same place after the script has changed its working directory. Keeps `..`, because a
     link may come before it.
@@ -48,7 +37,7 @@ def absolute(path: str) -> str:
 
 def run_key(run: str) -> str:
     """The same string for all paths that lead to one run."""
-    return run if "://" in run else os.path.realpath(parse_path(run))
+    return parse_address(run) if is_url(run) else os.path.realpath(parse_path(run))
 
 
 def places(
@@ -57,8 +46,7 @@ def places(
     """(where the run is for this node, the bucket's URL or None). The first is `<root>/<run>` of
     the disk tier; without a disk, it is the bucket's URL too.
     """
-    path = os.fsdecode(destination)
-    _check_slashes(path)
+    path = parse_address(os.fsdecode(destination))
     if not is_url(path):
         if disk is not None:
             raise InvalidError(
@@ -70,12 +58,11 @@ def places(
                 "submitted again: pass an absolute path outside it, or a bucket URL",
                 absolute(path),
             )
-        return parse_path(path), None
-    path = path.rstrip("/")
+        return path, None
     if disk is None:
         return path, path
-    root, name = parse_path(os.fsdecode(disk)), path.rsplit("/", 1)[-1]
-    folder = os.path.join(root, name)
+    root = parse_local("disk=", os.fsdecode(disk))
+    folder = os.path.join(root, os.path.basename(path))
     if any(Path(root).glob(_ATTEMPTS)) and not os.path.exists(folder):
         logger.warning(
             "disk=%r is itself a run, and this job will not resume from it, because it stores its "
@@ -149,8 +136,7 @@ def anywhere(
     """The directory or bucket URL that `destination` names, to read from or, with `lists`, only
     to list its steps.
     """
-    path = os.fsdecode(destination)
-    _check_slashes(path)
+    path = parse_address(os.fsdecode(destination))
     if options and not is_url(path):
         raise InvalidError(f"{path} is a directory: leave out storage_options=, only for a bucket")
-    return redirect(parse_path(path), lists) if redirect else parse_path(path)
+    return redirect(path, lists) if redirect else path

@@ -6,6 +6,7 @@ import os
 import re
 from typing import NamedTuple
 
+from tierkeep._tierkeep import is_supported
 from tierkeep.errors import InvalidError
 
 _STEP = re.compile(
@@ -36,11 +37,7 @@ def place(checkpoint_id: str | os.PathLike[str]) -> Place:
     return Place(run, int(numbered[1]))
 
 
-#: The URL schemes that a run may have.
-_SCHEMES = ("tierkeep", "file", "s3", "gs", "az")
-
-
 def is_place(checkpoint_id: str | os.PathLike[str]) -> bool:
     """Whether `checkpoint_id` may name a checkpoint of tierkeep. torch asks each storage this."""
-    scheme, colon, _ = os.fsdecode(checkpoint_id).partition("://")
-    return bool(scheme.strip("/")) and (not colon or scheme in _SCHEMES)
+    path = os.fsdecode(checkpoint_id)
+    return bool(path.strip("/")) and (path.startswith("tierkeep://") or is_supported(path))

@@ -23,7 +23,7 @@ from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._settings import _ignored
 from tierkeep._settings._address import anywhere
 from tierkeep._settings._broadcast import barrier
-from tierkeep._tierkeep import Reader, parse_path
+from tierkeep._tierkeep import Reader, parse_address
 from tierkeep._versions.deepspeed import committed_tag, read_with
 from tierkeep.deepspeed import _files, _values
 from tierkeep.deepspeed._reading import OWN, CheckpointShards, tag_of
@@ -166,7 +166,7 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
         ignored = _ignored.STORAGE | _ignored.OVERLAP | _ignored.MODEL
         del ignored["stop_signals"]  # The script may call `ckpt.stop_requested`.
         _ignored.warn("DeepSpeed", self.ckpt.rank, options, ignored)
-        self._run = parse_path(destination)
+        self._run = parse_address(destination)
         self._own = own
         self._step = step
         self._level = level

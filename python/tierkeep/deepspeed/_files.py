@@ -16,6 +16,7 @@ import uuid
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from tierkeep._tierkeep import is_url
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
 
 _ABOUT = "tierkeep.json"
@@ -37,7 +38,7 @@ def lay(directory: str, place: Place | None, names: Mapping[str, int]) -> None:
         _write(os.path.join(directory, name), json.dumps({"tierkeep": _ABOUT, "rank": rank}))
     if place is not None:
         run = place.run
-        if "://" not in run:
+        if not is_url(run):
             # A relative path, so that a directory that is moved as a whole still finds its run.
             run = os.path.relpath(os.path.realpath(run), os.path.realpath(directory))
         _write(os.path.join(directory, _ABOUT), json.dumps({"run": run, "step": place.step}))
@@ -64,7 +65,7 @@ def place(directory: str) -> Place:
         raise InvalidError(
             f"{directory}/{_ABOUT} is damaged: delete it and call tierkeep.deepspeed.resume"
         ) from error
-    if "://" not in run:
+    if not is_url(run):
         run = os.path.normpath(os.path.join(os.path.realpath(directory), run))
     return Place(run, step)
 

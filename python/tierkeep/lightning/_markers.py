@@ -15,7 +15,7 @@ import json
 import os
 from typing import Any, NamedTuple
 
-from tierkeep._tierkeep import parse_path
+from tierkeep._tierkeep import is_url, parse_address
 from tierkeep.errors import InvalidError
 from tierkeep.lightning import _host
 
@@ -45,8 +45,8 @@ class Change(NamedTuple):
 def run_of(path: str | os.PathLike[str], destination: str | os.PathLike[str] | None) -> str:
     """The run for a checkpoint that Lightning saves at `path`."""
     if destination is not None:
-        given = parse_path(destination)
-        return given if "://" in given else os.path.abspath(given)
+        given = parse_address(destination)
+        return given if is_url(given) else os.path.abspath(given)
     return _join(_directory(os.fspath(path)), "tierkeep")
 
 
@@ -83,7 +83,7 @@ def note_of(run: str, path: str | os.PathLike[str]) -> str:
     `path` is not, it is beside `path`, because nothing else here writes to a bucket.
     """
     at = os.fspath(path)
-    if "://" in run and "://" not in at:
+    if is_url(run) and "://" not in at:
         return _join(_parent(at), run.rstrip("/").rpartition("/")[2] + ".pins")
     return run.rstrip("/") + ".pins"
 

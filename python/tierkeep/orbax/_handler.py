@@ -9,7 +9,7 @@ from typing import Any, Literal
 import orbax.checkpoint as ocp
 from etils import epath
 
-from tierkeep._tierkeep import parse_path
+from tierkeep._tierkeep import parse_address
 from tierkeep.errors import InvalidError
 from tierkeep.orbax import _cleanup, _runs
 
@@ -50,7 +50,7 @@ class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
         **options: Any,
     ) -> None:
         processes = multiprocessing_options or ocp.options.MultiprocessingOptions()
-        where = None if run is None else parse_path(os.fsdecode(run)).rstrip("/")
+        where = None if run is None else parse_address(os.fsdecode(run)).rstrip("/")
         _cleanup.name(where)
         self._how = _runs.HandlerSettings(where, level, timeout_s, processes.primary_host, options)
         self._keys: set[str] = set()

@@ -5,12 +5,18 @@
 //! gs://bucket/prefix/run     GOOGLE_*
 //! az://container/prefix/run  AZURE_*
 //! ```
+//!
+//! Whatever a user names as a run goes through [`parse`], also from Python.
 
-use std::{collections::BTreeMap, fmt, str::FromStr};
+use std::{collections::BTreeMap, fmt, path::PathBuf, str::FromStr};
 
 use object_store::path::Path;
 
-use crate::error::{Error, Result};
+use crate::{
+    error::{Error, Result},
+    format::paths::ATTEMPTS,
+    util,
+};
 
 /// Options with the names that `object_store` uses, such as `aws_endpoint`.
 pub type Options = BTreeMap<String, String>;
@@ -24,6 +30,17 @@ pub enum Scheme {
     Gcs,
     /// Azure Blob Storage.
     Azure,
+}
+
+impl Scheme {
+    fn named(name: &str) -> Option<Self> {
+        match name {
+            "s3" | "s3a" => Some(Self::S3),
+            "gs" | "gcs" => Some(Self::Gcs),
+            "az" | "azure" => Some(Self::Azure),
+            _ => None,
+        }
+    }
 }
 
 impl fmt::Display for Scheme {
@@ -59,6 +76,91 @@ pub fn is_url(text: &str) -> bool {
     })
 }
 
+/// Reads a URL or a path as a user has typed it. A URL gets its one spelling, and a path its home directory.
+///
+/// # Errors
+/// The text is a mistyped URL, or there is no home directory.
+#[doc(hidden)]
+pub fn parse(given: impl AsRef<std::path::Path>) -> Result<PathBuf> {
+    let given = given.as_ref();
+    if let Some(url) = given.to_str().filter(|text| is_url(text)) {
+        return Ok(normalized(url).into());
+    }
+    if let Some(mistake) = mistake_in(given) {
+        let has_data = given.is_file() || given.join(ATTEMPTS).is_dir();
+        if !has_data {
+            return Err(Error::invalid(format!("{given:?} is not a valid address: {mistake}")));
+        }
+        // An earlier release has stored it there.
+        let path = util::parse::absolute_path(given)?;
+        tracing::warn!(
+            "{} is on this machine and not in a bucket, because its URL was mistyped. `tierkeep \
+             restore --to URL` uploads a run",
+            PathBuf::from_iter(path.components()).display()
+        );
+    }
+    util::parse::path(given)
+}
+
+/// As [`parse`], for a `setting` that must be on this machine.
+#[doc(hidden)]
+pub fn parse_local(setting: &str, given: &std::path::Path) -> Result<PathBuf> {
+    if given.to_str().is_some_and(is_url) {
+        let url = given.display();
+        return Err(Error::invalid(format!("{setting} is the URL {url}: give a local path")));
+    }
+    parse(given)
+}
+
+/// The URL with the usual name of its scheme, and without a slash at the end.
+pub(crate) fn normalized(url: &str) -> String {
+    let Some((name, rest)) = url.split_once("://") else { return url.into() };
+    let scheme = Scheme::named(name).map_or(name.into(), |scheme| scheme.to_string());
+    format!("{scheme}://{}", rest.trim_end_matches('/'))
+}
+
+/// What is wrong with a path that begins like a URL. Only its beginning counts, because sweeps name folders
+/// after their arguments, which may be URLs.
+fn mistake_in(path: &std::path::Path) -> Option<String> {
+    // A script may have made its URL absolute.
+    let working_dir = std::env::current_dir().unwrap_or_default();
+    let below = path.strip_prefix(working_dir).or_else(|_| path.strip_prefix(".")).ok();
+    let text = below.unwrap_or(path).to_string_lossy();
+    let bare = text.trim_start_matches(|c: char| c.is_whitespace() || "\"'`“‘\u{feff}".contains(c));
+    let (scheme, rest) = bare.split_at(bare.find([':', '/', '='])?);
+    let scheme = scheme.to_ascii_lowercase();
+    if rest.starts_with("://") {
+        return Some(
+            "a URL must begin with s3://, gs://, az:// or file://, without quotes or spaces".into(),
+        );
+    }
+    if !is_scheme(&scheme) {
+        return None;
+    }
+    if rest.starts_with(":/") || rest.starts_with(":\\") {
+        return Some(format!(
+            "a bucket URL needs two slashes: {scheme}://... In Python, pass it as a string, because \
+             pathlib and os.path remove one"
+        ));
+    }
+    let lacks_slashes = rest.starts_with(':') && rest.contains('/');
+    let lacks_colon = rest.starts_with("//");
+    let is_new = path.iter().next().is_some_and(|first| !std::path::Path::new(first).exists());
+    ((lacks_slashes || lacks_colon) && is_new)
+        .then(|| format!("a bucket URL begins with {scheme}://. For a folder, begin with ./"))
+}
+
+/// Whether this is a path, or a URL with a known scheme.
+#[doc(hidden)]
+#[must_use]
+pub fn is_supported(text: &str) -> bool {
+    text.split_once("://").is_none_or(|(scheme, _)| is_scheme(scheme))
+}
+
+fn is_scheme(name: &str) -> bool {
+    name == "file" || Scheme::named(name).is_some()
+}
+
 /// The folder of a `file://` URL.
 #[doc(hidden)]
 #[must_use]
@@ -82,12 +184,8 @@ impl FromStr for Address {
             ))
         };
         let (scheme, rest) = text.split_once("://").ok_or_else(|| wrong("it has no scheme"))?;
-        let scheme = match scheme {
-            "s3" => Scheme::S3,
-            "gs" => Scheme::Gcs,
-            "az" => Scheme::Azure,
-            _ => return Err(wrong("the schemes are s3, gs, az and file")),
-        };
+        let scheme =
+            Scheme::named(scheme).ok_or_else(|| wrong("the schemes are s3, gs, az and file"))?;
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         if bucket.is_empty() {
             return Err(wrong("it names no bucket"));
@@ -141,6 +239,20 @@ impl Address {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn spellings_of_one_url_are_one_address() {
+        for (typed, meant) in [
+            ("gcs://b/Run/", "gs://b/Run"),
+            ("s3a://b/r//", "s3://b/r"),
+            ("azure://b/r", "az://b/r"),
+        ] {
+            assert_eq!(parse(typed).unwrap().to_str(), Some(meant));
+        }
+        for other in ["gs://b/run", "s3://c/run", "s3://b/Run"] {
+            assert!(!is_same_run("s3://b/run", other));
+        }
+    }
 
     #[test]
     fn bucket_url_accepts_only_a_bucket_and_a_path() {
