@@ -141,7 +141,7 @@ impl Config {
         check_run_name(run)?;
         let seconds = Duration::from_secs;
         let url = destination.to_str().filter(|text| is_url(text));
-        let bucket = url.map(|url| Bucket::new(url, 1)).transpose()?;
+        let bucket = url.map(Bucket::without_disk).transpose()?;
         // Without a disk, a checkpoint keeps its slot while it is uploaded to the bucket.
         let slots = if bucket.is_some() { SLOTS_TO_BUCKET } else { 2 };
         Ok(Self {

@@ -210,8 +210,7 @@ fn configure(
             set(&name, &value).map_err(|e| named(py, &name, &value, e))?;
         }
     }
-    let through = if config.is_bucket_only() { 1 } else { config.disk_every };
-    config.bucket = bucket.over(through).raise(py)?;
+    config.bucket = bucket.over(config).raise(py)?;
     Ok(agent)
 }
 
@@ -245,9 +244,12 @@ struct ForBucket {
 }
 
 impl ForBucket {
-    fn over(self, disk_every: u64) -> tierkeep::Result<Option<Bucket>> {
+    fn over(self, config: &Config) -> tierkeep::Result<Option<Bucket>> {
         let Some(url) = self.url else { return Ok(None) };
-        let given = Bucket::new(&url, disk_every)?;
+        let given = match &config.bucket {
+            Some(without_disk) => without_disk.clone(),
+            None => Bucket::new(&url, config.disk_every)?,
+        };
         Ok(Some(Bucket {
             options: self.options,
             every: self.every.unwrap_or(given.every),

@@ -64,8 +64,8 @@ class Checkpointer:
     there tierkeep copies it to disk and to a bucket while training continues; with an agent on the
     node, even after this process died.
 
-    For an argument that is not given, tierkeep reads the environment variable `TIERKEEP_` with the
-    name in capitals, as in `TIERKEEP_EVERY`; if there is none, the default applies.
+    Many arguments default to an environment variable, such as `TIERKEEP_EVERY`. The manual's page
+    "Settings" lists them. Others have none, such as `disk`, `fresh` and `init_from`.
 
     Args:
         destination: the run's directory, which may be shared or on each node's own disk; or a
@@ -115,7 +115,7 @@ class Checkpointer:
         disk_replicas: also write those steps to another node's disk. Default: on, if the run has
             replicas and no shared folder.
         keep_last, keep_every: keep the newest `keep_last` checkpoints on disk (default: 2), and all
-            steps that are multiples of `keep_every`.
+            steps that are multiples of `keep_every`. Without a disk, both apply to the bucket.
         keep_best, metric, mode: also keep this many of the best checkpoints, on disk and in the
             bucket, regardless of `disk_every` and `object_every`. `metric` is the name of a number
             in `save(metrics=)`; `mode` is `"min"` if small values are good (a loss), `"max"` if

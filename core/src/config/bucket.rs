@@ -100,6 +100,17 @@ impl Bucket {
         })
     }
 
+    /// The same for a run that has no disk, so that `TIERKEEP_KEEP_*` are the defaults for the bucket.
+    pub(super) fn without_disk(url: &str) -> Result<Self> {
+        let mut bucket = Self::new(url, 1)?;
+        bucket.keep_every = bucket.keep_every.or(number("TIERKEEP_KEEP_EVERY")?);
+        if variable("TIERKEEP_OBJECT_KEEP_LAST")?.is_none() {
+            // Earlier releases ignored the variable here, and an upgrade must not delete steps.
+            bucket.keep_last = bucket.keep_last.max(number("TIERKEEP_KEEP_LAST")?.unwrap_or(0));
+        }
+        Ok(bucket)
+    }
+
     /// Whether `step` goes to the bucket and stays there for ever. With a schedule by time, a `keep_every`
     /// of 1 singles out no step: it keeps those that the clock chooses.
     pub(crate) fn keeps(&self, step: u64) -> bool {

@@ -74,7 +74,7 @@ def test_invalid_destination_raises(ram: Path, destination: str, message: str) -
     ("destination", "options", "message"),
     [
         ("s3://bucket/run", {"disk_every": 2}, "disk_every= is for checkpoints on disk"),
-        ("file:///tmp/run", {"keep_last": 2}, "keep_last= is for checkpoints on disk"),
+        ("file:///tmp/run", {"keep_last": 0}, "keep_last = 0"),
         ("s3://bucket/run", {"slots": 2}, "at least 3 without a disk"),
         ("s4://bucket/run", {"disk": "/tmp"}, "the schemes are"),
         ("s3://bucket/_b", {"disk": "/tmp"}, "run name"),

@@ -217,9 +217,10 @@ class Nodes:
                 "meet. To write it once, give the run as %s, without file://",
                 *(folder, _STAGE, folder),
             )
-        every = settings_for(self._path, self._given)["object_every"]
+        settings = settings_for(self._path, self._given)
+        kept = {name: settings[name] for name in ("object_keep_last", "object_keep_every")}
         path = os.path.join(folder, _STAGE, os.path.basename(folder))
-        return path, {**self._given, "disk_every": every, "keep_last": 1}
+        return path, {**self._given, **kept, "disk_every": settings["object_every"], "keep_last": 1}
 
     def _without_group(self, place: Place) -> Plan:
         """The ranks can meet only in the run's folder, so each judges by itself."""

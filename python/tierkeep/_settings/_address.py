@@ -86,6 +86,16 @@ _OF_BUCKET = (
 )
 
 
+def with_bucket_retention(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """For a run without a disk: `keep_last` and `keep_every` become settings of its bucket."""
+    moved = dict(arguments)
+    for name in ("keep_last", "keep_every"):
+        if moved[f"object_{name}"] is None:
+            moved[f"object_{name}"] = moved[name]
+        moved[name] = None
+    return moved
+
+
 def of_disk(place: tuple[str, str | None], arguments: Mapping[str, Any]) -> dict[str, object]:
     """The disk settings in `arguments`. Raises if there are some and the run has no disk. `place`
     is what `places` returned.
@@ -127,6 +137,15 @@ def keeping(
     last, every = f"{tier}keep_last", f"{tier}keep_every"
     if options.get(last) is not None or os.environ.get(f"TIERKEEP_{last.upper()}"):
         return dict(options)
+    if tier and options.get("disk") is None:
+        if options.get("keep_last") is not None:
+            return dict(options)
+        if options.get("keep_every") is not None:
+            every = "keep_every"
+        # As in the core, this variable never makes a bucket keep fewer steps.
+        variable = os.environ.get("TIERKEEP_KEEP_LAST", "").strip()
+        if count and variable.isdecimal():
+            count = max(count, int(variable))
     return {**options, last: count} if count else {every: 1, **options}
 
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from tierkeep._settings import _agent, _ranks, _replicas
-from tierkeep._settings._address import absolute, bucket, of_disk
+from tierkeep._settings._address import absolute, bucket, of_disk, with_bucket_retention
 from tierkeep._settings._checks import size
 
 _UNCHANGED = ("job", "replicas", "redundancy", "slots", "keep_best", "metric", "mode", "threads")
@@ -21,6 +21,9 @@ def core_settings(
     skip_if_busy: bool,
 ) -> dict[str, object]:
     """`place` is the result of `places`. In a process group, all ranks must call this."""
+    path, url = place
+    if path == url:
+        arguments = with_bucket_retention(arguments)
     ram_dir, limit = arguments["ram_dir"], arguments["ram_bytes_max"]
     limit = None if limit is None else size("ram_bytes_max", limit)
     return {

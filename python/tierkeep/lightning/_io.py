@@ -12,7 +12,6 @@ import torch
 from tierkeep._checkpointer import Level, driver
 from tierkeep._load import load
 from tierkeep._notes import add_note
-from tierkeep._settings._address import is_url
 from tierkeep._versions.lightning import load_options
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
 from tierkeep.lightning import _host, _markers
@@ -32,8 +31,8 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
     usual. Files that `torch.save` wrote still load.
 
     A checkpoint is pinned while its pointer file exists. When Lightning removes or overwrites the
-    file, the checkpoint becomes subject to retention: `keep_last`, or `object_keep_last` in a
-    bucket without `disk=`, which default to 1 here. If you delete a pointer file by hand, also run
+    file, the checkpoint becomes subject to retention: `keep_last`, which defaults to 1 here.
+    If you delete a pointer file by hand, also run
     `tierkeep pin RUN STEP --remove`. If a process is killed while it changes a pin, the next one
     finishes the change at its first save, using the file `tierkeep.pins` beside the run.
 
@@ -174,9 +173,7 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
 
     def _handle(self, run: str) -> Any:
         self._used.add(run)
-        is_bucket_alone = is_url(run) and self._options.get("disk") is None
-        kept = "object_keep_last" if is_bucket_alone else "keep_last"
-        options = {kept: 1, **self._options}
+        options = {"keep_last": 1, **self._options}
         return _runs.handle(run, 0, 1, None, options, explicit=False, adapter="CheckpointIO").ckpt
 
     def _settle(self, run: str, note: str) -> None:
