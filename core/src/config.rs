@@ -10,6 +10,8 @@ pub mod extra;
 pub mod job;
 pub(crate) mod node_disk;
 pub mod redundancy;
+#[doc(hidden)]
+pub mod variables;
 
 use std::{
     ffi::OsStr,

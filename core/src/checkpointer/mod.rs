@@ -43,7 +43,7 @@ use crate::{
     catalog::attempt::AttemptRecord,
     catalog::resume::Fallback,
     checkpointer::device::DeviceCopier,
-    config::{Config, extra::ExtraConfig},
+    config::{Config, extra::ExtraConfig, variables},
     error::{Error, Result},
     format::{layout::Layout, manifest::Meta},
     ids::Id,
@@ -187,6 +187,9 @@ impl Checkpointer {
     #[doc(hidden)]
     pub fn open_with(mut config: Config, extra: ExtraConfig) -> Result<Self> {
         extra.job.check()?;
+        if config.leads() {
+            variables::warn_of_unknown();
+        }
         if !extra.is_folder_chosen {
             folder::choose(&config, &[folder::claim(&config)]).apply(&mut config);
         }

@@ -24,6 +24,7 @@ use std::{io::Write, path::Path};
 
 use tierkeep::{
     catalog::availability::Availability,
+    config::variables,
     restore::reader::{Reader, StepInfo},
     util::text::shell_word,
 };
@@ -41,6 +42,14 @@ pub(crate) fn run(cli: &Cli, out: &mut dyn Write) -> Result<i32, Failure> {
     let ram_dir = cli.ram_dir.as_deref();
     let json = cli.json;
     rehearse::check_allowed(&cli.command)?;
+    let has_leader_that_warns = match &cli.command {
+        Command::Run(_) => true,
+        Command::Agent(args) => matches!(args.command, Some(AgentCommand::Job { .. })),
+        _ => false,
+    };
+    if !has_leader_that_warns {
+        variables::warn_of_unknown();
+    }
     match &cli.command {
         Command::Run(args) => match &args.folder {
             Some(path) => folder::run(cli, args, path),

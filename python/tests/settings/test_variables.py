@@ -1,9 +1,17 @@
 """No `TIERKEEP_*` variable is ignored silently."""
 
+import os
+import re
+import subprocess
+
 import pytest
+from agents import COMMAND
+from repository import ROOT
 
 import tierkeep
 from tierkeep._settings._address import keeping
+
+PREFIX = "TIERKEEP_"
 
 
 @pytest.mark.parametrize(
@@ -31,3 +39,38 @@ def test_variable_only_raises_a_frameworks_limit_for_a_bucket(monkeypatch):
     assert keeping("file:///run", 9, {}) == {"object_keep_last": 9}
     assert keeping("file:///run", None, {}) == {"object_keep_every": 1}
     assert keeping("file:///run", 9, {"keep_last": 1}) == {"keep_last": 1}
+
+
+def test_unknown_variable_gets_one_warning_without_its_value(run, monkeypatch, caplog):
+    monkeypatch.setenv(PREFIX + "KEPE_LAST", "hush")
+    for _ in range(2):
+        with tierkeep.Checkpointer(run) as ckpt:
+            ckpt.restore({"step": 0})
+    (line,) = (line for line in caplog.messages if "KEPE_LAST" in line)
+    assert line.endswith("TIERKEEP_KEEP_LAST") and "hush" not in line
+
+
+def unknown_to_the_command(variables):
+    env = {PREFIX + name: value for name, value in variables.items()} | dict(os.environ)
+    # This address is refused before any variable is used.
+    done = subprocess.run([COMMAND, "ls", "file:/run"], env=env, capture_output=True, text=True)
+    return re.findall(rf"{PREFIX}(\w+) is unknown", done.stderr)
+
+
+def test_variables_of_a_kubernetes_service_get_no_warning(ram):
+    ends = ("SERVICE_HOST", "SERVICE_PORT_HTTP", "PORT", "PORT_9180_TCP", "PORT_9181_UDP_ADDR")
+    variables = {name + end: "tcp://127.0.0.1:9180" for name in ("", "AGENT_") for end in ends}
+    assert unknown_to_the_command(variables | {"JOB_PORT": "9180"}) == ["JOB_PORT"]
+
+
+def test_known_variables_are_those_that_the_repository_names(ram):
+    folders = ("benches", "charts", "core", "docs", "examples", "fuzz", "node-agent", "python")
+    suffixes = (".md", ".py", ".rs", ".sh", ".tpl", ".yaml", ".sbatch")
+    files = [path for name in folders for path in (ROOT / name).rglob("*")]
+    named = set()
+    for path in [ROOT / "Makefile", *(path for path in files if path.suffix in suffixes)]:
+        named.update(re.findall(rf"\b{PREFIX}([A-Z0-9_]*[A-Z0-9])\b", path.read_text()))
+    assert unknown_to_the_command(dict.fromkeys([*named, "DISK"], "1")) == ["DISK"]
+    source = (ROOT / "core/src/config/variables.rs").read_text()
+    listed = " ".join(re.findall(r'&str = "\n([^"]+)"', source)).split()
+    assert len(listed) > 50 and not set(listed) - named
