@@ -10,6 +10,8 @@ pub mod extra;
 pub mod job;
 pub(crate) mod node_disk;
 pub mod redundancy;
+#[doc(hidden)]
+pub mod variables;
 
 use std::{
     ffi::OsStr,
@@ -29,7 +31,7 @@ use crate::{
     format::paths::{AttemptDir, check_run_name, parse_step_dir},
     ids::Id,
     state::replicated::Rule,
-    tier::object::address::is_url,
+    tier::object::address::{self, is_url},
     util::{
         env::{self, number, variable, word},
         parse::absolute_path,
@@ -51,7 +53,8 @@ const LOCK_WAIT: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug)]
 pub struct Config {
     /// `<root>/<run>`: the run's directory on disk. If nothing goes to disk, its URL in a bucket
-    /// (`s3://bucket/root/run`); see [`home`](Self::home).
+    /// (`s3://bucket/root/run`); see [`home`](Self::home). If the directory belongs to another URL than
+    /// that of `bucket`, the handle uses one beside it, and its `config` shows which.
     pub destination: PathBuf,
     /// The socket of the agent that owns the RAM tier and this rank. `None` if this process owns them.
     pub agent: Option<PathBuf>,
@@ -142,7 +145,7 @@ impl Config {
         check_run_name(run)?;
         let seconds = Duration::from_secs;
         let url = destination.to_str().filter(|text| is_url(text));
-        let bucket = url.map(|url| Bucket::new(url, 1)).transpose()?;
+        let bucket = url.map(Bucket::without_disk).transpose()?;
         // Without a disk, a checkpoint keeps its slot while it is uploaded to the bucket.
         let slots = if bucket.is_some() { SLOTS_TO_BUCKET } else { 2 };
         Ok(Self {
@@ -312,6 +315,15 @@ impl Config {
         self.destination.to_str().is_some_and(is_url)
     }
 
+    /// The bucket, if the run's folder is one that another URL may lead to as well.
+    pub(crate) fn bucket_beside_usual_folder(&self) -> Option<&Bucket> {
+        let bucket = self.bucket.as_ref().filter(|_| !self.is_bucket_only())?;
+        let is_separate = self.destination.to_string_lossy().ends_with(&bucket.folder_suffix());
+        let is_in_bucket =
+            address::folder_of(&bucket.url).is_some_and(|dir| self.destination.starts_with(dir));
+        (!is_separate && !is_in_bucket).then_some(bucket)
+    }
+
     /// The directory on this node that has the run's records, claims, decisions and locks: the
     /// run's directory on disk. Without a disk, it is inside the run's RAM directory. A reboot
     /// then deletes these files together with the checkpoints in RAM that they describe; the
@@ -389,7 +401,7 @@ pub fn ram_root(given: Option<&Path>) -> PathBuf {
 /// The URL or the full path of the run that a user has named.
 ///
 /// # Errors
-/// The path is empty, or there is no home directory.
+/// The path is empty or a mistyped URL, or there is no home directory.
 pub(crate) fn absolute(path: &Path) -> Result<PathBuf> {
     if path.as_os_str().is_empty() {
         return Err(Error::invalid(
@@ -399,8 +411,9 @@ pub(crate) fn absolute(path: &Path) -> Result<PathBuf> {
     if path.as_os_str().as_encoded_bytes().contains(&0) {
         return Err(Error::invalid(format!("the destination {path:?} contains a NUL character")));
     }
-    if let Some(url) = path.to_str().filter(|text| is_url(text)) {
-        return Ok(url.trim_end_matches('/').into());
+    let path = address::parse(path)?;
+    if path.to_str().is_some_and(is_url) {
+        return Ok(path);
     }
     run_of(absolute_path(path)?)
 }

@@ -30,6 +30,7 @@ mod gathered;
 mod compare;
 mod places;
 mod nodes;
+mod folder;
 mod process;
 mod envelope;
 mod command;
@@ -44,6 +45,7 @@ mod _tierkeep {
         compare::{are_disjoint, differing_tensors, plain_span},
         envelope::{KeyPair, encrypt},
         events::Events,
+        folder::{choose_folder, view_folder},
         found::Found,
         gathered::Gathered,
         handle::{Handle, no_counters},
@@ -52,7 +54,10 @@ mod _tierkeep {
             agent_peers, check_bucket, is_local_folder, job_certificate, memory_left, node_facts,
             ram_limit,
         },
-        places::{parse_boolean, parse_path, remove_rehearsal, size_in_bytes, size_in_words},
+        places::{
+            folder_of, is_supported, is_url, parse_address, parse_boolean, parse_local, parse_path,
+            remove_rehearsal, size_in_bytes, size_in_words,
+        },
         process::{force_kernel, ignore_signal_unless_from, replace_exit_code},
         reader::Reader,
         resumed_slot::ResumedSlot,

@@ -36,6 +36,7 @@ pub(crate) fn configured(
     let py = settings.py();
     let mut config = Config::new(destination).raise(py)?;
     let mut extra = ExtraConfig::from_env().raise(py)?;
+    extra.is_folder_chosen = true;
     let agent = configure(&mut config, &mut extra, settings)?;
     config.check().and_then(|()| extra.job.check()).raise(py)?;
     Ok((config, extra, agent))
@@ -66,7 +67,7 @@ pub(crate) fn settings_for<'py>(
     // This reports errors in a bucket's address or options now and not at the first save.
     wait::apart(py, {
         let config = config.clone();
-        move || Checkpointer::look(&config).map(drop)
+        move || Checkpointer::look_in_chosen_folder(&config).map(drop)
     })?;
     found.set_item("attempt_id", config.attempt_id.or(config.start).map(|id| id.to_string()))?;
     Ok(found)
@@ -87,8 +88,10 @@ pub(crate) fn reader_for(
         // An agent that identifies processes by tokens owns the files, and has the bucket's credentials.
         let is_readable = !(has_agent && config.token_file.is_some())
             || (config.bucket.is_none() && access.is_served());
-        let open =
-            || Checkpointer::look(&config).map(|local| access.attach(local, &config.destination));
+        let open = || {
+            Checkpointer::look_in_chosen_folder(&config)
+                .map(|local| access.attach(local, &config.destination))
+        };
         is_readable.then(open).transpose()
     };
     Ok(wait::apart(py, look)?.map(Reader::new))
@@ -207,8 +210,7 @@ fn configure(
             set(&name, &value).map_err(|e| named(py, &name, &value, e))?;
         }
     }
-    let through = if config.is_bucket_only() { 1 } else { config.disk_every };
-    config.bucket = bucket.over(through).raise(py)?;
+    config.bucket = bucket.over(config).raise(py)?;
     Ok(agent)
 }
 
@@ -242,9 +244,12 @@ struct ForBucket {
 }
 
 impl ForBucket {
-    fn over(self, disk_every: u64) -> tierkeep::Result<Option<Bucket>> {
+    fn over(self, config: &Config) -> tierkeep::Result<Option<Bucket>> {
         let Some(url) = self.url else { return Ok(None) };
-        let given = Bucket::new(&url, disk_every)?;
+        let given = match &config.bucket {
+            Some(without_disk) => without_disk.clone(),
+            None => Bucket::new(&url, config.disk_every)?,
+        };
         Ok(Some(Bucket {
             options: self.options,
             every: self.every.unwrap_or(given.every),

@@ -1,16 +1,21 @@
 //! The settings for a run's bucket.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use crate::{
     config::size,
     error::{Error, Result},
-    format::paths::check_run_name,
+    format::{manifest::sha256, paths::check_run_name},
     tier::{
         Tier,
         object::{
             self,
-            address::{Options, is_url},
+            address::{Options, is_url, normalized},
         },
         retry::ThrottledTier,
     },
@@ -72,14 +77,14 @@ impl Bucket {
     /// # Errors
     /// `url` is not the URL of a run, or a variable is invalid.
     pub fn new(url: &str, disk_every: u64) -> Result<Self> {
-        let url = url.trim_end_matches('/');
-        if !is_url(url) {
+        let url = normalized(url);
+        if !is_url(&url) {
             return Err(Error::invalid(format!(
                 "{url:?} is not the URL of a run in a bucket: give one such as s3://bucket/root/run"
             )));
         }
         Ok(Self {
-            url: url.into(),
+            url,
             options: Options::new(),
             every: number("TIERKEEP_OBJECT_EVERY")?.unwrap_or(disk_every),
             every_minutes: number("TIERKEEP_OBJECT_EVERY_MINUTES")?,
@@ -93,6 +98,17 @@ impl Bucket {
                 .map(|hours: u64| Duration::from_secs(hours.saturating_mul(3600))),
             wait: Duration::from_secs(4 * 3600),
         })
+    }
+
+    /// The same for a run that has no disk, so that `TIERKEEP_KEEP_*` are the defaults for the bucket.
+    pub(super) fn without_disk(url: &str) -> Result<Self> {
+        let mut bucket = Self::new(url, 1)?;
+        bucket.keep_every = bucket.keep_every.or(number("TIERKEEP_KEEP_EVERY")?);
+        if variable("TIERKEEP_OBJECT_KEEP_LAST")?.is_none() {
+            // Earlier releases ignored the variable here, and an upgrade must not delete steps.
+            bucket.keep_last = bucket.keep_last.max(number("TIERKEEP_KEEP_LAST")?.unwrap_or(0));
+        }
+        Ok(bucket)
     }
 
     /// Whether `step` goes to the bucket and stays there for ever. With a schedule by time, a `keep_every`
@@ -135,6 +151,15 @@ impl Bucket {
         Err(Error::invalid(wrong))
     }
 
+    /// The run's local folder if `usual` belongs to another run.
+    pub(crate) fn separate_folder(&self, usual: &Path) -> PathBuf {
+        usual.with_file_name(short_name(usual) + &self.folder_suffix())
+    }
+
+    pub(super) fn folder_suffix(&self) -> String {
+        format!("-{}", &sha256(self.url.as_bytes())[..16])
+    }
+
     /// Opens the tier. Sends no request yet.
     ///
     /// # Errors
@@ -146,6 +171,13 @@ impl Bucket {
             None => tier,
         })
     }
+}
+
+/// As much of a run's name as leaves room for the suffix of a separate folder.
+pub(crate) fn short_name(run: &Path) -> String {
+    const BYTES_MAX: usize = 200;
+    let name = run.file_name().unwrap_or_default().to_string_lossy();
+    name[..name.floor_char_boundary(BYTES_MAX)].into()
 }
 
 /// Any positive number turns compression on too.

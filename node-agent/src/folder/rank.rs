@@ -12,6 +12,7 @@ use tierkeep::{
     config::{bucket::Bucket, extra::ExtraConfig},
     ids::Step,
     restore::{fill::ShardRestore, shard::ShardReader},
+    tier::object::address::parse_local,
     util::{
         clock::{Clock, SystemClock},
         events::Severity,
@@ -20,7 +21,7 @@ use tierkeep::{
 };
 
 use super::{
-    agents::Planner,
+    agents::{Planner, choose_folder},
     group::Group,
     launcher::Position,
     listing::{CLOCK_TICK_MS, Entry, Listing, last_modified_ns, leaves_step, list},
@@ -51,6 +52,7 @@ pub(crate) fn configure(cli: &Cli, job: &FolderJob) -> Result<Config> {
         return Err(Failure::own(USAGE, why, "--disk and --option are only for a run in a bucket"));
     }
     if let Some((disk, bucket)) = job.disk.as_ref().zip(config.bucket.clone()) {
+        let disk = parse_local("--disk", disk)?;
         config = Config::new(&disk.join(config.destination.file_name().unwrap_or_default()))?;
         config.bucket = Some(Bucket::new(&bucket.url, config.disk_every)?);
     }
@@ -107,9 +109,11 @@ impl Rank {
         (config.rank, config.world) = (position.rank, position.nodes);
         config.savers = (0..position.nodes).collect();
         config.attempt_id = (group.nodes > 1).then(|| group.new_id()).transpose()?;
+        choose_folder(&group, &mut config)?;
         let mut planner =
             Planner::start(job.python.as_deref(), (&group, &position.coordinator), &mut config)?;
         let mut extra = ExtraConfig::from_env()?;
+        extra.is_folder_chosen = true;
         extra.job.derived.clone_from(&job.derived_job);
         let agent = config.agent.take().map(|agent| agent.into_os_string());
         let handle = Checkpointer::find_with(config, extra, agent.as_deref());
