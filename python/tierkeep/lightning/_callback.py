@@ -281,7 +281,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
                 f"step of {self._destination}: leave out ckpt_path= once the run has checkpoints"
             )
         if not self._rest.at_epoch_start and not self._has_no_steps:
-            _epoch_start.repeat(trainer, self._rest.epoch_start.to_repeat(), self._loaded_attributes)
+            _epoch_start.repeat(
+                trainer, self._rest.epoch_start.to_repeat(), self._loaded_attributes
+            )
         self._rest.loaders.put_back(self._rest.at_epoch_start)
         Rng().load_state_dict(self._rng)
         self._rng, self._rest.at_epoch_start = None, False
