@@ -177,7 +177,7 @@ class Listener:
         session = self._session()
         # A Checkpointer that did nothing else has installed the handler for another thread's loop.
         is_needed = _stop.requested or (session is not None and session.opened is None)
-        is_replaceable = signal.getsignal(number) is handler and handler.before is not None
+        is_replaceable = handler.before is not None and signal.getsignal(number) is handler
         if is_replaceable and not is_needed:
             with contextlib.suppress(ValueError):  # This is not the main thread.
                 signal.signal(number, handler.before)
@@ -192,10 +192,11 @@ def _chosen(wanted: frozenset[int] | None) -> frozenset[int]:
     """`wanted`, or the default signals without those that the script handles."""
     if wanted is not None:
         return wanted
-    return frozenset({signal.SIGTERM, *filter(_is_free, _UNLESS_HANDLED)})
+    return frozenset({signal.SIGTERM, *filter(is_free, _UNLESS_HANDLED)})
 
 
-def _is_free(number: int) -> bool:
+def is_free(number: int) -> bool:
+    """Whether the signal would have its default action without tierkeep."""
     handler = signal.getsignal(number)
     if isinstance(handler, _Handler):
         return bool(handler.before == signal.SIG_DFL)

@@ -184,7 +184,6 @@ def _iterator_at(loader: Any, position: State) -> Any:
 
 def _initial_state(loader: Any) -> State:
     """The state of a temporary iterator, which reads no rows."""
-    state: State
     with _keeping_samplers(loader):
         if loader.num_workers:
             module = sys.modules[f"{_PACKAGE}.stateful_dataloader"]
@@ -195,7 +194,7 @@ def _initial_state(loader: Any) -> State:
             iterator._shutdown_workers()
         else:
             state = loader._get_iterator().state_dict()
-    return state
+    return dict(state)
 
 
 def _stateful_parts(loader: Any) -> dict[str, Any]:

@@ -8,6 +8,7 @@ from collections.abc import Collection
 from typing import Any
 
 from tierkeep._checkpointer import Checkpointer
+from tierkeep._run import _stop
 
 
 def listen(trainer: Any, ckpt: Checkpointer, named: Collection[int]) -> Any:
@@ -33,4 +34,4 @@ def _requeue_signal(trainer: Any) -> int | None:
     if not getattr(environment, "auto_requeue", False):
         return None
     number: int = environment.requeue_signal
-    return number if signal.getsignal(number) == signal.SIG_DFL else None
+    return number if _stop.is_free(number) else None

@@ -18,7 +18,7 @@ pub(super) fn ask(socket: &UnixStream, open: &Open, wait: Duration) -> io::Resul
     if open.back.is_none() && stays_silent(socket)? {
         tracing::warn!(
             "waiting for this node's agent to hand over rank {}: if another job has it, that job gets \
-                 {} s to end",
+             {} s to end",
             open.rank,
             open.lock_wait_ms / 1000
         );
