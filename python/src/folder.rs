@@ -28,7 +28,8 @@ pub(crate) fn view_folder(
     serde_json::to_string(&view).map_err(|e| invalid(py, e.to_string()))
 }
 
-/// The folder for ranks with these views, whether that choice is final, and a warning.
+/// The folder for ranks with these views, whether that choice is final, and a warning. If the run moves
+/// there, this brings the node's steps along.
 #[pyfunction]
 pub(crate) fn choose_folder(
     py: Python<'_>,
@@ -39,5 +40,6 @@ pub(crate) fn choose_folder(
     let (config, ..) = configured(&usual, settings)?;
     let views: Result<Vec<View>, _> = views.iter().map(|view| serde_json::from_str(view)).collect();
     let choice = folder::choose(&config, &views.map_err(|e| invalid(py, e.to_string()))?);
+    py.detach(|| choice.bring_steps(&config));
     Ok((choice.folder.into(), choice.is_final, choice.warning))
 }

@@ -83,8 +83,12 @@ impl<'a> FolderTiers<'a> {
     }
 
     pub(crate) fn have_steps(&self) -> bool {
-        let mut entries = self.all().into_iter().flat_map(|tier| tier.list("").unwrap_or_default());
-        entries.any(|entry| parse_step_dir(&entry.name).is_some())
+        self.newest_step().is_some()
+    }
+
+    pub(crate) fn newest_step(&self) -> Option<u64> {
+        let entries = self.all().into_iter().flat_map(|tier| tier.list("").unwrap_or_default());
+        entries.filter_map(|entry| Some(parse_step_dir(&entry.name)?.0)).max()
     }
 }
 

@@ -8,6 +8,8 @@
 //!
 //! - All ranks choose the same folder. Either they see the same facts, in one folder or through connected
 //!   agents, or they pass the views of all nodes to [`choose`].
+//! - If a run must leave the usual folder because of one node, the others bring its steps along. The
+//!   originals stay, because the last job may still be using them.
 //! - Looking never fails. What cannot be read counts as empty, and the leader checks the owner again before
 //!   it resumes (`session::start::folder_check`).
 
@@ -24,11 +26,18 @@ use crate::{
     agent::client::reader::{Access, AgentTiers},
     catalog::{
         attempt::{Attempts, has_records},
+        disk_replicas::DISK_REPLICAS,
         folder_owner::{FIRST_URL, Facts, FolderTiers, Owner, first_url, owner},
+        nodes::ROSTER,
     },
     config::{Config, bucket::Bucket, ram_dir},
+    error::Result,
+    format::paths::{ATTEMPTS, BAD, parse_step_dir},
     tier::{Tier, disk::DiskTier, memory::MemoryTier, object},
-    util::clock::{Clock, Deadline, SystemClock},
+    util::{
+        clock::{Clock, Deadline, SystemClock},
+        files::link_tree,
+    },
 };
 
 /// The bucket's own retries take minutes, and only the node's agent may have its credentials.
@@ -58,11 +67,30 @@ pub struct Choice {
     pub is_final: bool,
     /// For the start that leaves the usual folder.
     pub warning: Option<String>,
+    /// Some nodes have the run in the usual folder, which it now leaves.
+    moves: bool,
 }
 
 impl Choice {
+    fn quiet(folder: PathBuf, is_final: bool) -> Self {
+        Self { folder, is_final, warning: None, moves: false }
+    }
+
+    /// Brings this node's steps to the chosen folder, if the run moves. `config` has the usual folder.
+    pub fn bring_steps(&self, config: &Config) {
+        let is_needed = self.moves && look(&Config { agent: None, ..config.clone() }).in_usual > 0;
+        if is_needed && let Err(e) = link_run(&config.destination, &self.folder) {
+            tracing::warn!(
+                "this start may skip steps that are only in {}: {}",
+                config.destination.display(),
+                e.chain()
+            );
+        }
+    }
+
     /// Sets the destination, and logs the warning on the leader.
     pub fn apply(self, config: &mut Config) {
+        self.bring_steps(config);
         config.destination = self.folder;
         if let Some(warning) = self.warning.filter(|_| config.leads()) {
             tracing::warn!("{warning}");
@@ -70,12 +98,25 @@ impl Choice {
     }
 }
 
+/// The records come last, because they make later starts choose `to`.
+fn link_run(from: &Path, to: &Path) -> Result<()> {
+    let mut names = Vec::from_iter(DiskTier::reader(from).list("")?.into_iter().map(|it| it.name));
+    let beside_steps =
+        [ATTEMPTS, BAD, DISK_REPLICAS, ROSTER, "_aside", "_notes", "_pins", "_timeline"];
+    names.retain(|name| parse_step_dir(name).is_some() || beside_steps.contains(&name.as_str()));
+    names.sort_by_key(|name| name == ATTEMPTS);
+    for name in names {
+        link_tree(&from.join(&name), &to.join(&name))?;
+    }
+    Ok(())
+}
+
 /// Decides from the views of all ranks. `config` has the usual folder.
 #[must_use]
 pub fn choose(config: &Config, views: &[View]) -> Choice {
     let usual = &config.destination;
     let Some(bucket) = config.bucket_beside_usual_folder() else {
-        return Choice { folder: usual.clone(), is_final: true, warning: None };
+        return Choice::quiet(usual.clone(), true);
     };
     let of_cluster = views.iter().find(|view| view.is_of_cluster);
     let views = of_cluster.map_or(views, std::slice::from_ref);
@@ -83,18 +124,19 @@ pub fn choose(config: &Config, views: &[View]) -> Choice {
     let in_separate = views.iter().map(|view| view.in_separate).max();
     let folder = bucket.separate_folder(usual);
     if in_separate > in_usual {
-        return Choice { folder, is_final: true, warning: None };
+        return Choice::quiet(folder, true);
     }
     let Some(objection) = views.iter().find_map(|view| view.objection.as_ref()) else {
-        return Choice { folder: usual.clone(), is_final: of_cluster.is_some(), warning: None };
+        return Choice::quiet(usual.clone(), of_cluster.is_some());
     };
     let url = &bucket.url;
     let mut warning = format!("{url} uses the folder {}, because {objection}", folder.display());
-    if in_usual > Some(0) {
+    let moves = in_usual > Some(0);
+    if moves {
         warning +=
-            ". Other nodes have this run under that name: steps that are only there are skipped";
+            ". The other nodes bring the steps on their disks along, but not those only in RAM";
     }
-    Choice { folder, is_final: true, warning: Some(warning) }
+    Choice { folder, is_final: true, warning: Some(warning), moves }
 }
 
 /// Reads both folders, through `config.agent` if there is one. Changes nothing.
@@ -109,8 +151,14 @@ pub fn look(config: &Config) -> View {
     let facts = Facts::gather(usual, &readable(&in_usual), &bucket.url, ask_bucket);
     let facts = facts.unwrap_or_default();
     let owner = owner(&facts);
+    let mut objection = owner.objection(usual, &bucket.url);
+    if let Some(text) = &mut objection
+        && let Some(step) = readable(&in_usual).newest_step()
+    {
+        *text = format!("{text} (that folder has steps up to {step})");
+    }
     View {
-        objection: owner.objection(usual, &bucket.url),
+        objection,
         in_usual: if owner == Owner::Ours { facts.newest } else { 0 },
         in_separate: separate.newest().map_or(0, |record| record.attempt.number),
         is_of_cluster: in_usual.are_of_cluster,

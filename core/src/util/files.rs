@@ -206,6 +206,23 @@ pub fn write_note(dest: &Path, bytes: &[u8]) -> Result<()> {
     })
 }
 
+/// Gives each file at or below `from` a second name at or below `to`, unless that name is taken.
+#[allow(clippy::disallowed_methods, reason = "the files are synced, and so is each new directory")]
+pub(crate) fn link_tree(from: &Path, to: &Path) -> Result<()> {
+    if !from.symlink_metadata().at("read", from)?.is_dir() {
+        return match fs::hard_link(from, to) {
+            Err(e) if e.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            linked => linked.at("link", from),
+        };
+    }
+    make_dirs(to, true)?;
+    for entry in fs::read_dir(from).at("list", from)? {
+        let name = entry.at("list", from)?.file_name();
+        link_tree(&from.join(&name), &to.join(&name))?;
+    }
+    sync_dir(to)
+}
+
 /// Moves a synced file over `to`, atomically and durably.
 #[allow(clippy::disallowed_methods, reason = "the directory is synced")]
 pub(crate) fn replace_file(from: &Path, to: &Path) -> Result<()> {

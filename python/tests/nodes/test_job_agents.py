@@ -130,6 +130,19 @@ def test_all_nodes_leave_a_folder_that_has_another_url_on_one_of_them(lab):
         job.close()
 
 
+def test_a_spare_node_with_another_urls_folder_costs_no_step_on_disk(lab):
+    a, b, spare, _ = lab.nodes
+    options = {"disk": f"{lab.here}/disk", "object_every": 100}
+    for name, nodes, step in (("other", [spare], 0), ("ours", [a, b], 0), ("ours", [spare, a], 1)):
+        os.makedirs(f"{lab.root}/{name}", exist_ok=True)
+        job = Job(nodes)
+        assert job.restore(f"file://{lab.root}/{name}/gpt", **options) == step
+        job.save(step + 1, "disk")
+        for node in nodes:
+            node.kill_all()
+        job.kill()
+
+
 def test_an_agent_outlasts_a_schedulers_signals_and_is_restarted_after_a_kill(lab):
     job = started(nodes := lab.nodes[:2])
     os.kill(*agents(nodes[1]), signal.SIGKILL)

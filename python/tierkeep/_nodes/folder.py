@@ -34,7 +34,7 @@ class Folder:
         return self.path
 
     def agree(self, group: Group, seconds: float) -> None:
-        """Chooses with all ranks, and leaves no file. Rank 0's agent answers for all agents."""
+        """Chooses with all ranks, and claims nothing. Rank 0's agent answers for all agents."""
         if not self.is_final:
             views = group.decide(
                 lambda: self._view(asks_agent=group.rank == 0, claims=False), _distinct, seconds
