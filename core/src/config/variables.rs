@@ -43,9 +43,9 @@ pub fn warn_of_unknown() {
         }
         if locked(&WARNED).insert(name.into()) {
             tracing::warn!(
-                "the variable {} is unknown and has no effect. The nearest known one is {PREFIX}{}",
+                "the variable {} is unknown and has no effect. {}",
                 variable.escape_debug(),
-                nearest(name)
+                advice(name)
             );
         }
     }
@@ -64,6 +64,14 @@ fn is_of_service(variable: &str, value: &str) -> bool {
         || variable.ends_with("_SERVICE_HOST")
         || variable.contains("_SERVICE_PORT")
         || (variable.ends_with("_PORT") && value.contains("://"))
+}
+
+fn advice(name: &str) -> String {
+    match name {
+        "DISK" => "Pass disk= or --disk".into(),
+        "FRESH" | "INIT_FROM" => format!("Pass {}=", name.to_lowercase()),
+        _ => format!("The nearest known one is {PREFIX}{}", nearest(name)),
+    }
 }
 
 fn nearest(name: &str) -> &'static str {

@@ -9,6 +9,7 @@ from agents import COMMAND
 import tierkeep
 
 FORMS = ["file:{}", "FILE:{}", '"file://{}"', " file://{}", "file//{}", "file:b{}", "{0}/file:{0}"]
+FORMS += ["file;//{}"]
 
 
 @pytest.fixture
@@ -29,6 +30,13 @@ def test_python_refuses_a_mistyped_url(cwd, form):
         with pytest.raises(tierkeep.InvalidError, match="is not a valid address"):
             use(form.format(cwd) + "/run")
     assert not os.listdir()
+
+
+@pytest.mark.parametrize("url", ["s3://me:hunter2/x@bucket/run", "az://box/run?sig=hunter2"])
+def test_a_url_with_credentials_is_refused_without_showing_them(url):
+    with pytest.raises(tierkeep.InvalidError, match="only a bucket and a path") as refusal:
+        tierkeep.Checkpointer(url)
+    assert "hunter2" not in str(refusal.value)
 
 
 def test_commands_refuse_a_mistyped_url(cwd, run):

@@ -84,6 +84,12 @@ pub fn is_url(text: &str) -> bool {
 pub fn parse(given: impl AsRef<std::path::Path>) -> Result<PathBuf> {
     let given = given.as_ref();
     if let Some(url) = given.to_str().filter(|text| is_url(text)) {
+        if folder_of(url).is_none() && may_have_credentials(url) {
+            return Err(Error::invalid(
+                "a URL with a user or a query is not a valid address: it may have only a bucket and a \
+                 path. Give credentials in the store's variables or options",
+            ));
+        }
         return Ok(normalized(url).into());
     }
     if let Some(mistake) = mistake_in(given) {
@@ -100,6 +106,14 @@ pub fn parse(given: impl AsRef<std::path::Path>) -> Result<PathBuf> {
         );
     }
     util::parse::path(given)
+}
+
+/// Such a URL is not repeated in a message.
+fn may_have_credentials(url: &str) -> bool {
+    let bucket = url.split('/').nth(2).unwrap_or_default();
+    // A secret key may contain a slash.
+    let has_user = bucket.contains(':') && url.contains('@');
+    has_user || url.contains('?')
 }
 
 /// As [`parse`], for a `setting` that must be on this machine.
@@ -127,7 +141,7 @@ fn mistake_in(path: &std::path::Path) -> Option<String> {
     let below = path.strip_prefix(working_dir).or_else(|_| path.strip_prefix(".")).ok();
     let text = below.unwrap_or(path).to_string_lossy();
     let bare = text.trim_start_matches(|c: char| c.is_whitespace() || "\"'`“‘\u{feff}".contains(c));
-    let (scheme, rest) = bare.split_at(bare.find([':', '/', '='])?);
+    let (scheme, rest) = bare.split_at(bare.find([':', ';', '/', '='])?);
     let scheme = scheme.to_ascii_lowercase();
     if rest.starts_with("://") {
         return Some(
@@ -144,7 +158,7 @@ fn mistake_in(path: &std::path::Path) -> Option<String> {
         ));
     }
     let lacks_slashes = rest.starts_with(':') && rest.contains('/');
-    let lacks_colon = rest.starts_with("//");
+    let lacks_colon = rest.starts_with("//") || rest.starts_with(";/");
     let is_new = path.iter().next().is_some_and(|first| !std::path::Path::new(first).exists());
     ((lacks_slashes || lacks_colon) && is_new)
         .then(|| format!("a bucket URL begins with {scheme}://. For a folder, begin with ./"))
