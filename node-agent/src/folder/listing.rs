@@ -116,7 +116,7 @@ pub(super) fn list(folder: &Path, name: &str) -> Result<Listing> {
     Ok(listing)
 }
 
-/// Who may read the entries of a folder, given their own permissions and those of the directories in it.
+/// Who may read the entries of a folder, given the permissions of that folder and of all below it.
 pub(super) struct Permissions<'a> {
     folder: &'a Path,
     directories: BTreeMap<String, Access>,
@@ -124,7 +124,7 @@ pub(super) struct Permissions<'a> {
 
 impl<'a> Permissions<'a> {
     pub(super) fn of(folder: &'a Path) -> Self {
-        Self { folder, directories: BTreeMap::from([(String::new(), Access::All)]) }
+        Self { folder, directories: BTreeMap::new() }
     }
 
     pub(super) fn access(&mut self, name: &str, entry: &Entry) -> Access {
@@ -141,7 +141,7 @@ impl<'a> Permissions<'a> {
         }
         let found = self.folder.join(name).metadata();
         let own = found.map_or(Access::All, |it| Access::of_directory(it.mode()));
-        let access = own.min(self.directory(parent(name)));
+        let access = if name.is_empty() { own } else { own.min(self.directory(parent(name))) };
         self.directories.insert(name.into(), access);
         access
     }

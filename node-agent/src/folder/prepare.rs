@@ -122,7 +122,7 @@ impl Watcher<'_> {
                 Err(e) => return Err(e),
             }
         }
-        let begin = || CurrentPeriod::begin(&self.folder.path, self.note(LAST_START).is_some());
+        let begin = || CurrentPeriod::begin(&self.folder.path);
         self.period =
             self.rank.group.all_succeed(self.rank.owns_folder().then(begin).transpose())?;
         let newest = self.newest.as_ref().map(|it| (it.number, &*it.name));

@@ -106,7 +106,9 @@ impl<'a> Merged<'a> {
         // The permissions of directories are not stored, and one of them may have hidden a file.
         let top = staging.join(&self.index.name);
         if top.exists() && !top.is_symlink() {
-            for shard in self.shards {
+            let of_parent =
+                listing::Permissions::of(folder).access(parent(&self.index.name), &Entry::Dir);
+            for shard in self.shards.iter().filter(|shard| shard.access < of_parent) {
                 shard.access.restrict(&top);
             }
         }

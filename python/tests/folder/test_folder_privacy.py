@@ -47,6 +47,8 @@ def test_the_run_has_what_any_start_wrote_and_the_log_lists_the_rest(run, out, t
     os.utime(tmp_path / "template", (1, 1))
     for number in range(1, 5):
         added = {new_name() for _ in range(3)}
+        if (out / f"copy-{number - 1}").exists():
+            added.add(f"copy-{number - 1}")  # The run keeps the command's version.
         pass_a_clock_tick()
         write(out, dict.fromkeys(added, "secret"))
         pass_a_clock_tick()
@@ -66,6 +68,7 @@ def test_the_run_has_what_any_start_wrote_and_the_log_lists_the_rest(run, out, t
         end(job, code=rng.choice([0, 1]))
 
         assert stored(run, tmp_path) == expected | step(number)
+        assert job.log.count("models: base/config.json, base/pytorch_model.bin") == (number == 1)
         for name in map(Path, inputs):
             assert listed(job.log) & {name, *name.parents}
         if rng.random() < 0.5:
@@ -101,8 +104,11 @@ def usual_umask():
 
 
 @pytest.mark.usefixtures("ram", "usual_umask")
-@pytest.mark.parametrize("has_agent", [False, True])
-def test_each_copy_has_the_readers_of_its_file(out, tmp_path, request, has_agent):
+@pytest.mark.parametrize(
+    ("has_agent", "of_folder"), [(False, 0o755), (True, 0o755), (False, 0o750)]
+)
+def test_each_copy_has_the_readers_of_its_file(out, tmp_path, request, has_agent, of_folder):
+    out.mkdir(of_folder)
     if has_agent:
         request.getfixturevalue("agent")
     copies = tmp_path / "copies"
@@ -126,4 +132,4 @@ def test_each_copy_has_the_readers_of_its_file(out, tmp_path, request, has_agent
     files = [path for path in copies.rglob("*") if path.is_file()]
     for name in names:
         found = [path for path in files if (out / name).read_bytes() in path.read_bytes()]
-        assert {readers(path, copies) for path in found} == {readers(out / name, out)}, name
+        assert {readers(path, copies) for path in found} == {readers(out / name, tmp_path)}, name

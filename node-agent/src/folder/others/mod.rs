@@ -122,6 +122,13 @@ fn serve(store: &Store, mut recorder: Recorder, mut scope: Scope, queue: &mpsc::
     }
 }
 
+fn listed(mut names: Vec<&str>) -> String {
+    names.sort_unstable();
+    let more = names.split_off(names.len().min(NAMES_IN_A_LINE)).len();
+    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+    names.join(", ") + &more
+}
+
 /// Logs each entry that is left out once. Fails if the command has ended, and a result of it is among them.
 fn report(scope: &Scope, left: &[(String, LeftOut)], logged: &mut HashSet<String>) -> Result<()> {
     let mut lines = BTreeMap::<_, Vec<&str>>::new();
@@ -130,11 +137,8 @@ fn report(scope: &Scope, left: &[(String, LeftOut)], logged: &mut HashSet<String
             lines.entry((why.to_string(), *why == LeftOut::NoTier)).or_default().push(name);
         }
     }
-    for ((why, is_warning), mut names) in lines {
-        names.sort_unstable();
-        let more = names.split_off(names.len().min(NAMES_IN_A_LINE)).len();
-        let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-        let line = format!("left out ({why}): {}{more}", names.join(", "));
+    for ((why, is_warning), names) in lines {
+        let line = format!("left out ({why}): {}", listed(names));
         if is_warning { warn(line) } else { info(line) }
     }
     match left.iter().find(|(_, why)| scope.has_ended && matches!(why, LeftOut::Failed(_))) {

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use tierkeep::util::files::write_note;
 
 use crate::folder::{
-    listing::{OWN, birth_ns, created_ns, modified_ns},
+    listing::{OWN, birth_ns, modified_ns},
     messages::{At, Result},
 };
 
@@ -58,17 +58,15 @@ impl Periods {
         }
     }
 
-    /// The earlier starts. `was_used`: some release has started a command in this folder.
-    fn read(own: &Path, was_used: bool) -> Self {
+    /// The earlier starts. Those of earlier releases are unknown.
+    fn read(own: &Path) -> Self {
         let note = own.join(NOTE);
         let recorded = fs::read(&note).ok().and_then(|it| serde_json::from_slice::<Self>(&it).ok());
         if let (Some(mut periods), Ok(heartbeat)) = (recorded, note.metadata()) {
             periods.end(modified_ns(&heartbeat).saturating_add(AFTER_HEARTBEAT_NS));
             return periods;
         }
-        // Earlier releases have no note, so all the time since their first start counts.
-        let running_since = if was_used { created_ns(own) } else { None };
-        Self { ended: Vec::new(), running_since }
+        Self::default()
     }
 }
 
@@ -81,9 +79,9 @@ pub(in crate::folder) struct CurrentPeriod {
 
 impl CurrentPeriod {
     /// An empty folder stays empty, because some trainers refuse one with other files.
-    pub(in crate::folder) fn begin(folder: &Path, was_used: bool) -> Result<Self> {
+    pub(in crate::folder) fn begin(folder: &Path) -> Result<Self> {
         let own = folder.join(OWN);
-        let mut periods = Periods::read(&own, was_used);
+        let mut periods = Periods::read(&own);
         let is_empty = fs::read_dir(folder).at("list", folder)?.next().is_none();
         let now = if is_empty {
             changed_ns(&folder.metadata().at("read", folder)?)

@@ -131,6 +131,8 @@ pub(super) struct Selection<'a> {
     has_succeeded: bool,
     /// Each is a file or a directory tree, beside the step or beside one of its parents.
     pub(super) units: Vec<(String, Listing)>,
+    /// The files that count only because they look like models. The limits may still leave them out.
+    pub(super) older_models: Vec<String>,
     pub(super) left: Vec<(String, LeftOut)>,
 }
 
@@ -168,6 +170,7 @@ impl<'a> Selection<'a> {
             since_ns: created_ns(&scope.folder.path.join(OWN)).unwrap_or(i64::MAX).min(began_ns),
             has_succeeded: scope.has_succeeded || last.has_succeeded,
             units: Vec::new(),
+            older_models: Vec::new(),
             left: Vec::new(),
         };
         let mut names = all.children("");
@@ -208,18 +211,14 @@ impl<'a> Selection<'a> {
         }
     }
 
-    /// Whether the run has this entry. A restore or a copy of the folder may have given it other times,
-    /// and the command another name.
+    /// Whether the run has this version of the entry, also if the command has renamed it since.
     fn is_stored(&self, name: &str, entry: &Entry) -> bool {
-        // Earlier releases have stored inputs too. A new version of one is not stored.
-        let was_written = |stored: &StoredFile| {
-            stored.entry.modified_ns().is_none_or(|time| time >= self.last.since_ns)
-        };
-        let Some(stored) = self.last.files.get(name) else {
-            let renamed = version(entry).filter(|(_, time)| *time >= self.last.since_ns);
-            return renamed.is_some_and(|it| self.stored_versions.contains(&it));
-        };
-        was_written(stored) || version(&stored.entry) == version(entry)
+        let renamed = version(entry).filter(|(_, time)| *time >= self.last.since_ns);
+        // A copy of the folder gives a model another time, and must not bring it under the limits.
+        let is_same =
+            |stored: &StoredFile| is_model(name) || version(&stored.entry) == version(entry);
+        self.last.files.get(name).is_some_and(is_same)
+            || renamed.is_some_and(|it| self.stored_versions.contains(&it))
     }
 
     /// The entries at and below `top`.
@@ -253,7 +252,10 @@ impl<'a> Selection<'a> {
             if is_best_step || is_output && (self.has_succeeded || is_model(&name)) {
                 unit.results.insert(name.clone());
                 unit.entries.insert(name, entry);
-            } else if is_output || self.is_part_of_model(&name) {
+            } else if is_output {
+                unit.add_limited(name, entry);
+            } else if self.is_part_of_model(&name) {
+                self.older_models.push(name.clone());
                 unit.add_limited(name, entry);
             } else {
                 inputs.insert(name, entry);

@@ -22,6 +22,7 @@ use tierkeep::{
 };
 
 use super::{
+    listed,
     select::{LeftOut, Scope, Selection, is_log, is_model},
     store::{CHUNK_BYTES, Snapshot, Store, StoredFile, hash},
     wipe::TopLevel,
@@ -29,7 +30,7 @@ use super::{
 use crate::folder::{
     formats::is_complete,
     listing::{CLOCK_TICK_MS, Entry, Listing, Permissions, is_below, open_files},
-    messages::Result,
+    messages::{Result, info},
     shard::{in_parallel, read_at},
 };
 
@@ -90,7 +91,8 @@ impl Recorder {
             has_succeeded: last.has_succeeded || scope.has_succeeded,
             files: Files::new(),
         };
-        let Selection { units, mut left, .. } = Selection::of(scope, &last, self.began_ns);
+        let Selection { units, mut left, older_models, .. } =
+            Selection::of(scope, &last, self.began_ns);
         if !self.store.exists() {
             left.extend(units.into_iter().map(|(name, _)| (name, LeftOut::NoTier)));
             return Ok(left);
@@ -103,7 +105,7 @@ impl Recorder {
         };
         for (name, old) in &last.files {
             let is_held = |(top, why): &(String, LeftOut)| match why {
-                LeftOut::Step | LeftOut::Input | LeftOut::Private | LeftOut::Temporary => false,
+                LeftOut::Step | LeftOut::Private | LeftOut::Temporary => false,
                 LeftOut::Limit(_) if !is_model(name) => name == top && old.entry != Entry::Dir,
                 _ => top.is_empty() || is_below(name, top),
             };
@@ -129,6 +131,11 @@ impl Recorder {
         if is_new && !(next.files.is_empty() && last.files.is_empty()) {
             self.store.publish(scope.attempt, scope.number, &next)?;
             self.uncollected += 1;
+            let added = older_models.iter().filter(|name| next.files.contains_key(*name));
+            let added = Vec::from_iter(added.map(String::as_str));
+            if !added.is_empty() {
+                info(format_args!("also stored, as older models: {}", listed(added)));
+            }
         }
         let is_due = scope.has_ended || scope.number != last_step;
         if self.uncollected > if is_due { 0 } else { UNCOLLECTED_MAX } {
