@@ -198,7 +198,7 @@ def test_stopped_loop_may_save_the_same_state_as_the_next_step(run, caplog):
         step = stopped_loop(ckpt, "train step check", 1, signalled_in=6)
         ckpt.save(step + 1, {"step": step})
     assert tierkeep.latest_step(run) == step + 1
-    assert not caplog.messages
+    assert f"saves the same weights as step {step + 1}" in caplog.text
 
 
 def test_save_at_a_stop_is_stored_in_a_resumed_loop_that_rarely_calls_step(run, caplog):
@@ -229,11 +229,11 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_save_after_a_stop_is_stored_if_the_state_has_changed(run, change):
+def test_save_after_a_stop_is_stored_if_the_payload_has_changed(run, change):
     model = torch.nn.Linear(3, 2)
     state = {"model": model, "optimizer": torch.optim.Adam(model.parameters()), "epoch": 0}
     state |= {"rng": tierkeep.Rng(), "seen": torch.arange(9), "order": list(range(50_000))}
-    expected = 1 if change in ("nothing", "random numbers") else 100
+    expected = 1 if change in ("nothing", "random numbers", "plain value") else 100
     with tierkeep.Checkpointer(run, every=10, capture="overlap") as ckpt:
         ckpt.guard(state["optimizer"])
         ckpt.restore(state)

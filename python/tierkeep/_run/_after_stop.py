@@ -2,7 +2,8 @@
 
 # Invariants
 
-- A save is left out only if, on every saving rank, the state is the one that the stop has saved.
+- A save is left out only if, on every saving rank, the tensors are those that the stop has saved,
+  so nothing was trained since. In a state without weights, the plain values must be the same too.
   The caller gets that `Save`, which has its own step. If in doubt, the state is stored.
 - Only a save that directly follows the stop's save is compared. That depends only on the order of
   calls, so it is the same on all ranks. No other save reads or waits for anything here.
@@ -45,6 +46,16 @@ class AfterStop:
         session = self._session
         savers = session.settings["savers"]
         is_same = session.rank not in savers or self._is_unchanged(state)
+        # Scripts count from 0 or from 1, and the next number is the place for a final state.
+        if step == self.last.step + 1:
+            if is_same and session.rank == min(savers):
+                logger.warning(
+                    "training has stopped at step %d, and the script saves the same weights as "
+                    "step %d. If that step was not trained, the next start skips it: put the final "
+                    "save into the loop's `else`",
+                    *(self.last.step, step),
+                )
+            return False
         if session.world_size > 1:
             self._comparisons += 1
             is_same = _all_agree(session, f"{self.last.step}-{self._comparisons}", is_same)
@@ -52,9 +63,9 @@ class AfterStop:
             return is_same
         if is_same:
             logger.warning(
-                "training has stopped at step %d, and the state has not changed since, so it is "
-                "not saved again as step %d: the next start would skip the steps in between. Put "
-                "the final save into the loop's `else`",
+                "training has stopped at step %d, and the weights have not changed since, so the "
+                "state is not saved as step %d: the next start would skip the steps in between. "
+                "Put the final save into the loop's `else`",
                 *(self.last.step, step),
             )
         else:

@@ -230,8 +230,7 @@ class Saver:
         if stop is None or not self._session.is_usable:
             return None
         number = operator.index(step)
-        # Scripts count from 0 or from 1, and the next number is the place for a final state.
-        if number <= stop.last.step + 1:
+        if number <= stop.last.step:
             return None
         return stop.last if stop.repeats(number, self._restorer.script.beside(state)) else None
 

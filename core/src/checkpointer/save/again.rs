@@ -27,6 +27,7 @@ use crate::{
         paths::CheckpointKey,
     },
     ids::{Rank, Step},
+    state::dtype::Dtype,
     persist::save::{Level, Save, WeightCheck},
     session::RunningAttempt,
     state::{State, copy::floats::FloatClass},
@@ -56,8 +57,8 @@ impl Checkpointer {
         version.filter(|_| newest.step() == step && !newest.is_void())
     }
 
-    /// Whether `step` is the newest save, and this rank's shard has the values and checksums of `state`.
-    /// False if that is unknown.
+    /// Whether `step` is the newest save, and this rank's shard has the checksums of `state`. Its plain
+    /// values count only if it has no weights. False if that is unknown.
     ///
     /// If tensors are on a device, only the floats on the host are compared: the caller must also check
     /// [`saved_version`](Self::saved_version).
@@ -74,10 +75,14 @@ impl Checkpointer {
             }
             let key = CheckpointKey::new(Step(step), &self.attempt()?.attempt);
             let saved = self.own_manifest(&key)?;
+            let floats = [Dtype::F16, Dtype::BF16, Dtype::F32, Dtype::F64];
+            let has_weights = state.tensors.iter().any(|it| floats.contains(&it.spec.dtype));
+            if !has_weights {
             let mut tree = Vec::new();
             state.tree.write_json(&mut tree).ok()?;
             if serde_json::from_slice::<serde_json::Value>(&tree).ok()? != saved.tree {
                 return Some(false);
+            }
             }
             let layout = self.layout(state.tensors.iter().map(|t| &t.spec)).ok()?;
             let snapshot = Snapshot::new(state, layout, self.config().threads).ok()?;
