@@ -4,6 +4,7 @@ import signal
 
 import pytest
 import test_lightning
+import torch
 from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 from same import fingerprint
@@ -103,21 +104,23 @@ def test_finished_job_calls_its_last_hooks_unless_their_owner_declines(run, tmp_
     assert (tmp_path / "steps").read_text() == ("2" if repeats is False else "0")
 
 
-def test_resume_within_an_epoch_keeps_a_snapshot_and_repeats_the_other_hooks(run):
-    snapshots = []
-    epochs = []
+def test_repeated_hook_sets_its_values_and_keeps_its_snapshots_and_teacher(run, tmp_path):
+    class Distils(test_lightning.Net):
+        def __init__(self, **options):
+            super().__init__(**options)
+            self.teacher = torch.nn.Parameter(torch.zeros(()), requires_grad=False)
 
-    def snapshot(trainer, module):
-        snapshots.append((trainer.global_step, module.state_dict()))
+        def on_train_epoch_start(self):
+            self.teacher.fill_(self.global_step)
+            torch.save({"global_step": self.global_step}, tmp_path / f"{self.current_epoch}.pt")
+            self.trainer.save_checkpoint(tmp_path / f"{self.current_epoch}.ckpt")
+            self.temperature = self.current_epoch
 
-    def note(trainer, module):
-        epochs.append(trainer.global_step)
-
-    callbacks = [lambda it=it: LambdaCallback(on_train_epoch_start=it) for it in (snapshot, note)]
-    for stop in [(STEPS + 1, test_lightning.died), (STEPS + 2, test_lightning.died), None]:
-        fit(run, stop, callbacks=callbacks, max_epochs=2)
-    assert [step for step, _ in snapshots] == [0, STEPS]
-    assert epochs == [0, STEPS, STEPS + 1, STEPS + 2]
+    fit(run, (STEPS + 1, test_lightning.died), net=Distils, max_epochs=2)
+    model = fit(run, net=Distils, max_epochs=2)[2].model
+    assert (model.temperature, model.teacher) == (1, STEPS)
+    for name in ("1.pt", "1.ckpt"):
+        assert torch.load(tmp_path / name, weights_only=False)["global_step"] == STEPS
 
 
 def test_error_in_a_repeated_hook_is_logged_and_ends_no_job(run, caplog):

@@ -13,8 +13,7 @@ def check_trainer(package: str, trainer: Any, writers: list[Any]) -> None:
     `ModelCheckpoint`s.
     """
     loop = trainer.fit_loop
-    require_names(package, loop, "run", "on_advance_start", "on_advance_end")
-    require_names(package, loop, "setup_data", "_restarting")
+    require_names(package, loop, "run", "on_advance_end", "setup_data", "_restarting")
     require_names(package, loop, "_combined_loader_states_to_load", "_last_train_dl_reload_epoch")
     if not is_before(package, "2.6"):
         require_names(package, loop, "_resuming_from_checkpoint")

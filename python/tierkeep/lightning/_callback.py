@@ -281,9 +281,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
                 f"step of {self._destination}: leave out ckpt_path= once the run has checkpoints"
             )
         if not self._rest.at_epoch_start and not self._has_no_steps:
-            _epoch_start.repeat(
-                trainer, self._rest.epoch_start.to_repeat(), self._loaded_attributes
-            )
+            base = self._state["model"].frozen if self._trainable_only else ()
+            _epoch_start.repeat(trainer, self._loaded_attributes, base)
         self._rest.loaders.put_back(self._rest.at_epoch_start)
         Rng().load_state_dict(self._rng)
         self._rng, self._rest.at_epoch_start = None, False
@@ -334,7 +333,6 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._wrapped.callback(rest.loaders.close)
         self._wrap(fit_loop, "run", functools.partial(self._run, trainer))
         self._wrap(loop, "on_advance_end", end_batch)
-        self._wrap(fit_loop, "on_advance_start", rest.epoch_start.observe)
         self._wrap(fit_loop, "on_advance_end", end_epoch)
         self._wrap(loop, "on_run_start", rest.loaders.around_epoch_start)
         self._wrap(fit_loop, "setup_data", rest.loaders.around_setup_data)

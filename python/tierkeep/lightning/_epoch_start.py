@@ -6,32 +6,37 @@ Such a hook often sets what no checkpoint has, such as a dropout rate or the acc
 
 - What the hook changes in weights, optimizers, schedulers, metrics and restored attributes of the
   module is undone, because the checkpoint already has that effect.
+- It has already run in this epoch, so `torch.save` and `trainer.save_checkpoint` replace no file:
+  that has the weights of the epoch's start, and the restored ones are later.
 - It runs on the restored objects. `_repeats.py` decides whose hook is repeated.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Iterator
+import os
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 import torch
 
-from tierkeep._hosts._patches import replaced
+from tierkeep._hosts._patches import replaced, wrapped
 from tierkeep._restore._loads import copied
 from tierkeep._state._tree import is_object
 from tierkeep.lightning import _host, _repeats
 
 
-def repeat(trainer: Any, owners: list[Any], restored: Collection[str]) -> None:
+def repeat(trainer: Any, restored: Collection[str], base: Collection[str]) -> None:
     """Call it before loaders and random numbers are put back. `restored` are the attributes that
-    the module's `on_load_checkpoint` has set.
+    the module's `on_load_checkpoint` has set. `base` are the weights that no checkpoint has.
     """
     module = trainer.lightning_module
+    owners = _repeats.of_epoch_start(trainer)
     if not owners:
         return
     with (
-        _unchanged(trainer),
+        _unchanged(trainer, base),
+        _files_unchanged(trainer),
         _attributes_unchanged(module, restored),
         replaced(module, log=lambda *_, **__: None),
     ):
@@ -51,12 +56,40 @@ def _attributes_unchanged(module: Any, restored: Collection[str]) -> Iterator[No
 
 
 @contextlib.contextmanager
-def _unchanged(trainer: Any) -> Iterator[None]:
+def _files_unchanged(trainer: Any) -> Iterator[None]:
+    def exists(target: Any) -> bool:
+        is_path = isinstance(target, str | os.PathLike)
+        return is_path and os.path.isfile(target) and os.path.getsize(target) > 0
+
+    def save(write: Callable[..., None], obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
+        if not exists(f):
+            write(obj, f, *args, **kwargs)
+
+    def save_checkpoint(
+        write: Callable[..., None], filepath: Any, *args: Any, **kwargs: Any
+    ) -> None:
+        if not trainer.strategy.broadcast(exists(filepath)):
+            write(filepath, *args, **kwargs)
+
+    with (
+        wrapped(torch, "save", save),
+        wrapped(trainer, "save_checkpoint", save_checkpoint),
+    ):
+        yield
+
+
+@contextlib.contextmanager
+def _unchanged(trainer: Any, base: Collection[str]) -> Iterator[None]:
     module, optimizers = trainer.lightning_module, trainer.optimizers
-    trained = (one for one in module.parameters() if one.requires_grad)
     saved = module.state_dict().keys()
+    restored = []
+    for name, one in module.named_parameters():
+        # A hook may also write frozen weights, as when it copies the model to a teacher.
+        is_plain = type(one) is torch.nn.Parameter and name in saved
+        if one.requires_grad or (is_plain and name not in base):
+            restored.append(one)
     names = [name for name, _ in module.named_buffers() if name in saved]
-    weights = [(one, copied(one)) for one in trained]
+    weights = [(one, copied(one)) for one in restored]
     buffers = {name: copied(module.get_buffer(name)) for name in names}
     dicts = [one for it in optimizers for one in (vars(it), it.state, *it.param_groups)]
     dicts += [vars(config.scheduler) for config in trainer.lr_scheduler_configs]

@@ -20,7 +20,6 @@ from tierkeep.lightning import _finetuning, _host, _pruning
 from tierkeep.lightning._edits import Edits
 from tierkeep.lightning._loaders import Loaders
 from tierkeep.lightning._metrics import Metrics
-from tierkeep.lightning._repeats import EpochStart
 from tierkeep.torch._training import training_state, unwrapped
 
 logger = logging.getLogger("tierkeep")
@@ -87,7 +86,6 @@ class LightningState:
         #: Whether the state is between two epochs, before any work of the next one.
         self.at_epoch_start = False
         self.loaders, self.metrics = Loaders(trainer.fit_loop), Metrics(trainer)
-        self.epoch_start = EpochStart(trainer)
         #: Set during a restore.
         self.edits: Edits | None = None
         #: `StopRules.record`, if a callback or the module has stopped the job.
@@ -125,7 +123,6 @@ class LightningState:
         dump[_markers.PER_RANK] = {
             **self._for_the_end(),
             "rank": self._trainer.global_rank,
-            "snapshots": ",".join(self.epoch_start.snapshots),
             "loaders": self.loaders.state_dict(),
             "metrics": self.metrics.state_dict(),
         }
@@ -154,7 +151,6 @@ class LightningState:
         self.at_epoch_start = tree.pop("at_epoch_start")
         ours = tree.pop(_markers.PER_RANK, {"loaders": {"orders": tree.pop("orders")}})
         is_own = ours.get("rank") in (None, trainer.global_rank)
-        self.epoch_start.snapshots = list(filter(None, ours.get("snapshots", "").split(",")))
         self.stop_record = tree.pop("tierkeep_finished", None)
         keys = {_text(callback.state_key): callback.state_key for callback in trainer.callbacks}
         tree["callbacks"] = {keys.get(key, key): state for key, state in tree["callbacks"].items()}
