@@ -8,5 +8,7 @@ use pyo3::prelude::*;
 /// code.
 #[pyfunction]
 pub(crate) fn command(py: Python<'_>, arguments: Vec<OsString>) -> i32 {
-    py.detach(move || tierkeep_agent::run(arguments))
+    let code = py.detach(move || tierkeep_agent::run(arguments));
+    crate::log::start(); // The command has sent the warnings to stderr.
+    code
 }
