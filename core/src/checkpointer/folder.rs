@@ -101,8 +101,17 @@ impl Choice {
 /// The records come last, because they make later starts choose `to`.
 fn link_run(from: &Path, to: &Path) -> Result<()> {
     let mut names = Vec::from_iter(DiskTier::reader(from).list("")?.into_iter().map(|it| it.name));
-    let beside_steps =
-        [ATTEMPTS, BAD, DISK_REPLICAS, ROSTER, "_aside", "_notes", "_pins", "_timeline"];
+    let beside_steps = [
+        ATTEMPTS,
+        BAD,
+        DISK_REPLICAS,
+        ROSTER,
+        "_aside",
+        "_job_agents",
+        "_notes",
+        "_pins",
+        "_timeline",
+    ];
     names.retain(|name| parse_step_dir(name).is_some() || beside_steps.contains(&name.as_str()));
     names.sort_by_key(|name| name == ATTEMPTS);
     for name in names {

@@ -229,11 +229,11 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_save_after_a_stop_is_stored_if_the_payload_has_changed(run, change):
+def test_save_after_a_stop_is_stored_if_a_tensor_has_changed(run, change):
     model = torch.nn.Linear(3, 2)
     state = {"model": model, "optimizer": torch.optim.Adam(model.parameters()), "epoch": 0}
     state |= {"rng": tierkeep.Rng(), "seen": torch.arange(9), "order": list(range(50_000))}
-    expected = 1 if change in ("nothing", "random numbers", "plain value") else 100
+    expected = 100 if change in ("weight", "integer") else 1
     with tierkeep.Checkpointer(run, every=10, capture="overlap") as ckpt:
         ckpt.guard(state["optimizer"])
         ckpt.restore(state)

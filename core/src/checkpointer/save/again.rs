@@ -27,9 +27,9 @@ use crate::{
         paths::CheckpointKey,
     },
     ids::{Rank, Step},
-    state::dtype::Dtype,
     persist::save::{Level, Save, WeightCheck},
     session::RunningAttempt,
+    state::dtype::Dtype,
     state::{State, copy::floats::FloatClass},
     tier::{Tier, TierKind, fallback::read_error, read_manifest},
     util::notify::locked,
@@ -78,11 +78,11 @@ impl Checkpointer {
             let floats = [Dtype::F16, Dtype::BF16, Dtype::F32, Dtype::F64];
             let has_weights = state.tensors.iter().any(|it| floats.contains(&it.spec.dtype));
             if !has_weights {
-            let mut tree = Vec::new();
-            state.tree.write_json(&mut tree).ok()?;
-            if serde_json::from_slice::<serde_json::Value>(&tree).ok()? != saved.tree {
-                return Some(false);
-            }
+                let mut tree = Vec::new();
+                state.tree.write_json(&mut tree).ok()?;
+                if serde_json::from_slice::<serde_json::Value>(&tree).ok()? != saved.tree {
+                    return Some(false);
+                }
             }
             let layout = self.layout(state.tensors.iter().map(|t| &t.spec)).ok()?;
             let snapshot = Snapshot::new(state, layout, self.config().threads).ok()?;
