@@ -1,7 +1,9 @@
 """A Lightning job that a signal stops does not pass for a finished one, nor the reverse."""
 
+import random
 import signal
 
+import numpy as np
 import pytest
 import test_lightning
 import torch
@@ -121,6 +123,21 @@ def test_repeated_hook_sets_its_values_and_keeps_its_snapshots_and_teacher(run, 
     assert (model.temperature, model.teacher) == (1, STEPS)
     for name in ("1.pt", "1.ckpt"):
         assert torch.load(tmp_path / name, weights_only=False)["global_step"] == STEPS
+
+
+def test_repeated_hook_draws_the_same_numbers_and_reports_a_file_that_it_opens(run, caplog):
+    class Draws(test_lightning.Net):
+        def on_train_epoch_start(self):
+            self.drawn = (torch.rand(1).item(), random.random(), np.random.rand())
+            with open(f"{run}.pt", "wb") as file:
+                torch.save(self.drawn, file)
+
+    expected = fit(run / "undisturbed", net=Draws, max_epochs=2)[2].model
+    for stop in [(STEPS + 1, test_lightning.died), (STEPS + 2, test_lightning.died), None]:
+        model = fit(run / "resumed", stop, net=Draws, max_epochs=2)[2].model
+        assert model.drawn == expected.drawn
+    assert fingerprint(model) == fingerprint(expected)
+    assert caplog.text.count(f"has written {run}.pt") == 2
 
 
 def test_error_in_a_repeated_hook_is_logged_and_ends_no_job(run, caplog):

@@ -281,6 +281,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
                 f"step of {self._destination}: leave out ckpt_path= once the run has checkpoints"
             )
         if not self._rest.at_epoch_start and not self._has_no_steps:
+            self._rest.draws.rewind()
             base = self._state["model"].frozen if self._trainable_only else ()
             _epoch_start.repeat(trainer, self._loaded_attributes, base)
         self._rest.loaders.put_back(self._rest.at_epoch_start)
@@ -335,6 +336,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._wrap(loop, "on_advance_end", end_batch)
         self._wrap(fit_loop, "on_advance_end", end_epoch)
         self._wrap(loop, "on_run_start", rest.loaders.around_epoch_start)
+        self._wrap(loop, "on_run_start", rest.draws.after_hooks)
         self._wrap(fit_loop, "setup_data", rest.loaders.around_setup_data)
         for writer in writers_of(trainer):
             self._wrap(writer, "_save_checkpoint", functools.partial(_best.write, writer))
@@ -395,6 +397,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             self._rest.at_epoch_start = True
             self._save(trainer)
             self._rest.at_epoch_start = False
+            self._rest.draws.before_hooks()
 
     def _save(self, trainer: Any, may_skip: bool = False) -> None:
         is_due, self._is_due = self._is_due, False

@@ -8,12 +8,15 @@ Such a hook often sets what no checkpoint has, such as a dropout rate or the acc
   module is undone, because the checkpoint already has that effect.
 - It has already run in this epoch, so `torch.save` and `trainer.save_checkpoint` replace no file:
   that has the weights of the epoch's start, and the restored ones are later.
-- It runs on the restored objects. `_repeats.py` decides whose hook is repeated.
+- It runs on the restored objects, and draws the same random numbers.
+  `_repeats.py` decides whose hook is repeated.
 """
 
 from __future__ import annotations
 
 import contextlib
+import io
+import logging
 import os
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
@@ -22,8 +25,46 @@ import torch
 
 from tierkeep._hosts._patches import replaced, wrapped
 from tierkeep._restore._loads import copied
+from tierkeep._rng import Rng
 from tierkeep._state._tree import is_object
 from tierkeep.lightning import _host, _repeats
+
+logger = logging.getLogger("tierkeep")
+
+
+class Draws:
+    """The random numbers of the hooks at the start of the current epoch."""
+
+    def __init__(self) -> None:
+        #: The earlier states of the global generators that the hooks have drawn from.
+        self.states: dict[str, Any] = {}
+        self._before: dict[str, Any] | None = None
+
+    def before_hooks(self) -> None:
+        self._before = Rng().state_dict()
+
+    def after_hooks(self, start_epoch: Callable[[Any], None], fetcher: Any) -> None:
+        """Wraps the method that follows them. A resumed epoch reaches it without any hook."""
+        if self._before is not None:
+            now = Rng().state_dict()
+            before = self._before.items()
+            self.states = {
+                name: old for name, old in before if _numbers(old) != _numbers(now[name])
+            }
+            self._before = None
+        start_epoch(fetcher)
+
+    def rewind(self) -> None:
+        """Lets the hooks draw the same numbers again."""
+        Rng().load_state_dict(Rng().state_dict() | self.states)
+
+
+def _numbers(state: Any) -> Any:
+    if isinstance(state, dict):
+        return _numbers(list(state.values()))
+    if isinstance(state, list | tuple):
+        return [_numbers(part) for part in state]
+    return state.tolist() if hasattr(state, "tolist") else state
 
 
 def repeat(trainer: Any, restored: Collection[str], base: Collection[str]) -> None:
@@ -62,8 +103,15 @@ def _files_unchanged(trainer: Any) -> Iterator[None]:
         return is_path and os.path.isfile(target) and os.path.getsize(target) > 0
 
     def save(write: Callable[..., None], obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
-        if not exists(f):
-            write(obj, f, *args, **kwargs)
+        if exists(f):
+            return
+        write(obj, f, *args, **kwargs)
+        if not isinstance(f, io.BytesIO):
+            logger.warning(
+                "on_train_epoch_start was repeated for this resume, and has written %s at step %d, "
+                "within the epoch. To prevent that, set tierkeep_repeat_hooks = False on its class",
+                *(getattr(f, "name", f), trainer.global_step),
+            )
 
     def save_checkpoint(
         write: Callable[..., None], filepath: Any, *args: Any, **kwargs: Any

@@ -18,6 +18,7 @@ from tierkeep._state import _markers, _omegaconf, _tree, _types
 from tierkeep.errors import InvalidError
 from tierkeep.lightning import _finetuning, _host, _pruning
 from tierkeep.lightning._edits import Edits
+from tierkeep.lightning._epoch_start import Draws
 from tierkeep.lightning._loaders import Loaders
 from tierkeep.lightning._metrics import Metrics
 from tierkeep.torch._training import training_state, unwrapped
@@ -86,6 +87,7 @@ class LightningState:
         #: Whether the state is between two epochs, before any work of the next one.
         self.at_epoch_start = False
         self.loaders, self.metrics = Loaders(trainer.fit_loop), Metrics(trainer)
+        self.draws = Draws()
         #: Set during a restore.
         self.edits: Edits | None = None
         #: `StopRules.record`, if a callback or the module has stopped the job.
@@ -126,6 +128,8 @@ class LightningState:
             "loaders": self.loaders.state_dict(),
             "metrics": self.metrics.state_dict(),
         }
+        if self.draws.states:
+            dump[_markers.PER_RANK]["draws"] = self.draws.states
         return {**dump, "at_epoch_start": self.at_epoch_start, "orders": []}
 
     def _for_the_end(self) -> dict[str, Any]:
@@ -151,6 +155,7 @@ class LightningState:
         self.at_epoch_start = tree.pop("at_epoch_start")
         ours = tree.pop(_markers.PER_RANK, {"loaders": {"orders": tree.pop("orders")}})
         is_own = ours.get("rank") in (None, trainer.global_rank)
+        self.draws.states = ours.get("draws", {})
         self.stop_record = tree.pop("tierkeep_finished", None)
         keys = {_text(callback.state_key): callback.state_key for callback in trainer.callbacks}
         tree["callbacks"] = {keys.get(key, key): state for key, state in tree["callbacks"].items()}
