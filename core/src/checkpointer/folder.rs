@@ -36,7 +36,7 @@ use crate::{
     tier::{Tier, disk::DiskTier, memory::MemoryTier, object},
     util::{
         clock::{Clock, Deadline, SystemClock},
-        files::link_tree,
+        files::{link_tree, make_dirs},
     },
 };
 
@@ -114,6 +114,7 @@ fn link_run(from: &Path, to: &Path) -> Result<()> {
     ];
     names.retain(|name| parse_step_dir(name).is_some() || beside_steps.contains(&name.as_str()));
     names.sort_by_key(|name| name == ATTEMPTS);
+    make_dirs(to, true)?;
     for name in names {
         link_tree(&from.join(&name), &to.join(&name))?;
     }
