@@ -74,8 +74,8 @@ class Node:
         self.disk.chmod(0o700)
         self._tokens.mkdir()
         settings = ["--identity", "kubernetes", "--disk-dir", str(self.disk)]
-        settings += ["--token-keys", str(self.cluster.keys)]
         settings += ["--buckets", f"file://{self.disk}/.bucket/{{namespace}}/"]
+        settings += ["--token-keys", str(self.cluster.keys)]
         self.agent = Agent(ram, *settings, before=_as(AGENT))
 
     def train(
