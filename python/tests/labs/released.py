@@ -20,7 +20,20 @@ from lab_release import ROOT, extract
 
 #: Tests of the last release that fail on purpose, by the beginning of their name. A program whose
 #: result was right must keep working, so that is never a reason. Empty this at each release.
-DIFFERENCES = {}
+DIFFERENCES = {
+    "test_finished_job_trains_again_only_with_a_higher_limit[callback": "such a stop is a pause",
+    "test_finished_job_trains_again_only_with_a_higher_limit[stream": "such a stop is a pause",
+    "test_files_of_a_subclass_and_parameters_of_a_loss": "a resume after a pause logs a line",
+    "test_subclass_that_needs_the_trainers_files": "it gets them, instead of a warning",
+    "test_stopped_loop_may_save_a_changed_state": "the estimated step causes no warning",
+    "test_final_save_after_a_stop_is_reported_in_a": "the estimated step causes no warning",
+    "test_mistyped_path_error_suggests_the_similar_run[ckpt/gtp": "a similar name is no mistake",
+    "test_mistyped_path_error_suggests_the_similar_run[ckpts/gpt": "a similar name is no mistake",
+    "test_invalid_bucket_raises[file:///tmp/run-options1-keep_last": "it applies to the bucket",
+    "test_patch_that_keeps_a_method_in_an_attribute": "it calls the private _overrides.extends",
+    "test_checkpoint_without_the_running_loss": "it replaces the private running_loss",
+    "test_hash_of_earlier_releases_with_that_original": "it calls the private _trained._sha256",
+}
 
 #: These check the release's repository and test tools, and not the installed package.
 OF_THE_REPOSITORY = {
