@@ -109,6 +109,18 @@ def test_a_start_finds_the_folder_as_the_last_one_left_it(run, out, tmp_path, sa
     assert read(copy).items() >= expected.items()
 
 
+def test_a_restored_step_in_the_directory_of_an_earlier_start_stays_the_best(run, out):
+    kept = {}
+    for number in (1, 2):
+        (job,) = start(run, [out], resumes=kept.get(number - 1, ""))
+        kept[number] = swift(out, number, number, 1, kept)
+        end(job)
+        expected = read(out)
+        shutil.rmtree(out)
+    tierkeep("restore", run, "--to", out)
+    assert read(out) == expected
+
+
 def test_only_new_bytes_are_stored_and_old_ones_go_with_their_steps(run, out):
     (job,) = start(run, [out], *DONE)
     (out / "best.bin").write_bytes(os.urandom(5 << 20))

@@ -2,8 +2,8 @@
 //!
 //! # Invariants
 //!
-//! - A file that no start of the command has written is stored only as a part of a model or of the best
-//!   step. The folder may be a project with keys and data.
+//! - A file that no start of the command has written is stored only as a part of a model or of a step.
+//!   The folder may be a project with keys and data.
 //! - The limits apply to a directory as a unit, so that no start finds a part of a data set.
 //! - They do not apply to the command's models, nor to anything that it wrote once it has succeeded.
 
@@ -224,7 +224,6 @@ impl<'a> Selection<'a> {
     /// The entries at and below `top`.
     fn walk(&mut self, top: &str, is_best: bool) -> Unit {
         let Scope { folder, tiers, periods, .. } = self.scope;
-        let is_best_step = is_best && folder.is_named_like_step(top);
         let mut unit = Unit { top: top.into(), ..Unit::default() };
         let mut inputs = Listing::new();
         let mut names = vec![top.to_owned()];
@@ -249,10 +248,14 @@ impl<'a> Selection<'a> {
                 names.extend(self.children(&name));
             }
             let is_output = periods.has_written(&metadata) || self.is_stored(&name, &entry);
+            // A start restores its step before the command runs, and that step may stay the best.
+            let step = self.step_around(&name);
+            let is_best_step =
+                step.is_some_and(|step| is_best && step == top || self.scope.best.contains(step));
             if is_best_step || is_output && (self.has_succeeded || is_model(&name)) {
                 unit.results.insert(name.clone());
                 unit.entries.insert(name, entry);
-            } else if is_output {
+            } else if is_output || step.is_some() {
                 unit.add_limited(name, entry);
             } else if self.is_part_of_model(&name) {
                 self.older_models.push(name.clone());
@@ -263,6 +266,17 @@ impl<'a> Selection<'a> {
         }
         self.leave_out(inputs, &mut unit);
         unit
+    }
+
+    /// The step that `name` is, or is inside of.
+    fn step_around<'n>(&self, mut name: &'n str) -> Option<&'n str> {
+        while !name.is_empty() {
+            if self.scope.folder.is_named_like_step(name) {
+                return Some(name);
+            }
+            name = parent(name);
+        }
+        None
     }
 
     /// Whether `name` has weights, or is needed to load the weights beside it.
