@@ -390,7 +390,9 @@ def test_an_unmarked_last_step_is_moved_only_if_its_writer_was_interrupted(run, 
 
 @pytest.mark.parametrize(("name", "code"), [("last.ckpt", 143), ("log", 143), ("ckpt.pt", 0)])
 def test_lightnings_exit_code_after_sigterm_is_no_success(run, out, name, code):
-    job = Wrapper(run, out, command=("sh", "-c", "trap 'exit 0' TERM; echo started []; read code"))
+    # A signal just before a blocking `read` would not run the trap.
+    script = "trap 'exit 0' TERM; echo started []; while sleep 0.05; do :; done"
+    job = Wrapper(run, out, command=("sh", "-c", script))
     job.started()
     torch_save(out / name, global_step=1)
     job.process.terminate()

@@ -184,7 +184,9 @@ def test_stored_folder_run_is_restored_and_continued(tmp_path: Path, folder: str
 def test_stored_files_beside_the_steps_are_restored_and_kept(tmp_path, folder):
     run = unpack("other_files", tmp_path)
     (private,) = (it for it in run.glob("_files/0/chunks/*") if it.read_bytes() == b"log")
-    os.utime(tmp_path / "out/notes", (1, 1))  # The archive has no times.
+    stored = records(run, "_files/0/*.json")[-1]["files"]
+    for name in OTHER_FILES:  # The archive has no times.
+        os.utime(tmp_path / "out" / name, ns=(0, stored[name]["entry"]["file"]["modified_ns"]))
     command("verify", run, "--deep")
     assert save_folder_step(run, tmp_path / folder, 2) == "step-1"
     assert folder_jobs.read(tmp_path / folder) == OTHER_FILES | folder_step(1) | folder_step(2)
