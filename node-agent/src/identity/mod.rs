@@ -12,6 +12,7 @@
 //! - No token is logged. The names in a token are logged only after it has been verified.
 
 mod keys;
+mod signatures;
 
 use std::path::Path;
 
@@ -64,6 +65,7 @@ impl Identity {
     /// `copy` is a file for the keys. The agent uses them if `source` does not answer at the next start.
     #[must_use]
     pub fn new(source: Source, copy: &Path, audience: &str, node: Option<&str>) -> Self {
+        signatures::install();
         let keys = Keys::new(source, copy.into());
         Self { keys, audience: audience.into(), node: node.map(String::from) }
     }

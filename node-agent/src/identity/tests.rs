@@ -3,34 +3,46 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use jsonwebtoken::{EncodingKey, Header, encode};
-use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData};
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as url};
+use ring::{
+    hmac,
+    rand::SystemRandom,
+    signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _},
+};
 use serde_json::{Value, json};
 
 use super::*;
 
 /// A signing key, and what the cluster publishes of it.
 struct Signer {
-    key: KeyPair,
+    key: EcdsaKeyPair,
     id: &'static str,
 }
 
 impl Signer {
     fn new(id: &'static str) -> Self {
-        Self { key: KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap(), id }
+        let algorithm = &ECDSA_P256_SHA256_FIXED_SIGNING;
+        let random = SystemRandom::new();
+        let key = EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();
+        Self { key: EcdsaKeyPair::from_pkcs8(algorithm, key.as_ref(), &random).unwrap(), id }
     }
 
     fn published(&self) -> Value {
-        use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as url};
-        let point = self.key.der_bytes(); // 4, x, y
+        let point = self.key.public_key().as_ref(); // 4, x, y
         let (x, y) = (url.encode(&point[1..33]), url.encode(&point[33..65]));
         json!({ "kty": "EC", "crv": "P-256", "alg": "ES256", "use": "sig", "kid": self.id, "x": x, "y": y })
     }
 
     fn sign(&self, claims: &Value) -> String {
-        let header = Header { kid: Some(self.id.into()), ..Header::new(Algorithm::ES256) };
-        encode(&header, claims, &EncodingKey::from_ec_der(self.key.serialized_der())).unwrap()
+        let message = unsigned("ES256", self.id, claims);
+        let signature = self.key.sign(&SystemRandom::new(), message.as_bytes()).unwrap();
+        format!("{message}.{}", url.encode(signature))
     }
+}
+
+fn unsigned(algorithm: &str, key: &str, claims: &Value) -> String {
+    let header = json!({ "alg": algorithm, "kid": key });
+    format!("{}.{}", url.encode(header.to_string()), url.encode(claims.to_string()))
 }
 
 fn now() -> u64 {
@@ -140,15 +152,42 @@ fn token_not_signed_by_the_cluster_is_rejected() {
     let mixed = format!("{head}.{claims_of}.{signature}");
     assert!(why(&identity, &mixed).contains("signature does not match"));
     // The token is signed with the published key, as if that were a secret.
-    let public = EncodingKey::from_secret(signer.key.der_bytes()).unwrap();
-    let header = Header { kid: Some("k1".into()), ..Header::new(Algorithm::HS256) };
-    let shared = encode(&header, &claims(), &public).unwrap();
+    let public = hmac::Key::new(hmac::HMAC_SHA256, signer.key.public_key().as_ref());
+    let message = unsigned("HS256", "k1", &claims());
+    let shared = format!("{message}.{}", url.encode(hmac::sign(&public, message.as_bytes())));
     assert!(why(&identity, &shared).contains("unsupported algorithm HS256"));
     // The token is not signed at all.
-    use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as url};
     let none = url.encode(json!({ "alg": "none", "kid": "k1" }).to_string());
     let bare = format!("{none}.{claims_of}.");
     assert!(why(&identity, &bare).contains("valid service account token"));
+}
+
+/// The file has what `openssl dgst -sign` made of the word "message", each time with a new key.
+#[test]
+fn signatures_of_openssl_verify_only_with_their_own_message_key_and_algorithm() {
+    #[derive(Deserialize)]
+    struct Example {
+        algorithm: Algorithm,
+        key: jsonwebtoken::jwk::Jwk,
+        signature: String,
+    }
+    signatures::install();
+    let examples: Vec<Example> = serde_json::from_str(include_str!("signatures.json")).unwrap();
+    for algorithm in ALGORITHMS {
+        assert!(examples.iter().any(|example| example.algorithm == algorithm));
+        for signed in &examples {
+            for other in &examples {
+                let key = DecodingKey::from_jwk(&other.key).unwrap();
+                let verifies = |message: &[u8]| {
+                    jsonwebtoken::crypto::verify(&signed.signature, message, &key, algorithm)
+                        .unwrap_or(false)
+                };
+                let is_own = signed.algorithm == algorithm && signed.key == other.key;
+                assert_eq!(verifies(b"message"), is_own, "{algorithm:?}, {:?}", signed.key);
+                assert!(!verifies(b"massage"));
+            }
+        }
+    }
 }
 
 #[test]
