@@ -40,6 +40,9 @@ def trained(folder: Path, width: int, steps: int) -> None:
         return
     folder.mkdir(parents=True, exist_ok=True)
     gpt.WIDTH = width
+    gpt.CONTEXT = 64
+    gpt.BATCH = 8
+    gpt.LAYERS = 4
     torch.manual_seed(SEED)
     text = gpt.Text()
     model = gpt.Gpt(text.alphabet_size)

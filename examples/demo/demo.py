@@ -1,11 +1,11 @@
 """The demo: a training job is killed again and again, and nobody can tell from its losses.
 
-The job of `train.py` runs three times with the same seed. The first time nothing happens to it. The
-second time it is killed with SIGKILL inside a save and resumes from RAM; killed again, with the
-RAM tier wiped, and resumes from disk; killed a third time, and each tier's copy is damaged by one
-flipped byte, so that neither is whole, and it resumes from what is good of both. The third time
-the node has an agent: killed right after a save, the job loses nothing, for the agent carries that
-step to disk with nobody training; then the agent is killed, and the job goes on with the next one.
+The job of `train.py` runs three times with the same seed. The first time it is killed with SIGKILL
+inside a save and resumes from RAM; killed again, with the RAM tier wiped, and resumes from disk;
+killed a third time, and each tier's copy is damaged by one flipped byte, so that neither is whole,
+and it resumes from what is good of both. The second time the node has an agent: killed right after
+a save, the job loses nothing, for the agent carries that step to disk with nobody training; then
+the agent is killed, and the job goes on with the next one. The third time nothing happens to it.
 Every loss of all runs must be equal, to the last bit.
 """
 
@@ -43,10 +43,12 @@ class Demo:
         self.agent = "off"
         self.problems: list[str] = []
 
-    def start(self, run: str) -> Ranks:
+    def start(self, run: str, hangs_at: int | None = None) -> Ranks:
         self.starts += 1
         arguments = [str(self.home / run), "--journal", str(self.journal(run))]
         arguments += ["--steps", str(STEPS), "--every", str(EVERY), "--seed", str(self.seed)]
+        if hangs_at is not None:
+            arguments += ["--hang-at", str(hangs_at)]
         self.journal(run).mkdir(parents=True, exist_ok=True)
         logs = self.home / "logs" / f"start-{self.starts}"
         return Ranks(arguments, self.ram, logs, self.agent)
@@ -55,12 +57,15 @@ class Demo:
         return self.home / "journal" / run
 
     def run(self) -> int:
-        show(f"\n1. uninterrupted: {STEPS} steps, saved every {EVERY}")
-        began = time.monotonic()
+        self.run_with_kills()
+        self.run_with_an_agent()
+        show("\n3. uninterrupted: the same job, to compare with")
         self.finish(self.start("uninterrupted"))
-        show(f"   done in {time.monotonic() - began:.0f} s")
+        show("   done")
+        return self.judge()
 
-        show("\n2. interrupted: the same job with the same seed")
+    def run_with_kills(self) -> None:
+        show(f"\n1. interrupted: {STEPS} steps, saved every {EVERY}")
         self.die_in_a_save(self.start("interrupted"), around=40)
         ranks = self.start("interrupted")
         self.expect_tiers(ranks, ["ram", "ram"])
@@ -68,29 +73,30 @@ class Demo:
         self.die_in_a_save(ranks, around=80)
         empty(self.ram)
         show("   wiped the ram tier")
-        ranks = self.start("interrupted")
+        step = self.pick(120)
+        hangs_at = step + 3
+        ranks = self.start("interrupted", hangs_at)
         self.expect_tiers(ranks, ["disk", "disk"])
 
-        step = self.die_when_on_disk(ranks, after=self.pick(120))
+        self.die_when_on_disk(ranks, step, hangs_at)
         self.damage(step)
         ranks = self.start("interrupted")
-        self.expect_tiers(ranks, ["ram", "ram"], step)
+        self.expect_tiers(ranks, ["ram", "disk"], step)
         self.expect_warning(ranks, rank=1)
         self.finish(ranks)
         show("   done")
-        self.run_with_an_agent()
-        return self.judge()
 
     def run_with_an_agent(self) -> None:
-        show("\n3. with an agent: the same job; `tierkeep agent` owns the RAM tier")
+        show("\n2. with an agent: the same job; `tierkeep agent` owns the RAM tier")
         empty(self.ram)
         self.dest = self.home / "hosted"
         agent = Agent(self.ram, self.home / "logs" / "agent.log")
         self.agent = str(agent.socket)
         try:
-            ranks = self.start("hosted")
-            step = self.die_after_a_save(ranks, self.pick(60))
-            self.await_seal(step)
+            step = self.pick(60)
+            self.die_after_a_save(self.start("hosted", hangs_at=step + 1), step)
+            took = self.await_seal(step)
+            show(f"   step {step} is on disk {took:.2f} s later, with nobody training")
             ranks = self.start("hosted")
             self.expect_tiers(ranks, ["ram", "ram"], step, "hosted")
             self.await_due(ranks, self.pick(110))
@@ -104,26 +110,26 @@ class Demo:
             show("   done")
         finally:
             agent.kill()
+            self.agent = "off"
 
-    def die_after_a_save(self, ranks: Ranks, target: int) -> int:
+    def die_after_a_save(self, ranks: Ranks, step: int) -> None:
         """Kills the job as soon as a save has returned on both ranks."""
         try:
-            step = self.await_due(ranks, target)
+            self.await_due(ranks, step)
             self.next(ranks)  # Both have it: the step after it needs both.
         finally:
             ranks.kill()
         self.note_errors(ranks)
         show(f"   killed right after the save of step {step} returned")
-        return step
 
-    def await_seal(self, step: int) -> None:
+    def await_seal(self, step: int) -> float:
+        """Returns how many seconds it took until the step was complete on disk."""
         began = time.monotonic()
         while not self.files(self.dest, step, "CHECKPOINT.json"):
             if time.monotonic() - began > SEAL_SECONDS_MAX:
-                raise Failed(f"the agent did not carry step {step} to disk")
+                raise Failed(f"step {step} did not reach the disk in {SEAL_SECONDS_MAX:.0f} s")
             time.sleep(0.01)
-        took = time.monotonic() - began
-        show(f"   step {step} is on disk {took:.2f} s later, with nobody training")
+        return time.monotonic() - began
 
     def pick(self, around: int) -> int:
         """A step near `around` at which a save is due."""
@@ -148,25 +154,19 @@ class Demo:
         self.note_errors(ranks)
         show(f"   killed {delay_ms:.1f} ms after step {step} began to be saved")
 
-    def die_when_on_disk(self, ranks: Ranks, after: int) -> int:
-        """Kills the job between two saves, once its newest step lies in RAM and on disk.
+    def die_when_on_disk(self, ranks: Ranks, saved: int, hangs_at: int) -> None:
+        """Kills the job when it hangs, and its newest step is in RAM and on disk.
 
         Only then are there two copies, of which one may be damaged without losing the step.
         """
         try:
-            due = self.await_due(ranks, after)
-            while True:
-                kind, step = self.next(ranks)
-                if kind == "due":
-                    due = step
-                # Not in the last moment before the next save, which would put a newer step in RAM.
-                elif step < due + EVERY - 1 and self.files(self.dest, due, "CHECKPOINT.json"):
-                    break
+            while self.next(ranks)[1] < hangs_at:
+                pass
+            self.await_seal(saved)
         finally:
             ranks.kill()
         self.note_errors(ranks)
-        show(f"   killed in step {step + 1}, with step {due} sealed on disk")
-        return due
+        show(f"   hung in step {hangs_at} and was killed, with step {saved} complete on disk")
 
     def await_due(self, ranks: Ranks, target: int) -> int:
         while True:
@@ -177,7 +177,7 @@ class Demo:
     def next(self, ranks: Ranks) -> tuple[str, int]:
         words = ranks.line()
         if words is None:
-            raise Failed("the job ended before it could be killed: no step was sealed on disk")
+            raise Failed("the job ended before it could be killed")
         show_progress(words)
         return words[0], int(words[1])
 
@@ -258,7 +258,9 @@ class Demo:
             self.problems += report.differences(baseline, run, STEPS)
         path = self.home / "loss.png"
         report.picture(baseline, broken, self.seed, path)
-        show(f"\n{report.table(baseline, broken)}\n\n   picture: {shown(path)}")
+        show(f"\n{report.table(baseline, broken)}\n")
+        show("   this quick build optimises only the copy; `make wheel` optimises the rest")
+        show(f"   picture: {shown(path)}")
         if self.problems:
             show(f"\nfailed, seed {self.seed}:")
             for problem in self.problems[:PROBLEMS_SHOWN_MAX]:

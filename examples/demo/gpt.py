@@ -1,7 +1,8 @@
 """A small GPT over characters, and the text it reads: Python's own language reference.
 
-Small, so that a step takes a tenth of a second on one core, but with everything that makes
-resuming hard: tied weights, dropout (which draws random numbers) and an optimizer with moments.
+Small, so that its checkpoints fit into a container's 64 MB of shared memory, but with everything
+that makes resuming hard: tied weights, dropout (which draws random numbers) and an optimizer with
+moments.
 """
 
 from __future__ import annotations
@@ -12,11 +13,11 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-CONTEXT = 64
-BATCH = 8
-WIDTH = 160
+CONTEXT = 32
+BATCH = 4
+WIDTH = 64
 HEADS = 4
-LAYERS = 4
+LAYERS = 2
 DROPOUT = 0.1
 
 

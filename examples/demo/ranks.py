@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
+import runpy
 import select
-import signal
 import socket
-import subprocess
 import sys
 import time
+from multiprocessing.connection import Connection
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 WORLD = 2
 SILENCE_SECONDS_MAX = 120.0
 TRAIN = Path(__file__).with_name("train.py")
+
+# Importing PyTorch takes longer than the training, so each rank is forked from a process that has
+# done only that. A rank inherits nothing from an earlier one.
+FORKS = multiprocessing.get_context("forkserver")
+FORKS.set_forkserver_preload(["torch", "torch._dynamo", "torch._inductor.config"])
 
 
 class Failed(Exception):
@@ -27,12 +34,12 @@ class Ranks:
         logs.mkdir(parents=True, exist_ok=True)
         self.logs = [logs / f"rank-{rank}.log" for rank in range(WORLD)]
         self.unread = b""
-        self.processes: list[subprocess.Popen[bytes]] = []
+        self.processes: list[BaseProcess] = []
+        self.output, theirs = FORKS.Pipe(duplex=False)
         self.holder = reserve_port()
         port = self.holder.getsockname()[1]
         for rank in range(WORLD):
             environment = {
-                **os.environ,
                 "RANK": str(rank),
                 "WORLD_SIZE": str(WORLD),
                 "LOCAL_RANK": str(rank),
@@ -40,33 +47,25 @@ class Ranks:
                 "MASTER_ADDR": "127.0.0.1",
                 "MASTER_PORT": str(port),
                 # Without this, gloo looks the host's name up, and not every host knows its own.
-                "GLOO_SOCKET_IFNAME": "lo" if sys.platform == "linux" else "lo0",
-                "OMP_NUM_THREADS": "1",
+                "GLOO_SOCKET_IFNAME": "lo",
                 "TIERKEEP_RAM_DIR": str(ram),
                 "TIERKEEP_AGENT": agent,
             }
-            with self.logs[rank].open("wb") as log:
-                self.processes.append(
-                    subprocess.Popen(
-                        [sys.executable, str(TRAIN), *arguments],
-                        env=environment,
-                        stdin=subprocess.DEVNULL,
-                        stdout=subprocess.PIPE if rank == 0 else log,
-                        stderr=log,
-                    )
-                )
+            self.logs[rank].touch()
+            job = (arguments, environment, theirs, self.logs[rank])
+            self.processes.append(FORKS.Process(target=run_rank, args=job, daemon=True))
+            self.processes[rank].start()
+        theirs.close()
 
     def line(self) -> list[str] | None:
         """The next thing that rank 0 says, as words; None when the job ended well."""
-        pipe = self.processes[0].stdout
-        assert pipe is not None
         deadline = time.monotonic() + SILENCE_SECONDS_MAX
         while b"\n" not in self.unread:
             self.check()
             if time.monotonic() > deadline:
                 raise Failed(f"rank 0 said nothing for {SILENCE_SECONDS_MAX:.0f} s{self.tail(0)}")
-            if select.select([pipe], [], [], 0.5)[0]:
-                read = os.read(pipe.fileno(), 65536)
+            if select.select([self.output], [], [], 0.5)[0]:
+                read = os.read(self.output.fileno(), 65536)
                 if not read:
                     self.join(deadline)
                     return None
@@ -76,18 +75,17 @@ class Ranks:
 
     def join(self, deadline: float) -> None:
         for rank, process in enumerate(self.processes):
-            try:
-                process.wait(max(0.0, deadline - time.monotonic()))
-            except subprocess.TimeoutExpired:
-                raise Failed(f"rank {rank} did not end{self.tail(rank)}") from None
+            process.join(max(0.0, deadline - time.monotonic()))
+            if process.is_alive():
+                raise Failed(f"rank {rank} did not end{self.tail(rank)}")
         self.holder.close()
         self.check()
 
     def check(self) -> None:
         """Fails with the words of every rank that fell, not only of the one it took along."""
-        if any(process.poll() for process in self.processes):
+        if any(process.exitcode for process in self.processes):
             time.sleep(1.0)
-            codes = {rank: process.poll() for rank, process in enumerate(self.processes)}
+            codes = {rank: process.exitcode for rank, process in enumerate(self.processes)}
             fallen = [
                 f"rank {r} exited with {code}{self.tail(r)}" for r, code in codes.items() if code
             ]
@@ -96,10 +94,10 @@ class Ranks:
     def kill(self) -> None:
         """SIGKILL to every rank: no handler runs, nothing is flushed, nobody says goodbye."""
         for process in self.processes:
-            if process.poll() is None:
-                process.send_signal(signal.SIGKILL)
+            if process.is_alive():
+                process.kill()
         for process in self.processes:
-            process.wait()
+            process.join()
         self.holder.close()
 
     def warnings(self, rank: int) -> list[str]:
@@ -118,6 +116,18 @@ class Ranks:
     def tail(self, rank: int) -> str:
         lines = self.logs[rank].read_text(errors="replace").splitlines()[-15:]
         return f"; the end of {self.logs[rank]}:\n  " + "\n  ".join(lines)
+
+
+def run_rank(
+    arguments: list[str], environment: dict[str, str], output: Connection, log: Path
+) -> None:
+    """Does what `python train.py ARGUMENTS >OUTPUT 2>LOG` does."""
+    os.environ.update(environment)
+    os.dup2(output.fileno(), 1)
+    with log.open("wb") as errors:
+        os.dup2(errors.fileno(), 2)
+    sys.argv[1:] = arguments
+    runpy.run_path(str(TRAIN), run_name="__main__")
 
 
 def reserve_port() -> socket.socket:

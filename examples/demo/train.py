@@ -1,8 +1,8 @@
 """One rank of a small training job: the program that the demo starts, kills and starts again.
 
-Nothing in here knows that it will be killed. What tierkeep asks of a training script is in
-`main`: the state, the `with`, `restore` and `step`. The rest is an ordinary PyTorch job, and a
-diary from which the demo draws its table.
+Nothing in here prepares for being killed. What tierkeep asks of a training script is in `main`:
+the state, the `with`, `restore` and `step`. The rest is an ordinary PyTorch job, a journal from
+which the demo draws its table, and a way to make the job hang.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import hashlib
 import json
 import logging
 import os
+import signal
 import time
 from datetime import timedelta
 from pathlib import Path
@@ -109,6 +110,8 @@ def main() -> None:
             journal.note("loss", step=step + 1, loss=loss.hex())
             due = (step + 1) % options.every == 0
             journal.show(f"{'due' if due else 'step'} {step + 1} {loss:.4f}")
+            if step + 1 == options.hang_at:
+                signal.pause()
             began = time.perf_counter()
             ckpt.step(step + 1, state)
             if due:
@@ -131,6 +134,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--steps", type=int, required=True)
     parser.add_argument("--every", type=int, required=True, help="save each so many steps")
     parser.add_argument("--seed", type=int, required=True)
+    parser.add_argument("--hang-at", type=int, help="hang in this step, as on a broken network")
     return parser.parse_args()
 
 
