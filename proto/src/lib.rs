@@ -1,4 +1,5 @@
 //! What tierkeep's processes say to each other, as types. The sentences are in `proto/*.proto`.
+//! After a change there, run `make proto`.
 
 /// A trainer and the agent of its node, over one unix socket.
 ///
@@ -7,34 +8,34 @@
 /// first byte.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod trainer {
-    include!(concat!(env!("OUT_DIR"), "/tierkeep.trainer.rs"));
+    include!("generated/tierkeep.trainer.rs");
 }
 
 /// One agent and another.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod peer {
-    include!(concat!(env!("OUT_DIR"), "/tierkeep.peer.rs"));
+    include!("generated/tierkeep.peer.rs");
 }
 
 /// One agent and another, by gRPC.
 #[cfg(feature = "control")]
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod peer_service {
-    include!(concat!(env!("OUT_DIR"), "/tierkeep.peer.Peer.rs"));
+    include!("generated/tierkeep.peer.Peer.rs");
 }
 
 /// A kubelet, and what offers an agent's socket to its pods.
 #[cfg(feature = "control")]
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod deviceplugin {
-    include!(concat!(env!("OUT_DIR"), "/v1beta1.rs"));
+    include!("generated/v1beta1.rs");
 }
 
 /// People and programs, and an agent: gRPC over a unix socket that only the agent's user can open.
 #[cfg(feature = "control")]
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod control {
-    include!(concat!(env!("OUT_DIR"), "/tierkeep.control.rs"));
+    include!("generated/tierkeep.control.rs");
 }
 
 #[cfg(feature = "control")]

@@ -39,6 +39,8 @@ use pyo3::prelude::*;
 
 #[pymodule(gil_used = false)]
 mod _tierkeep {
+    use pyo3::types::PyModuleMethods as _;
+
     #[pymodule_export]
     use super::{
         command::command,
@@ -69,8 +71,8 @@ mod _tierkeep {
     };
 
     #[pymodule_init]
-    fn init(_module: &pyo3::Bound<'_, pyo3::types::PyModule>) -> pyo3::PyResult<()> {
+    fn init(module: &pyo3::Bound<'_, pyo3::types::PyModule>) -> pyo3::PyResult<()> {
         super::log::start();
-        Ok(())
+        module.add("__version__", env!("CARGO_PKG_VERSION"))
     }
 }

@@ -22,6 +22,7 @@ from tierkeep._facts import Restored, StepInfo
 from tierkeep._load import latest_step, load, steps
 from tierkeep._rng import Rng
 from tierkeep._tierkeep import Progress, Save
+from tierkeep._tierkeep import __version__ as __version__
 from tierkeep.errors import (
     BugError,
     CheckpointNotFoundError,

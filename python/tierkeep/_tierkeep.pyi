@@ -20,6 +20,7 @@ __all__ = [
     "Reader",
     "ResumedSlot",
     "Save",
+    "__version__",
     "_force_kernel",
     "agent_peers",
     "are_disjoint",
@@ -61,6 +62,8 @@ __all__ = [
     "torch_dtypes",
     "view_folder",
 ]
+
+__version__: str
 
 @final
 class Progress:

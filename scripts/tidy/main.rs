@@ -58,7 +58,8 @@ fn sources(folder: &Path, suffixes: &[&str]) -> Vec<PathBuf> {
     paths.sort();
     for path in paths {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        if name.starts_with('.') || ["target", "build", "__pycache__"].contains(&name.as_str()) {
+        let is_built = ["target", "build", "generated", "__pycache__"].contains(&name.as_str());
+        if name.starts_with('.') || is_built {
             continue;
         }
         if path.is_dir() && !path.is_symlink() {

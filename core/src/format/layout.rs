@@ -21,7 +21,7 @@ use crate::{
     },
     state::{
         Memory, Tensor, TensorSpec,
-        copy::floats::Float,
+        copy::floats::{Float, float_of},
         packed,
         replicated::{Rule, Share, share, unused},
     },
@@ -123,7 +123,7 @@ impl Layout {
         let unused = unused(rules, &specs, rank);
         let has_boxes = specs.iter().any(|spec| spec.part_of.is_some());
         let filled = placed.iter().filter(|(.., bytes)| *bytes > 0);
-        let floats = filled.map(|(index, ..)| Float::of(specs[*index].dtype));
+        let floats = filled.map(|(index, ..)| float_of(specs[*index].dtype));
         let floats = Arc::new(std::iter::once(None).chain(floats).collect());
         Ok(Self {
             header,

@@ -45,11 +45,12 @@ use std::{
 };
 
 use crc32fast::Hasher;
+#[doc(hidden)]
+pub use tierkeep_kernels::fused::force_kernel;
+use tierkeep_kernels::{BLOCK_BYTES, fused};
 
 pub(crate) use self::fill::restore_mapped;
 use self::floats::{Numbers, numbers};
-#[doc(hidden)]
-pub use self::fused::force_kernel;
 pub use self::{
     excerpt::Excerpt,
     fill::{restore, restore_chunk, restore_passing},
@@ -57,12 +58,8 @@ pub use self::{
 };
 use super::strided::Address;
 
-/// Bytes that are copied, and then checksummed, at a time. Source, target and the data that the
-/// prefetcher reads ahead fit into 32 KiB, the smallest first-level cache in use.
-const BLOCK_BYTES: usize = 8 << 10;
-
-/// The same for a strided piece. Sixteen rows of a transpose, which use every byte of a cache line, take
-/// half of a second-level cache of 512 KiB.
+/// [`BLOCK_BYTES`] for a strided piece. Sixteen rows of a transpose, which use every byte of a cache line,
+/// take half of a second-level cache of 512 KiB.
 const BLOCK_BYTES_STRIDED: usize = 256 << 10;
 
 /// The length from which on a contiguous piece is copied by `fused`. In shorter ones the cost of its fence
@@ -493,7 +490,6 @@ mod excerpt;
 mod fill;
 /// The findings about the floats of a tensor.
 pub(crate) mod floats;
-mod fused;
 /// The plan: where every byte of a payload lies in memory.
 mod plan;
 #[cfg(test)]

@@ -30,6 +30,8 @@ use super::{
 };
 use crate::text;
 
+/// All nodes must have the same. It is the first release that understands the messages of this one.
+const PROTOCOL: &str = "0.2.0";
 const LINE_BYTES_MAX: u64 = 64 << 20;
 const CONNECT: Duration = Duration::from_secs(3);
 const RETRY: Duration = Duration::from_millis(20);
@@ -83,7 +85,7 @@ impl Group {
             let port = coordinator.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
             let port = port.ok_or_else(|| failure("--coordinator must be HOST:PORT"))?;
             info(format_args!("node {rank} of {nodes} is waiting for the others at {coordinator}"));
-            let job = format!("tierkeep {}, {nodes} nodes, {settings}", env!("CARGO_PKG_VERSION"));
+            let job = format!("tierkeep {PROTOCOL}, {nodes} nodes, {settings}");
             let deadline = Deadline::after(&SystemClock, wait);
             let joined = match rank {
                 0 => accept(position, port, &job, deadline),

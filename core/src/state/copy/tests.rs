@@ -13,7 +13,12 @@ impl Chance {
     }
 
     fn bytes(&mut self, n: usize) -> Vec<u8> {
-        (0..n).map(|_| self.below(256) as u8).collect()
+        let mut bytes = Vec::with_capacity(n + 8);
+        while bytes.len() < n {
+            bytes.extend_from_slice(&self.below(usize::MAX).to_le_bytes());
+        }
+        bytes.truncate(n);
+        bytes
     }
 }
 
@@ -67,7 +72,10 @@ impl Tensor {
     }
 
     fn payload(&self) -> Vec<u8> {
-        self.places.iter().map(|at| self.memory[*at]).collect()
+        match self.shape {
+            Some(_) => self.places.iter().map(|at| self.memory[*at]).collect(),
+            None => self.memory.clone(),
+        }
     }
 
     fn memory(&mut self) -> Memory {
@@ -93,10 +101,9 @@ impl State {
         let chance = &mut Chance(0x9E37_79B9_7F4A_7C15 ^ (seed as u64 + 1));
         let count = chance.below(14);
         let tensors: Vec<_> = (0..count).map(|_| Tensor::random(chance, expand)).collect();
-        let payload = tensors.iter().flat_map(Tensor::payload).collect();
+        let payload = Vec::from_iter(tensors.iter().map(Tensor::payload)).concat();
         let chunk_bytes = [1 + chance.below(64), 4_096, 100_000, 1 << 20][chance.below(4)];
         // A chunk for each byte of a long payload would take long and test nothing more.
-        let payload: Vec<u8> = payload;
         let chunk_bytes = chunk_bytes.max(payload.len() / 500);
         Self { tensors, payload, chunk_bytes: chunk_bytes.max(1) }
     }

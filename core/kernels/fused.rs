@@ -12,7 +12,7 @@ use std::sync::OnceLock;
 
 use crc32fast::Hasher;
 
-use super::{
+use crate::{
     BLOCK_BYTES,
     floats::{Float, Numbers, numbers},
 };
@@ -38,7 +38,7 @@ pub fn force_kernel(name: &str) -> bool {
 }
 
 /// The CRC-32 of the bytes that `crc` is of, and then `bytes`.
-pub(super) fn continued(crc: u32, bytes: &[u8]) -> u32 {
+pub fn continued(crc: u32, bytes: &[u8]) -> u32 {
     let mut hasher = Hasher::new_with_initial(crc);
     hasher.update(bytes);
     hasher.finalize()
@@ -49,7 +49,7 @@ pub(super) fn continued(crc: u32, bytes: &[u8]) -> u32 {
 /// # Safety
 ///
 /// As [`std::ptr::copy_nonoverlapping`].
-pub(super) unsafe fn copy(
+pub unsafe fn copy(
     from: *const u8,
     to: *mut u8,
     n: usize,
@@ -215,8 +215,7 @@ mod tests {
 
     #[test]
     fn every_kernel_copies_and_checks_any_length_at_any_alignment() {
-        let source =
-            Vec::from_iter((0..80_000_u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 24) as u8));
+        let source = crate::pattern(80_000);
         let floats = [(Float::E5M2, 1), (Float::BF16, 2), (Float::F32, 4), (Float::F64, 8)];
         for kernel in kernels().map(|(_, kernel)| Some(kernel)).chain([None]) {
             for (float, size) in
