@@ -30,7 +30,7 @@ fn clock() -> SharedClock {
 }
 
 fn shm() -> tempfile::TempDir {
-    tempfile::Builder::new().prefix("tierkeep-test-").tempdir_in("/dev/shm").expect("tempdir")
+    tierkeep::testing::folders::ram()
 }
 
 fn holds(dir: &Path, open: fn(&Path) -> Box<dyn Tier>) {

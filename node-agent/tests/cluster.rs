@@ -156,7 +156,7 @@ impl Agent {
     }
 
     fn start_by(command: &mut Command, name: &str, seed: Option<SocketAddr>) -> Self {
-        let dir = tempfile::Builder::new().prefix("tierkeep-test-").tempdir_in("/dev/shm").unwrap();
+        let dir = tierkeep::testing::folders::ram();
         let (at, key) = (ports::reserve(), dir.path().join("key"));
         std::io::Write::write_all(
             &mut std::fs::File::create(&key).unwrap(),

@@ -27,6 +27,7 @@ import workers
 from agents import Agent
 from hub import Hub
 from seeds import SEED
+from shared_memory import RAM_PARENT
 
 from tierkeep._run import _stop
 
@@ -45,7 +46,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_report_header() -> str:
-    return f"TIERKEEP_TEST_SEED={SEED}"
+    return f"TIERKEEP_TEST_SEED={SEED}, RAM tiers in {RAM_PARENT}"
 
 
 @pytest.hookimpl(wrapper=True)
@@ -116,7 +117,7 @@ def ram(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 @contextlib.contextmanager
 def _new_ram(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    path = Path(tempfile.mkdtemp(prefix="tierkeep-test-", dir="/dev/shm"))
+    path = Path(tempfile.mkdtemp(prefix="tierkeep-test-", dir=RAM_PARENT))
     monkeypatch.setenv("TIERKEEP_RAM_DIR", str(path))
     yield path
     end = time.monotonic() + 5

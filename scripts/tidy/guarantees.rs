@@ -14,7 +14,11 @@ const KINDS: [(&str, &[&str]); 6] = [
     ),
     (
         "kills",
-        &["core/tests/kill/", "core/tests/object/kills.rs", "python/tests/cluster/test_lab.py"],
+        &[
+            "core/tests/kill/",
+            "core/tests/slow/object/kills.rs",
+            "python/tests/cluster/test_lab.py",
+        ],
     ),
     ("model", &["core/tests/model/", "python/tests/run/test_model.py"]),
     ("simulation", &["core/tests/sim/"]),

@@ -1,9 +1,34 @@
-//! Deletes a folder that an agent or a checkpointer still uses.
+//! Makes and deletes the folders of tests.
 
-use std::{fs, io, path::Path};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
 
 /// Each try that fails has met a new file, and a run that is idle writes only a few.
 const TRIES: usize = 1000;
+
+/// Tests that run at the same time need this much together. A container has 64 MB by default.
+const SHARED_BYTES_MIN: u64 = 1 << 30;
+
+/// Where tests put their RAM tiers: in `/dev/shm`, or among the temporary files if that is too small.
+/// Mapped files of any file system behave as shared memory does.
+#[must_use]
+pub fn ram_parent() -> PathBuf {
+    let shared = Path::new("/dev/shm");
+    let bytes = rustix::fs::statvfs(shared).map_or(0, |system| system.f_blocks * system.f_frsize);
+    if bytes >= SHARED_BYTES_MIN { shared.into() } else { std::env::temp_dir() }
+}
+
+/// A new folder for a RAM tier.
+///
+/// # Panics
+/// If it cannot be made.
+#[must_use]
+pub fn ram() -> tempfile::TempDir {
+    let folder = tempfile::Builder::new().prefix("tierkeep-test-").tempdir_in(ram_parent());
+    folder.expect("a folder for the RAM tier")
+}
 
 /// As [`fs::remove_dir_all`], which fails if a background thread adds a file meanwhile.
 ///

@@ -305,7 +305,7 @@ mod tests {
 
     #[test]
     fn file_truncated_during_a_read_is_reported_as_corrupt() {
-        let dir = tempfile::tempdir_in("/dev/shm").expect("a directory on tmpfs");
+        let dir = crate::testing::folders::ram();
         let path = dir.path().join("slot");
         let file = create_staged(&path).expect("create");
         file.set_len(8 << 12).expect("set the length");

@@ -27,7 +27,7 @@ fn reads(name: &str) -> [Ask; 2] {
 
 #[test]
 fn job_agent_serves_peers_and_readers_only_its_own_run() {
-    let (disk, ram) = (tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap());
+    let (disk, ram) = (tempfile::tempdir().unwrap(), tierkeep::testing::folders::ram());
     let [own, other, nested, link] =
         ["gpt", "other/gpt", "gpt/nested", "link"].map(|name| disk.path().join(name));
     for run in [&own, &other, &nested] {

@@ -70,8 +70,7 @@ pub fn installed(file: &str) -> PathBuf {
 
 /// A directory in memory.
 pub fn ram() -> tempfile::TempDir {
-    let ram = tempfile::Builder::new().prefix("tierkeep-test-").tempdir_in("/dev/shm");
-    ram.expect("tempdir in /dev/shm")
+    tierkeep::testing::folders::ram()
 }
 
 /// Of an agent that keeps the ram tier at `ram`.

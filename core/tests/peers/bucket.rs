@@ -257,25 +257,6 @@ fn corruption_on_a_node_disk_is_repaired_from_the_bucket() {
 }
 
 #[test]
-fn restart_history_stays_bounded_on_every_node_after_many_restarts() {
-    let (world, _bucket) = world(&["a", "b", "c"]);
-    let job = Job::start(&world, &["a", "b", "c"], 3, 1);
-    assert_eq!(job.resume(), 0);
-    job.train([1], Level::Object);
-    (0..70).for_each(|_| assert_eq!(job.resume(), 1));
-    job.train([2], Level::Object);
-    let records = |ckpt: &Checkpointer| {
-        let config = ckpt.config();
-        [config.ram_dir(), config.home()].map(|run| common::files(&run.join("attempts")).len())
-    };
-    let files = job.each(records).concat();
-    assert!(files.iter().all(|count| (48..=50).contains(count)), "{files:?}");
-    world.lose("a");
-    world.begin("d");
-    assert_eq!(Job::start(&world, &["d", "b", "c"], 3, 1).resume(), 2);
-}
-
-#[test]
 fn survivors_upload_the_shards_of_a_lost_node_when_the_job_ends() {
     let Some(_time) = simulated_time() else { return };
     let nodes = ["a", "b", "c"];
@@ -298,5 +279,28 @@ fn survivors_upload_the_shards_of_a_lost_node_when_the_job_ends() {
             assert!(ckpt.close_failed(Duration::from_secs(20)).unwrap(), "{lost} {has_disk}");
         });
         assert_eq!(sealed(bucket.path()), [2]);
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn restart_history_stays_bounded_on_every_node_after_many_restarts() {
+        let (world, _bucket) = world(&["a", "b", "c"]);
+        let job = Job::start(&world, &["a", "b", "c"], 3, 1);
+        assert_eq!(job.resume(), 0);
+        job.train([1], Level::Object);
+        (0..70).for_each(|_| assert_eq!(job.resume(), 1));
+        job.train([2], Level::Object);
+        let records = |ckpt: &Checkpointer| {
+            let config = ckpt.config();
+            [config.ram_dir(), config.home()].map(|run| common::files(&run.join("attempts")).len())
+        };
+        let files = job.each(records).concat();
+        assert!(files.iter().all(|count| (48..=50).contains(count)), "{files:?}");
+        world.lose("a");
+        world.begin("d");
+        assert_eq!(Job::start(&world, &["d", "b", "c"], 3, 1).resume(), 2);
     }
 }

@@ -33,13 +33,6 @@ fn save_behind_slow_replica(change: impl Fn(&mut Config)) -> Vec<bool> {
 }
 
 #[test]
-#[ignore = "make test-system: simulates 12 minutes"]
-fn progress_of_any_rank_extends_the_default_wait_for_a_ram_buffer() {
-    let Some(_time) = simulated_time() else { return };
-    assert_eq!(save_behind_slow_replica(|_| ()), [true; 2]);
-}
-
-#[test]
 fn progress_does_not_extend_an_explicit_timeout_for_a_ram_buffer() {
     let Some(_time) = simulated_time() else { return };
     assert_eq!(
@@ -66,4 +59,14 @@ fn rank_is_not_timed_out_while_it_waits_for_a_slow_copy_that_makes_progress() {
         let saves = [2, 3].map(|step| Model::new(rank, &common::SMALL).save(ckpt, step).unwrap());
         saves.iter().for_each(|save| common::wait(save, Level::Ram));
     });
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn progress_of_any_rank_extends_the_default_wait_for_a_ram_buffer() {
+        let Some(_time) = simulated_time() else { return };
+        assert_eq!(save_behind_slow_replica(|_| ()), [true; 2]);
+    }
 }

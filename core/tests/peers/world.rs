@@ -123,7 +123,7 @@ impl World {
 
     /// One with a budget.
     pub(crate) fn begin_with(self: &Arc<Self>, name: &str, ram_bytes_max: Option<u64>) {
-        let ram = tempfile::Builder::new().prefix("tierkeep-test-").tempdir_in("/dev/shm").unwrap();
+        let ram = tierkeep::testing::folders::ram();
         let disk = Arc::new(tempfile::tempdir().unwrap());
         self.begin_at(name, disk, Arc::new(ram), ram_bytes_max);
     }

@@ -37,25 +37,51 @@ use tierkeep_test_os::{self as os, dice};
 #[global_allocator]
 static HEAP: os::heap::Counting = os::heap::Counting;
 
-#[test]
-fn job_resumes_from_an_acknowledged_step_under_random_faults() {
-    seeds::check(12, usize::MAX, trial::run);
-    seeds::replay(trial::REPLAYED, trial::run);
-}
+mod slow {
+    use super::*;
 
-#[test]
-fn requeued_job_follows_the_resume_policy() {
-    seeds::check(3, usize::MAX, requeue::run);
-    seeds::replay(&[98, 198, 348, 350, 389, 244, 1379, 16_280_264], requeue::run);
-}
+    #[test]
+    fn job_resumes_from_an_acknowledged_step_under_random_faults() {
+        seeds::check(12, usize::MAX, trial::run);
+        seeds::replay(trial::REPLAYED, trial::run);
+    }
 
-#[test]
-fn tiers_hold_exactly_the_steps_that_retention_keeps() {
-    seeds::check(2, usize::MAX, requeue::retention::run);
-    seeds::replay(
-        &[14, 82, 354, 476, 495, 1797, 3030, 16_279_644, 16_281_510],
-        requeue::retention::run,
-    );
+    #[test]
+    fn requeued_job_follows_the_resume_policy() {
+        seeds::check(3, usize::MAX, requeue::run);
+        seeds::replay(&[98, 198, 348, 350, 389, 244, 1379, 16_280_264], requeue::run);
+    }
+
+    #[test]
+    fn tiers_hold_exactly_the_steps_that_retention_keeps() {
+        seeds::check(2, usize::MAX, requeue::retention::run);
+        seeds::replay(
+            &[14, 82, 354, 476, 495, 1797, 3030, 16_279_644, 16_281_510],
+            requeue::retention::run,
+        );
+    }
+
+    #[test]
+    fn step_that_status_shows_as_recoverable_can_really_be_resumed() {
+        seeds::check(6, usize::MAX, claims::run);
+    }
+
+    #[test]
+    fn simulation_is_deterministic_for_a_given_seed() {
+        seeds::run_if_child(trial::run);
+        let stories = [1, 2].map(|seed| (seeds::story(seed, 0), seeds::story(seed, 1)));
+        for (first, second) in &stories {
+            assert!(first.contains("fingerprint"), "{first}");
+            assert_eq!(first, second);
+        }
+        assert_ne!(stories[0], stories[1]);
+    }
+
+    #[test]
+    fn a_large_job_saves_through_relays_and_resumes_without_many_nodes() {
+        // One at a time, because 10,000 nodes take most of the threads that Linux allows by default.
+        seeds::check(1, 1, large::run);
+    }
 }
 
 #[test]
@@ -70,28 +96,6 @@ fn host_with_a_fast_clock_spares_the_staging_file_of_another_host() {
         DiskTier::reader(&run).sweep(Rank(0), false).unwrap();
         if file.exists() { Ok(()) } else { Err("the file is deleted".into()) }
     });
-}
-
-#[test]
-fn step_that_status_shows_as_recoverable_can_really_be_resumed() {
-    seeds::check(6, usize::MAX, claims::run);
-}
-
-#[test]
-fn simulation_is_deterministic_for_a_given_seed() {
-    seeds::run_if_child(trial::run);
-    let stories = [1, 2].map(|seed| (seeds::story(seed, 0), seeds::story(seed, 1)));
-    for (first, second) in &stories {
-        assert!(first.contains("fingerprint"), "{first}");
-        assert_eq!(first, second);
-    }
-    assert_ne!(stories[0], stories[1]);
-}
-
-#[test]
-fn a_large_job_saves_through_relays_and_resumes_without_many_nodes() {
-    // One at a time, because 10,000 nodes take most of the threads that Linux allows by default.
-    seeds::check(1, 1, large::run);
 }
 
 /// A simulation whose disks and processes forgive everything would find nothing.

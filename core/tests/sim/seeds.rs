@@ -31,8 +31,8 @@ pub fn number(variable: &str) -> Option<u64> {
 
 /// The files of a seed. The path is always the same, because tierkeep hashes it.
 fn root(seed: u64) -> PathBuf {
-    let test = crc32fast::hash(test_name().as_bytes());
-    format!("/dev/shm/tierkeep-sim-{test:08x}-{seed}").into()
+    let test = crc32fast::hash(test_name().trim_start_matches("slow::").as_bytes());
+    tierkeep::testing::folders::ram_parent().join(format!("tierkeep-sim-{test:08x}-{seed}"))
 }
 
 fn test_name() -> String {

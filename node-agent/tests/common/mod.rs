@@ -66,10 +66,13 @@ pub fn part(path: &str, global: &[u64], offset: &[u64], shape: &[u64]) -> TestTe
 /// The usual state of a rank: one tensor of more than a chunk, a small one, values.
 pub fn model(rank: u32, step: u64) -> Vec<TestTensor> {
     let seed = step as usize * 7 + rank as usize * 3;
-    vec![
-        unsharded("model/w", Dtype::U8, &[(4 << 20) + 5], move |i| ((i * 31 + seed) % 253) as u8),
-        unsharded("model/~s1", Dtype::F32, &[3, 4], move |i| ((i + seed) % 256) as u8),
-    ]
+    // Computing each byte would take a second without optimisation, so one period is repeated.
+    let len: usize = (4 << 20) + 5;
+    let mut large = unsharded("model/w", Dtype::U8, &[253], |i| ((i * 31 + seed) % 253) as u8);
+    large.spec.shape = [len as u64].as_slice().into();
+    large.bytes = large.bytes.repeat(len.div_ceil(253));
+    large.bytes.truncate(len);
+    vec![large, unsharded("model/~s1", Dtype::F32, &[3, 4], move |i| ((i + seed) % 256) as u8)]
 }
 
 /// Directories of one test.
@@ -82,9 +85,9 @@ pub struct Place {
 
 impl Place {
     pub fn new() -> Self {
-        let ram = tempfile::Builder::new().prefix("tierkeep-test-").tempdir_in("/dev/shm");
+        let ram = tierkeep::testing::folders::ram();
         let replicated = Vec::new();
-        Self { disk: tempfile::tempdir().unwrap(), ram: ram.unwrap(), replicated }
+        Self { disk: tempfile::tempdir().unwrap(), ram, replicated }
     }
 
     pub fn root(&self) -> &Path {

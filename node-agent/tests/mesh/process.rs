@@ -30,10 +30,10 @@ impl Process {
         let seeds = at.join(",");
         let mut at = at.into_iter();
         let all = names.map(|name| {
-            let ram = tempfile::Builder::new().prefix("tierkeep-test-").tempdir_in("/dev/shm");
+            let ram = tierkeep::testing::folders::ram();
             let (name, at) = (name.to_owned(), at.next().unwrap());
             let (seeds, key) = (seeds.clone(), key.clone());
-            let mut node = Self { ram: ram.unwrap(), name, at, seeds, key, agent: None };
+            let mut node = Self { ram, name, at, seeds, key, agent: None };
             node.begin();
             node
         });

@@ -57,7 +57,7 @@ impl Agent {
         tls: Option<Arc<Tls>>,
     ) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
-        let ram = tempfile::Builder::new().prefix("tierkeep-test-").tempdir_in("/dev/shm").unwrap();
+        let ram = tierkeep::testing::folders::ram();
         let (host, trainers) = AgentServer::open(Settings {
             socket: ram.path().join("agent.sock"),
             ram_root: ram.path().into(),

@@ -7,6 +7,8 @@ from comparison.plan import plan_of
 from comparison.verdict import compare
 from seeds import SEED
 
+pytestmark = pytest.mark.slow
+
 #: Each trainer, and each way to use tierkeep.
 QUICK = [2, 3, 7]
 #: A pause in Lightning, a Trainer that backs its checkpoints up, and a loop with `set_epoch`.

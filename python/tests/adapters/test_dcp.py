@@ -355,7 +355,7 @@ def test_dcp_saves_and_loads_on_two_ranks(run: Path, mode: str) -> None:
             assert "this rank cannot" in json.loads(out)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_dcp_checkpoint_loads_on_any_other_device_mesh(run: Path) -> None:
     jobs = [job for a, b in itertools.combinations(JOBS, 2) for job in (a, b)] + [JOBS[0]]
     results = [ended(rank) for rank in start(5, JOB, run, json.dumps(jobs), "dcp")]

@@ -19,6 +19,8 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 from tierkeep.deepspeed._partition import boxes
 
+pytestmark = pytest.mark.slow
+
 JOBS = """
     import json, sys
     import transformers

@@ -13,6 +13,8 @@ from processes import ended, start
 
 from tierkeep.deepspeed._layout import Group, copies, flat
 
+pytestmark = pytest.mark.slow
+
 
 def unsharded(group: Group) -> dict[str, torch.Tensor]:
     """Parameters of which each element has a value of its own."""

@@ -507,6 +507,7 @@ def test_setup_that_cannot_resume_is_named_in_the_error(run: Path) -> None:
         CheckpointCallback(run).on_fit_start(Trains(), None)
 
 
+@pytest.mark.slow
 def test_two_ranks_resume_exactly_under_every_strategy(run: Path) -> None:
     ranks = [ended(rank) for rank in start(2, JOB, run)]
     assert [code for code, *_ in ranks] == [0, 0], ranks

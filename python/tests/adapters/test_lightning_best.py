@@ -21,7 +21,10 @@ from versions import needs
 import tierkeep
 from tierkeep.lightning import CheckpointCallback
 
-pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning"),
+]
 SEEDS = [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 24))]
 BEST = {"keep_best": 1, "metric": "val", "mode": "min", "keep_last": 1}
 

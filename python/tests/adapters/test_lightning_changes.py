@@ -16,7 +16,10 @@ from test_lightning import Stop, trainer
 import tierkeep
 from tierkeep.lightning import CheckpointCallback
 
-pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning"),
+]
 
 EDITS = {
     "rate": lambda it: it["optimizer_states"][0]["param_groups"][0].update(lr=0.001),

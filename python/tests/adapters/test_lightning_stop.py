@@ -14,7 +14,7 @@ from test_lightning import STEPS, Counts, fit
 
 from tierkeep._run import _stop
 
-pytestmark = test_lightning.pytestmark
+pytestmark = [pytest.mark.slow, *test_lightning.pytestmark]
 
 
 def test_no_final_model_is_written_after_sigterm_until_the_script_has_read_stopped(run, tmp_path):

@@ -516,6 +516,7 @@ JOB = """
 """
 
 
+@pytest.mark.slow
 def test_several_processes_commit_their_shards_as_one_step(root: Path) -> None:
     for world, expected in ((2, "0 [2, 3]"), (1, "3 [5, 6]")):
         results = [ended(rank) for rank in start(world, JOB, root)]

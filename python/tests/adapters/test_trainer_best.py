@@ -19,6 +19,8 @@ from versions import needs
 import tierkeep
 from tierkeep.transformers import CheckpointCallback
 
+pytestmark = pytest.mark.slow
+
 SCORE = {"keep_best": 2, "metric": "score", "mode": "max"}
 LOADS_BEST = {"load_best_model_at_end": True, "save_strategy": "steps", "save_steps": 2}
 NAMES_BEST = needs("transformers", "5", 'a best checkpoint with save_strategy="best"')

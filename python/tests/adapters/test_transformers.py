@@ -575,7 +575,6 @@ def parse_report(out: str) -> Any:
     return json.loads(next(line for line in out.splitlines() if line.startswith('{"')))
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("kind", [pytest.param("DDP", marks=pytest.mark.long), "FSDP2"])
 def test_two_ranks_resume_and_only_rank_0_saves_replicated_state(run: Path, kind: str) -> None:
     results = [ended(rank) for rank in start(2, RANKS, run, 7, kind)]

@@ -140,9 +140,9 @@ def test_agent_upgrade_loses_no_checkpoint(agent: Agent, run: Path) -> None:
 def test_rank_that_died_of_an_exception_resumes_from_ram(agent: Agent, run: Path, way: str) -> None:
     """As the others do when one of them dies, and its end is told by a collective that fails."""
     script = """
-        import sys, tierkeep, torch
+        import sys, numpy, tierkeep
         ckpt = tierkeep.Checkpointer(sys.argv[1])
-        state = {"x": torch.zeros(100_000)}
+        state = {"x": numpy.zeros(100_000, "f4")}
         if sys.argv[2] == "with":
             ckpt.__enter__().restore(state)
         else:

@@ -21,6 +21,8 @@ from api_server import ApiServer
 
 import tierkeep
 
+pytestmark = pytest.mark.slow
+
 HELD = {
     "cluster-autoscaler.kubernetes.io/scale-down-disabled": "true",
     "karpenter.sh/do-not-disrupt": "true",

@@ -13,6 +13,8 @@ from test_node import Node, node, save, until
 
 import tierkeep
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["node"]  # A fixture.
 
 SPOT = "/latest/meta-data/spot/instance-action"

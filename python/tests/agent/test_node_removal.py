@@ -22,6 +22,8 @@ from test_node import Node, until
 
 import tierkeep
 
+pytestmark = pytest.mark.slow
+
 TRAIN = """
 import sys, time
 import numpy, tierkeep

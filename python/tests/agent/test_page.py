@@ -22,6 +22,8 @@ from playwright.sync_api import Browser, expect
 
 import tierkeep
 
+pytestmark = [pytest.mark.heartbeats, pytest.mark.system]
+
 # The page asks every 5 s, and takes an agent for gone after 20 s; the rest is for a busy machine.
 PATIENCE_MS = 120_000
 

@@ -25,6 +25,8 @@ from page_data import (
 )
 from playwright.sync_api import Browser, expect
 
+pytestmark = pytest.mark.system
+
 THREE = ["n1", "n2", "n3"]
 SAFE = [100, 100, 90, 90, 0]
 FINE = "Every run survives the loss of a node, or of power"

@@ -23,10 +23,13 @@ from tokens import Cluster
 
 AGENT = 9177
 
-pytestmark = pytest.mark.skipif(
-    os.geteuid() != 0 and os.environ.get("TIERKEEP_LAB") != "require",
-    reason="NOT TESTED: tenants of an agent; it takes root to be several users",
-)
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.skipif(
+        os.geteuid() != 0 and os.environ.get("TIERKEEP_LAB") != "require",
+        reason="NOT TESTED: tenants of an agent; it takes root to be several users",
+    ),
+]
 
 TRAIN = """
 import os, sys

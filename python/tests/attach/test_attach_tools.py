@@ -17,6 +17,8 @@ import pytest
 from huggingface_hub import snapshot_download
 from repository import ROOT
 
+pytestmark = pytest.mark.long
+
 TOOLS = ROOT / "build/tools"
 STEPS = 12
 

@@ -16,6 +16,8 @@ from botocore.exceptions import EndpointConnectionError
 
 import tierkeep
 
+pytestmark = pytest.mark.system
+
 KEYS = {"aws_access_key_id": servers.KEY, "aws_secret_access_key": servers.SECRET}
 
 

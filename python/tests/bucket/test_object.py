@@ -22,6 +22,8 @@ from safetensors.numpy import load_file
 
 import tierkeep
 
+pytestmark = pytest.mark.slow
+
 _RUNS = itertools.count()
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 from agents import Agent
+from shared_memory import RAM_PARENT
 
 TRAINER = """
 import sys, numpy, tierkeep
@@ -93,7 +94,7 @@ def test_upload_settings_control_the_number_of_concurrent_requests_and_threads(
         monkeypatch.setenv("AWS_ALLOW_HTTP", "true")
         for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_REGION"):
             monkeypatch.setenv(name, "test")
-        ram = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))) / "ram"
+        ram = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=RAM_PARENT))) / "ram"
         socket, uploader = "off", None
         if has_agent:
             agent = Agent(ram, "--object-buffer-bytes", buffers, "--object-threads", "5")

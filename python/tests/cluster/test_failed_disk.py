@@ -11,6 +11,8 @@ from lab import COMMAND, Lab, Node
 from lab_jobs import needs_lab
 from nodes_job import Job
 
+pytestmark = pytest.mark.system
+
 EXT4_IOC_SHUTDOWN = 0x8004587D
 
 

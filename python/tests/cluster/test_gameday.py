@@ -4,8 +4,11 @@ import os
 import subprocess
 import sys
 
+import pytest
 from lab_jobs import needs_lab
 from repository import python_path
+
+pytestmark = [pytest.mark.heartbeats, pytest.mark.long]
 
 SEED = os.environ.get("TIERKEEP_GAMEDAY_SEED", "2")
 

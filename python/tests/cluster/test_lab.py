@@ -23,6 +23,8 @@ from lab_jobs import ENDLESS, BucketJob, Job, Truth, copies, needs_lab
 
 import tierkeep
 
+pytestmark = [pytest.mark.heartbeats, pytest.mark.system]
+
 KILLS = int(os.environ.get("TIERKEEP_NODE_KILLS", "4"))
 # Fewer by default where a node hangs, because the leader may wait 10 s for it.
 HANGS = int(os.environ.get("TIERKEEP_NODE_KILLS", "2"))

@@ -1,4 +1,4 @@
-"""A job whose agents are upgraded from the last release while it saves: `make test-upgrade`.
+"""A job whose agents are upgraded from a release while it saves: `make test-upgrade`.
 
 `TIERKEEP_OLD_COMMAND` is that release's `tierkeep`, which `lab_release.py` builds. The trainers are
 of the present code all the time.
@@ -21,9 +21,13 @@ NUMBERS = 50_000
 #: How the two releases say that a tier leaves a step out on purpose.
 SKIPPED = re.compile("not due for disk|skipped for (disk|other nodes) because")
 
-pytestmark = pytest.mark.skipif(
-    not OLD, reason="NO UPGRADE from the last release is tested: `make test-upgrade` builds it"
-)
+pytestmark = [
+    pytest.mark.heartbeats,
+    pytest.mark.long,
+    pytest.mark.skipif(
+        not OLD, reason="NO UPGRADE from a release is tested: `make test-upgrade` builds it"
+    ),
+]
 
 
 class Upgrade:

@@ -14,6 +14,8 @@ import fake_cuda
 import pytest
 from processes import ended, python
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = """
     import os, sys, time, torch
     from repository import TESTS

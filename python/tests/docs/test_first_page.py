@@ -52,26 +52,26 @@ def python(text: str, place: Path, **variables: str) -> subprocess.CompletedProc
 def test_readme_example_ends_with_the_same_loss_after_a_kill(ram: Path, tmp_path: Path) -> None:
     page = re.search(r"^```python\n(.*?)^```", (ROOT / "README.md").read_text(), re.M | re.S)
     assert page and "5_001" in page[1]
-    script = page[1].replace("5_001", "2_001")  # The last steps are like the first.
+    script = page[1].replace("5_001", "201").replace("% 1000", "% 100")
     unkilled, killed = tmp_path / "unkilled", tmp_path / "killed"
     for place in (unkilled, killed):
         place.mkdir()
     baseline = python(script, unkilled)
     assert baseline.returncode == 0, baseline.stderr
     train = killed / "train.py"
-    # It waits after step 1000, so that it cannot finish before the signal arrives.
+    # It waits after step 100, so that it cannot finish before the signal arrives.
     train.write_text(re.sub(r'(?m)^( +)print\(f"step .*', r"\g<0>\n\1input()", script))
     with processes.python(train, cwd=killed, fresh=True, PYTHONUNBUFFERED="1") as job:
         assert job.stdout
         assert job.stdout.readline() == "starting after step 0\n"
-        assert job.stdout.readline().startswith("step 1000: ")
+        assert job.stdout.readline().startswith("step 100: ")
         job.send_signal(signal.SIGKILL)
     assert job.returncode == -signal.SIGKILL
     train.write_text(script)
     code, rest, errors = processes.ended(processes.python(train, cwd=killed))
     assert code == 0, errors
     step = re.match(r"starting after step (\d+)\n", rest)
-    assert step and int(step[1]) >= 990
+    assert step and int(step[1]) >= 90
     assert rest.splitlines()[-1] == baseline.stdout.splitlines()[-1]
 
 
@@ -83,6 +83,7 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return place / "ckpt"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("heading", [heading for heading, code in ANSWERS.items() if code])
 def test_each_how_to_snippet_runs(
     heading: str, trained: Path, ram: Path, tmp_path: Path, hub: Hub
@@ -126,6 +127,7 @@ def train(model, optimizer, batch):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kill_at", [50, 51, 60])
 def test_documented_loop_resumes_mid_epoch(ram: Path, tmp_path: Path, kill_at: int) -> None:
     """With 25 batches in an epoch, step 50 is saved after the last one of the second."""

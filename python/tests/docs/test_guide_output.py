@@ -19,6 +19,8 @@ from agents import COMMAND
 from chart import ROOT
 from test_code_blocks import find_blocks
 
+pytestmark = pytest.mark.slow
+
 GUIDES = sorted((ROOT / "docs" / "guides").glob("*.md"))
 #: These import a framework, or start new interpreters with PyTorch.
 SLOW = {"folder", "frameworks", "jax", "lightning", "rehearse", "run", "transformers"}

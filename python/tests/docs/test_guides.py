@@ -8,8 +8,11 @@ import subprocess
 from pathlib import Path
 
 import processes
+import pytest
 from agents import COMMAND
 from chart import ROOT
+
+pytestmark = pytest.mark.slow
 
 MODEL = """
 import torch

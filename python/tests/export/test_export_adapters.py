@@ -18,6 +18,8 @@ from tierkeep._export._models import Models
 from tierkeep._torch import _trained
 from tierkeep.torch import training_state
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _without_descriptions(monkeypatch):

@@ -28,6 +28,8 @@ from versions import needs
 import tierkeep
 from tierkeep._export import _libraries
 
+pytestmark = pytest.mark.slow
+
 
 def t5():
     config = transformers.T5Config(vocab_size=32, d_model=8, d_kv=4, d_ff=8, num_layers=1)

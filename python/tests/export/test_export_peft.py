@@ -22,6 +22,8 @@ from transformers import AutoModelForCausalLM
 import tierkeep
 from tierkeep.torch import training_state
 
+pytestmark = pytest.mark.slow
+
 CONFIGS = {
     "lora": lambda: peft.LoraConfig(r=2, task_type="CAUSAL_LM"),
     "dora": lambda: peft.LoraConfig(r=2, use_dora=True, modules_to_save=["lm_head"]),
@@ -183,7 +185,6 @@ def test_merged_export_refuses_a_base_model_with_different_frozen_weights(run, b
     assert_equal(opened.state_dict(), model.bfloat16().state_dict())
 
 
-@pytest.mark.system
 def test_adapter_export_is_refused_if_the_hub_repository_has_a_merged_model(run, base, hub):
     state = training_state(lora(base), trainable_only=True)
     with tierkeep.Checkpointer(run, publish="hf://org/model") as ckpt:

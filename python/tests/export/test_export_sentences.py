@@ -3,7 +3,10 @@
 import sys
 from pathlib import Path
 
+import pytest
 from processes import ended, python
+
+pytestmark = pytest.mark.long
 
 SCRIPT = """
     import sys

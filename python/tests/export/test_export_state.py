@@ -21,6 +21,8 @@ import tierkeep.torch
 import tierkeep.transformers
 from tierkeep._hosts import _trainer_log
 
+pytestmark = pytest.mark.slow
+
 
 def job():
     model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 4))
@@ -149,7 +151,6 @@ def test_exported_state_resumes_with_the_transformers_trainer(run, tmp_path, mon
             assert resumed(tmp_path / "own" / folder.name) == expected
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("kind", ["train_state", "nnx", "adapter"])
 def test_exported_state_resumes_with_orbax(run, tmp_path, kind):
     import jax

@@ -25,6 +25,7 @@ def out(tmp_path):
     return tmp_path / "out"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "marker", "flags"),
     [
@@ -39,7 +40,6 @@ def out(tmp_path):
         ("it7", {"newest": "it7\n"}, ("--steps", "it{step}", "--latest", "newest")),
     ],
 )
-@pytest.mark.system
 def test_a_step_is_saved_after_its_marker_and_restored_with_it(run, out, name, marker, flags):
     (job,) = start(run, [out], *flags)
     assert os.listdir(out) == []

@@ -156,7 +156,7 @@ def test_secrets_and_a_large_data_set_are_listed_and_not_stored(out, tmp_path):
     assert read(tmp_path / "copy") == {"model.pt": "final"}
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_a_half_written_model_and_a_wipe_replace_nothing(run, out):
     (job,) = start(run, [out], *DONE)
     torch_save(out / "best.pt", loss=1)
@@ -175,7 +175,7 @@ def test_a_half_written_model_and_a_wipe_replace_nothing(run, out):
         end(job)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_a_stale_folder_is_updated_and_a_current_one_keeps_the_users_changes(run, out, tmp_path):
     for number, folder in enumerate([out, tmp_path / "other"]):
         (job,) = start(run, [folder], *DONE, resumes="step-0" * number)
@@ -188,7 +188,7 @@ def test_a_stale_folder_is_updated_and_a_current_one_keeps_the_users_changes(run
     assert not (out / "STOP").exists()
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_a_damaged_file_is_reported_and_stays_in_the_run(run, out):
     write(out, files := {"best.pt": "best", "ema.pt": "ema"} | step(1))
     end(*start(run, [out], *DONE, resumes="step-1"))
@@ -229,7 +229,7 @@ def test_files_are_stored_beside_an_agent_and_a_data_set_that_is_copied_again_is
         shutil.rmtree(out)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_a_best_step_that_the_run_lacks_is_reported(run, out):
     tierkeep("put", run, 2, out / trainer(out, 0, number=2, best=1, kept={}))
     end(job := start(run, [out], resumes="checkpoint-2")[0])

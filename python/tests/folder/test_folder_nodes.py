@@ -22,6 +22,8 @@ from folder_jobs import (
 )
 from nodes_job import assert_nothing_is_left, cluster
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def folders(tmp_path):

@@ -11,6 +11,8 @@ from nodes_job import cluster, store
 from repository import ROOT
 from servers import BUCKET
 
+pytestmark = pytest.mark.long
+
 EXAMPLE = ROOT / "examples/any-trainer/train.py"
 
 HEAD = """

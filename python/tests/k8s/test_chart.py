@@ -37,6 +37,8 @@ from chart import (
     the,
 )
 
+pytestmark = pytest.mark.system
+
 EACH = pytest.mark.parametrize("name", MATRIX)
 
 GIB = 1 << 30

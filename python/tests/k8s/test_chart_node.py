@@ -11,6 +11,8 @@ import celpy
 import pytest
 from chart import MATRIX, NAMESPACE, Object, pod_of, render, rendered, settings_of, the
 
+pytestmark = pytest.mark.system
+
 ACCOUNT = f"system:serviceaccount:{NAMESPACE}:tierkeep"
 NODE_NAME = "authentication.kubernetes.io/node-name"
 

@@ -32,6 +32,8 @@ from chart import (
     the,
 )
 
+pytestmark = pytest.mark.system
+
 EACH = pytest.mark.parametrize("name", MATRIX)
 ON_THE_HOST = {"ram", "disk", "socket"}
 

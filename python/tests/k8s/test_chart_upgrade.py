@@ -12,7 +12,10 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
+import pytest
 from chart import NAMESPACE, RELEASE, Object, Values, objects, template, the
+
+pytestmark = pytest.mark.system
 
 
 def resources(group: str, **kinds: str) -> dict[str, Any]:

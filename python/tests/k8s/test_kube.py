@@ -16,6 +16,8 @@ from kube.jobs import Example, Job
 from kube.release import NAMESPACE, Release, resource
 from lab import LabUnavailableError
 
+pytestmark = [pytest.mark.heartbeats, pytest.mark.system]
+
 __all__ = ["release", "shared_release"]
 
 VALUES: Values = {

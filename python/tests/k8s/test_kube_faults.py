@@ -19,6 +19,8 @@ from kube.release import ENV, NAMESPACE, Release, env_list
 from lab_job import expected
 from seeds import SEED
 
+pytestmark = [pytest.mark.heartbeats, pytest.mark.long]
+
 __all__ = ["release", "shared_release"]
 
 AT_ONCE: Values = {"updateStrategy": {"maxUnavailable": "100%"}}

@@ -17,6 +17,8 @@ from chart import NAMESPACE, ROOT, render, the
 from panels_story import PROVOKED, VALUES, Story
 from prometheus import Series, promtool, tool
 
+pytestmark = [pytest.mark.heartbeats, pytest.mark.system]
+
 #: The panel that is empty while nothing is wrong: its targets, with the alert that says the same.
 #: Those that the story does not bring about have samples that are made up, as their alerts have.
 WRONG = "What is wrong now"

@@ -48,7 +48,7 @@ OF_PRIVATE_CODE = {
     "test_cuda", "test_cuda_simulated", "test_fuzz_weights", "test_jax_devices", "test_job_name",
     "test_launchers", "test_restart_costs", "test_shard_sums", "test_stager",
 }  # fmt: skip
-#: These are in the system tier only because they are slow.
+#: Up to release 0.2.1, these are in the system tier only because they are slow.
 OF_TRAINERS = {
     "test_accelerate", "test_deepspeed", "test_deepspeed_ranks", "test_examples", "test_lightning",
     "test_orbax", "test_torch_checkpointing",
@@ -65,7 +65,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 def public_files(tests: Path) -> list[str]:
     tier_of_file = runpy.run_path(str(next(tests.rglob("tiers.py"))))["tier_of_file"]
     files = {file.stem: file.relative_to(tests) for file in tests.rglob("test_*.py")}
-    names = {name for name, file in files.items() if tier_of_file(file) == "default"}
+    names = {name for name, file in files.items() if tier_of_file(file) in ("default", "slow")}
     names = (names | OF_TRAINERS) - OF_THE_REPOSITORY - OF_PRIVATE_CODE
     return [str(files[name]) for name in sorted(names)]
 

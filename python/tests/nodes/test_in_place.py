@@ -17,6 +17,8 @@ import pytest
 from agents import Agent
 from processes import ended, python
 
+pytestmark = pytest.mark.slow
+
 RANKS = 3
 
 # A step for each line that it reads; a save counts when all ranks have it in RAM.

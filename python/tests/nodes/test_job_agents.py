@@ -13,6 +13,8 @@ from servers import BUCKET
 
 import tierkeep
 
+pytestmark = pytest.mark.system
+
 #: Shortens the waits for what will not come.
 SOON = {"timeouts_s": {"attempt_wait_s": 24, "lock_wait_s": 0.2}}
 

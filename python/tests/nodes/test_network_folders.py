@@ -18,6 +18,8 @@ from chart import ROOT
 from lab import COMMAND, Lab
 from nodes_job import Job, cluster
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def lab():

@@ -4,7 +4,10 @@ import os
 import subprocess
 from pathlib import Path
 
+import pytest
 from repository import LABS, ROOT
+
+pytestmark = pytest.mark.long
 
 ISOLATED = [
     "unshare", "-n", "-u", "-m", "-p", "-f", "--kill-child", "--mount-proc", "sh", "-c",

@@ -21,6 +21,8 @@ from nodes_job import PLACES, Job, cluster, store, until
 from seeds import SEED
 from servers import BUCKET
 
+pytestmark = pytest.mark.long
+
 REQUEUES = int(os.environ.get("TIERKEEP_REQUEUES") or 200)
 FIRST_RUN = int(os.environ.get("TIERKEEP_FIRST_RUN") or 0)
 EVERY, DISK_EVERY, OBJECT_EVERY = 3, 6, 18

@@ -4,6 +4,8 @@ import pytest
 from nodes_job import PLACES, Job, agents, cluster, store
 from servers import BUCKET
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(scope="module")
 def lab_and_store():

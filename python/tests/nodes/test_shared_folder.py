@@ -16,6 +16,8 @@ from lab import Node
 from nodes_job import assert_nothing_is_left, cluster
 from repository import ROOT
 
+pytestmark = [pytest.mark.heartbeats, pytest.mark.system]
+
 README = ROOT / "README.md"
 
 #: What the README's script needs for several ranks, each with its own data, and for fewer steps.

@@ -16,6 +16,8 @@ from lab import Lab
 from nodes_job import assert_nothing_is_left
 from slurm_cluster import Slurm, why_not
 
+pytestmark = pytest.mark.system
+
 TRAIN = """
 import os, sys, time
 import numpy, tierkeep

@@ -113,9 +113,10 @@ def jobs():
             forms = ["dict", "training_state", "holder"]
             quick = random.Random(f"{SEED} {order} {workers}").choice(forms)
             for form in forms:
-                is_quick = workers == "none" or (form == quick and order in ("distributed", "own"))
+                is_sampled = form == quick and order in ("distributed", "own")
                 job = SimpleNamespace(order=order, workers=workers, form=form)
-                marks = () if is_quick else pytest.mark.long
+                with_workers = pytest.mark.slow if is_sampled else pytest.mark.long
+                marks = () if workers == "none" else with_workers
                 yield pytest.param(job, id=f"{order}-{workers}-{form}", marks=marks)
 
 

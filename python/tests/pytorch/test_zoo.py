@@ -33,6 +33,7 @@ def sample() -> list[Result]:
     return zoo.run([*SAMPLE, *FAULTS])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SAMPLE)
 def test_sample_of_library_objects_resumes_bit_for_bit(sample: list[Result], name: str) -> None:
     results = [result for result in sample if result.name == name]

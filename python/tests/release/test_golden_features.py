@@ -72,6 +72,7 @@ def assert_resumes(ckpt: tierkeep.Checkpointer, rank: int, step: int, **how: Any
     np.testing.assert_equal(live, state(rank, step))
 
 
+@pytest.mark.slow
 def test_stored_checkpoint_with_rank_ranges_is_readable(tmp_path: Path) -> None:
     run, last = unpack("ranges", tmp_path), MANY_RANKS - 1
     (attempt,) = records(run, "attempts/*.json")

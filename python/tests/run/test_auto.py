@@ -34,7 +34,7 @@ def test_auto_keeps_multiples_and_best_steps_and_logs_its_choice(run, caplog):
     assert "limited by disk_bytes_per_day_max" in line and "because a save costs" in line
 
 
-@pytest.mark.parametrize("owner", ["ram", pytest.param("agent", marks=pytest.mark.system)])
+@pytest.mark.parametrize("owner", ["ram", pytest.param("agent", marks=pytest.mark.slow)])
 def test_saving_a_step_that_auto_has_saved_sends_it_to_all_tiers(tmp_path, owner, request):
     request.getfixturevalue(owner)
     with tierkeep.Checkpointer(f"file://{tmp_path}/bucket/run", disk=tmp_path, **AUTO) as ckpt:

@@ -13,6 +13,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from shared_memory import RAM_PARENT
 
 import tierkeep
 from tierkeep._nodes.group import until
@@ -59,7 +60,7 @@ class Trainer(subprocess.Popen[str]):
 
 @pytest.fixture
 def start(run: Path) -> Iterator[Callable[..., Trainer]]:
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as memory, ExitStack() as stack:
+    with tempfile.TemporaryDirectory(dir=RAM_PARENT) as memory, ExitStack() as stack:
 
         def start(
             node: str, wait: float | None = 0, agent: str = "off", scheme: str = ""

@@ -23,6 +23,7 @@ from hypothesis.stateful import (
     rule,
     run_state_machine_as_test,
 )
+from shared_memory import RAM_PARENT
 
 import tierkeep
 
@@ -62,7 +63,7 @@ class Run(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
         self.run = Path(tempfile.mkdtemp()) / "run"
-        self.ram = tempfile.mkdtemp(prefix="tierkeep-test-", dir="/dev/shm")
+        self.ram = tempfile.mkdtemp(prefix="tierkeep-test-", dir=RAM_PARENT)
         self.trainer = None
         # The model: the content of each step, and the steps that are on disk or pinned.
         self.contents, self.on_disk, self.pinned = {}, set(), set()

@@ -26,7 +26,7 @@ os.kill(os.getpid(), 9)
 """
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize("has_agent", [False, True])
 @pytest.mark.parametrize("error", ["ENOSYS", "EPERM"])
 def test_a_job_saves_and_resumes_without_any_optional_system_call(

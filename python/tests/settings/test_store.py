@@ -109,6 +109,7 @@ def assert_has_no_secret(traffic, ram):
             assert line not in traffic and line.hex().encode() not in traffic
 
 
+@pytest.mark.slow
 def test_file_store_never_contains_the_key_of_the_job(run, ram, tmp_path):
     words = [sys.executable, __file__, run, f"file://{tmp_path}/store"]
     with contextlib.ExitStack() as stack:

@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from processes import ended, python
 from safetensors import safe_open
 from same import fingerprint, raw
+from shared_memory import RAM_PARENT
 from torch import nn
 
 import tierkeep
@@ -79,7 +80,7 @@ NASTY = st.text(st.sampled_from("ab/~#.0-_\0🦀é"), max_size=4) | st.sampled_f
 @settings(max_examples=60, deadline=None)
 @given(st.sets(st.one_of(NASTY, st.integers(-3, 99), st.tuples(NASTY)), max_size=8))
 def test_keys_with_any_characters_round_trip(keys: set[Any]) -> None:
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as ram, tempfile.TemporaryDirectory() as disk:
+    with tempfile.TemporaryDirectory(dir=RAM_PARENT) as ram, tempfile.TemporaryDirectory() as disk:
         state = {key: torch.tensor(i) for i, key in enumerate(keys)}
         with tierkeep.Checkpointer(f"{disk}/run", ram_dir=ram) as ckpt:
             ckpt.restore(state)

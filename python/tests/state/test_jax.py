@@ -232,7 +232,7 @@ JOB = """
 """
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_jax_processes_split_the_saving_of_shared_arrays(run: Path) -> None:
     for turn, world in enumerate([2, 3, 1, 2]):
         results = [ended(rank) for rank in start(world, JOB, run)]

@@ -1,12 +1,12 @@
 """States as users of JAX write them resume without a conversion by hand."""
 
 import os
+import sys
 
 os.environ.setdefault("XLA_FLAGS", "--xla_force_host_platform_device_count=4")
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
 
 import equinox as eqx
-import grain
 import jax
 import jax.numpy as jnp
 import numpy
@@ -85,7 +85,10 @@ def test_equinox_module_with_function_fields_round_trips(run):
     assert eqx.tree_equal(resumed(run, {"model": Net(1)}, {"model": Net(2)})["model"], Net(1))
 
 
+@pytest.mark.skipif(sys.version_info >= (3, 15), reason="Grain has no build for this Python")
 def test_restored_grain_data_iterator_continues_at_the_saved_position(run):
+    import grain
+
     old, new = (iter(grain.MapDataset.range(50).shuffle(seed=1)) for _ in range(2))
     next(old)
     resumed(run, {"data": old}, {"data": new})

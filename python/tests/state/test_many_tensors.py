@@ -14,6 +14,8 @@ from torch import nn
 
 import tierkeep
 
+pytestmark = pytest.mark.slow
+
 
 def work(call: Callable[[], Any]) -> int:
     """How many instructions of Python's `call` takes: the same on every machine."""

@@ -223,6 +223,7 @@ with tierkeep.Checkpointer(sys.argv[1]) as ckpt:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "words"),
     [

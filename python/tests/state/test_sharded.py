@@ -32,7 +32,7 @@ JOB = (SUPPORT / "sharded_job.py").read_text()
 JOBS = [("plain", 4), ("fsdp-tp", 4), ("hsdp", 4), ("fsdp", 3), ("plain", 1), ("fsdp", 5)]
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_sharded_state_restores_bit_for_bit_on_any_other_mesh(run: Path) -> None:
     """Every one after every other one."""
     jobs = [job for a, b in itertools.combinations(JOBS, 2) for job in (a, b)]
@@ -90,6 +90,7 @@ SILENT = """
 """
 
 
+@pytest.mark.slow
 def test_save_runs_no_collective_operation(run: Path) -> None:
     results = [ended(rank) for rank in start(4, SILENT, run)]
     assert all(code == 0 for code, *_ in results), results

@@ -27,6 +27,7 @@ import safetensors
 import torch
 import transformers
 from same import same_tensor
+from shared_memory import RAM_PARENT
 from transformers.models.auto import modeling_auto as auto
 
 import tierkeep
@@ -172,7 +173,7 @@ def round_trip(name: str, folder: Path) -> tuple[str, str]:
 
 
 def verdict_of(name: str) -> tuple[str, str]:
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
+    with tempfile.TemporaryDirectory(dir=RAM_PARENT) as folder:
         os.environ.update(TIERKEEP_RAM_DIR=f"{folder}/ram", TIERKEEP_AGENT="off")
         try:
             return round_trip(name, Path(folder))

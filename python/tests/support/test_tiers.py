@@ -25,7 +25,7 @@ def test_ci_runs_every_guarantee_test_except_the_long_chaos_test() -> None:
     found, only_long = set(), set()
     for path in TESTS.rglob("test_*.py"):
         text = path.read_text()
-        long_file = tiers.tier_of_file(path) == "long" or re.search(r"pytestmark.*\.long\b", text)
+        long_file = tiers.tier_of_file(path) == "long"
         for node in ast.parse(text).body:
             if isinstance(node, ast.FunctionDef) and {node.name, node.name[5:]} & named:
                 found.add(node.name)
@@ -35,8 +35,9 @@ def test_ci_runs_every_guarantee_test_except_the_long_chaos_test() -> None:
     assert only_long == {"test_job_under_random_cluster_faults_ends_bit_for_bit"}
 
 
-def test_default_tests_import_no_package_that_only_system_tests_install() -> None:
-    unread = [path for path in TESTS.rglob("test_*.py") if tiers.tier_of_file(path) == "default"]
+def test_rootless_tests_import_no_package_that_only_system_tests_install() -> None:
+    rootless = ("default", "slow")
+    unread = [path for path in TESTS.rglob("test_*.py") if tiers.tier_of_file(path) in rootless]
     unread.append(TESTS / "conftest.py")
     seen = set(unread)
     files = {path.stem: path for path in (*TESTS.glob("*.py"), *TESTS.glob("*/*.py"))}
@@ -61,13 +62,13 @@ def suite(tmp_path: Path) -> Path:
         shutil.copy(SUPPORT / plugin, tmp_path)
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["tiers", "workers"]')
     for name, tests in {
-        "test_plain": "def test_a(): pass\n@pytest.mark." + "system\ndef test_b(): pass",
-        "test_jax": "def test_c(): pass",
-        "test_lab": "def test_d(): pass\n@pytest.mark." + "long\ndef test_e(): pass",
-        "test_gameday": "def test_f(): pass",
+        "test_plain": "def test_a(): pass\n@MARK.system\ndef test_b(): pass",
+        "test_jax": "def test_c(): 'import jax'",
+        "test_lab": "pytestmark = MARK.system\ndef test_d(): pass\n@MARK.long\ndef test_e(): pass",
+        "test_gameday": "pytestmark = [\n    MARK.long,\n]\n@MARK.system\ndef test_f(): pass",
     }.items():
         head = "import pytest\nprint(__name__, file=open('imported', 'a'), flush=True)\n"
-        (tmp_path / f"{name}.py").write_text(head + tests)
+        (tmp_path / f"{name}.py").write_text(head + tests.replace("MARK", "pytest.mark"))
     return tmp_path
 
 
@@ -85,16 +86,16 @@ def run_suite(suite: Path, *arguments: str) -> tuple[int, str, list[str]]:
     [
         ([], "ac", ["test_jax", "test_plain"]),
         (["--tier=system"], "bd", ["test_lab", "test_plain"]),
-        (["--tier=long"], "ef", ["test_gameday", "test_lab"]),
+        (["--tier=long", "--tier=system"], "bdef", ["test_gameday", "test_lab", "test_plain"]),
         (["test_lab.py", "test_plain.py::test_b"], "bde", ["test_lab", "test_plain"]),
         pytest.param(
             ["-n2", "--dist=loadfile"],
             "ac",
             ["test_jax", "test_plain", "test_plain"],
-            marks=pytest.mark.system,
+            marks=pytest.mark.slow,
         ),
     ],
-    ids=["default", "system", "long", "named", "workers"],
+    ids=["default", "system", "two", "named", "workers"],
 )
 def test_only_the_chosen_tests_are_imported_and_run(
     suite: Path, arguments: list[str], passed: str, imported: list[str]

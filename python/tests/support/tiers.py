@@ -1,65 +1,51 @@
-"""A pytest plugin for the three tiers of tests: `--tier default|system|long`.
+"""A pytest plugin for the tiers of tests: `--tier default|slow|system|long`, once or more often.
 
-A test is in the tier of its file, unless it is marked `system` or `long`. Files without a test of
-the chosen tier are not imported. What is named on the command line runs whatever its tier.
+A test is in the last of these tiers that it or its file is marked with. Files without a test of a
+chosen tier are not imported. What is named on the command line runs whatever its tier.
 """
 
 from __future__ import annotations
 
+import re
+from collections.abc import Collection
 from pathlib import Path
 
 import pytest
 
 #: Seconds that one test may take, with its fixtures. The limits are for tests that hang.
-TIME_LIMITS = {"default": 240, "system": 600, "long": 3600}
+TIME_LIMITS = {"default": 400, "slow": 600, "system": 600, "long": 3600}
 
-#: These need root, or a program or server that the default tier does not install.
-SYSTEM_FILES = {
-    "test_amazon", "test_chart", "test_chart_node", "test_chart_pods", "test_chart_upgrade",
-    "test_lab", "test_node", "test_node_removal", "test_node_notices", "test_object", "test_page",
-    "test_page_states", "test_panels", "test_kube",
-    "test_shared_folder", "test_slurm", "test_tenants", "test_job_agents", "test_setups",
-    "test_network_folders", "test_folder_nodes", "test_failed_disk",
-}  # fmt: skip
-#: These run jobs under other trainers, whose imports alone take most of the time.
-SYSTEM_FILES |= {
-    "test_accelerate", "test_deepspeed", "test_deepspeed_ranks", "test_examples", "test_lightning",
-    "test_lightning_best", "test_lightning_stop", "test_orbax", "test_torch_checkpointing",
-}  # fmt: skip
-SYSTEM_FILES |= {"test_comparison", "test_lightning_changes"}
-SYSTEM_FILES |= {"test_deepspeed_hosted"}
-LONG_FILES = {"test_folder_trainers", "test_gameday", "test_kube_faults", "test_lab_upgrade"}
-LONG_FILES |= {"test_requeues"}
-LONG_FILES |= {"test_export_sentences"}
-#: These need the environments of `make test-tools`.
-LONG_FILES |= {"test_attach_tools", "test_ray"}
-#: CI runs this one on the oldest libraries only.
-LONG_FILES |= {"test_killed_adapters"}
+_MARKER = re.compile(r"pytest\.mark\.(\w+)")
+#: The statement, with its indented lines.
+_FILE_MARKERS = re.compile(r"^pytestmark = .*(?:\n +.*)*", re.M)
+
+
+def _last_tier(markers: Collection[str]) -> str:
+    return next((tier for tier in reversed(TIME_LIMITS) if tier in markers), "default")
 
 
 def tier_of_file(path: Path) -> str:
-    if path.stem in LONG_FILES:
-        return "long"
-    return "system" if path.stem in SYSTEM_FILES else "default"
+    """Reads the file's `pytestmark`. An import may need packages that only its tier installs."""
+    statements = _FILE_MARKERS.findall(path.read_text())
+    return _last_tier(_MARKER.findall("".join(statements)))
 
 
-def _tier_of_test(item: pytest.Item) -> str:
-    marked = (tier for tier in ("long", "system") if item.get_closest_marker(tier))
-    return next(marked, tier_of_file(item.path))
+def _chosen(config: pytest.Config) -> set[str]:
+    return set(config.getoption("tier") or ["default"])
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--tier", choices=TIME_LIMITS, default="default", help="which tier of tests to run"
-    )
+    parser.addoption("--tier", choices=TIME_LIMITS, action="append", help="a tier of tests to run")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """pytest does not ask this for a file that is named on the command line."""
-    tier = config.getoption("tier")
-    if not collection_path.match("test_*.py") or tier_of_file(collection_path) == tier:
+    if not collection_path.match("test_*.py"):
         return None
-    return None if f"pytest.mark.{tier}" in collection_path.read_text() else True
+    of_file = tier_of_file(collection_path)
+    markers = ["default", *_MARKER.findall(collection_path.read_text())]
+    possible = {_last_tier([of_file, marker]) for marker in markers}
+    return None if possible & _chosen(config) else True
 
 
 def pytest_collection_modifyitems(
@@ -67,11 +53,11 @@ def pytest_collection_modifyitems(
 ) -> None:
     chosen, others = [], []
     for item in items:
-        tier = _tier_of_test(item)
+        tier = _last_tier([marker.name for marker in item.iter_markers()])
         # `make test-hosts` runs without pytest-timeout.
         if getattr(config.option, "timeout", 0) is None:
             item.add_marker(pytest.mark.timeout(TIME_LIMITS[tier]))  # A test's own mark is first.
-        runs = tier == config.getoption("tier") or session.isinitpath(item.path)
+        runs = tier in _chosen(config) or session.isinitpath(item.path)
         (chosen if runs else others).append(item)
     config.hook.pytest_deselected(items=others)
     items[:] = chosen

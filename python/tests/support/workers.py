@@ -6,32 +6,26 @@ frameworks, and its tests never run at the same time. Other files go to whicheve
 
 from __future__ import annotations
 
+import functools
 import itertools
 import os
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+#: A file is in the first group whose pattern it contains, also in a script that it starts.
 GROUPS = (
-    # Agents take a peer for dead after 1.5 s of silence, which two of these at once can cause.
-    {
-        "test_gameday", "test_lab", "test_lab_upgrade", "test_page", "test_panels",
-        "test_kube", "test_kube_faults", "test_shared_folder",
-    },
-    # These import transformers, directly or through another package.
-    {
-        "test_accelerate", "test_deepspeed", "test_deepspeed_ranks", "test_examples", "test_export",
-        "test_export_adapters", "test_hub", "test_lightning", "test_lightning_io",
-        "test_lightning_stop", "test_attach",
-        "test_new_rate", "test_trainable_only", "test_trainer_versions", "test_transformers",
-    },
-    {"test_jax", "test_nnx", "test_orbax"},
-)  # fmt: skip
+    re.compile(r"pytest\.mark\.heartbeats"),
+    re.compile(r"(import|from) (test_)?(transformers|accelerate|peft)\b"),
+    re.compile(r"(import|from) (jax|flax|orbax)\b"),
+    re.compile(r"(import|from) (test_)?(lightning|deepspeed)\b"),
+)
 
 #: The slowest of the other files start first, so that all workers end at about the same time.
-SLOWEST = ("test_sharded", "test_dcp", "test_first_page", "test_ranks", "test_training_state")
+SLOWEST = ("test_sharded", "test_dcp", "test_ranks", "test_zoo")
 
 _POSITIONS = pytest.StashKey[dict[Any, int]]()
 
@@ -48,9 +42,7 @@ def pytest_configure_node(node: Any) -> None:
         positions[node] = position = next(
             n for n in itertools.count() if n not in positions.values()
         )
-        count = node.config.getoption("numprocesses")
-        foreign = (group for number, group in enumerate(GROUPS) if number % count != position)
-        node.workerinput["files_of_others"] = sorted(itertools.chain(*foreign))
+        node.workerinput["position"] = position
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -59,8 +51,12 @@ def pytest_testnodedown(node: Any) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    foreign = getattr(config, "workerinput", {}).get("files_of_others", ())
-    return collection_path.stem in foreign or None
+    worker = getattr(config, "workerinput", {})
+    if "position" not in worker or not collection_path.match("test_*.py"):
+        return None
+    group = _group(collection_path)
+    is_foreign = group is not None and group % worker["workercount"] != worker["position"]
+    return is_foreign or None
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -72,11 +68,16 @@ def _file(test: str) -> str:
     return test.partition("::")[0]
 
 
-def _urgency(file: str) -> int:
-    stem = Path(file).stem
-    if any(stem in group for group in GROUPS):
+@functools.cache
+def _group(path: Path) -> int | None:
+    text = path.read_text()
+    return next((number for number, pattern in enumerate(GROUPS) if pattern.search(text)), None)
+
+
+def _urgency(path: Path) -> int:
+    if _group(path) is not None:
         return -1
-    return SLOWEST.index(stem) if stem in SLOWEST else len(SLOWEST)
+    return SLOWEST.index(path.stem) if path.stem in SLOWEST else len(SLOWEST)
 
 
 class Scheduler:
@@ -144,6 +145,8 @@ class Scheduler:
             if not files:
                 node.shutdown()
                 return
-            tests = self._waiting.pop(min(sorted(files, key=os.path.basename), key=_urgency))
+            by_name = sorted(files, key=os.path.basename)
+            first = min(by_name, key=lambda file: _urgency(self._config.rootpath / file))
+            tests = self._waiting.pop(first)
             self._sent[node] += tests
             node.send_runtest_some([collected.index(test) for test in tests])

@@ -16,6 +16,8 @@ from torch import nn
 
 import tierkeep
 
+pytestmark = pytest.mark.slow
+
 
 def export(run: Path, to: str, *more: str) -> subprocess.CompletedProcess[str]:
     command = [Path(sys.executable).parent / "tierkeep", "export", run, "--to", to, *more]

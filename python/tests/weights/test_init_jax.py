@@ -17,6 +17,8 @@ from test_init import begin, save
 import tierkeep
 from tierkeep._jax import are_equal
 
+pytestmark = pytest.mark.slow
+
 ADAM = optax.adamw(0.1)
 
 

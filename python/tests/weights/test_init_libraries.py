@@ -17,6 +17,8 @@ from versions import has, needs
 import tierkeep
 from tierkeep.torch import training_state
 
+pytestmark = pytest.mark.slow
+
 SMALL = {
     "hidden_size": 8,
     "intermediate_size": 12,

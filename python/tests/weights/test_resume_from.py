@@ -177,7 +177,7 @@ def test_storage_reader_loads_both_native_dcp_and_tierkeep_checkpoints(run):
     tierkeep.torch._runs.opened(str(run)).ckpt.close()
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize("wrap", [lambda model: model, lora])
 def test_transformers_trainer_checkpoint_resumes_in_a_plain_training_loop(run, tmp_path, wrap):
     def trainer():
@@ -244,7 +244,7 @@ SHARDED = """
 """
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_sharded_model_loads_pretrained_weights_and_native_dcp_checkpoints(ram, tmp_path):
     mixtral().bfloat16().save_pretrained(tmp_path / "base")
     for code, _, errors in [ended(rank) for rank in start(2, SHARDED, tmp_path)]:

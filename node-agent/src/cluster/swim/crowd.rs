@@ -45,7 +45,7 @@ struct Process {
 
 impl Process {
     fn start(seed: SocketAddr) -> Self {
-        let dir = tempfile::Builder::new().prefix("tierkeep-test-").tempdir_in("/dev/shm").unwrap();
+        let dir = tierkeep::testing::folders::ram();
         let at = tierkeep::testing::ports::reserve();
         let [key, config, ram, socket, log] =
             ["key", "agent.toml", "ram", "agent.sock", "log"].map(|name| dir.path().join(name));

@@ -5,7 +5,7 @@ use crate::{ids::Step, tier::memory::MemoryTier};
 
 #[test]
 fn refetched_shard_replaces_the_first_copy() {
-    let dir = tempfile::tempdir_in("/dev/shm").expect("a directory on tmpfs");
+    let dir = crate::testing::folders::ram();
     let budget = Budget::open(dir.path(), Some(1 << 30)).expect("a budget");
     let tier = Arc::new(MemoryTier::open(dir.path(), budget.clone()).expect("a tier"));
     let root = dir.path().to_owned();

@@ -34,7 +34,7 @@ use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use crate::{
     common,
-    thousand::{nodes_max, world::carry},
+    slow::thousand::{nodes_max, world::carry},
 };
 
 const CHUNK: u64 = 4 << 20;
@@ -366,7 +366,7 @@ fn lead(disk: &Path, ram: &Path, answers: Answers) -> (Option<u64>, String) {
 #[test]
 fn rank_0_chooses_the_resume_step_from_the_shards_on_all_nodes() {
     let count = nodes_max();
-    let ranks = u32::try_from(count * crate::thousand::ranks_a_node()).unwrap();
+    let ranks = u32::try_from(count * crate::slow::thousand::ranks_a_node()).unwrap();
     let (disk, ram) = (tempfile::tempdir().unwrap(), common::ram());
     // Nothing is anywhere: the record that this makes is the one of the nodes' shards.
     let nothing = FakeCluster { count, ranks, ..FakeCluster::default() };

@@ -26,7 +26,7 @@ use tierkeep::{
 
 use crate::{
     common::{Places, SMALL, close, files, flip, gate::broken, read_all, resume, wait},
-    object::jobs::save,
+    slow::object::jobs::save,
 };
 
 /// A run whose bucket is a directory.

@@ -30,7 +30,7 @@ use crate::{
         Places, files,
         trials::{Random, forget, is_no_progress_from, logged_lines, number, seed},
     },
-    object::servers::{self, Place},
+    slow::object::servers::{self, Place},
 };
 
 const RUN_TRIALS_MAX: u64 = 12;
@@ -266,7 +266,7 @@ impl Run {
         let mut command = Command::new(std::env::current_exe().expect("self"));
         command
             .args([
-                "object::kills::subprocess_entry_point_for_kill_tests",
+                "slow::object::kills::subprocess_entry_point_for_kill_tests",
                 "--exact",
                 "--nocapture",
             ])

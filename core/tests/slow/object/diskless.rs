@@ -12,7 +12,7 @@ use tierkeep::{
 
 use crate::{
     common::{Model, Places, SIZES, SMALL, close, events, resume, wait},
-    object::{
+    slow::object::{
         jobs::{save, steps, until},
         servers::{self, Place},
     },

@@ -20,7 +20,7 @@ use tierkeep::{
 
 use crate::{
     common::{Places, SMALL, close, events, resume, wait},
-    object::{
+    slow::object::{
         jobs::{reaches, save, start, steps, until},
         open,
         proxy::{Behavior, Proxy, Request},

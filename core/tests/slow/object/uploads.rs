@@ -12,7 +12,7 @@ use tierkeep::{
     util::buffer::AlignedBuf,
 };
 
-use crate::object::{
+use crate::slow::object::{
     open,
     proxy::{Behavior, Proxy, Request},
     servers,

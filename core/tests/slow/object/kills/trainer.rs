@@ -17,7 +17,7 @@ use tierkeep::{
 
 use crate::{
     common::{Model, config, events, read_all, trials::log_line},
-    object::servers::{Place, s3_place},
+    slow::object::servers::{Place, s3_place},
 };
 
 /// Longer than any wait of a rank that is well, also where the server stands still for a minute because the

@@ -21,7 +21,7 @@ use tierkeep::{
     },
 };
 
-use crate::object::{
+use crate::slow::object::{
     open,
     proxy::{Behavior, Proxy, Request},
     servers::{self, KEY, NEXT_KEY, Place},

@@ -22,7 +22,7 @@ use tierkeep::{
 
 use crate::{
     common::{Places, SMALL, close, resume, wait},
-    object::{
+    slow::object::{
         jobs::{config, save, steps, until},
         open,
         proxy::{Behavior, Proxy},
@@ -217,7 +217,7 @@ fn gc_does_not_abort_an_upload_that_started_after_it() {
     let (sweep, upload) = (Arc::new(Barrier::default()), Arc::new(Barrier::default()));
     let aborted = Arc::new(Mutex::new(Vec::new()));
     let shared = (sweep.clone(), upload.clone(), aborted.clone());
-    let plan = move |request: &mut crate::object::proxy::Request| {
+    let plan = move |request: &mut crate::slow::object::proxy::Request| {
         let (sweep, upload, aborted) = &shared;
         let has = |word| request.target.contains(word);
         match &*request.method {
@@ -238,7 +238,10 @@ fn gc_does_not_abort_an_upload_that_started_after_it() {
     // A dead process's upload, which is listed last: when it is aborted, the collector has seen ours.
     let dead = format!("{:020}/00000001-deaddead/rank-000000-01020304.safetensors", 9);
     let direct = servers::s3_place(place.url.clone(), servers::s3_port());
-    open(&direct).put(&dead, &crate::object::uploads::dying()).map(drop).expect_err("it dies");
+    open(&direct)
+        .put(&dead, &crate::slow::object::uploads::dying())
+        .map(drop)
+        .expect_err("it dies");
     sweep.open.store(true, SeqCst);
     until("an upload is aborted", || !aborted.lock().unwrap().is_empty());
     upload.open.store(true, SeqCst);

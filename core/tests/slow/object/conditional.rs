@@ -13,7 +13,7 @@ use tierkeep::{
 
 use crate::{
     common::{Places, SMALL, close, resume},
-    object::{
+    slow::object::{
         jobs::{reaches, save, start, steps},
         open,
         proxy::{Behavior, Proxy, Request},

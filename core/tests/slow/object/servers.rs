@@ -23,7 +23,7 @@ use tierkeep::tier::object::address::Options;
 
 use crate::{
     common::installed,
-    object::proxy::{Behavior, Proxy},
+    slow::object::proxy::{Behavior, Proxy},
 };
 
 /// A place in a server's bucket that no other test uses.

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use crate::object::{
+use crate::slow::object::{
     proxy::{Behavior, Proxy, Request},
     servers,
 };

@@ -13,7 +13,7 @@ use tierkeep::{
 
 use crate::{
     common::{Places, SIZES, close, files, resume, train},
-    object::{
+    slow::object::{
         open,
         servers::{self, Place},
     },

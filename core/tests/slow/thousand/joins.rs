@@ -5,7 +5,7 @@ use std::time::Duration;
 use tierkeep::{StartOptions, checkpointer::Checkpointer, ids::Id};
 use tierkeep_proto::peer::{reply::Answer, request::Ask};
 
-use crate::thousand::{inventory::cpu, names, nodes_max, world::World};
+use crate::slow::thousand::{inventory::cpu, names, nodes_max, world::World};
 
 /// Ranks of the job, of which only the first two are real. `TIERKEEP_SIM_NODES=10000` makes them 80,000.
 fn ranks() -> u32 {

@@ -17,7 +17,7 @@ use crate::{
         invariants::{assert_run_is_intact, newest},
         read_all,
     },
-    object::{open, servers::Place},
+    slow::object::{open, servers::Place},
 };
 
 /// What the ranks said in one life.

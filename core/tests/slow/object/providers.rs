@@ -7,7 +7,7 @@ use tierkeep::{persist::save::Level, tier::Tier};
 
 use crate::{
     common::{Places, close, resume, wait},
-    object::{
+    slow::object::{
         diskless::start,
         jobs::{save, steps},
         open,

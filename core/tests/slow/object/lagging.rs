@@ -15,7 +15,7 @@ use tierkeep::{
 
 use crate::{
     common::{Places, SMALL, close, events, resume},
-    object::{
+    slow::object::{
         jobs::{config, reaches, save, start, steps},
         open,
         proxy::{Behavior, Proxy, Request},

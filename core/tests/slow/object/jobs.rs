@@ -22,7 +22,7 @@ use tierkeep::{
 
 use crate::{
     common::{Model, Places, SIZES, SMALL, close, events, resume, wait},
-    object::{
+    slow::object::{
         open,
         proxy::{Behavior, Proxy},
         servers::{self, Place},
@@ -404,7 +404,7 @@ fn unfinished_uploads_of_a_dead_process_are_aborted_by_the_next_job_or_by_gc() {
     let tier = open(&place);
     let dies = |step: u64| {
         let name = format!("{step:020}/00000009-aabbccdd/rank-000000-01020304.safetensors");
-        tier.put(&name, &crate::object::uploads::dying()).map(drop).expect_err("it dies");
+        tier.put(&name, &crate::slow::object::uploads::dying()).map(drop).expect_err("it dies");
     };
     dies(1);
     dies(2);
@@ -493,7 +493,7 @@ fn bucket_gc_spares_uploads_that_have_just_started() {
         third[0].attempt().expect("attempt").attempt.dir()
     );
     let tier = open(&direct);
-    tier.put(&name, &crate::object::uploads::dying()).map(drop).expect_err("it dies");
+    tier.put(&name, &crate::slow::object::uploads::dying()).map(drop).expect_err("it dies");
     assert_eq!((collect(), tier.unfinished().expect("unfinished")), (0, Some(1)));
     third.iter().for_each(close);
 }

@@ -24,7 +24,7 @@ use tierkeep::{
 
 use crate::{
     common::{Places, close, wait},
-    object::{
+    slow::object::{
         open,
         servers::{self, Place},
     },
