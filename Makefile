@@ -1,109 +1,119 @@
-## tierkeep: everything is done from here. Needed: Rust (rustup), Python 3.11 or newer, make, gcc.
+## tierkeep needs Linux, Rust (rustup), Python 3.11 or newer, make and a C compiler.
 ##
-## Start with these:
-##   make demo     train a small GPT, kill it four times and its agent once, compare every loss
-##   make test     lints, docs, types, and the Rust and Python tests of one machine; needs no root
-##   make develop  build without optimisation and install into .venv, to run .venv/bin/pytest after an edit
-##   make check    only formatting, lints and types
-##   make docs-serve
-##                 serve the manual at http://127.0.0.1:8000; needs no Rust
+##   make demo         train a small GPT, kill it four times, compare every loss
+##   make test         lints, docs, types and the tests to run before a commit
+##   make develop      install your edits into .venv, to run .venv/bin/pytest
+##   make format       format the Rust and Python code
+##   make check        only formatting, lints and types
+##   make docs-serve   serve the manual at http://127.0.0.1:8000; needs no Rust
 ##
-## More tests:
-##   make test-system
-##                 namespaces, mounts, object stores, Slurm, a browser and Kubernetes; needs root, and
-##                 installs packages with apt-get, npm and micromamba or conda (docs/contributing/testing.md lists them)
-##   make test-long
-##                 optimised builds, fresh seeds, many kills, a gameday, the newest dependencies, the
-##                 trainers' own tests, the released Rust API, the packages and arm64; needs root and hours
-##   make test-oldest
-##                 the Python tests on the oldest supported torch, transformers, JAX and others; needs no root.
-##                 `make test-between` uses releases in between; quick-oldest and quick-between run a few tests
-##   make test-arm the core's tests for arm64; on other machines under qemu, which needs root and micromamba or conda
-##   make lab      start a cluster of agents on this machine to play with, in network namespaces
-##   make kube     start Kubernetes with real kubelets, the chart and a job on this machine; needs root
-##   make sim      whole clusters in one process, with faults that a seed chooses; SEED=123 repeats one
-##                 and prints what happened, SEEDS=10000 runs so many (default 500);
-##                 SCENARIO=requeue simulates requeued jobs, and NODES=10000 large ones (docs/contributing/simulation.md)
-##   make test-upgrade
-##                 build release 0.1 from git, and upgrade its agents under a job that saves; ten minutes, as root
-##   make test-released
-##                 the last release's tests of the public API, taken from git, against this build
-##   make semver   compare the Rust API with that of the releases
-##   make test-machines
-##                 boot emulated machines for cgroup v2, NFS, systemd and power cuts; minutes, as root
-##   make gameday  train on four nodes for 15 minutes while faults strike; SEED=7 repeats one (docs/contributing/testing.md)
-##   make soak     train and save for an hour, and draw memory, descriptors and threads
-##   make fuzz     fuzz each parser for a minute; TARGETS=gossip SECONDS_EACH=600 fuzzes one for longer
-##   make sanitize the tests of the unsafe code under AddressSanitizer
-##   make test-hosts
-##                 the trainers' own tests, with tierkeep in place of their files; HOSTS=deepspeed runs one of them
-##   make compare  interrupt generated Trainer, Lightning and Accelerate jobs, and compare them with undisturbed
-##                 ones; SEEDS=1-600 by default, and SEEDS="7 -v" shows the starts of one
-##   make test-tools
-##                 interrupt LLaMA-Factory, TRL and Ray Train, and compare the weights; ten minutes, as root
-##   make zoo      resume hundreds of real optimizers, schedulers and modules, and compare with torch.load;
-##                 minutes; OBJECTS='timm/*' runs some of them
+##   make test-slow    all other tests that need no root
+##   make test-system  those, and nodes, mounts, Slurm and Kubernetes; needs root
+##   make test-long    fresh seeds, many kills, other releases; needs root, hours
 ##
-## Builds and releases:
-##   make docs     build the documentation site into build/site; takes seconds and needs no Rust
-##   make wheel    build the release wheel and install it into .venv
-##   make dist     build the source package and the wheels for glibc 2.28 into build/dist, and check them
-##   make test-packages
-##                 run the README's script from those wheels on Python 3.10, 3.13 and 3.14t, and after
-##                 `pip install` of the last commit; needs micromamba or conda
-##   make images   build the images of the agent and of the example's trainers, with podman or docker
-##   make test-images
-##                 build both images with buildah, and train in one through the other; twenty minutes, as root
-##   make licenses update python/THIRD-PARTY-LICENSES.txt after a change of Cargo.lock
-##   make audit    check the crates' advisories and licences; needs micromamba or conda, and access to GitHub
-##   make lint-workflows
-##                 check .github/workflows with actionlint and shellcheck; needs micromamba or conda
-##   make setup    make .venv and install what python/requirements-dev.txt names (once)
-##   make constraints
-##                 lock the newest versions of the Python packages in python/constraints*.txt
-##   make clean    remove what was built (target, build); .venv stays: remove it by hand
+##   make wheel        install the fully optimised build into .venv
+##   make bench        measure it beside a copy and other tools
+##   make clean        remove what was built, except .venv
 ##
-## Benchmarks:
-##   make bench    build with the `dist` profile, measure it beside a copy and other tools, and write
-##                 benches/RESULTS.md; 11 minutes after the build, wants 10 GiB of free memory and a quiet machine.
-##                 BENCH_WHEEL=FILE or BENCH_WHEEL=installed builds nothing; BENCH_ARGS=--help lists the options
-##   make bench-nodes
-##                 measure between nodes, in network namespaces: half an hour, wants root, 12 GiB of
-##                 free memory and a quiet machine; prints JSON
-##   make bench-object
-##                 uploads and downloads beside boto3, awscli and s3fs, against a real server on this
-##                 machine, and what training loses beside an upload at a limit; 20 minutes,
-##                 15 GiB of disk; prints JSON
-##   make bench-compress
-##                 the codec of chunks beside zstd and ZipNN, on a GPT that it trains first; some
-##                 minutes; prints JSON
+##   make help-all     the other targets, and the variables
 ##
-## Variables, as in `make demo SEED=7`:
-##   PYTHON                 the interpreter that makes .venv; default: the first one found that is 3.11+
-##   SEED                   demo: repeats a demo that printed this seed; default: a fresh one each time
-##   TIERKEEP_TEST_SEED     test: the seed of all random tests; default 1, and a fresh one in test-long
-##   TIERKEEP_KILL_TRIALS   test: how many times a saving job is killed at a random moment; default
-##                          20, enough for each push; 1000 before a release
-##   TIERKEEP_AGENT_KILLS   test: how many agents are killed under saving trainers; default 15; 300
-##                          before a release
-##   TIERKEEP_OBJECT_KILLS  test: how many times a job that uploads to a bucket is killed; default 12; 300
-##                          before a release
-##   TIERKEEP_NODE_KILLS    test: how many times nodes of a lab are killed and wiped; default 4; 200
-##                          before a release
-##   TIERKEEP_REQUEUES      test-long: how many times real jobs are requeued on random nodes; default 200
-##   TIERKEEP_SIM_NODES     test: how many agents are simulated in one process; default 64, and 1,000
-##                          with stand-ins
-##   TIERKEEP_SIM_SEEDS     test: how many clusters have random faults; default 12
-##   TIERKEEP_OUTAGE_SECONDS
-##                          test: how long a bucket is away under training; default 8; 600 before a
-##                          release
-##   NODES                  lab, kube: how many nodes; default 4 and 3
-##   REGISTRY, TAG          images: what their names begin and end with, as in REGISTRY=registry.example/ml/;
-##                          default: nothing, and the version
-##   ENGINE                 images: podman or docker; default: podman if it is there
-##   PYTEST_ARGS            test: more arguments for pytest, as in PYTEST_ARGS="-k restore -x"
-##   CARGO_TEST_ARGS        test: more arguments for the Rust test runner
-##
+## CONTRIBUTING.md shows the way from an edit to one test.
+
+#+ More tests:
+#+   make test-oldest
+#+                 the Python tests on the oldest supported torch, transformers, JAX and others; needs no root.
+#+                 `make test-between` uses releases in between; quick-oldest and quick-between run a few tests
+#+   make test-newest
+#+                 the Python tests on the newest Python and libraries; needs micromamba or conda
+#+   make test-ordinary
+#+                 `make demo test` in a fresh copy, under the limits of a small container; needs root
+#+   make test-arm the core's tests for arm64; on other machines under qemu, which needs root and micromamba or conda
+#+   make lab      start a cluster of agents on this machine to play with, in network namespaces
+#+   make kube     start Kubernetes with real kubelets, the chart and a job on this machine; needs root
+#+   make sim      whole clusters in one process, with faults that a seed chooses; SEED=123 repeats one
+#+                 and prints what happened, SEEDS=10000 runs so many (default 500);
+#+                 SCENARIO=requeue simulates requeued jobs, and NODES=10000 large ones (docs/contributing/simulation.md)
+#+   make test-upgrade
+#+                 build the first and the last release from git, and upgrade their agents under a job; as root
+#+   make test-released
+#+                 the last release's tests of the public API, taken from git, against this build
+#+   make semver   compare the Rust API with that of the releases
+#+   make test-machines
+#+                 boot emulated machines for cgroup v2, NFS, systemd and power cuts; minutes, as root
+#+   make gameday  train on four nodes for 15 minutes while faults strike; SEED=7 repeats one (docs/contributing/testing.md)
+#+   make soak     train and save for an hour, and draw memory, descriptors and threads
+#+   make fuzz     fuzz each parser for a minute; TARGETS=gossip SECONDS_EACH=600 fuzzes one for longer
+#+   make sanitize the tests of the unsafe code under AddressSanitizer
+#+   make test-hosts
+#+                 the trainers' own tests, with tierkeep in place of their files; HOSTS=deepspeed runs one of them
+#+   make compare  interrupt generated Trainer, Lightning and Accelerate jobs, and compare them with undisturbed
+#+                 ones; SEEDS=1-600 by default, and SEEDS="7 -v" shows the starts of one
+#+   make test-tools
+#+                 interrupt LLaMA-Factory, TRL and Ray Train, and compare the weights; ten minutes, as root
+#+   make zoo      resume hundreds of real optimizers, schedulers and modules, and compare with torch.load;
+#+                 minutes; OBJECTS='timm/*' runs some of them
+#+
+#+ Builds and releases:
+#+   make docs     build the documentation site into build/site; takes seconds and needs no Rust
+#+   make dist     build the source package and the wheels for glibc 2.28 into build/dist, and check them
+#+   make test-packages
+#+                 run the README's script from those wheels on Python 3.10, 3.13 and 3.14t, and after
+#+                 `pip install` of the last commit; needs micromamba or conda
+#+   make images   build the images of the agent and of the example's trainers, with podman or docker
+#+   make test-images
+#+                 build both images with buildah, and train in one through the other; twenty minutes, as root
+#+   make proto    update proto/src/generated after a change of a .proto file
+#+   make licenses update python/THIRD-PARTY-LICENSES.txt after a change of Cargo.lock
+#+   make audit    check the crates' advisories and licences; needs micromamba or conda, and access to GitHub
+#+   make lint-workflows
+#+                 check .github/workflows with actionlint and shellcheck; needs micromamba or conda
+#+   make setup    make .venv and install what python/requirements-dev.txt names (once)
+#+   make constraints
+#+                 lock the newest versions of the Python packages in python/constraints*.txt
+#+
+#+ Benchmarks:
+#+   make bench    build with the `dist` profile, measure it beside a copy and other tools, and write
+#+                 benches/RESULTS.md; 11 minutes after the build, wants 10 GiB of free memory and a quiet machine.
+#+                 BENCH_WHEEL=FILE or BENCH_WHEEL=installed builds nothing; BENCH_ARGS=--help lists the options
+#+   make bench-nodes
+#+                 measure between nodes, in network namespaces: half an hour, wants root, 12 GiB of
+#+                 free memory and a quiet machine; prints JSON
+#+   make bench-object
+#+                 uploads and downloads beside boto3, awscli and s3fs, against a real server on this
+#+                 machine, and what training loses beside an upload at a limit; 20 minutes,
+#+                 15 GiB of disk; prints JSON
+#+   make bench-compress
+#+                 the codec of chunks beside zstd and ZipNN, on a GPT that it trains first; some
+#+                 minutes; prints JSON
+#+
+#+ Variables, as in `make demo SEED=7`:
+#+   PYTHON                 the interpreter that makes .venv; default: the first one found that is 3.11+
+#+   TORCH_INDEX            where PyTorch comes from; default: its index of CPU builds, or PyPI on a machine
+#+                          with an NVIDIA GPU; empty: PyPI
+#+   SEED                   demo: repeats a demo that printed this seed; default: a fresh one each time
+#+   TIERKEEP_TEST_SEED     test: the seed of all random tests; default 1, and a fresh one in test-long
+#+   TIERKEEP_KILL_TRIALS   test: how many times a saving job is killed at a random moment; default
+#+                          20, enough for each push; 1000 before a release
+#+   TIERKEEP_AGENT_KILLS   test: how many agents are killed under saving trainers; default 15; 300
+#+                          before a release
+#+   TIERKEEP_OBJECT_KILLS  test: how many times a job that uploads to a bucket is killed; default 12; 300
+#+                          before a release
+#+   TIERKEEP_NODE_KILLS    test: how many times nodes of a lab are killed and wiped; default 4; 200
+#+                          before a release
+#+   TIERKEEP_REQUEUES      test-long: how many times real jobs are requeued on random nodes; default 200
+#+   TIERKEEP_SIM_NODES     test: how many agents are simulated in one process; default 64, and 1,000
+#+                          with stand-ins
+#+   TIERKEEP_SIM_SEEDS     test: how many clusters have random faults; default 12
+#+   TIERKEEP_OUTAGE_SECONDS
+#+                          test: how long a bucket is away under training; default 8; 600 before a
+#+                          release
+#+   NODES                  lab, kube: how many nodes; default 4 and 3
+#+   REGISTRY, TAG          images: what their names begin and end with, as in REGISTRY=registry.example/ml/;
+#+                          default: nothing, and the version
+#+   ENGINE                 images: podman or docker; default: podman if it is there
+#+   PYTEST_ARGS            test: more arguments for pytest, as in PYTEST_ARGS="-k restore -x"
+#+   ONLY                   test-rust: a part of the names of the tests to run
+#+   CARGO_TEST_ARGS        test: more arguments for the Rust test runner
 
 SHELL := /bin/sh
 .DEFAULT_GOAL := help
@@ -114,6 +124,8 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 VENV := .venv
 BIN := $(VENV)/bin
 TOOLS := $(VENV)/.tools-done
+# For what runs before .venv is made.
+FIRST_PYTHON = $(shell [ -x $(BIN)/python ] && echo $(BIN)/python || scripts/find-python.sh $(PYTHON))
 BASE := $(VENV)/.base-done
 SETUP := $(VENV)/.setup-done
 SYSTEM := $(VENV)/.system-done
@@ -129,6 +141,7 @@ REPORTS := build/reports
 CONSTRAINTS := python/constraints.txt
 # The releases whose API must keep working, oldest first.
 RELEASED := 68616a9 295e7d79 4e5b677e
+FIRST_RELEASE := 68090fc
 
 # Without stored bytecode, every process would compile torch again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -142,32 +155,34 @@ export PROPTEST_CASES ?= 64
 
 # uv installs several times faster than pip.
 UV := scripts/uv.sh $(VENV)
-INSTALL = $(UV) pip install $(QUIET) --python $(BIN)/python $(addprefix --constraint ,$(CONSTRAINTS))
+# The locked versions have wheels up to Python 3.14. A newer Python gets the newest versions.
+LOCKED = $(shell $(BIN)/python -c 'import sys; sys.exit(sys.version_info >= (3, 15))' && echo $(CONSTRAINTS))
+INTO_VENV = --python $(BIN)/python $(addprefix --constraint ,$(LOCKED))
+INSTALL = $(UV) pip install $(QUIET) $(INTO_VENV)
+INSTALL_CPU_BUILD = scripts/install-cpu-build.sh $(VENV) $(INTO_VENV)
 INSTALL_TOOLS := scripts/install-tools.sh $(VENV)
 
-# One build serves the lints, the Rust tests and the Python tests. It compiles with clippy in place of rustc,
-# and always selects the whole workspace: cargo compiles libraries again for another choice of packages.
-CARGO := PYO3_NO_PYTHON=1 PYO3_BUILD_EXTENSION_MODULE=1 RUSTC_WORKSPACE_WRAPPER=clippy-driver \
-	CLIPPY_ARGS=-Dwarnings cargo
+# One build serves the demo, the lints and all tests. It always selects the whole workspace, because
+# cargo compiles libraries again for another choice of packages. Inlining is most of zstd's build.
+CARGO := PYO3_NO_PYTHON=1 PYO3_BUILD_EXTENSION_MODULE=1 RUSTC_WORKSPACE_WRAPPER="$(CURDIR)/scripts/rustc.sh" \
+	CLIPPY_ARGS=-Dwarnings CFLAGS="$$CFLAGS -DZSTD_NO_INLINE" cargo
 CARGO_FLAGS := --workspace --locked
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
 # What holds for a rank without an agent holds for one with an agent: these modules run a second time, so.
 HOSTED_TESTS := bad_input device edge_cases guarantees races ranks replicas reshard savers
 
-# Tests with these words in their names start object stores or whole clusters: they run in `make test-system`.
-SYSTEM_TESTS := object:: thousand:: under_random_faults can_really_be_resumed simulation_is_deterministic \
-	a_large_job_saves follows_the_resume_policy that_retention_keeps
-
 # $(call rust-tests,REPORT,CARGO'S ARGUMENTS,THE TESTS' ARGUMENTS). nextest adds time limits and a report.
-# Many tests wait for another process, so three a core keep the cores busy.
+# Many tests wait for another process, so three a core keep the cores busy. The limit is for memory.
 RUST_TESTS_A_CORE ?= 3
+RUST_THREADS := $(shell count=$$(($(RUST_TESTS_A_CORE) * $$(nproc))); echo $$((count < 12 ? count : 12)))
 ifneq ($(shell cargo nextest --version 2>/dev/null),)
 rust-tests = $(CARGO) nextest run $(CARGO_FLAGS) $(subst --profile,--cargo-profile,$(2)) \
-	--test-threads $$(($(RUST_TESTS_A_CORE) * $$(nproc))) $(CARGO_TEST_ARGS) -- $(3); code=$$?; mkdir -p $(REPORTS); \
+	--test-threads $(RUST_THREADS) $(CARGO_TEST_ARGS) -- $(3); code=$$?; mkdir -p $(REPORTS); \
 	mv target/nextest/$${NEXTEST_PROFILE:-default}/junit.xml $(REPORTS)/$(1).xml; exit $$code
 else
-rust-tests = $(CARGO) test $(CARGO_FLAGS) $(2) $(CARGO_TEST_ARGS) -- $(3)
+rust-tests = $(CARGO) test --quiet --no-fail-fast $(CARGO_FLAGS) $(2) $(CARGO_TEST_ARGS) -- \
+	--test-threads $(RUST_THREADS) $(3)
 endif
 
 # $(call python-tests,TIER,MORE ARGUMENTS)
@@ -183,20 +198,18 @@ LAB_PYTHON := PYTHONPATH=python/tests/support:python/tests/labs $(BIN)/python
 WHEEL_SOURCES := Cargo.toml $(wildcard Cargo.lock) rust-toolchain.toml \
 	$(wildcard proto/Cargo.toml core/Cargo.toml node-agent/Cargo.toml python/Cargo.toml) \
 	python/pyproject.toml python/README.md python/THIRD-PARTY-LICENSES.txt \
-	$(shell find proto core/src node-agent/src python/src python/tierkeep python/_tierkeep_launcher \
+	$(shell find proto core/kernels core/src node-agent/src python/src python/tierkeep python/_tierkeep_launcher \
 		-name __pycache__ -prune -o -name '*.so' -prune -o -print 2>/dev/null)
 
-# A person at a terminal sees how far it is; a log gets what went wrong.
+# Downloads show their progress only on a terminal.
 QUIET := $(shell [ -t 2 ] || echo --quiet)
-ifneq ($(QUIET),)
-export CARGO_TERM_QUIET := true
-endif
 
 PYTHON_PATHS := python examples charts scripts docs/site $(wildcard benches)
 
-.PHONY: help setup constraints wheel develop dist images test-images demo check lint build compile types docs docs-serve \
-	licenses audit lint-workflows \
-	test test-rust test-python test-system system-tools system-rust system-python \
+.PHONY: help help-all format can-demo can-test torch extension test-slow slow-rust slow-python test-ordinary \
+	setup constraints wheel develop dist images test-images demo check lint build compile types docs docs-serve \
+	proto licenses audit lint-workflows \
+	test test-rust test-python test-system is-root system-tools system-rust system-python \
 	test-long long-rust long-python test-newest test-packages test-arm arm-tools \
 	test-oldest test-between quick-oldest quick-between install-oldest install-between \
 	semver test-released sim test-upgrade test-hosts test-tools zoo compare gameday soak fuzz sanitize \
@@ -206,26 +219,38 @@ PYTHON_PATHS := python examples charts scripts docs/site $(wildcard benches)
 help:
 	@sed -n 's/^## \{0,1\}//p' Makefile
 
+help-all:
+	@sed -n 's/^#+ \{0,1\}//p' Makefile
+
+can-demo can-test: can-%:
+	@scripts/prerequisites.sh $* $(VENV) $(PYTHON)
+
 # -- The Python environment ------------------------------------------------------------------------------
 
 setup: $(SETUP)
+
+torch: $(BASE)
 
 .venv: $(SETUP)
 
 $(TOOLS): $(CONSTRAINTS)
 	@scripts/make-venv.sh $(VENV) $(PYTHON)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check $(addprefix --constraint ,$(CONSTRAINTS)) \
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check $(addprefix --constraint ,$(CONSTRAINTS)) \
 		uv ruff maturin
 	@touch $@
 
+# The imports store the bytecode while Rust compiles. Otherwise each rank and each worker would make its own.
 $(BASE): $(TOOLS) python/requirements-demo.txt
-	@echo "fetching PyTorch, some gigabytes: once" >&2
+	@echo "fetching PyTorch: once" >&2
+	@$(INSTALL_CPU_BUILD) torch
 	@$(INSTALL) --requirement python/requirements-demo.txt
+	@$(BIN)/python -c 'import matplotlib.pyplot, torch._dynamo'
 	@touch $@
 
 $(SETUP): $(BASE) python/requirements-dev.txt
 	@echo "fetching what the tests need: once" >&2
 	@$(INSTALL) --requirement python/requirements-dev.txt
+	@$(BIN)/python -W ignore -c 'import flax.nnx, lightning, optax, orbax.checkpoint, transformers.trainer'
 	@touch $@
 
 $(SYSTEM): $(SETUP) python/requirements-system.txt
@@ -240,6 +265,7 @@ $(DIST): $(TOOLS) python/requirements-dist.txt
 $(ZOO): $(SETUP) python/requirements-zoo.txt
 	@echo "installing python/requirements-zoo.txt into $(VENV)/zoo" >&2
 	@rm -rf $(VENV)/zoo
+	@$(INSTALL_CPU_BUILD) --target $(VENV)/zoo $$(grep ^torchvision== python/requirements-zoo.txt)
 	@$(INSTALL) --no-deps --target $(VENV)/zoo --requirement python/requirements-zoo.txt
 	@touch $@
 
@@ -282,10 +308,12 @@ $(WHEEL): $(BASE) $(WHEEL_SOURCES)
 	@mv $@.begun $@
 
 # The small test is selected because the features of the libraries depend on whether any test is built.
-develop: $(TOOLS)
-	$(CARGO) build $(CARGO_FLAGS) --lib --test corpus
+extension:
+	@$(CARGO) build $(CARGO_FLAGS) --lib --test corpus
+
+develop: $(TOOLS) extension
 	@rm -f $(WHEEL)
-	$(BIN)/python scripts/pack_wheel.py $(TARGET)/debug/lib_tierkeep.so build/test-wheel
+	@$(BIN)/python scripts/pack_wheel.py $(TARGET)/debug/lib_tierkeep.so build/test-wheel
 	@$(BIN)/uv pip install --quiet --no-cache --python $(BIN)/python --reinstall --no-deps build/test-wheel/*.whl
 
 # Two wheels: one for the stable ABI, and one for free-threaded Python, which need not be installed.
@@ -312,6 +340,12 @@ images:
 test-images: wheel chart-tools
 	$(LAB_PYTHON) python/tests/labs/images.py
 
+PROTO_SUMS := proto/src/generated/SHA256SUMS
+
+proto:
+	$(CARGO) run --quiet --locked --package tierkeep-proto-generate --features compiler
+	sha256sum $(sort $(wildcard proto/proto/* proto/generate/*.rs proto/src/generated/*.rs)) >$(PROTO_SUMS)
+
 licenses: $(TOOLS)
 	@mkdir -p build
 	$(BIN)/python scripts/licenses.py >build/licenses.txt
@@ -325,19 +359,27 @@ lint-workflows: $(TOOLS)
 	@$(INSTALL_TOOLS) audit
 	$(AUDIT)/bin/actionlint -shellcheck $(AUDIT)/bin/shellcheck .github/workflows/*.yml
 
-demo: wheel
-	$(BIN)/python examples/demo/demo.py $(if $(SEED),--seed $(SEED))
+demo: can-demo
+	@echo "building tierkeep and fetching PyTorch: some minutes the first time" >&2
+	@$(FIRST_PYTHON) scripts/stages.py extension+torch develop
+	@$(BIN)/python examples/demo/demo.py $(if $(SEED),--seed $(SEED))
 
 # -- make test -------------------------------------------------------------------------------------------
 
 # No stage keeps all cores busy by itself, so several run at once.
-test: $(TOOLS)
+test: can-test $(TOOLS)
 	@RUST_TESTS_A_CORE=2 $(BIN)/python scripts/stages.py lint compile+setup+docs develop test-python+test-rust+types
 
-check: lint build types
+check: can-test lint build types
+
+format: $(TOOLS)
+	cargo fmt --all
+	$(BIN)/ruff check --quiet --fix-only --select I --config python/pyproject.toml $(PYTHON_PATHS)
+	$(BIN)/ruff format --quiet --config python/pyproject.toml $(PYTHON_PATHS)
 
 # Seconds: nothing of tierkeep is compiled.
 lint: $(TOOLS)
+	@sha256sum --check --quiet $(PROTO_SUMS) || { echo "error: the generated code is stale: run \`make proto\`" >&2; exit 1; }
 	cargo fmt --all --check
 	$(CARGO) test --quiet --locked --package tierkeep-tidy
 	$(BIN)/ruff format --quiet --check --config python/pyproject.toml $(PYTHON_PATHS)
@@ -349,42 +391,54 @@ build: compile setup develop
 compile:
 	$(CARGO) build $(CARGO_FLAGS) --lib --bins --tests
 
-# Each keeps one core busy.
 types: $(SETUP) develop
-	$(BIN)/mypy --strict --config-file python/pyproject.toml python/tierkeep python/_tierkeep_launcher scripts & \
-	mypy=$$!; $(BIN)/python -m mypy.stubtest tierkeep._tierkeep --mypy-config-file python/pyproject.toml \
-		$(addprefix --allowlist ,$(wildcard python/stubtest-allowlist.txt)); stubs=$$?; wait $$mypy && exit $$stubs
+	$(BIN)/mypy --strict --config-file python/pyproject.toml python/tierkeep python/_tierkeep_launcher scripts
+	$(BIN)/python -m mypy.stubtest tierkeep._tierkeep --mypy-config-file .config/stubtest.ini \
+		$(addprefix --allowlist ,$(wildcard python/stubtest-allowlist.txt))
 
 test-rust: $(SETUP)
-	@$(call rust-tests,rust,--tests,$(addprefix --skip ,$(SYSTEM_TESTS)))
-	$(CARGO) test --quiet $(CARGO_FLAGS) --doc
+	@$(call rust-tests,rust,--tests,$(if $(ONLY),$(ONLY),--skip slow::))
+	$(if $(ONLY),,$(CARGO) test --quiet $(CARGO_FLAGS) --doc)
 
 test-python: $(SETUP) develop
 	$(call python-tests,default,--numprocesses 3 --dist loadfile)
+
+# -- make test-slow --------------------------------------------------------------------------------------
+
+test-slow: can-test $(TOOLS)
+	@$(BIN)/python scripts/stages.py compile+setup develop slow-python+slow-rust quick-oldest
+
+slow-rust: $(SETUP)
+	@$(call rust-tests,rust-slow,--tests,slow::)
+	@echo "again, with an agent" >&2
+	@export TIERKEEP_TEST_HOSTED=1; $(call rust-tests,rust-hosted,--test core,$(addsuffix ::,$(HOSTED_TESTS)))
+
+slow-python: $(SETUP) develop
+	$(call python-tests,slow,--numprocesses 2 --dist loadfile)
 
 # -- make test-system ------------------------------------------------------------------------------------
 
 # A test whose tool is missing fails here: a skip would hide that it broke.
 test-system test-long system-python long-python: export TIERKEEP_LAB := require
 
-test-system: $(TOOLS)
-	@$(BIN)/python scripts/stages.py system-tools system-rust system-python quick-oldest
+test-system: is-root can-test $(TOOLS)
+	@$(BIN)/python scripts/stages.py compile+setup develop slow-rust+system-tools system-rust+quick-oldest system-python
 
-system-tools:
+is-root:
 	@[ "$$(id -u)" = 0 ] || { echo "error: the system tests need root, for namespaces and mounts" >&2; exit 1; }
+
+system-tools: is-root
 	@$(MAKE) $(SYSTEM) lab-tools faketime slurm browser kube-tools prometheus
 	@$(INSTALL_TOOLS) azurite stores
 
 # The one test that is left out is a measurement.
 system-rust: system-tools
 	@$(call rust-tests,rust-system,--tests,--ignored --skip swim::crowd)
-	@$(call rust-tests,rust-system-modules,--tests,$(SYSTEM_TESTS))
-	@echo "again, with an agent" >&2
-	@export TIERKEEP_TEST_HOSTED=1; $(call rust-tests,rust-hosted,--test core,$(addsuffix ::,$(HOSTED_TESTS)))
 	@export TIERKEEP_TEST_HOSTED=1; $(call rust-tests,rust-system-hosted,--test core,--ignored bad_input::)
 
+# The slow tests use the cores while the others wait for their nodes.
 system-python: system-tools compile develop
-	$(call python-tests,system,--numprocesses 2 --dist loadfile)
+	$(call python-tests,system,--tier slow --numprocesses 2 --dist loadfile)
 
 # -- Tools that are not Python packages ------------------------------------------------------------------
 
@@ -417,12 +471,13 @@ older-tests = build/$*/bin/pytest $(2) -m "not long" --numprocesses 2 --dist loa
 # The oldest releases have no wheels for a recent Python. uv downloads 3.11 if the machine lacks it.
 install-oldest install-between: install-%: develop
 	@[ -x build/$*/bin/python ] || $(UV) venv --quiet --python 3.11 build/$*
+	@scripts/install-cpu-build.sh $(VENV) --python build/$* --constraint python/constraints-$*.txt torch
 	@$(UV) pip install $(QUIET) --python build/$* --constraint python/constraints-$*.txt \
 		--requirement python/requirements-$*.txt
 	@$(BIN)/uv pip install --quiet --no-cache --python build/$* --reinstall --no-deps build/test-wheel/*.whl
 
 test-oldest test-between: test-%: install-%
-	$(call older-tests,default,python/tests $(addprefix --ignore ,$(ADAPTER_TESTS))); code=$$?; \
+	$(call older-tests,default,python/tests --tier default --tier slow $(addprefix --ignore ,$(ADAPTER_TESTS))); code=$$?; \
 	$(call older-tests,adapters,$(ADAPTER_TESTS)) && exit $$code
 
 quick-oldest quick-between: quick-%: install-%
@@ -435,7 +490,7 @@ test-long: $(TOOLS)
 	echo "to repeat this run: make test-long TIERKEEP_TEST_SEED=$$seed" >&2; \
 	TIERKEEP_TEST_SEED=$$seed $(BIN)/python scripts/stages.py \
 		system-tools semver test-released long-rust wheel long-python test-upgrade gameday test-newest test-hosts \
-		test-tools test-oldest test-between test-machines test-packages test-arm
+		test-tools test-oldest test-between test-machines test-packages test-arm test-ordinary
 
 semver:
 	@$(INSTALL_TOOLS) semver
@@ -458,14 +513,18 @@ long-rust: system-tools
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim NODES=1000 SEEDS=3
 
 long-python: system-tools $(ZOO) compile wheel
-	$(call python-tests,default,--numprocesses 3 --dist loadfile)
+	$(call python-tests,default,--tier slow --numprocesses 3 --dist loadfile)
 	TIERKEEP_NODE_KILLS=40 $(call python-tests,system,--timeout 3600)
 	$(call python-tests,long,$(addprefix --ignore ,python/tests/cluster/test_machines.py $(TOOL_TESTS)))
 
 # In an environment of its own, without the constraints.
 test-newest:
-	rm -rf build/newest
-	$(MAKE) VENV=build/newest CONSTRAINTS= test-python
+	rm -rf build/newest build/newest-python
+	scripts/conda-create.sh build/newest-python python python-gil
+	$(MAKE) VENV=build/newest PYTHON=build/newest-python/bin/python CONSTRAINTS= test-python slow-python
+
+test-ordinary: is-root $(SETUP)
+	$(LAB_PYTHON) -m ordinary_machine $(if $(PYTHON),--python $(PYTHON)) make demo test
 
 PYTHONS := $(addprefix $(VENV)/python-,3.10 3.13 3.14t)
 # The tests that depend most on the version of Python.
@@ -508,9 +567,11 @@ sim:
 		TIERKEEP_SIM_SEEDS=$(or $(SEEDS),$(if $(NODES),20,500)) $(CARGO) test --quiet $(CARGO_FLAGS) \
 		--profile optimized --test sim -- --nocapture $(if $(NODES),a_large_job,$(or $(SCENARIO),under_random_faults))
 
-test-upgrade: $(SYSTEM) wheel lab-tools
-	old=$$($(BIN)/python python/tests/labs/lab_release.py) && TIERKEEP_LAB=require \
-		TIERKEEP_OLD_COMMAND=$$old $(BIN)/pytest -s python/tests/cluster/test_lab_upgrade.py
+test-upgrade: $(SYSTEM) develop lab-tools
+	for release in $(FIRST_RELEASE) $(lastword $(RELEASED)); do \
+		old=$$($(BIN)/python python/tests/labs/lab_release.py $$release) && TIERKEEP_LAB=require \
+		TIERKEEP_OLD_COMMAND=$$old $(BIN)/pytest -s python/tests/cluster/test_lab_upgrade.py || exit 1; \
+	done
 
 test-machines: $(SETUP) machine-tools wheel
 	$(BIN)/pytest python/tests/cluster/test_machines.py --junitxml $(REPORTS)/python-machines.xml $(PYTEST_ARGS)
@@ -531,7 +592,7 @@ compare: $(SETUP) develop
 	$(LAB_PYTHON) -m comparison --jobs $$(nproc) $(or $(SEEDS),1-600)
 
 gameday: $(SYSTEM) wheel lab-tools faketime
-	old=$$($(BIN)/python python/tests/labs/lab_release.py) && $(LAB_PYTHON) -m gameday \
+	old=$$($(BIN)/python python/tests/labs/lab_release.py $(FIRST_RELEASE)) && $(LAB_PYTHON) -m gameday \
 		--old-command $$old $(if $(SEED),--seed $(SEED)) $(if $(MINUTES),--minutes $(MINUTES))
 
 soak: $(SYSTEM) wheel lab-tools faketime

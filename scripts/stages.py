@@ -72,8 +72,10 @@ def main(groups: list[str]) -> int:
         stages += made
         if code := max(abs(stage.code) for stage in made):
             break
-    print("\nseconds  slowest tests")
-    for seconds, name in slowest_tests():
+    slowest = slowest_tests()
+    if slowest:
+        print("\nseconds  slowest tests")
+    for seconds, name in slowest:
         print(f"{seconds:7.1f}  {name}")
     total = f"{time.monotonic() - start:7.0f} {'':7}  total"
     print("\nseconds     CPU  stage", *stages, total, sep="\n")

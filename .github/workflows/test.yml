@@ -12,7 +12,7 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     env:
       CARGO_INCREMENTAL: 0
     steps:
@@ -22,7 +22,17 @@ jobs:
           python-version: "3.11"
       - name: Make room for PyTorch and the build
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - name: Keep the compiled libraries
+        uses: Swatinem/rust-cache@v2
+      - name: Keep the Python packages and their types
+        uses: actions/cache@v5
+        with:
+          path: |
+            ~/.cache/uv
+            .mypy_cache
+          key: python-${{ runner.arch }}-${{ hashFiles('python/constraints*.txt') }}
       - run: make test
+      - run: make test-slow
       - if: failure()
         uses: actions/upload-artifact@v7
         with:

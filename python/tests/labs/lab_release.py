@@ -1,6 +1,6 @@
-"""Builds the `tierkeep` command of the first release from git's history, and prints its path.
+"""Builds the `tierkeep` command of a release from git's history, and prints its path.
 
-    python python/tests/labs/lab_release.py
+    python python/tests/labs/lab_release.py COMMIT
 
 It is built once, into `build/`, without optimisation: `test_lab_upgrade.py` moves few bytes.
 """
@@ -13,8 +13,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-#: Release 0.1.
-COMMIT = "68090fc3c6e1149ef7c6aabe4adb2c5ddfd8e8f1"
 ROOT = Path(__file__).resolve().parents[3]
 CHEAPEST = {
     "CARGO_PROFILE_DEV_OPT_LEVEL": "0",
@@ -37,10 +35,10 @@ def extract(commit: str, source: Path) -> None:
     subprocess.run(["tar", "-x"], cwd=source, input=archive.stdout, check=True)
 
 
-def build(command: Path) -> None:
+def build(commit: str, command: Path) -> None:
     source = command.with_name("source")
-    extract(COMMIT, source)
-    print("building the first release: some minutes, once", file=sys.stderr)
+    extract(commit, source)
+    print(f"building the release {commit}: some minutes, once", file=sys.stderr)
     subprocess.run(
         ["cargo", "build", "--locked", "--package", "tierkeep-agent", "--target-dir", "target"],
         cwd=source,
@@ -51,12 +49,12 @@ def build(command: Path) -> None:
     shutil.rmtree(source)
 
 
-def main() -> None:
-    command = ROOT / "build" / f"release-{COMMIT[:7]}" / "tierkeep"
+def main(commit: str) -> None:
+    command = ROOT / "build" / f"release-{commit}" / "tierkeep"
     if not command.exists():
-        build(command)
+        build(commit, command)
     print(command)
 
 
 if __name__ == "__main__":
-    main()
+    main(*sys.argv[1:])

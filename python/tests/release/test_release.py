@@ -13,10 +13,12 @@ import pytest
 import yaml
 from chart import ROOT
 
+import tierkeep
+
 WORKFLOWS = ROOT / ".github" / "workflows"
 TARGETS = {
     "release.yml": {"dist", "images", "docs"},
-    "test.yml": {"test"},
+    "test.yml": {"test", "test-slow"},
     "audit.yml": {"audit", "lint-workflows"},
     "fuzz.yml": {"fuzz", "sanitize"},
     "arm.yml": {"test-arm"},
@@ -76,6 +78,7 @@ def test_the_description_for_pypi_has_no_relative_links() -> None:
 def test_the_version_is_the_same_everywhere() -> None:
     cargo = tomllib.loads((ROOT / "Cargo.toml").read_text())
     version = cargo["workspace"]["package"]["version"]  # Also that of the wheel and the command.
+    assert tierkeep.__version__ == version
     chart = yaml.safe_load((ROOT / "charts" / "tierkeep" / "Chart.yaml").read_text())
     assert (chart["version"], chart["appVersion"]) == (version, version)
     assert re.findall(r"^## ([\d.]+)", (ROOT / "CHANGELOG.md").read_text(), re.M)[0] == version
@@ -83,6 +86,13 @@ def test_the_version_is_the_same_everywhere() -> None:
         for path in filter(Path.is_file, (ROOT / folder).rglob("*")):
             tags = re.findall(r"tierkeep-agent:(\d+\.\d+\.\d+)", path.read_text(errors="replace"))
             assert set(tags) <= {version}, path
+
+
+def test_each_released_commit_has_its_own_version_in_the_changelog() -> None:
+    (released,) = re.findall(r"^RELEASED := (.*)", (ROOT / "Makefile").read_text(), re.M)
+    changelog = (ROOT / "CHANGELOG.md").read_text()
+    commits = dict(re.findall(r"^## ([\d.]+)\n\nCommit (\w+)", changelog, re.M))
+    assert set(released.split()) <= set(commits.values())
 
 
 def test_the_linters_and_the_wheel_target_the_oldest_supported_python() -> None:

@@ -1,0 +1,63 @@
+#!/bin/sh
+# Names everything that this machine lacks for `make demo` or `make test`, before anything is fetched or built.
+#
+#     scripts/prerequisites.sh demo|test VENV [PYTHON]
+set -u
+goal=$1
+venv=$2
+shift 2
+code=0
+
+lacks() {
+    printf 'error: %s\nhint: %s\n' "$1" "$2" >&2
+    code=1
+}
+
+free_mb() { df -Pm "$1" | awk 'NR == 2 { print $4 }'; }
+
+check_rust() {
+    wanted=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+    if ! command -v cargo >/dev/null; then
+        lacks "Rust is not installed, or cargo is not on the PATH" \
+            "install it from https://rustup.rs, which needs no root, and run \`. ~/.cargo/env\`"
+        return
+    fi
+    # rustup installs the toolchain of rust-toolchain.toml here, and shows its progress.
+    found=$(cargo --version | cut -d ' ' -f 2)
+    if [ "$(printf '%s\n' "$wanted" "$found" | sort -V | head -n 1)" != "$wanted" ]; then
+        lacks "tierkeep needs Rust $wanted, and this machine has ${found:-no toolchain}" \
+            "run \`rustup toolchain install\` in this folder; rustup is at https://rustup.rs"
+        return
+    fi
+    [ "$goal" = test ] || return
+    clippy-driver --version >/dev/null 2>&1 || lacks "clippy is missing" "run \`rustup component add clippy\`"
+    rustfmt --version >/dev/null 2>&1 || lacks "rustfmt is missing" "run \`rustup component add rustfmt\`"
+}
+
+check_compiler() {
+    # shellcheck disable=SC2086 # CC may have arguments.
+    printf '#include <stdio.h>\nint main(void) { return 0; }\n' | ${CC:-cc} -x c -o /dev/null - 2>/dev/null ||
+        lacks "found no working C compiler as ${CC:-cc}" \
+            "run \`apt-get install build-essential\` or \`dnf install gcc\`"
+}
+
+check_space() {
+    if [ ! -w /dev/shm ] || [ "$(free_mb /dev/shm)" -lt 48 ]; then
+        lacks "the RAM tier needs a writable /dev/shm with 48 MB free" \
+            "remove what ended programs have left there, or start the container with --shm-size=1g"
+    fi
+    # How much is needed depends on PyTorch's build and on what is cached, so this only warns.
+    if [ ! -e "$venv/.base-done" ] && [ "$(free_mb .)" -lt 12000 ]; then
+        echo "warning: this folder has $(free_mb .) MB free, and PyTorch and the build may need 12 GB" >&2
+    fi
+}
+
+if [ "$(uname -s)" != Linux ]; then
+    lacks "tierkeep runs only on Linux, and this is $(uname -s)" "use a container, a virtual machine or WSL 2"
+    exit 1
+fi
+[ -x "$venv/bin/python" ] || "$(dirname "$0")/find-python.sh" "$@" >/dev/null || code=1
+check_rust
+check_compiler
+check_space
+exit $code
