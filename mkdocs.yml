@@ -109,6 +109,8 @@ nav:
       - Changelog: CHANGELOG.md
       - Upgrading from 0.1: docs/reference/upgrade.md
   - Contributing:
+      - First steps: CONTRIBUTING.md
+      - Security policy: SECURITY.md
       - Architecture: ARCHITECTURE.md
       - Storage format: core/FORMAT.md
       - Testing: docs/contributing/testing.md
