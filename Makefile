@@ -1,4 +1,4 @@
-## tierkeep needs Linux, Rust (rustup), Python 3.11 or newer, make and a C compiler.
+## You need Linux, Rust (rustup), Python 3.11 or newer, make and a C compiler.
 ##
 ##   make demo         train a small GPT, kill it four times, compare every loss
 ##   make test         lints, docs, types and the tests to run before a commit
@@ -250,7 +250,7 @@ $(BASE): $(TOOLS) python/requirements-demo.txt
 $(SETUP): $(BASE) python/requirements-dev.txt
 	@echo "fetching what the tests need: once" >&2
 	@$(INSTALL) --requirement python/requirements-dev.txt
-	@$(BIN)/python -W ignore -c 'import flax.nnx, lightning, optax, orbax.checkpoint, transformers.trainer'
+	@$(BIN)/python -c 'import logging; logging.disable(); import flax.nnx, lightning, orbax.checkpoint, transformers.trainer'
 	@touch $@
 
 $(SYSTEM): $(SETUP) python/requirements-system.txt

@@ -270,15 +270,16 @@ impl DeviceCopier for PinProbe {
 
 #[test]
 fn ram_buffers_are_pinned_before_use_and_unpinned_before_release() {
-    let places = Places::new();
+    let _reserved = tierkeep::testing::folders::reserve_shared_memory().unwrap();
+    let places = Places::with_ram(tempfile::tempdir_in("/dev/shm").unwrap());
     let ckpt = places.open();
-    resume(&ckpt, &SIZES).unwrap();
+    resume(&ckpt, &[2 << 20]).unwrap();
     let pins = Arc::new(Pins::default());
     // The first slot is there before anybody knows of a device; then the state grows.
-    Model::at(0, &SIZES, 1).save(&ckpt, 1).unwrap();
+    Model::at(0, &[2 << 20], 1).save(&ckpt, 1).unwrap();
     ckpt.pin_with(pins.clone());
     for (step, size) in
-        [(2, 1 << 20), (3, 1 << 20), (4, 1 << 20), (5, 30 << 20), (6, 30 << 20), (7, 50)]
+        [(2, 1 << 20), (3, 1 << 20), (4, 1 << 20), (5, 7 << 20), (6, 7 << 20), (7, 50)]
     {
         let model = Model::at(0, &[size], step);
         let mut request = model.request(step);

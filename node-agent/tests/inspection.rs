@@ -197,7 +197,8 @@ fn doctor_runs_its_checks_and_leaves_no_files() {
     assert_eq!(ran.code, 1, "{ran:?}");
     let data: serde_json::Value = serde_json::from_str(&ran.out).unwrap();
     assert_eq!(data["errors"], 1);
-    assert_eq!(data["findings"][0]["level"], "error");
-    assert!(data["findings"][0]["fix"].is_string());
+    let findings = data["findings"].as_array().unwrap();
+    let error = findings.iter().find(|finding| finding["level"] == "error").unwrap();
+    assert!(error["fix"].is_string());
     assert_eq!(place.tierkeep(&["doctor", "--need", "much"]).code, 2);
 }

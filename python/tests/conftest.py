@@ -27,7 +27,7 @@ import workers
 from agents import Agent
 from hub import Hub
 from seeds import SEED
-from shared_memory import RAM_PARENT
+from shared_memory import RAM_PARENT, reserved
 
 from tierkeep._run import _stop
 
@@ -105,19 +105,21 @@ def default_ram() -> Iterator[None]:
     """No test uses the machine's RAM directory. Temporary paths repeat from one test run to the
     next, so it would find the earlier run's steps there.
     """
-    with pytest.MonkeyPatch.context() as monkeypatch, _new_ram(monkeypatch):
+    with pytest.MonkeyPatch.context() as monkeypatch, _new_ram(monkeypatch, RAM_PARENT):
         yield
 
 
 @pytest.fixture
-def ram(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    with _new_ram(monkeypatch) as path:
+def ram(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Iterator[Path]:
+    needs_tmpfs = request.node.get_closest_marker("tmpfs") is not None
+    place = reserved() if needs_tmpfs else contextlib.nullcontext(RAM_PARENT)
+    with place as parent, _new_ram(monkeypatch, parent) as path:
         yield path
 
 
 @contextlib.contextmanager
-def _new_ram(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    path = Path(tempfile.mkdtemp(prefix="tierkeep-test-", dir=RAM_PARENT))
+def _new_ram(monkeypatch: pytest.MonkeyPatch, parent: str) -> Iterator[Path]:
+    path = Path(tempfile.mkdtemp(prefix="tierkeep-test-", dir=parent))
     monkeypatch.setenv("TIERKEEP_RAM_DIR", str(path))
     yield path
     end = time.monotonic() + 5

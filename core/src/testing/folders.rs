@@ -12,7 +12,7 @@ const TRIES: usize = 1000;
 const SHARED_BYTES_MIN: u64 = 1 << 30;
 
 /// Where tests put their RAM tiers: in `/dev/shm`, or among the temporary files if that is too small.
-/// Mapped files of any file system behave as shared memory does.
+/// Mapped files behave as shared memory does, except that they get no huge pages and are not pinned.
 #[must_use]
 pub fn ram_parent() -> PathBuf {
     let shared = Path::new("/dev/shm");
@@ -28,6 +28,19 @@ pub fn ram_parent() -> PathBuf {
 pub fn ram() -> tempfile::TempDir {
     let folder = tempfile::Builder::new().prefix("tierkeep-test-").tempdir_in(ram_parent());
     folder.expect("a folder for the RAM tier")
+}
+
+/// Lets a test use 32 MiB of `/dev/shm` itself, while it keeps the result. If that is small, such tests
+/// take turns, also with those in Python.
+///
+/// # Errors
+/// There is no `/dev/shm`.
+pub fn reserve_shared_memory() -> io::Result<fs::File> {
+    let folder = fs::File::open("/dev/shm")?;
+    if ram_parent() != Path::new("/dev/shm") {
+        folder.lock()?;
+    }
+    Ok(folder)
 }
 
 /// As [`fs::remove_dir_all`], which fails if a background thread adds a file meanwhile.

@@ -90,6 +90,7 @@ mod tests {
 
     #[test]
     fn allocating_huge_pages_for_a_file_keeps_its_length_and_existing_bytes() {
+        let _reserved = crate::testing::folders::reserve_shared_memory().unwrap();
         let (file, len) = (tempfile::tempfile_in("/dev/shm").unwrap(), FILE_BYTES_MIN + 5000);
         file.set_len(len).unwrap();
         file.write_all_at(b"kept", 0).unwrap();

@@ -98,14 +98,17 @@ fn hosted(ram: &Path) -> Option<Hosted> {
 
 impl Places {
     pub fn new() -> Self {
-        let ram = ram();
+        Self::with_ram(ram())
+    }
+
+    pub fn with_ram(ram: tempfile::TempDir) -> Self {
         Self { hosted: hosted(ram.path()), disk: tempfile::tempdir().expect("tempdir"), ram }
     }
 
     /// For tests that simulate the disk's faults hundreds of times, and would mostly wait for syncs.
     pub fn without_real_disk() -> Self {
         let mut places = Self::new();
-        places.disk = ram();
+        places.disk = tempfile::tempdir_in("/dev/shm").expect("tempdir");
         places
     }
 

@@ -87,17 +87,20 @@ fn level_of(error: &Error, for_agent: bool) -> Level {
 
 /// Checks the disk tier in a run's directory.
 pub(super) fn disk(dest: &Path, for_agent: bool) -> Vec<Finding> {
-    let topic = "disk";
-    let found = match probe::disk(dest) {
-        Ok(found) => found,
+    match probe::disk(dest) {
+        Ok(found) => judge_disk(&found),
         Err(e) => {
             let fix = format!(
                 "give a directory that this user may write, with {} free or more",
                 bytes(DISK_BYTES)
             );
-            return vec![Finding::new(level_of(&e, for_agent), topic, e.chain()).fix(fix)];
+            vec![Finding::new(level_of(&e, for_agent), "disk", e.chain()).fix(fix)]
         }
-    };
+    }
+}
+
+fn judge_disk(found: &probe::Disk) -> Vec<Finding> {
+    let topic = "disk";
     #[allow(clippy::cast_precision_loss)] // Only for display.
     let rate = DISK_BYTES as f64 / found.write_s / 1e9;
     let text = format!(
@@ -271,8 +274,10 @@ mod tests {
         let found = memory(disk_dir.path(), None, None, false);
         assert_eq!(found[0].level, Level::Warning, "{:?}", messages(&found));
         assert!(found[0].found.contains("not memory"));
-        let ram = tempfile::tempdir_in("/dev/shm").unwrap();
-        let found = disk(&ram.path().join("run"), false);
+        // The probe itself would fill a small /dev/shm.
+        let mut probed = probe::disk(disk_dir.path()).unwrap();
+        probed.filesystem = probe::filesystem("/dev/shm".as_ref()).unwrap();
+        let found = judge_disk(&probed);
         assert_eq!(found[0].level, Level::Ok, "{:?}", messages(&found));
         assert!(
             found.iter().any(|f| f.found.contains("survives a reboot")),

@@ -329,7 +329,8 @@ JOB = """
             torch.nn.Linear(8, 32), torch.nn.Dropout(0.2), norm, torch.nn.Linear(32, 2))
         optimizer = torch.optim.AdamW(net.parameters(), lr=1e-2)
         scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.1, 8)
-        config |= {"train_micro_batch_size_per_gpu": 4, "zero_optimization": {"stage": stage},
+        config |= {"train_micro_batch_size_per_gpu": 4,
+                   "zero_optimization": {"stage": stage, "reduce_bucket_size": 10_000},
                    "zero_allow_untested_optimizer": True}
         engine, *_ = deepspeed.initialize(
             model=net, optimizer=optimizer, lr_scheduler=scheduler, config=config)

@@ -94,6 +94,7 @@ JOB = """
         zero = {"stage": stage}
         if stage == 3:
             zero |= {"sub_group_size": 20, "stage3_param_persistence_threshold": 4}
+        zero = {"reduce_bucket_size": 10_000, **zero}  # The default takes 2 GB.
         config = {"train_micro_batch_size_per_gpu": 4, "zero_optimization": zero,
                   "zero_allow_untested_optimizer": True, "bf16": {"enabled": stage == 2}}
         engine, *_ = deepspeed.initialize(model=net, optimizer=optimizer, config=config)

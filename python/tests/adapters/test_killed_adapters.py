@@ -139,12 +139,13 @@ DEEPSPEED = """
 
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # It would be compiled.
     deepspeed.init_distributed("gloo")
+    ZERO = {"stage": 2, "reduce_bucket_size": 10_000}  # The default takes 2 GB.
 
     def train(run, seed, stop):
         net = build(seed)
         engine, *_ = deepspeed.initialize(
             model=net, optimizer=torch.optim.AdamW(net.parameters(), lr=0.1),
-            config={"train_micro_batch_size_per_gpu": 3, "zero_optimization": {"stage": 2}})
+            config={"train_micro_batch_size_per_gpu": 3, "zero_optimization": ZERO})
         tierkeep.deepspeed.attach(engine, run)
         tierkeep.deepspeed.resume(engine, run)
         begin = engine.global_steps

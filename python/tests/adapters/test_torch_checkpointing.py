@@ -122,7 +122,7 @@ def test_failed_save_does_not_affect_other_saves(
 ) -> None:
     manager = CheckpointManager(configured(CheckpointManager.Config.with_sync_save()))
     manager.save(str(run / "step_1"), state(1))
-    with pytest.raises(Exception, match="pickle"):
+    with pytest.raises(Exception, match="local object"):
         manager.save(str(run / "step_2"), {**state(2), "what": lambda: None})
     manager.save(str(run / "step_3"), state(3))
     assert "step 2 of" in caplog.text and "was not saved, because its writer" in caplog.text

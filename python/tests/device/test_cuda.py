@@ -22,6 +22,8 @@ from same import fingerprint
 import tierkeep
 from tierkeep._device import _pinning
 
+pytestmark = pytest.mark.tmpfs
+
 HAS_GPU = torch.cuda.is_available()
 #: A real copy must be large to be still running after `save`. A simulated one is held back.
 MEGA = 1 << (20 if HAS_GPU else 12)

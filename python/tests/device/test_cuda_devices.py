@@ -18,6 +18,8 @@ from tierkeep import _cuda, _tierkeep
 from tierkeep._device import _copy_check, _pinning
 from tierkeep._restore import _upload
 
+pytestmark = pytest.mark.tmpfs
+
 captures = pytest.mark.parametrize("capture", ["now", "overlap"])
 DTYPES = "float32 float64 float16 bfloat16 float8_e5m2 complex64 complex128 uint16 int64 int8"
 

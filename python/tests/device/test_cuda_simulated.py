@@ -26,6 +26,8 @@ from tierkeep._device import _copy_check, _pinning
 from tierkeep._restore import _direct, _upload
 from tierkeep._restore._builder import collector_paused
 
+pytestmark = pytest.mark.tmpfs
+
 KIB = 1 << 10
 owners = pytest.mark.parametrize("owner", ["embedded", "agent"], indirect=True)
 

@@ -14,7 +14,7 @@ import fake_cuda
 import pytest
 from processes import ended, python
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.tmpfs, pytest.mark.slow]
 
 SCRIPT = """
     import os, sys, time, torch

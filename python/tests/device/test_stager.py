@@ -20,6 +20,8 @@ import tierkeep
 from tierkeep import _cuda
 from tierkeep._restore import _upload
 
+pytestmark = pytest.mark.tmpfs
+
 
 class Pretended(torch.Tensor):
     """A tensor of the CPU that says that it lies on cuda:0."""
@@ -147,8 +149,8 @@ def state_at(step: int) -> dict[str, Any]:
     torch.manual_seed(step)
     return {
         # Two stages of a save, several groups of a restore.
-        "big": pretended(torch.randn(4 << 20)),
-        "wide": pretended(torch.randn(3, 1 << 20).t()),
+        "big": pretended(torch.randn(3 << 19)),
+        "wide": pretended(torch.randn(3, 3 << 17).t()),
         "small": pretended(torch.randn(7).bfloat16()),
         "none": pretended(torch.empty(0, 3)),
         "host": torch.randn(5000),

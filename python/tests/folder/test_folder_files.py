@@ -421,7 +421,7 @@ def test_a_run_in_a_bucket_starts_over_although_a_node_has_its_steps(out, tmp_pa
     assert read(out) == files
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounts need root")
+@pytest.mark.system
 @pytest.mark.parametrize("scheme", ["file://", ""])
 def test_files_come_back_through_an_agent_that_alone_has_access(out, tmp_path, agent, scheme):
     (storage := tmp_path / "storage/runs").mkdir(parents=True)

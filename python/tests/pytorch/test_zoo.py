@@ -8,6 +8,8 @@ import pytest
 import zoo
 from zoo.verdicts import FAILURES, Result, Verdict, report
 
+pytestmark = pytest.mark.slow
+
 SAMPLE = [
     "optim/LBFGS", "scheduler/SequentialLR", "module/prune", "module/LazyLinear",
     "quantization/qat", "ema/EMA", "pytorch_optimizer/SOAP", "pytorch_optimizer/Lookahead",
@@ -33,7 +35,6 @@ def sample() -> list[Result]:
     return zoo.run([*SAMPLE, *FAULTS])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", SAMPLE)
 def test_sample_of_library_objects_resumes_bit_for_bit(sample: list[Result], name: str) -> None:
     results = [result for result in sample if result.name == name]

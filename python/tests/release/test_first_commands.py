@@ -32,7 +32,8 @@ def make(folder, goal, programs):
             (folder / name).write_text(f"#!/bin/sh\n{script}\n")
             (folder / name).chmod(0o755)
     command = ["make", goal, f"VENV={folder}/venv"]
-    return subprocess.run(command, cwd=ROOT, env={"PATH": folder}, capture_output=True, text=True)
+    variables = {"PATH": str(folder)}
+    return subprocess.run(command, cwd=ROOT, env=variables, capture_output=True, text=True)
 
 
 @pytest.mark.parametrize(

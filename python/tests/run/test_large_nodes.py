@@ -19,6 +19,7 @@ from tierkeep._run import _session
 from tierkeep._settings import _numa
 
 
+@pytest.mark.tmpfs
 @pytest.mark.parametrize("owner", ["ram", "agent"])
 @pytest.mark.parametrize(("node", "policy"), [(0, "prefer:0"), (999, "default")])
 def test_ram_buffers_get_the_memory_policy_of_their_numa_node(

@@ -81,6 +81,7 @@ def run_suite(suite: Path, *arguments: str) -> tuple[int, str, list[str]]:
     return done.returncode, passed, sorted((suite / "imported").read_text().split())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "passed", "imported"),
     [
@@ -88,12 +89,7 @@ def run_suite(suite: Path, *arguments: str) -> tuple[int, str, list[str]]:
         (["--tier=system"], "bd", ["test_lab", "test_plain"]),
         (["--tier=long", "--tier=system"], "bdef", ["test_gameday", "test_lab", "test_plain"]),
         (["test_lab.py", "test_plain.py::test_b"], "bde", ["test_lab", "test_plain"]),
-        pytest.param(
-            ["-n2", "--dist=loadfile"],
-            "ac",
-            ["test_jax", "test_plain", "test_plain"],
-            marks=pytest.mark.slow,
-        ),
+        (["-n2", "--dist=loadfile"], "ac", ["test_jax", "test_plain", "test_plain"]),
     ],
     ids=["default", "system", "two", "named", "workers"],
 )
@@ -103,6 +99,7 @@ def test_only_the_chosen_tests_are_imported_and_run(
     assert run_suite(suite, *arguments) == (0, passed, imported)
 
 
+@pytest.mark.slow
 def test_a_crashed_worker_fails_the_run_and_its_other_tests_still_run(suite: Path) -> None:
     (suite / "test_jax.py").write_text("import os\ndef test_x(): os._exit(1)\ndef test_y(): pass")
     assert run_suite(suite, "-n2", "--dist=loadfile")[:2] == (1, "ay")
