@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn float_statistics_do_not_depend_on_how_the_data_is_split() {
-        let bytes = crate::pattern(4096);
+        let bytes = crate::pattern(4096, 7);
         for at in [0, 2, 6, 8, 14] {
             let total = numbers(Float::BF16, &bytes, at);
             for cut in [0, 2, 30, 1000, 4094] {

@@ -215,7 +215,7 @@ mod tests {
 
     #[test]
     fn every_kernel_copies_and_checks_any_length_at_any_alignment() {
-        let source = crate::pattern(80_000);
+        let source = crate::pattern(80_000, 7);
         let floats = [(Float::E5M2, 1), (Float::BF16, 2), (Float::F32, 4), (Float::F64, 8)];
         for kernel in kernels().map(|(_, kernel)| Some(kernel)).chain([None]) {
             for (float, size) in

@@ -1,4 +1,4 @@
-//! The loops that touch each byte of a save or a restore. Only `tierkeep::state::copy` uses them.
+//! The loops that touch each byte of a save or a restore. Only the core uses them.
 //!
 //! They are a crate of their own because cargo sets the optimisation by crate, and these are fully
 //! optimised in every build. A generic or `#[inline]` function would be compiled with its caller, so no
@@ -14,8 +14,16 @@ pub mod fused;
 #[doc(hidden)]
 pub const BLOCK_BYTES: usize = 8 << 10;
 
-/// Bytes without a short period.
-#[cfg(test)]
-fn pattern(len: u32) -> Vec<u8> {
-    (0..len).map(|at| (at.wrapping_mul(2_654_435_761) >> 24) as u8).collect()
+/// Random bytes for tests, which need gigabytes of them.
+#[doc(hidden)]
+#[must_use]
+pub fn pattern(len: usize, seed: u64) -> Vec<u8> {
+    let mut x = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
+    let next = |_| {
+        x ^= x << 13;
+        x ^= x >> 7;
+        x ^= x << 17;
+        x.to_le_bytes()[3]
+    };
+    (0..len).map(next).collect()
 }

@@ -34,14 +34,7 @@ impl Payload for Bytes {
 /// Bytes without a regular pattern, so that bytes from a wrong position are noticed.
 #[must_use]
 pub fn pattern(len: usize, seed: u64) -> Vec<u8> {
-    let mut x = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
-    let next = |_| {
-        x ^= x << 13;
-        x ^= x >> 7;
-        x ^= x << 17;
-        x.to_le_bytes()[3]
-    };
-    (0..len).map(next).collect()
+    tierkeep_kernels::pattern(len, seed)
 }
 
 /// A feature that a server under test lacks although the tier needs it. The test of that server names it,
