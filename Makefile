@@ -11,8 +11,8 @@
 ##   make test-system  those, and nodes, mounts, Slurm and Kubernetes; needs root
 ##   make test-long    fresh seeds, many kills, other releases; needs root, hours
 ##
-##   make wheel        install the fully optimised build into .venv
-##   make bench        measure it beside a copy and other tools
+##   make wheel        install the optimised build into .venv, as pip makes it
+##   make bench        measure tierkeep beside a copy and other tools
 ##   make clean        remove what was built, except .venv
 ##
 ##   make help-all     the other targets, and the variables
@@ -201,12 +201,12 @@ WHEEL_SOURCES := Cargo.toml $(wildcard Cargo.lock) rust-toolchain.toml \
 	$(shell find proto core/kernels core/src node-agent/src python/src python/tierkeep python/_tierkeep_launcher \
 		-name __pycache__ -prune -o -name '*.so' -prune -o -print 2>/dev/null)
 
-# Downloads show their progress only on a terminal.
-QUIET := $(shell [ -t 2 ] || echo --quiet)
+# Downloads show their progress only on a terminal, and in the demo not across cargo's.
+QUIET := $(or $(QUIET:%=--quiet),$(shell [ -t 2 ] || echo --quiet))
 
 PYTHON_PATHS := python examples charts scripts docs/site $(wildcard benches)
 
-.PHONY: help help-all format can-demo can-test torch extension test-slow slow-rust slow-python test-ordinary \
+.PHONY: help help-all format can-build can-demo can-test torch extension test-slow slow-rust slow-python test-ordinary \
 	setup constraints wheel develop dist images test-images demo check lint build compile types docs docs-serve \
 	proto licenses audit lint-workflows \
 	test test-rust test-python test-system is-root system-tools system-rust system-python \
@@ -222,7 +222,7 @@ help:
 help-all:
 	@sed -n 's/^#+ \{0,1\}//p' Makefile
 
-can-demo can-test: can-%:
+can-build can-demo can-test: can-%:
 	@scripts/prerequisites.sh $* $(VENV) $(PYTHON)
 
 # -- The Python environment ------------------------------------------------------------------------------
@@ -297,7 +297,7 @@ docs-serve: $(MKDOCS)
 
 # -- Builds ----------------------------------------------------------------------------------------------
 
-wheel: $(WHEEL)
+wheel: can-build $(WHEEL)
 
 $(WHEEL): $(BASE) $(WHEEL_SOURCES)
 	@echo "building tierkeep: some minutes the first time" >&2
@@ -308,7 +308,7 @@ $(WHEEL): $(BASE) $(WHEEL_SOURCES)
 	@mv $@.begun $@
 
 # The small test is selected because the features of the libraries depend on whether any test is built.
-extension:
+extension: can-build
 	@$(CARGO) build $(CARGO_FLAGS) --lib --test corpus
 
 develop: $(TOOLS) extension
@@ -361,7 +361,7 @@ lint-workflows: $(TOOLS)
 
 demo: can-demo
 	@echo "building tierkeep and fetching PyTorch: some minutes the first time" >&2
-	@$(FIRST_PYTHON) scripts/stages.py extension+torch develop
+	@QUIET=--quiet $(FIRST_PYTHON) scripts/stages.py --interleave extension+torch develop
 	@$(BIN)/python examples/demo/demo.py $(if $(SEED),--seed $(SEED))
 
 # -- make test -------------------------------------------------------------------------------------------

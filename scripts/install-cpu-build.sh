@@ -14,6 +14,8 @@ fi
 index=${TORCH_INDEX-$default}
 [ -n "$index" ] || exit 0
 # The time limits are for silence, and not for the download.
-UV_DEFAULT_INDEX=$index UV_HTTP_RETRIES=0 UV_HTTP_CONNECT_TIMEOUT=5 UV_HTTP_TIMEOUT=10 \
-    "$(dirname "$0")/uv.sh" "$venv" pip install --quiet --no-deps "$@" 2>/dev/null ||
+export UV_DEFAULT_INDEX="$index" UV_HTTP_RETRIES=1 UV_HTTP_CONNECT_TIMEOUT=5 UV_HTTP_TIMEOUT=10
+if ! errors=$("$(dirname "$0")/uv.sh" "$venv" pip install --quiet --no-deps "$@" 2>&1); then
     echo "got no CPU build from $index: using PyPI's, with 4 GB of CUDA libraries" >&2
+    echo "$errors" | tail -n 1 >&2
+fi

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Names everything that this machine lacks for `make demo` or `make test`, before anything is fetched or built.
 #
-#     scripts/prerequisites.sh demo|test VENV [PYTHON]
+#     scripts/prerequisites.sh build|demo|test VENV [PYTHON]
 set -u
 goal=$1
 venv=$2
@@ -14,6 +14,16 @@ lacks() {
 }
 
 free_mb() { df -Pm "$1" | awk 'NR == 2 { print $4 }'; }
+
+check_python() {
+    if [ ! -L "$venv/bin/python" ] && [ ! -e "$venv/bin/python" ]; then
+        "$(dirname "$0")/find-python.sh" "$@" >/dev/null || code=1
+    elif ! "$venv/bin/python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
+        lacks "the Python of $venv is gone, or older than 3.11" "remove $venv, and run make again"
+    elif [ $# -gt 0 ] && [ "$("$1" --version)" != "$("$venv/bin/python" --version)" ]; then
+        echo "warning: $venv keeps its $("$venv/bin/python" --version); remove it to use $1" >&2
+    fi
+}
 
 check_rust() {
     wanted=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
@@ -56,8 +66,8 @@ if [ "$(uname -s)" != Linux ]; then
     lacks "tierkeep runs only on Linux, and this is $(uname -s)" "use a container, a virtual machine or WSL 2"
     exit 1
 fi
-[ -x "$venv/bin/python" ] || "$(dirname "$0")/find-python.sh" "$@" >/dev/null || code=1
+check_python "$@"
 check_rust
 check_compiler
-check_space
+[ "$goal" = build ] || check_space
 exit $code

@@ -1,12 +1,13 @@
 """Runs targets of the Makefile in order, then prints their times and the slowest tests.
 
 Targets that are joined by `+` run at the same time. The first one prints as it runs, and the
-others' output follows. No target is made twice, and nothing starts after a failure. The tests'
-times come from the JUnit reports that the targets leave in build/reports.
+others' output follows, except with --interleave. No target is made twice, and nothing starts after
+a failure. The tests' times come from the JUnit reports that the targets leave in build/reports.
 
     python scripts/stages.py lint build+docs test-rust
 """
 
+import argparse
 import os
 import shutil
 import subprocess
@@ -14,7 +15,6 @@ import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 from xml.etree import ElementTree
@@ -36,16 +36,31 @@ class Stage(NamedTuple):
         return f"{self.seconds:7.0f} {self.cpu_seconds:7.0f}  {self.target}{failed}"
 
 
-def make(target: str, *, first: str, done: list[str]) -> Stage:
+def make(target: str, *, is_shown: bool, done: list[str]) -> Stage:
     command = ["make", "--no-print-directory", *(f"--old-file={old}" for old in done), target]
     with tempfile.TemporaryFile("w+", errors="replace") as held:
-        output, start = None if target == first else held, time.monotonic()
+        output = None if is_shown else held
+        start = time.monotonic()
         process = subprocess.Popen(command, stdout=output, stderr=output)
         _, status, usage = os.wait4(process.pid, 0)
         process.returncode = os.waitstatus_to_exitcode(status)
         seconds, cpu_seconds = time.monotonic() - start, usage.ru_utime + usage.ru_stime
         held.seek(0)
         return Stage(target, seconds, cpu_seconds, process.returncode, held.read())
+
+
+def make_together(targets: list[str], *, interleave: bool, done: list[str]) -> list[Stage]:
+    with ThreadPoolExecutor(len(targets)) as pool:
+        futures = [
+            pool.submit(make, target, is_shown=interleave or target == targets[0], done=done)
+            for target in targets
+        ]
+        made: list[Stage] = []
+        for target, future in zip(targets, futures, strict=True):
+            if made and not future.done():
+                print(f"waiting for {target}", flush=True)
+            made.append(future.result())
+        return made
 
 
 def slowest_tests() -> list[tuple[float, str]]:
@@ -57,7 +72,7 @@ def slowest_tests() -> list[tuple[float, str]]:
     return sorted(tests, reverse=True)[:SLOWEST]
 
 
-def main(groups: list[str]) -> int:
+def main(groups: list[str], *, interleave: bool) -> int:
     shutil.rmtree(REPORTS, ignore_errors=True)
     REPORTS.mkdir(parents=True)
     stages: list[Stage] = []
@@ -65,10 +80,10 @@ def main(groups: list[str]) -> int:
     for group in groups:
         print(f"== {group}", flush=True)
         targets, done = group.split("+"), [stage.target for stage in stages]
-        with ThreadPoolExecutor(len(targets)) as pool:
-            made = list(pool.map(partial(make, first=targets[0], done=done), targets))
+        made = make_together(targets, interleave=interleave, done=done)
         for stage in sorted(made[1:], key=lambda stage: bool(stage.code)):
-            print(f"== {stage.target}", stage.output, sep="\n", end="", flush=True)
+            if stage.output:
+                print(f"== {stage.target}", stage.output, sep="\n", end="", flush=True)
         stages += made
         if code := max(abs(stage.code) for stage in made):
             break
@@ -83,4 +98,11 @@ def main(groups: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--interleave", action="store_true")
+    parser.add_argument("groups", nargs="+")
+    options = parser.parse_args()
+    try:
+        sys.exit(main(options.groups, interleave=options.interleave))
+    except KeyboardInterrupt:
+        sys.exit(130)

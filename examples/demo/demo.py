@@ -15,6 +15,7 @@ import argparse
 import os
 import random
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -31,6 +32,8 @@ KILL_DELAY_MS_MAX = 20.0
 PROBLEMS_SHOWN_MAX = 10
 SEAL_SECONDS_MAX = 60.0
 SHARED_MEMORY = Path("/dev/shm")
+#: What a demo leaves in its folder, and the next one deletes.
+OWN_FILES = {"interrupted", "hosted", "uninterrupted", "journal", "logs", "loss.png"}
 
 
 class Demo:
@@ -305,10 +308,19 @@ def empty(folder: Path) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, help="repeats a demo; default: a fresh one")
-    parser.add_argument("--home", type=Path, default=Path("build/demo"), help="where it all lies")
+    parser.add_argument(
+        "--home", type=Path, default=Path("build/demo"), help="a folder for its files"
+    )
     options = parser.parse_args()
     seed = options.seed if options.seed is not None else random.SystemRandom().randrange(1_000_000)
     home = options.home.absolute()
+    found = {path.name for path in home.glob("*")}
+    is_of_a_demo = "journal" in found and found <= OWN_FILES
+    if found and not is_of_a_demo:
+        parser.error(f"{home} has files that no demo wrote: remove them, or pass another --home")
+    for number in (signal.SIGTERM, signal.SIGHUP):  # As Ctrl-C, which frees the shared memory.
+        if signal.getsignal(number) == signal.SIG_DFL:
+            signal.signal(number, signal.default_int_handler)
 
     show("tierkeep demo: a small GPT, two ranks on the CPU, killed four times, and its agent once")
     show(f"seed {seed}; again with: make demo SEED={seed}")

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-import multiprocessing
+import multiprocessing.forkserver
 import os
 import runpy
 import select
+import signal
 import socket
 import sys
+import threading
 import time
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
@@ -31,6 +33,7 @@ class Ranks:
     """One start of the job. What rank 0 prints comes through a pipe, so that nothing is late."""
 
     def __init__(self, arguments: list[str], ram: Path, logs: Path, agent: str) -> None:
+        start_fork_server()
         logs.mkdir(parents=True, exist_ok=True)
         self.logs = [logs / f"rank-{rank}.log" for rank in range(WORLD)]
         self.unread = b""
@@ -118,10 +121,25 @@ class Ranks:
         return f"; the end of {self.logs[rank]}:\n  " + "\n  ".join(lines)
 
 
+def start_fork_server() -> None:
+    """It and the ranks ignore Ctrl-C, because the demo ends them."""
+    handler = signal.signal(signal.SIGINT, signal.SIG_IGN)
+    multiprocessing.forkserver.ensure_running()
+    signal.signal(signal.SIGINT, handler)
+
+
+def end_with_the_demo() -> None:
+    demo = multiprocessing.parent_process()
+    assert demo is not None
+    demo.join()
+    os._exit(1)
+
+
 def run_rank(
     arguments: list[str], environment: dict[str, str], output: Connection, log: Path
 ) -> None:
     """Does what `python train.py ARGUMENTS >OUTPUT 2>LOG` does."""
+    threading.Thread(target=end_with_the_demo, daemon=True).start()
     os.environ.update(environment)
     os.dup2(output.fileno(), 1)
     with log.open("wb") as errors:

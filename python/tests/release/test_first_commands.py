@@ -1,4 +1,4 @@
-"""What `make demo` and `make test` do before they build anything."""
+"""The demo, and what `make demo` and `make test` do before they build anything."""
 
 import os
 import shutil
@@ -10,6 +10,8 @@ from pathlib import Path
 import ports
 import pytest
 from repository import ROOT
+from seeds import SEED
+from shared_memory import reserved
 
 BASIC_TOOLS = "sh sed awk cut sort head df uname dirname basename find nproc make"
 #: Programs that answer as a complete machine's do.
@@ -54,6 +56,28 @@ def test_each_missing_prerequisite_is_named_before_any_work(tmp_path, goal, chan
     hints = [line for line in done.stderr.splitlines() if line.startswith("hint: ")]
     for remedy, hint in zip(remedies, hints, strict=True):
         assert remedy in hint
+
+
+def test_an_environment_whose_python_is_gone_is_named(tmp_path):
+    (tmp_path / "venv/bin").mkdir(parents=True)
+    (tmp_path / "venv/bin/python").symlink_to(tmp_path / "gone")
+    done = make(tmp_path, "demo", WORKING)
+    assert done.returncode != 0 and f"remove {tmp_path}/venv" in done.stderr
+
+
+def test_the_demo_deletes_no_files_of_others(tmp_path):
+    (tmp_path / "notes.txt").touch()
+    command = [sys.executable, ROOT / "examples/demo/demo.py", "--home", tmp_path]
+    assert "another --home" in subprocess.run(command, capture_output=True, text=True).stderr
+    assert os.listdir(tmp_path) == ["notes.txt"]
+
+
+@pytest.mark.slow
+def test_the_demo_ends_with_equal_losses(tmp_path):
+    command = [sys.executable, ROOT / "examples/demo/demo.py", "--home", tmp_path, f"--seed={SEED}"]
+    with reserved():
+        done = subprocess.run(command, capture_output=True, text=True)
+    assert done.returncode == 0 and "are equal" in done.stdout, done.stdout + done.stderr
 
 
 def test_the_demo_needs_no_linter(tmp_path):
