@@ -171,6 +171,8 @@ TARGET := $(or $(CARGO_TARGET_DIR),target)
 
 # What holds for a rank without an agent holds for one with an agent: these modules run a second time, so.
 HOSTED_TESTS := bad_input device edge_cases guarantees races ranks replicas reshard savers
+# The small test brings in the agent's libraries. Without them, cargo would compile the core again.
+CORE_TESTS := --test core --test corpus
 
 # $(call rust-tests,REPORT,CARGO'S ARGUMENTS,THE TESTS' ARGUMENTS). nextest adds time limits and a report.
 # Many tests wait for another process, so three a core keep the cores busy. The limit is for memory.
@@ -411,7 +413,7 @@ test-slow: can-test $(TOOLS)
 slow-rust: $(SETUP)
 	@$(call rust-tests,rust-slow,--tests,slow::)
 	@echo "again, with an agent" >&2
-	@export TIERKEEP_TEST_HOSTED=1; $(call rust-tests,rust-hosted,--test core,$(addsuffix ::,$(HOSTED_TESTS)))
+	@export TIERKEEP_TEST_HOSTED=1; $(call rust-tests,rust-hosted,$(CORE_TESTS),$(addsuffix ::,$(HOSTED_TESTS)))
 
 slow-python: $(SETUP) develop
 	$(call python-tests,slow,--numprocesses 2 --dist loadfile)
@@ -434,7 +436,7 @@ system-tools: is-root
 # The one test that is left out is a measurement.
 system-rust: system-tools
 	@$(call rust-tests,rust-system,--tests,--ignored --skip swim::crowd)
-	@export TIERKEEP_TEST_HOSTED=1; $(call rust-tests,rust-system-hosted,--test core,--ignored bad_input::)
+	@export TIERKEEP_TEST_HOSTED=1; $(call rust-tests,rust-system-hosted,$(CORE_TESTS),--ignored bad_input::)
 
 # The slow tests use the cores while the others wait for their nodes.
 system-python: system-tools compile develop
