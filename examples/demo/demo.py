@@ -12,6 +12,7 @@ Every loss of all runs must be equal, to the last bit.
 from __future__ import annotations
 
 import argparse
+import glob
 import os
 import random
 import shutil
@@ -220,7 +221,9 @@ class Demo:
 
     @staticmethod
     def files(root: Path, step: int, name: str) -> list[Path]:
-        return sorted(root.rglob(f"{step:020}/*/{name}"))
+        """The job may delete a step meanwhile, on which `Path.rglob` of Python 3.11 raises."""
+        found = glob.glob(f"**/{step:020}/*/{name}", root_dir=root, recursive=True)
+        return sorted(root / path for path in found)
 
     def expect_tiers(
         self, ranks: Ranks, tiers: list[str], step: int | None = None, run: str = "interrupted"

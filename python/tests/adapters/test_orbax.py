@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import json
 import os
 import shutil
@@ -63,7 +64,8 @@ def pinned(run: Path) -> set[int]:
 
 
 def on_disk(run: Path) -> set[int]:
-    return {int(path.parent.parent.name) for path in run.rglob("CHECKPOINT.json")}
+    seals = glob.glob("*/*/CHECKPOINT.json", root_dir=run)  # Steps are deleted meanwhile.
+    return {int(Path(seal).parts[0]) for seal in seals}
 
 
 # -- the manager -----------------------------------------------------------------------------

@@ -6,6 +6,7 @@ optimizer's moments exist only after its first step, so the state is walked agai
 
 from __future__ import annotations
 
+import glob
 import logging
 import os
 import shutil
@@ -101,7 +102,9 @@ def _look_at_disk(session: Session, needed: int) -> None:
     free = shutil.disk_usage(run).free
     if free >= 2 * needed:
         return
-    room = free + sum(map(_size, Path(run).rglob("*.safetensors")))
+    # `Path.rglob` of Python 3.11 raises if retention deletes a step meanwhile.
+    payloads = glob.glob("**/*.safetensors", root_dir=run, recursive=True)
+    room = free + sum(_size(Path(run, name)) for name in payloads)
     if room >= 2 * needed:
         return
     logger.error(
