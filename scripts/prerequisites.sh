@@ -40,7 +40,12 @@ check_rust() {
         return
     fi
     [ "$goal" = test ] || return
-    clippy-driver --version >/dev/null 2>&1 || lacks "clippy is missing" "run \`rustup component add clippy\`"
+    pinned=$(sed -n 's/^channel = "1\.\([0-9]*\).*/\1/p' rust-toolchain.toml)
+    if ! clippy=$(clippy-driver --version 2>/dev/null); then
+        lacks "clippy is missing" "run \`rustup component add clippy\`"
+    elif [ "${clippy#"clippy 0.1.$pinned"}" = "$clippy" ]; then
+        echo "warning: the Rust code is not linted, because that needs the clippy of Rust 1.$pinned; use rustup" >&2
+    fi
     rustfmt --version >/dev/null 2>&1 || lacks "rustfmt is missing" "run \`rustup component add rustfmt\`"
 }
 

@@ -40,7 +40,8 @@ struct RingVerifier {
 fn verifier(algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVerifier>> {
     let key = match (key.family(), key.kind()) {
         (AlgorithmFamily::Rsa, DecodingKeyKind::RsaModulusExponent { n, e }) => {
-            // The length of its key is the cluster's choice.
+            // The length of its key is the cluster's choice. ring has no RS384 for short keys, but
+            // Kubernetes signs only RS256 with an RSA key.
             let parameters = match algorithm {
                 Algorithm::RS256 => &RSA_PKCS1_1024_8192_SHA256_FOR_LEGACY_USE_ONLY,
                 Algorithm::RS384 => &RSA_PKCS1_2048_8192_SHA384,

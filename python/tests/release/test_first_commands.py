@@ -85,6 +85,11 @@ def test_the_demo_needs_no_linter(tmp_path):
     assert (done.returncode, done.stderr) == (0, "")
 
 
+def test_a_clippy_that_will_not_be_used_is_named(tmp_path):
+    done = make(tmp_path, "can-test", WORKING | {"clippy-driver": "echo clippy 0.1.1"})
+    assert done.returncode == 0 and "not linted" in done.stderr
+
+
 def test_help_fits_on_one_screen(tmp_path):
     lines = make(tmp_path, "help", {}).stdout.splitlines()
     assert 10 < len(lines) < 24
