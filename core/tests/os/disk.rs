@@ -1,4 +1,4 @@
-//! Simulated disks. The files lie on tmpfs, and this module knows which of them a real disk would have.
+//! Simulated disks. The files are real, and this module knows which of them would survive a power loss.
 //!
 //! # Invariants
 //!
@@ -11,27 +11,38 @@ use std::{
     fs,
     os::unix::{
         ffi::OsStrExt,
-        fs::{DirEntryExt, MetadataExt, symlink},
+        fs::{MetadataExt, symlink},
     },
     path::{Path, PathBuf},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use super::{below, machine, sleep, with};
 
+/// The number and the time of creation. tmpfs uses no number twice, but other file systems do.
+type Inode = (u64, Option<SystemTime>);
+
+fn inode_of(about: &fs::Metadata) -> Inode {
+    (about.ino(), about.created().ok())
+}
+
 #[derive(Clone)]
 enum Entry {
-    File(u64),
-    Directory(u64),
+    File(Inode),
+    Directory(Inode),
     Link(PathBuf),
+}
+
+#[derive(Default)]
+struct Synced {
+    files: BTreeMap<Inode, Vec<u8>>,
+    directories: BTreeMap<Inode, Vec<(OsString, Entry)>>,
 }
 
 #[derive(Default)]
 pub(super) struct Disk {
     root: PathBuf,
-    /// What was synced, by inode. tmpfs uses no inode number twice.
-    files: BTreeMap<u64, Vec<u8>>,
-    directories: BTreeMap<u64, Vec<(OsString, Entry)>>,
+    synced: Synced,
     health: Health,
     /// It belongs to the processes that have no machine.
     is_common: bool,
@@ -95,9 +106,10 @@ pub fn lose_power(machine: usize) {
     with(|os| {
         let disk = &mut os.disks[machine];
         let root = disk.root.clone();
-        let inode = fs::metadata(&root).unwrap().ino();
+        let inode = inode_of(&fs::metadata(&root).unwrap());
+        let before = std::mem::take(&mut disk.synced);
         fs::remove_dir_all(&root).unwrap();
-        disk.rebuild(&root, Entry::Directory(inode));
+        disk.rebuild(&before, &root, Entry::Directory(inode));
     });
 }
 
@@ -170,31 +182,32 @@ impl Disk {
     fn remember(&mut self, path: &Path) {
         let about = fs::metadata(path).unwrap();
         if !about.is_dir() {
-            self.files.insert(about.ino(), fs::read(path).unwrap());
+            self.synced.files.insert(inode_of(&about), fs::read(path).unwrap());
             return;
         }
         let entry = |found: fs::DirEntry| {
+            let inode = inode_of(&found.metadata().unwrap());
             let entry = match found.file_type().unwrap() {
-                kind if kind.is_dir() => Entry::Directory(found.ino()),
+                kind if kind.is_dir() => Entry::Directory(inode),
                 kind if kind.is_symlink() => Entry::Link(fs::read_link(found.path()).unwrap()),
-                _ => Entry::File(found.ino()),
+                _ => Entry::File(inode),
             };
             (found.file_name(), entry)
         };
         let entries = fs::read_dir(path).unwrap().flatten().map(entry);
-        self.directories.insert(about.ino(), entries.collect());
+        self.synced.directories.insert(inode_of(&about), entries.collect());
     }
 
-    fn rebuild(&mut self, path: &Path, entry: Entry) {
+    fn rebuild(&mut self, before: &Synced, path: &Path, entry: Entry) {
         match entry {
             Entry::Link(text) => return symlink(text, path).unwrap(),
             Entry::File(inode) => {
-                fs::write(path, self.files.get(&inode).map_or(&[][..], Vec::as_slice)).unwrap();
+                fs::write(path, before.files.get(&inode).map_or(&[][..], Vec::as_slice)).unwrap();
             }
             Entry::Directory(inode) => {
                 fs::create_dir(path).unwrap();
-                for (name, entry) in self.directories.get(&inode).cloned().unwrap_or_default() {
-                    self.rebuild(&path.join(name), entry);
+                for (name, entry) in before.directories.get(&inode).cloned().unwrap_or_default() {
+                    self.rebuild(before, &path.join(name), entry);
                 }
             }
         }
