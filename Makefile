@@ -229,7 +229,7 @@ can-build can-demo can-test: can-%:
 
 # -- The Python environment ------------------------------------------------------------------------------
 
-setup: $(SETUP)
+setup: can-build $(SETUP)
 
 torch: $(BASE)
 
@@ -374,7 +374,7 @@ test: can-test $(TOOLS)
 
 check: can-test lint build types
 
-format: $(TOOLS)
+format: can-build $(TOOLS)
 	cargo fmt --all
 	$(BIN)/ruff check --quiet --fix-only --select I --config python/pyproject.toml $(PYTHON_PATHS)
 	$(BIN)/ruff format --quiet --config python/pyproject.toml $(PYTHON_PATHS)
@@ -398,7 +398,7 @@ types: $(SETUP) develop
 	$(BIN)/python -m mypy.stubtest tierkeep._tierkeep --mypy-config-file .config/stubtest.ini \
 		$(addprefix --allowlist ,$(wildcard python/stubtest-allowlist.txt))
 
-test-rust: $(SETUP)
+test-rust: can-build $(SETUP)
 	@$(call rust-tests,rust,--tests,$(if $(ONLY),$(ONLY),--skip slow::))
 	$(if $(ONLY),,$(CARGO) test --quiet $(CARGO_FLAGS) --doc)
 
@@ -654,7 +654,7 @@ bench-compress: $(SETUP)
 	$(BIN)/python benches/bucket/compress.py
 
 clean:
-	cargo clean --quiet
+	[ ! -d "$(TARGET)" ] || cargo clean --quiet
 	rm -rf build
 	find $(PYTHON_PATHS) -name __pycache__ -prune -exec rm -rf {} +
 	rm -rf .mypy_cache .ruff_cache .pytest_cache .hypothesis $(WHEEL)

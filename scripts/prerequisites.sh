@@ -20,6 +20,8 @@ check_python() {
         "$(dirname "$0")/find-python.sh" "$@" >/dev/null || code=1
     elif ! "$venv/bin/python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
         lacks "the Python of $venv is gone, or older than 3.11" "remove $venv, and run make again"
+    elif [ $# -gt 0 ] && ! command -v "$1" >/dev/null; then
+        echo "warning: found no $1, so $venv keeps its Python" >&2
     elif [ $# -gt 0 ] && [ "$("$1" --version)" != "$("$venv/bin/python" --version)" ]; then
         echo "warning: $venv keeps its $("$venv/bin/python" --version); remove it to use $1" >&2
     fi

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import importlib.resources
 import logging
 import os
 import random
@@ -47,6 +48,17 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_report_header() -> str:
     return f"TIERKEEP_TEST_SEED={SEED}, RAM tiers in {RAM_PARENT}"
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    source = Path(__file__).parents[1] / "tierkeep"
+    installed = Path(str(importlib.resources.files("tierkeep")))
+    for path in source.rglob("*.py"):
+        copy = installed / path.relative_to(source)
+        if not copy.exists() or copy.read_bytes() != path.read_bytes():
+            text = f"warning: these tests ran without your edit of {path}: run `make develop`"
+            terminalreporter.write_line(text, yellow=True)
+            return
 
 
 @pytest.hookimpl(wrapper=True)
