@@ -92,6 +92,11 @@ pub fn set_health(machine: usize, health: Health) {
     with(|os| os.disks[machine].health = health);
 }
 
+/// Makes the sync of a shard's payload take `time` longer, on all disks and on the file server.
+pub fn set_payload_time(time: Duration) {
+    with(|os| os.payload_time = time);
+}
+
 /// Removes a directory of the disk, as `rm -rf` and `sync` do.
 pub fn remove(machine: usize, dir: &Path) {
     with(|os| {
@@ -156,8 +161,13 @@ pub(super) fn has_failed(path: &CStr) -> bool {
 
 pub(super) fn sync(fd: c_int) {
     let Some(machine) = machine() else { return };
+    let path = fs::read_link(path_of(fd)).unwrap();
+    let time = with(|os| os.payload_time);
+    if !time.is_zero() && path.to_string_lossy().contains(".safetensors") {
+        sleep(time);
+    }
     // Reading the file would drop its lock, and a lease is synced under a mutex that all processes share.
-    if is_on_file_server(fs::read_link(path_of(fd)).unwrap().as_os_str().as_bytes()) {
+    if is_on_file_server(path.as_os_str().as_bytes()) {
         return;
     }
     sleep(Duration::from_micros(50 + below(400) as u64));

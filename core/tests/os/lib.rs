@@ -84,6 +84,7 @@ struct Os {
     sockets: sockets::Sockets,
     disks: Vec<disk::Disk>,
     file_server: Option<std::path::PathBuf>,
+    payload_time: Duration,
     /// The process of the next new thread, if that is not the process of its parent.
     forks: Option<Pid>,
     turns_now: u64,
@@ -117,6 +118,7 @@ pub fn boot(seed: u64) {
         sockets: sockets::Sockets::default(),
         disks: Vec::new(),
         file_server: None,
+        payload_time: Duration::ZERO,
         forks: None,
         turns_now: 0,
         fingerprint: 0,

@@ -47,6 +47,8 @@ pub struct Bucket {
     url: String,
     /// The average time of a request.
     latency: Duration,
+    /// The further time of an upload.
+    payload_time: Mutex<Duration>,
     health: Mutex<Health>,
     objects: Mutex<Objects>,
     denied: Mutex<BTreeMap<Denial, Option<String>>>,
@@ -55,11 +57,20 @@ pub struct Bucket {
 impl Bucket {
     /// Creates the bucket of a run. All processes reach it by its address.
     pub fn create(run: &str, latency: Duration) -> Arc<Self> {
-        let (health, objects, denied) = Default::default();
-        let bucket =
-            Arc::new(Self { url: format!("{ROOT}/{run}"), latency, health, objects, denied });
+        let bucket = Arc::new(Self {
+            url: format!("{ROOT}/{run}"),
+            latency,
+            payload_time: Mutex::default(),
+            health: Mutex::default(),
+            objects: Mutex::default(),
+            denied: Mutex::default(),
+        });
         object::SIMULATED.set(bucket.clone()).unwrap();
         bucket
+    }
+
+    pub fn set_payload_time(&self, time: Duration) {
+        *self.payload_time.lock().unwrap() = time;
     }
 
     pub fn set_health(&self, health: Health) {
@@ -124,6 +135,10 @@ impl Tier for Bucket {
 
     fn put(&self, name: &str, payload: &dyn Payload) -> Result<Receipt> {
         assert!(payload.len() <= payload.block_bytes(), "uploads in parts are not simulated");
+        let time = *self.payload_time.lock().unwrap();
+        if !time.is_zero() {
+            os::sleep(time);
+        }
         let (len, mut scratch) = (payload.len() as usize, AlignedBuf::new(0));
         let bytes = &payload.block(0, len, &mut scratch)?[..len];
         match self.request(name, |all| all.entry(name.into()).or_insert(bytes.into()) == bytes)? {

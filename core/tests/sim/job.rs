@@ -93,6 +93,10 @@ impl Rank {
         self.trainer.call(|ckpt| work(ckpt.as_ref()?).map_err(|e| message(&e)))
     }
 
+    pub fn last_save(&self) -> Save {
+        self.last_save.lock().unwrap().clone().expect("a save")
+    }
+
     /// Restores, allocates the slots and returns the step. A smaller job reads all shards.
     pub fn begin(&self, options: StartOptions) -> Pending<Outcome<u64>> {
         let (bytes, is_default) = (self.bytes, !self.is_strict && !options.wish.accept_older);
@@ -198,7 +202,7 @@ impl Job {
     /// Waits for another level of the last save.
     pub fn wait(&self, level: Level, time: Duration) -> Calls<bool> {
         let wait = |rank: &Rank| {
-            let save = rank.last_save.lock().unwrap().clone().expect("a save");
+            let save = rank.last_save();
             rank.call(move |_| save.poll(level, false, time))
         };
         Calls(self.ranks.iter().map(wait).collect())

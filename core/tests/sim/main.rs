@@ -62,6 +62,11 @@ mod slow {
     }
 
     #[test]
+    fn tiers_run_at_their_own_speeds() {
+        seeds::check(4, usize::MAX, requeue::speeds::run);
+    }
+
+    #[test]
     fn step_that_status_shows_as_recoverable_can_really_be_resumed() {
         seeds::check(6, usize::MAX, claims::run);
     }

@@ -45,6 +45,8 @@ pub struct Weather {
     pub losses: usize,
     /// A message takes up to so many milliseconds longer.
     pub delay_ms: usize,
+    /// A chunk of a shard takes this much longer.
+    pub chunk_time: Duration,
     /// So many of the next chunks arrive with a flipped bit.
     pub flips: usize,
 }
@@ -76,6 +78,13 @@ fn time_out(deadline: Duration) -> ErrorKind {
 }
 
 impl Link {
+    fn wait_for_bandwidth(&self) {
+        let time = self.cluster.state().weather.chunk_time;
+        if !time.is_zero() {
+            os::sleep(time);
+        }
+    }
+
     /// Carries a message one way. At both ends it waits for those before it, and takes a nanosecond a byte.
     fn travel(&self, ends: [usize; 2], bytes: usize, deadline: Duration) -> Result<(), ErrorKind> {
         let ([from, to], now) = (ends, os::now());
@@ -251,6 +260,7 @@ impl Network for Link {
             let mut bytes = vec![0; (from.len() - at).min(chunks.chunk_bytes()) as usize];
             from.read_at(at, &mut bytes)?;
             self.may_flip(&mut bytes);
+            self.wait_for_bandwidth();
             let limits = (bytes.len(), CHUNK_WITHIN);
             let stored = self.call(number(node), limits, move |agent| {
                 (put_chunk(agent, &ticket, chunk, &bytes), 0)
@@ -279,6 +289,7 @@ impl Network for Link {
             });
             let mut bytes = read.flatten().inspect_err(|_| chunks.again(chunk))?;
             self.may_flip(&mut bytes);
+            self.wait_for_bandwidth();
             common::arrive(into.chunk(chunk)?, &bytes, chunk, chunks)?;
         }
         Ok(())

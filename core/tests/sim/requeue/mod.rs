@@ -6,6 +6,7 @@ mod policy;
 pub mod retention;
 mod scheduler;
 mod setup;
+pub mod speeds;
 
 use std::{sync::Arc, thread::JoinHandle, time::Duration};
 

@@ -289,7 +289,7 @@ impl Run {
     }
 }
 
-fn all(calls: Calls<bool>) -> Outcome<()> {
+pub(super) fn all(calls: Calls<bool>) -> Outcome<()> {
     let outcomes = calls.within(2 * SAVE_WITHIN);
     match outcomes.iter().all(|it| *it == Ok(true)) {
         true => Ok(()),
@@ -299,7 +299,12 @@ fn all(calls: Calls<bool>) -> Outcome<()> {
 
 /// Together the tiers must have all shards of the expected steps sealed, and no file of another step. The
 /// shard of a disk that was full is on another one.
-fn check(name: &str, tiers: &[&dyn Tier], ranks: usize, expected: &BTreeSet<u64>) -> Outcome<()> {
+pub(super) fn check(
+    name: &str,
+    tiers: &[&dyn Tier],
+    ranks: usize,
+    expected: &BTreeSet<u64>,
+) -> Outcome<()> {
     let found = Vec::from_iter(survey(tiers).unwrap().iter().map(|it| {
         let shards = it.listings.iter().filter(|it| it.sealed).flat_map(|it| &it.manifests);
         (it.key.step.0, BTreeSet::from_iter(shards).len() == ranks && !it.deleted())
