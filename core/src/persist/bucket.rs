@@ -126,11 +126,8 @@ impl BucketLane {
             self.context.run(report, || {
                 collect();
                 before_turn();
-                Ok(match self.turn()? {
-                    true => Turn::Moved,
-                    false if locked(&self.state).now.is_some() => Turn::Waits,
-                    false => Turn::Idle,
-                })
+                let has_moved = self.turn()?;
+                Ok(Turn::after(has_moved, locked(&self.state).now.is_some()))
             });
         });
     }

@@ -147,9 +147,10 @@ impl Lifecycle {
         self.stopped.store(true, Ordering::Release);
     }
 
-    pub(super) fn fence(&self, by_us: bool) {
+    /// False if another thread has noticed it first.
+    pub(super) fn fence(&self, by_us: bool) -> bool {
         self.fenced_by_us.store(by_us, Ordering::Release);
-        self.fenced.store(true, Ordering::Release);
+        !self.fenced.swap(true, Ordering::AcqRel)
     }
 
     pub(super) fn is_stopped(&self) -> bool {
@@ -193,6 +194,18 @@ pub(super) enum Turn {
     Waits,
     /// There is nothing to copy.
     Idle,
+}
+
+impl Turn {
+    pub(super) fn after(has_moved: bool, awaits_others: bool) -> Self {
+        if has_moved {
+            Self::Moved
+        } else if awaits_others {
+            Self::Waits
+        } else {
+            Self::Idle
+        }
+    }
 }
 
 impl PersistContext {

@@ -91,6 +91,8 @@ struct DiskState {
     joined: bool,
     /// Its record and claim are durable.
     is_synced: bool,
+    /// Since the last save, the disk was offered the records that it had refused.
+    has_offered_records: bool,
     /// The checkpoint that this start resumed from is not sealed on disk, so the leader may choose it.
     parent_waits: bool,
     /// The leader has recorded that it will not choose that checkpoint.
@@ -420,6 +422,7 @@ impl DiskLane {
             return self.was_sealed(step, key).map(|()| true);
         }
         if !config.leads() {
+            decisions.progress.resend_reports()?; // The step fails if the leader's agent stays away.
             return Ok(false);
         }
         let missing =

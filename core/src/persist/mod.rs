@@ -8,9 +8,9 @@
 //! - `persist::disk`, `persist::peers`, `persist::bucket`: one lane a tier, each with its own state, lock
 //!   and thread
 //!
-//! The main thread waits until all ranks have their shards of a step in RAM. The leader then records which
-//! step goes to disk next: a kept one, or else the newest one that is complete in RAM. Every rank writes its
-//! shard of that step, and keeps the slot until the step is sealed or has failed. The other lanes work alike.
+//! The main thread waits until all ranks have their shards of a step in RAM. The leader's disk lane then
+//! records which step goes next: a kept one, or else the newest complete one. Every rank writes its shard of
+//! that step, and keeps the slot until the step is sealed or has failed. The other lanes work alike.
 //!
 //! A rank that does not save has a `Persister` too. It copies nothing, and only follows what the saving
 //! ranks do (`persist::follower`).
@@ -23,6 +23,7 @@
 //!
 //! - A step goes to disk on all ranks, or fails or is skipped on all. Only a rank whose disk does not answer
 //!   frees the slot without waiting for the record of that.
+//! - The main thread moves no shard and deletes none. So a slow lane does not keep a step from the others.
 //! - If a step was complete in RAM, every rank reports it as complete, even a rank that checks late.
 //! - The record of a newer start of the job ends this `Persister`: a late write completes no checkpoint.
 
@@ -249,6 +250,7 @@ impl Persister {
             }
             shards.unchecked = true;
         }
+        self.disk.note_save();
         if self.context.config.savers.len() == 1 {
             self.was_completed(step);
             // Record it now: a rank that follows may not check before the slot is reused.
@@ -293,13 +295,18 @@ impl Persister {
         self.context.run(report, || {
             self.shards.record_failed();
             self.watch_heartbeats();
-            Ok(match self.turn()? {
-                true => Turn::Moved,
-                false if self.is_busy() && !self.context.config.is_lone() => Turn::Waits,
-                false => Turn::Idle,
-            })
+            self.main_turn()
         });
         self.shards.record_failed();
+    }
+
+    /// The loop of the thread that writes to disk. A rank that does not save has none.
+    pub(crate) fn run_to_disk(&self) {
+        let report = |text| self.disk.report_failure(None, text);
+        self.context.run(report, || {
+            let has_moved = self.disk_turn()?;
+            Ok(Turn::after(has_moved, !self.context.config.is_lone() && self.is_busy()))
+        });
     }
 
     /// The loop of the thread that sends replicas to other nodes.
@@ -322,21 +329,33 @@ impl Persister {
         self.bucket.iter().for_each(|bucket| bucket.run_scrub());
     }
 
-    /// Runs every stage once; true if one of them made progress. An error in one stage does not keep the
-    /// others from running.
-    fn turn(&self) -> Result<bool> {
+    fn main_turn(&self) -> Result<Turn> {
+        if self.is_fenced() {
+            return Ok(Turn::Idle);
+        }
+        if !self.context.config.saves() {
+            let has_moved = self.watch()?;
+            return Ok(Turn::after(has_moved, self.is_busy()));
+        }
+        let has_moved = self.watch_ram()?;
+        let mut shards = self.shards.lock();
+        if !shards.judged {
+            shards.judged = true;
+            self.context.notifier.notify();
+        }
+        Ok(Turn::after(has_moved, shards.shards.values().any(|shard| !shard.complete)))
+    }
+
+    /// Runs every stage of the disk lane once; true if one of them made progress. An error in one stage does
+    /// not keep the others from running.
+    fn disk_turn(&self) -> Result<bool> {
         if self.is_fenced() {
             return Ok(false);
         }
-        if !self.context.config.saves() {
-            return self.watch();
-        }
-        let judged = self.watch_ram();
-        if judged.is_ok() {
-            self.shards.lock().judged = true;
-        }
+        self.disk.store_refused_records();
+        // Of the steps that were found in slots, the leader would otherwise take the first that is checked.
+        let may_choose = self.shards.lock().judged || !self.context.config.leads();
         let stages = [
-            judged,
             self.watch_promoted(),
             Ok(self.disk.keep_protected()),
             Ok(self.write_only_slot()),
@@ -346,7 +365,8 @@ impl Persister {
             self.disk.watch(),
             self.disk.retain_after_decision(),
             self.disk.watch_skipped(),
-            self.disk.choose(),
+            if may_choose { self.disk.choose() } else { Ok(false) },
+            self.disk.join(), // The first step may have become complete just now, and its write is long.
             self.disk.write_own_shard(),
             self.disk.watch(),
         ];
@@ -372,7 +392,6 @@ impl Persister {
     /// Checks which of this rank's shards are complete in RAM now, because all other ranks have theirs.
     fn watch_ram(&self) -> Result<bool> {
         if std::mem::take(&mut self.shards.lock().unchecked) {
-            self.disk.store_refused_records();
             self.context.look_for_other_nodes()?;
             self.disk.check_fence()?;
         }

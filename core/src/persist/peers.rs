@@ -175,11 +175,8 @@ impl PeerLane {
     pub(super) fn run(&self) {
         let report = |text| self.context.event_log.warn("peers_failed", None, text);
         self.context.run(report, || {
-            Ok(match self.turn()? {
-                true => Turn::Moved,
-                false if self.now().is_some() => Turn::Waits,
-                false => Turn::Idle,
-            })
+            let has_moved = self.turn()?;
+            Ok(Turn::after(has_moved, self.now().is_some()))
         });
     }
 

@@ -113,6 +113,11 @@ impl Persister {
         })
     }
 
+    /// The complete steps in slots that the leader may still choose for disk, oldest first.
+    fn steps_for_disk(&self) -> Vec<u64> {
+        self.shards.lock().complete_steps().filter(|step| self.disk.may_be_chosen(*step)).collect()
+    }
+
     fn may_go_to_bucket(&self, step: u64) -> bool {
         self.bucket.as_ref().is_some_and(|bucket| bucket.may_be_chosen(step))
     }
@@ -140,9 +145,13 @@ impl Persister {
             || (is_extra && !is_held)
             || (self.context.is_parent(step) && !self.context.backlog_for_disk().contains(&step));
         let is_own_proposal = !self.context.config.leads() && is_doubtful;
-        let is_skipped = match (self.disk.now().is_some() && !is_held) || is_own_proposal {
-            true => decisions.skip_step(Lane::Disk, step),
-            false => decisions.was_step_skipped(Lane::Disk, step),
+        // Between two writes, the leader may be deleting for a long time. One step waits for it.
+        let older_waits = self.steps_for_disk().first().is_some_and(|older| *older < step);
+        let is_behind = self.disk.now().is_some() || older_waits;
+        let is_skipped = if (is_behind && !is_held) || is_own_proposal {
+            decisions.skip_step(Lane::Disk, step)
+        } else {
+            decisions.was_step_skipped(Lane::Disk, step)
         };
         !is_skipped.unwrap_or(false)
     }

@@ -47,10 +47,17 @@ impl DiskLane {
         Ok(is_due)
     }
 
+    /// Each save lets [`store_refused_records`](Self::store_refused_records) try once more.
+    pub(in crate::persist) fn note_save(&self) {
+        locked(&self.state).has_offered_records = false;
+    }
+
     /// Offers the disk the attempt records that it has refused. Until it has them, a deletion of the run's
     /// directory cannot be noticed (`session::start::deleted`).
     pub(in crate::persist) fn store_refused_records(&self) {
-        if self.peers.is_some()
+        let has_offered = std::mem::replace(&mut locked(&self.state).has_offered_records, true);
+        if !has_offered
+            && self.peers.is_some()
             && has_refused_records(&self.context.ram_dir)
             && let Err(e) = self.context.disk.confirm(ATTEMPTS)
         {
@@ -80,13 +87,13 @@ impl DiskLane {
                 "a newer start of this run has begun (attempt {number}): {own} stops writing"
             ),
         };
-        self.context.lifecycle.fence(by_us);
+        let is_news = self.context.lifecycle.fence(by_us);
         locked(&self.state).now = None;
         self.shards.fail_all(Some(&error));
         if let Some(bucket) = &self.bucket {
             bucket.fail_all(Some(&error));
         }
-        if !by_us {
+        if is_news && !by_us {
             self.context.event_log.error("fenced", None, error.to_string());
         }
         Ok(())

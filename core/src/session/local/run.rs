@@ -153,22 +153,25 @@ impl LocalSession {
         // `shut` first sets `closed`, and then takes `running`. So no thread can start after `shut`
         // without being stopped.
         storage.check_closed()?;
-        let mut threads =
-            vec![Worker::start("tierkeep-disk", &persister, storage, Persister::run)?];
-        if storage.replicas() > 0 {
-            let begun =
-                Worker::start("tierkeep-peers", &persister, storage, Persister::run_to_peers);
+        let mut threads = Vec::new();
+        let mut start = |name, work| -> Result<()> {
+            let begun = Worker::start(name, &persister, storage, work);
             threads.push(begun.inspect_err(|_| persister.stop(None))?);
+            Ok(())
+        };
+        start("tierkeep-steps", Persister::run as fn(&Persister))?;
+        if storage.config.saves() {
+            start("tierkeep-disk", Persister::run_to_disk)?;
+        }
+        if storage.replicas() > 0 {
+            start("tierkeep-peers", Persister::run_to_peers)?;
         }
         if storage.bucket.is_some() {
-            let begun =
-                Worker::start("tierkeep-object", &persister, storage, Persister::run_to_bucket);
-            threads.push(begun.inspect_err(|_| persister.stop(None))?);
+            start("tierkeep-object", Persister::run_to_bucket)?;
         }
         let scrubs = |bucket: &Bucket| storage.config.leads() && bucket.scrub.is_some();
         if storage.config.bucket.as_ref().is_some_and(scrubs) {
-            let begun = Worker::start("tierkeep-scrub", &persister, storage, Persister::run_scrub);
-            threads.push(begun.inspect_err(|_| persister.stop(None))?);
+            start("tierkeep-scrub", Persister::run_scrub)?;
         }
         *running = Some(Running {
             record: record.into(),
