@@ -169,7 +169,10 @@ fn configure(
             "agent" => agent = Some(value.extract::<PathBuf>()?.into_os_string()),
             "ram_dir" => config.ram_root = absolute_path(value.extract::<PathBuf>()?).raise(py)?,
             "ram_bytes_max" => config.ram_bytes_max = Some(value.extract()?),
-            "slots" => config.slots = value.extract()?,
+            "slots" => {
+                config.slots = value.extract()?;
+                extra.further_slots = false;
+            }
             "disk_every" => config.disk_every = value.extract()?,
             "keep_last" => config.keep_last = value.extract()?,
             "keep_every" => config.keep_every = Some(value.extract()?),

@@ -119,6 +119,8 @@ struct State {
     /// before may be read after it, and must not let `close` return.
     busy_until: Option<Deadline>,
     fenced: Option<String>,
+    /// The current agent was told that it may add slots.
+    has_allowed_further: bool,
 }
 
 impl State {
@@ -137,6 +139,8 @@ struct Shared {
     slots_changed: Condvar,
     pin: OnceLock<Arc<dyn Pin>>,
     mapping: AtomicBool,
+    /// [`ExtraConfig::further_slots`].
+    further_slots: bool,
     /// A slot that a restore has mapped, with its id, until the agent passes it.
     resumed: Mutex<Option<(u64, Arc<SlotMap>)>>,
 }
@@ -318,6 +322,7 @@ impl AgentSession {
             slots_changed: Condvar::new(),
             pin: OnceLock::new(),
             mapping: AtomicBool::new(false),
+            further_slots: extra.further_slots,
             resumed: Mutex::default(),
         });
         let tier = |kind, address: &str| -> Arc<dyn Tier> {

@@ -16,7 +16,7 @@ mod split;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -69,6 +69,9 @@ pub(crate) struct Start {
     pub(crate) resume_us: u64,
     pub(crate) training_us: u64,
     pub(crate) stall_us: u64,
+    /// How long saves have waited for a slot, by the tier that had it.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) waited_us: BTreeMap<String, u64>,
     pub(crate) step: u64,
     pub(crate) saves: u64,
     /// Steps with their `training_us`: the first one, and the last few that were saved.
@@ -179,6 +182,10 @@ impl Timeline {
                         std::mem::swap(known, &mut start);
                     }
                     known.tiers.append(&mut start.tiers);
+                    for (tier, time) in start.waited_us {
+                        let longest = known.waited_us.entry(tier).or_default();
+                        *longest = time.max(*longest);
+                    }
                 }
                 Err(index) => self.starts.insert(index, start),
             }

@@ -139,6 +139,7 @@ impl AutoSchedule {
                 Ok(reply) => {
                     self.retry_at = None;
                     self.estimates.earlier = reply.experience;
+                    self.estimates.has_spare_memory = reply.has_spare_memory;
                     self.planner.intervals = reply.intervals.or(self.planner.intervals);
                     self.follow(context, &*running, &reply.plan.unwrap_or(proposal), (step, now));
                 }

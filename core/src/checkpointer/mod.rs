@@ -180,7 +180,7 @@ impl Checkpointer {
     /// # Errors
     /// A directory cannot be used, or another live process has the rank.
     pub fn open(config: Config) -> Result<Self> {
-        Self::open_with(config, ExtraConfig::from_env()?)
+        Self::open_with(config, ExtraConfig::with_fixed_slots()?)
     }
 
     /// The same as [`open`](Self::open), with further settings.
@@ -212,7 +212,7 @@ impl Checkpointer {
     /// # Errors
     /// As [`open`](Self::open), or the agent that `requested` names does not answer.
     pub fn find(config: Config, requested: Option<&OsStr>) -> Result<Self> {
-        Self::find_with(config, ExtraConfig::from_env()?, requested)
+        Self::find_with(config, ExtraConfig::with_fixed_slots()?, requested)
     }
 
     /// The same as [`find`](Self::find), with further settings.
@@ -286,6 +286,9 @@ impl Checkpointer {
         let mut session = LocalSession::open(config, SessionMode::Trainer, wrap, &by_lock)?;
         session.storage.job = extra.job;
         session.storage.pool.place_on(extra.numa_node);
+        if extra.further_slots {
+            session.storage.pool.allow_further();
+        }
         let hosted = HandleKey::Lock(session.id());
         Ok(Self::of(Arc::new(Arc::new(session)), hosted))
     }

@@ -23,6 +23,8 @@ pub struct ExtraConfig {
     pub numa_node: Option<u32>,
     /// The ranks have agreed on the destination already (`checkpointer::folder`).
     pub is_folder_chosen: bool,
+    /// A slow tier may get more slots than `Config::slots`, because the user has not set that.
+    pub further_slots: bool,
 }
 
 impl ExtraConfig {
@@ -42,6 +44,12 @@ impl ExtraConfig {
             job,
             numa_node: number("TIERKEEP_NUMA_NODE")?,
             is_folder_chosen: false,
+            further_slots: word("TIERKEEP_SLOTS").is_none(),
         })
+    }
+
+    /// The same for a `Config` alone, which does not show whether its `slots` was set.
+    pub(crate) fn with_fixed_slots() -> Result<Self> {
+        Ok(Self { further_slots: false, ..Self::from_env()? })
     }
 }

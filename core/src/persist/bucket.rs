@@ -268,6 +268,18 @@ impl BucketLane {
         now.is_some_and(|step| self.context.key_of(step) == *key && self.holds_slot_of(step))
     }
 
+    /// Without a disk: the step that is being uploaded, and the kept ones that wait for it in their slots.
+    pub(super) fn slots_in_use(&self) -> Vec<u64> {
+        if !self.context.is_bucket_only() {
+            return Vec::new();
+        }
+        let state = locked(&self.state);
+        let mut steps = state.waiting();
+        steps.retain(|step| state.trouble.is_none() && self.why_kept(*step).is_some());
+        steps.extend(state.now.as_ref().map(|now| now.step));
+        steps
+    }
+
     /// Whether the leader may still choose `step` for an upload from RAM. While another step is being
     /// uploaded, this rank may record that it is skipped: the bucket is slower than the saves.
     pub(super) fn may_be_chosen(&self, step: u64) -> bool {

@@ -16,6 +16,7 @@ use super::{
     earlier::{EarlierSteps, ShardSources},
     kept::{KeptSteps, Reason},
     save::{Level, Save},
+    waits::Waits,
 };
 use crate::{
     catalog::attempt::AttemptRecord,
@@ -66,6 +67,7 @@ pub(crate) struct PersistContext {
     pub(crate) resuming: Resuming,
     /// By `RankProgress`.
     pub(crate) extensions: std::sync::Mutex<[Option<Extension>; 4]>,
+    pub(crate) waits: std::sync::Mutex<Waits>,
 }
 
 /// The deadline of a lane's step, after so many heartbeats were seen (`activity`).

@@ -43,11 +43,13 @@ mod planned;
 mod resume;
 pub mod save;
 pub(crate) mod shards;
+mod slot_plan;
 mod slot_reuse;
 pub(crate) mod slot_wait;
 pub(crate) mod stale_slots;
 mod status;
 pub(crate) mod timeline;
+mod waits;
 
 use std::sync::{Arc, Mutex};
 

@@ -121,9 +121,9 @@ impl Persister {
         Err(error)
     }
 
-    /// The last step with replicas, which a start with one slot must not trim away with its surplus slots.
+    /// The last step with replicas, which a start must not trim away with its surplus slots.
     pub(crate) fn protected_in_surplus(&self) -> Option<CheckpointKey> {
-        self.disk.protected_in_slot().filter(|_| self.context.config.slots == 1)
+        self.disk.protected_in_slot()
     }
 }
 

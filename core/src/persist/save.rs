@@ -51,17 +51,22 @@ impl Level {
         }
     }
 
-    /// The error for a step that did not reach this level.
-    pub(crate) fn not_reached(self, step: u64, why: &str) -> Error {
-        let tier = match self {
-            Self::Staged | Self::Ram => {
-                return Error::Skipped { step: crate::ids::Step(step), why: why.into() };
-            }
+    /// The level's tier in a sentence.
+    pub(crate) fn in_words(self) -> &'static str {
+        match self {
+            Self::Staged | Self::Ram => "RAM",
             Self::Peer => "other nodes",
             Self::Disk => "the disk",
             Self::Object => "the bucket",
-        };
-        Error::unavailable(format!("step {step} did not reach {tier}: {why}"))
+        }
+    }
+
+    /// The error for a step that did not reach this level.
+    pub(crate) fn not_reached(self, step: u64, why: &str) -> Error {
+        if matches!(self, Self::Staged | Self::Ram) {
+            return Error::Skipped { step: crate::ids::Step(step), why: why.into() };
+        }
+        Error::unavailable(format!("step {step} did not reach {}: {why}", self.in_words()))
     }
 }
 

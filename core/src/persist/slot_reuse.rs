@@ -16,6 +16,7 @@ use super::{
     Persister,
     save::{Level, Save},
     shards::Completeness,
+    slot_plan::{self, SlotUse},
 };
 use crate::{cluster::decisions::Lane, error::Result, format::paths::CheckpointKey};
 
@@ -79,6 +80,47 @@ impl Persister {
             self.shards.report_removed(&shard, newest);
         }
         true
+    }
+
+    /// How many slots this rank needs while the tiers stay at their steps before `step`.
+    pub(crate) fn slots_needed(&self, step: u64) -> usize {
+        slot_plan::slots_needed(&self.slot_uses(step), self.last_saved())
+    }
+
+    /// The tier that the save of `step` waits for.
+    pub(super) fn slowest_tier(&self, step: u64) -> Option<Level> {
+        // An only slot is needed although it has the newest step.
+        let newest = if self.context.config.slots == 1 { step } else { self.last_saved() };
+        slot_plan::slowest(&self.slot_uses(step), newest)
+    }
+
+    fn last_saved(&self) -> u64 {
+        let shards = self.shards.lock();
+        shards.shards.keys().next_back().copied().unwrap_or(shards.newest_step())
+    }
+
+    /// The steps before `end` for which [`release`](Self::release) would wait on a tier's account.
+    fn slot_uses(&self, end: u64) -> Vec<SlotUse> {
+        let mut for_disk = self.context.backlog_for_disk();
+        for_disk.extend(self.disk.slot_in_use());
+        for (place, step) in self.steps_for_disk().into_iter().enumerate() {
+            let is_next = place == 0 && self.disk.now().is_none();
+            if is_next || self.context.why_kept(Lane::Disk, step).is_some() {
+                for_disk.push(step);
+            }
+        }
+        let for_peers =
+            self.peers.as_ref().map(|peers| peers.slots_in_use(end)).unwrap_or_default();
+        let for_bucket =
+            self.bucket.as_ref().map(|bucket| bucket.slots_in_use()).unwrap_or_default();
+        let mut uses = Vec::new();
+        for (tier, steps) in
+            [(Level::Disk, for_disk), (Level::Peer, for_peers), (Level::Object, for_bucket)]
+        {
+            uses.extend(steps.into_iter().map(|step| SlotUse { step, tier }));
+        }
+        uses.retain(|it| it.step < end);
+        uses
     }
 
     /// For messages: why no slot is free.

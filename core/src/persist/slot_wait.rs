@@ -59,6 +59,7 @@ pub(crate) struct SlotWait<'a> {
     persister: &'a Arc<Persister>,
     step: u64,
     begun: Duration,
+    charged_until: Duration,
     /// How long other ranks may be silent about an older step.
     patience: Duration,
     /// The number of their heartbeats and of this step's, each with the time when it was seen.
@@ -70,6 +71,7 @@ pub(crate) struct SlotWait<'a> {
 impl<'a> SlotWait<'a> {
     pub(crate) fn begin(persister: &'a Arc<Persister>, step: u64, bytes: u64) -> Self {
         let (config, begun) = (&persister.context.config, persister.context.clock.monotonic());
+        locked(&persister.context.waits).note_save(begun);
         let capture = Duration::from_secs(bytes / CAPTURE_BYTES_PER_SECOND);
         // The next save begins both waits again, so this one must end first. The rest of `slot_wait` is the
         // time to learn that another rank has given up the step.
@@ -79,6 +81,7 @@ impl<'a> SlotWait<'a> {
             persister,
             step,
             begun,
+            charged_until: begun,
             patience,
             theirs: (0, begun),
             own: (0, begun),
@@ -111,6 +114,22 @@ impl<'a> SlotWait<'a> {
             persister.context.event_log.warn("waiting", Some(step), text);
         }
         may_skip.then_some(SkipReason::Outage(away))
+    }
+
+    /// Waits a moment for a change after `seen`, and charges that to the tier that is furthest behind.
+    /// `no_room`: why that tier has no further slot.
+    pub(crate) fn pause(&mut self, seen: u64, no_room: Option<&str>) {
+        let context = &self.persister.context;
+        let slowest = self.persister.slowest_tier(self.step);
+        context.notifier.wait(seen, Duration::from_millis(20));
+        let now = context.clock.monotonic();
+        let time = now.saturating_sub(std::mem::replace(&mut self.charged_until, now));
+        let Some(tier) = slowest else { return };
+        let mut waits = locked(&context.waits);
+        waits.add(tier, time);
+        if let Some(text) = no_room.and_then(|why| waits.take_warning(tier, why, now)) {
+            context.event_log.warn("slow_tier", Some(self.step), text);
+        }
     }
 
     /// Whether `slot_wait` has passed.

@@ -187,11 +187,12 @@ impl Recorder {
 
     /// Adds `found` to what is known. Returns the record to store, and this start if it was measured.
     fn learn(&self, mut found: Timeline) -> Result<(Vec<u8>, Option<Start>)> {
-        let others =
-            self.context.upgrade().map(|context| context.decisions.progress.restore_sources());
         for own in found.starts.iter_mut().filter(|start| start.attempt == self.attempt) {
             own.exact = own.end.is_some();
-            own.tiers.extend(others.iter().flatten().cloned());
+            if let Some(context) = self.context.upgrade() {
+                own.tiers.extend(context.decisions.progress.restore_sources());
+                own.waited_us = locked(&context.waits).by_tier();
+            }
         }
         let known = &mut locked(&self.state).known;
         known.merge(found);

@@ -38,6 +38,8 @@ pub(crate) enum StartRequest {
     /// Fails if the agent does not know `File`.
     CanStoreFiles,
     File(FileRequest),
+    /// The user has not set `slots`. An agent that does not know this keeps their number fixed.
+    AllowFurtherSlots,
 }
 
 /// For the files beside a trainer's steps, in the run's last tier. The answer to `Read` is Base64.
@@ -73,4 +75,6 @@ pub(crate) struct Reply {
     pub(crate) intervals: Option<Intervals>,
     pub(crate) experience: Experience,
     pub(crate) refusal: Option<String>,
+    /// A slow tier has a further slot, or can expect one.
+    pub(crate) has_spare_memory: bool,
 }

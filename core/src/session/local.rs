@@ -337,7 +337,9 @@ impl LocalSession {
         }
         restorable.iter().for_each(|shard| self.note_source(shard, &before, &persister));
         let persister = Arc::downgrade(&persister);
-        self.watch_memory(&record, persister.clone())?;
+        if self.has_memory_limit() || storage.pool.has_further() {
+            self.watch_memory(&record, persister.clone())?;
+        }
         Ok(restorable.map(|found| {
             let over = RestoreEnd::new(move || {
                 let Some(persister) = persister.upgrade() else { return };
@@ -405,6 +407,20 @@ impl LocalSession {
             checked => checked?,
         }
         self.running().iter().for_each(|(_, persister)| persister.expect_shards_of(len));
+        self.prepare_in_background(move || {
+            match pool.budget().or_overflow(pool.missing(len), || pool.prepare(len)) {
+                Ok(()) | Err(Error::Fenced { .. } | Error::BudgetPending { .. }) => {}
+                Err(e) => {
+                    let text = format!("could not reserve shared memory for saves: {}", e.chain());
+                    event_log.warn("prepare_failed", None, text);
+                }
+            }
+        })
+    }
+
+    /// Runs `create`, which creates slots, on a thread of its own.
+    fn prepare_in_background(&self, create: impl FnOnce() + Send + 'static) -> Result<()> {
+        let event_log = self.storage.event_log.clone();
         let mut preparing = locked(&self.preparing);
         self.storage.check_closed()?;
         let waiting = self.prepares.clone();
@@ -425,15 +441,7 @@ impl LocalSession {
                     "the thread that reserves shared memory panicked",
                 );
             }
-            if let Err(e) = pool.budget().or_overflow(pool.missing(len), || pool.prepare(len))
-                && !matches!(e, Error::Fenced { .. })
-            {
-                event_log.warn(
-                    "prepare_failed",
-                    None,
-                    format!("could not reserve shared memory for saves: {}", e.chain()),
-                );
-            }
+            create();
             waiting.fetch_sub(1, Ordering::AcqRel);
         };
         let spawned = std::thread::Builder::new().name("tierkeep-prepare".into()).spawn(work);

@@ -63,6 +63,13 @@ impl Group {
     }
 }
 
+/// The memory that the whole machine can still give out, whatever the groups allow.
+pub(crate) fn machine_available() -> Option<u64> {
+    let text = fs::read_to_string("/proc/meminfo").ok()?;
+    let kib: u64 = text.split_once("MemAvailable:")?.1.split_whitespace().next()?.parse().ok()?;
+    Some(kib << 10)
+}
+
 impl Version {
     /// The directories of the group that `/proc/self/cgroup` names, and of its parents.
     fn dirs(&self, membership: &str) -> Vec<PathBuf> {

@@ -8,6 +8,7 @@ use std::{
 use tierkeep::{
     Config, Fallback, StartOptions,
     checkpointer::Checkpointer,
+    config::extra::ExtraConfig,
     error::Hint,
     ids::{self, Id},
     persist::save::{Level, Save},
@@ -156,7 +157,10 @@ impl Job {
     /// Starts a rank on a node.
     pub fn add(&mut self, number: u32, node: usize) -> &Rank {
         let config = self.config_of(number, node);
-        let trainer = Process::spawn(node, || Checkpointer::open(config).map_err(|e| e.chain()));
+        let mut extra = ExtraConfig::default();
+        extra.further_slots = config.slots > 1;
+        let open = || Checkpointer::open_with(config, extra).map_err(|e| e.chain());
+        let trainer = Process::spawn(node, open);
         let (bytes, last_save) = (self.shard_bytes, Arc::default());
         self.ranks.push(Rank {
             number,

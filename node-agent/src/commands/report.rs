@@ -30,7 +30,7 @@ struct Data {
     starts: Vec<StartTimes>,
     checkpoints: Vec<Checkpoint>,
     advice: Option<Advice>,
-    /// What the report cannot know.
+    /// What the tables do not show, and what the report cannot know.
     notes: Vec<String>,
 }
 
@@ -181,10 +181,26 @@ fn notes(timeline: &Timeline) -> Vec<String> {
             "the downtime is unknown and counts as 0, because the next start has an earlier time. A clock \
              was changed, or both ran at once",
         ),
+        waits(&starts),
         older(summed, "included in the totals, but no longer listed"),
         older(missing, "no times are known"),
     ];
     notes.into_iter().flatten().collect()
+}
+
+/// The tiers that saves have waited for, if that was a second or more.
+fn waits(starts: &[StartTimes]) -> Option<String> {
+    let mut parts = Vec::new();
+    for (tier, name) in [("peer", "other nodes"), ("disk", "the disk"), ("object", "the bucket")] {
+        let seconds: f64 = starts.iter().filter_map(|start| start.waited_for.get(tier)).sum();
+        if seconds >= 1.0 {
+            parts.push(format!("{} for {name}", duration(seconds)));
+        }
+    }
+    if parts.is_empty() {
+        return None;
+    }
+    Some(format!("saves have waited {}", parts.join(", and ")))
 }
 
 /// The categories with their names, in the order in which they happen within a start.

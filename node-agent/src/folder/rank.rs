@@ -114,6 +114,7 @@ impl Rank {
             Planner::start(job.python.as_deref(), (&group, &position.coordinator), &mut config)?;
         let mut extra = ExtraConfig::from_env()?;
         extra.is_folder_chosen = true;
+        extra.further_slots = false; // The trainer does not wait for these saves.
         extra.job.derived.clone_from(&job.derived_job);
         let agent = config.agent.take().map(|agent| agent.into_os_string());
         let handle = Checkpointer::find_with(config, extra, agent.as_deref());

@@ -17,7 +17,7 @@ use crate::{
     persist::save::{Level, Save, SkipReason},
     session::{
         CancelCheck, FilledSlot, RunningAttempt, SlotLease,
-        extension::{Reply, Request},
+        extension::{Reply, Request, StartRequest},
     },
     tier::memory::map::SlotMap,
     util::{events::add, notify::locked},
@@ -37,6 +37,19 @@ pub(super) struct AgentAttempt {
 }
 
 impl AgentAttempt {
+    /// Tells each agent once that the user has not set `slots`.
+    fn allow_further_slots(&self, interrupted: CancelCheck<'_>) -> Result<()> {
+        let was_told = std::mem::replace(&mut locked(&self.shared.state).has_allowed_further, true);
+        if was_told || !self.shared.further_slots {
+            return Ok(());
+        }
+        let call = trainer_request(encode(&StartRequest::AllowFurtherSlots)?);
+        if let Err(e) = self.connection.ask_until(&call, SHORT, interrupted) {
+            tracing::debug!("the agent keeps the number of slots fixed: {}", e.chain());
+        }
+        Ok(())
+    }
+
     pub(super) fn new(
         shared: Arc<Shared>,
         connection: Arc<AgentConnection>,
@@ -133,6 +146,7 @@ impl RunningAttempt for AgentAttempt {
                 self.skip(save);
                 return Ok(None);
             }
+            self.allow_further_slots(interrupted)?;
             // Nobody would use a slot that arrives too late, so both sides compare their slots then.
             match self.connection.ask_or_reset(&call, within, interrupted)? {
                 Some((Answer::Leased(leased), fds)) => break (leased, fds),

@@ -142,6 +142,7 @@ fn reconnect(
     let late = late(shared, reply);
     let mut state = locked(&shared.state);
     state.busy = opened.busy;
+    state.has_allowed_further = false;
     for slot in &opened.lost {
         if let Some(lost) = state.unpublished.remove(slot) {
             let why = "the agent restarted, and the copy of this step in RAM was lost".into();

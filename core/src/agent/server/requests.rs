@@ -180,6 +180,10 @@ impl Connection {
                 match serde_json::from_str(json) {
                     Ok(StartRequest::CanBegin | StartRequest::CanStoreFiles) => done(),
                     Ok(StartRequest::File(request)) => files::answer(self, hosted, request),
+                    Ok(StartRequest::AllowFurtherSlots) => {
+                        session.storage.pool.allow_further();
+                        done()
+                    }
                     Ok(StartRequest::Begin(request)) => begin(request),
                     Err(_) => answer(hosted, &hosted.attempt()?, json),
                 }

@@ -140,12 +140,13 @@ impl Users {
         let root = self.root_of(uid);
         let budget = Budget::open(&root, settings.ram_bytes_max)?;
         locked(&self.roots).insert(root);
-        Ok(budget.among(self.roots.clone()))
+        Ok(budget.among(self.roots.clone(), &self.own_root()))
     }
 
     /// The memory budget that all users share.
     pub(super) fn total_budget(&self, settings: &Settings) -> Result<Budget> {
-        Ok(Budget::open(&self.own_root(), settings.ram_bytes_max)?.among(self.roots.clone()))
+        Ok(Budget::open(&self.own_root(), settings.ram_bytes_max)?
+            .among(self.roots.clone(), &self.own_root()))
     }
 
     /// Finds the existing ram tiers of all users.

@@ -5,7 +5,10 @@
 //! - Every second from the first start to the last step is in exactly one category, and none is negative.
 //! - A step counts as training only if the newest start descends from it.
 
-use std::{collections::BTreeSet, ops::Add};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Add,
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -79,6 +82,7 @@ pub struct StartTimes {
     pub measured: bool,
     pub exact: bool,
     pub seconds: Times,
+    pub waited_for: BTreeMap<String, f64>,
     /// The next start began before this one's last step, by their clocks.
     #[serde(skip)]
     pub overlaps: bool,
@@ -195,6 +199,11 @@ impl Timeline {
                 measured: start.measured,
                 exact: start.exact,
                 seconds: times,
+                waited_for: start
+                    .waited_us
+                    .iter()
+                    .map(|(tier, us)| (tier.clone(), seconds(*us)))
+                    .collect(),
                 overlaps: gap < -1.0,
                 kept_step: kept,
                 next_launch: launch,

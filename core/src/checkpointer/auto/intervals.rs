@@ -38,6 +38,8 @@ pub(super) struct Estimates {
     pub(super) copies: [f64; 3],
     /// For the disk and the bucket.
     pub(super) bytes_per_day_max: [u64; 2],
+    /// A slow disk gets a further slot.
+    pub(super) has_spare_memory: bool,
 }
 
 impl Estimates {
@@ -66,7 +68,8 @@ impl Estimates {
 
     /// With two slots, the second save after a step would wait for that step's copy to disk.
     fn shortest_in_ram(&self, config: &Config) -> f64 {
-        let for_disk = if config.slots == 2 { 0.6 * self.copies[1] } else { 0.0 };
+        let has_two_slots = config.slots == 2 && !self.has_spare_memory;
+        let for_disk = if has_two_slots { 0.6 * self.copies[1] } else { 0.0 };
         SHORTEST[0].max(2.0 * self.copies[0]).max(for_disk)
     }
 

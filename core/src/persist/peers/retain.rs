@@ -192,6 +192,13 @@ impl PeerLane {
         state.complete.clone().or_else(|| self.context.record.parent.map(|parent| parent.key()))
     }
 
+    /// If a step before `end` is being sent: that step, and the one that stays until it has arrived.
+    pub(in crate::persist) fn slots_in_use(&self, end: u64) -> Vec<u64> {
+        let state = locked(&self.state);
+        let Some(sent) = state.now.as_ref().filter(|now| now.step < end) else { return Vec::new() };
+        self.needed(&state).map(|key| key.step.0).into_iter().chain([sent.step]).collect()
+    }
+
     /// Whether this rank must keep its own slot of `key` because of its replicas. Before the first step of
     /// this start has its replicas, that is the checkpoint that it resumed from. While that is being sent,
     /// the one before stays too, if only that had all replicas.

@@ -55,7 +55,10 @@ impl Session for Arc<LocalSession> {
     }
 
     fn check_slots(&self, len: u64, may_overflow: bool) -> Result<()> {
-        LocalSession::check_slots(self, len, may_overflow)
+        match LocalSession::check_slots(self, len, may_overflow) {
+            Err(Error::BudgetPending { .. }) => Ok(()), // The save that needs the slot waits for it.
+            checked => checked,
+        }
     }
 
     fn pin_with(&self, pin: Arc<dyn Pin>) {
@@ -178,6 +181,7 @@ impl RunningAttempt for LocalAttempt {
                     .map_or(Ok(()), |new| decisions.plans.set_intervals(proposal.number, &new))?;
                 return Ok(Reply {
                     plan: Some(self.persister.plan(proposal)?),
+                    has_spare_memory: self.session.has_spare_memory(),
                     intervals: if leads { None } else { decisions.plans.intervals() },
                     experience: self
                         .session

@@ -1,7 +1,7 @@
 //! Watches a job's memory limit, and moves its slots to files before the kernel would kill it.
 //!
 //! A job needs the most memory between two saves, and more as time passes. So a thread samples the control
-//! groups. It exists only under a limit, and a save never waits for a sample.
+//! groups. It exists only under a limit or with further slots, which go first. No save waits for a sample.
 
 use std::{
     sync::{
@@ -30,6 +30,9 @@ use crate::{
 const BYTES_PER_MS: u64 = 8 << 20;
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// Other jobs may be waiting for the further slots.
+const PAUSE_WITH_FURTHER: Duration = Duration::from_millis(250);
 
 /// One start that is killed before its first upload is an ordinary preemption.
 const KILLED_STARTS: u32 = 2;
@@ -80,16 +83,21 @@ impl LocalSession {
             && !known.starts.iter().filter(|start| start.attempt >= first).any(was_not_killed)
     }
 
+    /// Whether the slots share a limit with the job, and can move to files.
+    pub(super) fn has_memory_limit(&self) -> bool {
+        let budget = self.storage.pool.budget();
+        budget.overflow().is_some() && self.storage.config.saves() && !budget.groups().is_empty()
+    }
+
+    /// Starts the thread, unless it runs.
     pub(super) fn watch_memory(
         &self,
         record: &AttemptRecord,
         persister: Weak<Persister>,
     ) -> Result<()> {
         let (pool, config) = (Arc::clone(&self.storage.pool), &self.storage.config);
-        if pool.budget().overflow().is_none()
-            || !config.saves()
-            || pool.budget().groups().is_empty()
-        {
+        let mut watcher = locked(&self.watcher);
+        if watcher.is_some() {
             return Ok(());
         }
         let (attempt, parent, slots) = (record.attempt.number, record.parent, config.slots);
@@ -103,12 +111,19 @@ impl LocalSession {
         let work = move || {
             let mut pause = Duration::ZERO;
             while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+                if pool.has_further()
+                    && let Err(e) = pool.review_further(&may_go)
+                {
+                    tracing::debug!("could not give back a further slot: {}", e.chain());
+                }
                 pause = sample(&pool, &may_go)
                     .inspect_err(|e| tracing::debug!("could not free memory: {}", e.chain()))
                     .unwrap_or(PAUSE_MAX);
+                if pool.has_further() {
+                    pause = pause.min(PAUSE_WITH_FURTHER);
+                }
             }
         };
-        let mut watcher = locked(&self.watcher);
         self.storage.check_closed()?;
         let thread = std::thread::Builder::new().name("tierkeep-memory".into()).spawn(work);
         *watcher = Some(Watcher(stop, thread.with_context(|| "start a thread".into())?));

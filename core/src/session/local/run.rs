@@ -123,6 +123,7 @@ impl LocalSession {
             earlier: EarlierSteps::new(found.parent_has_other_savers),
             sources: ShardSources::new(storage.peers.clone(), storage.bucket.clone()),
             extensions: Default::default(),
+            waits: Default::default(),
             lifecycle: Lifecycle::default(),
             resuming: Resuming::new(&*storage.clock, found.is_read),
         };

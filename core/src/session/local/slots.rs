@@ -30,7 +30,7 @@ use crate::{
     tier::memory::{
         budget::await_room,
         slot::SlotPayload,
-        slots::{Memory, SlotGuard},
+        slots::{Memory, SlotGuard, further::Further},
     },
     util::{clock::Deadline, events::add, file_server::call},
 };
@@ -104,10 +104,17 @@ impl LocalSession {
         let deadline = Deadline::after(&*storage.clock, storage.config.slot_wait);
         let mut wait = SlotWait::begin(persister, save.step(), len);
         let _ = persister.take_slot_failure(); // It concerned an earlier save.
-        let mut filling = await_room((&*storage.clock, &deadline), &go_on, &|| {
-            storage.check_closed()?;
-            acquire()
-        })?;
+        let acquire = || -> Result<Option<SlotGuard>> {
+            let slot = await_room((&*storage.clock, &deadline), &go_on, &|| {
+                storage.check_closed()?;
+                acquire()
+            })?;
+            if slot.is_none() {
+                self.provide_for_slow_tiers(save.step(), len);
+            }
+            Ok(slot)
+        };
+        let mut filling = acquire()?;
         let skips = filling.is_none() && may_skip && !storage.config.never_skips;
         let proposal = if skips { Saving::Skip } else { Saving::Save };
         if persister.saving(save.step(), proposal)? == Saving::Skip {
@@ -142,9 +149,40 @@ impl LocalSession {
                     persister.why_no_slot(),
                 ));
             }
-            storage.notifier.wait(seen, Duration::from_millis(20));
+            wait.pause(seen, storage.pool.further().why_no_room());
         }
         Ok(filling)
+    }
+
+    /// Adds a slot of `len` bytes in the background, if tiers that are still at steps before `step` would
+    /// make a save wait. Without one, the save only waits.
+    fn provide_for_slow_tiers(&self, step: u64, len: u64) {
+        let pool = self.storage.pool.clone();
+        if !pool.further().may_grow(self.storage.clock.monotonic()) {
+            return;
+        }
+        let Some((record, persister)) = self.running() else { return };
+        let is_short = !self.is_preparing() && pool.count() < persister.slots_needed(step);
+        let start_threads = || {
+            // An earlier agent may have left further slots.
+            if is_short || pool.has_further() {
+                self.watch_memory(&record, Arc::downgrade(&persister))?;
+            }
+            if is_short {
+                self.prepare_in_background(move || pool.add_further(len))
+            } else {
+                Ok(())
+            }
+        };
+        if let Err(e) = start_threads() {
+            tracing::debug!("could not add a slot: {}", e.chain());
+        }
+    }
+
+    /// Whether a slow tier has a further slot, or no lack of room for one is known.
+    pub(super) fn has_spare_memory(&self) -> bool {
+        let pool = &self.storage.pool;
+        pool.further() == Further::Allowed || (pool.further().keeps_slots() && pool.has_further())
     }
 
     /// If the slots are files in the run's directory, asks its server first: nothing can interrupt a copy
@@ -223,6 +261,7 @@ impl LocalSession {
         persister.end_skips(identity.step);
         self.storage.pool.hold(filling, key);
         self.storage.pool.tidy();
+        self.provide_for_slow_tiers(identity.step, len);
         Ok(())
     }
 }

@@ -10,6 +10,7 @@
 //!   pages, so other ranks do not wait while the kernel zeroes a hundred gigabytes.
 
 mod job;
+pub(crate) mod spare;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,6 +22,7 @@ use std::{
     time::Duration,
 };
 
+use self::spare::{Signal, SpareSignals};
 use super::{
     overflow::{self, Overflow},
     pages::{self, Content},
@@ -30,7 +32,7 @@ use crate::{
     error::{Context, Error, Result},
     tier::quota::{Quota, Usage, gone, usage_below},
     util::{
-        cgroup::cgroup_limit,
+        cgroup::{cgroup_limit, machine_available},
         clock::{Clock, Deadline, SystemClock},
         notify::locked,
         sys,
@@ -49,6 +51,9 @@ const LOADERS_BYTES: u64 = 1 << 30;
 /// The layout below a root is run / step / attempt / file. Deeper levels are not ours.
 const LEVELS: usize = 7;
 
+/// How long one request waits for further slots to go. Then it returns [`Error::BudgetPending`].
+const SPARE_WAIT: Duration = Duration::from_secs(3);
+
 /// The limit for all files below a directory.
 #[derive(Clone, Debug)]
 pub struct Budget {
@@ -63,6 +68,9 @@ pub struct Budget {
     overflow: Option<Arc<Overflow>>,
     /// The most memory that the processes of each control group were seen to use.
     peaks: Arc<Mutex<BTreeMap<PathBuf, u64>>>,
+    pub(crate) spare: SpareSignals,
+    /// Its requests are for further slots, which take only what is spare.
+    is_optional: bool,
 }
 
 /// Frees memory for requests that do not fit.
@@ -129,12 +137,28 @@ impl Budget {
             evictor: None,
             overflow: None,
             peaks: Arc::default(),
+            spare: SpareSignals::new(root),
+            is_optional: false,
         })
     }
 
-    /// Shares the limit with other roots, including those of other users.
-    pub(crate) fn among(self, others: BudgetScope) -> Self {
-        Self { among: Some(others), ..self }
+    /// Shares the limit with other roots, including those of other users. `own` is that of this process.
+    pub(crate) fn among(self, others: BudgetScope, own: &Path) -> Self {
+        Self { among: Some(others), spare: SpareSignals::of_agent(own), ..self }
+    }
+
+    /// The same budget for further slots.
+    pub(super) fn optional(&self) -> Self {
+        Self { is_optional: true, ..self.clone() }
+    }
+
+    /// Whether a rank with `bytes` in slots has to give back its further ones. They go well before the others
+    /// would move to files.
+    pub(super) fn wants_spare_back(&self, bytes: u64) -> bool {
+        let free = self.groups().iter().map(|group| group.free()).chain(machine_available()).min();
+        self.spare.is_raised(Signal::Wanted)
+            || self.active_overflow().is_some()
+            || free.is_some_and(|free| free < 2 * self.low_mark(bytes))
     }
 
     /// Sets further limits.
@@ -225,7 +249,10 @@ impl Budget {
     /// Runs `request`, which needs `more` bytes. If they do not fit, runs it again while room is made.
     fn with_room(&self, more: u64, request: &dyn Fn() -> Result<()>) -> Result<()> {
         let is_refused = |result: &Result<()>| matches!(result, Err(Error::Budget { .. }));
-        let mut result = request();
+        if self.is_optional {
+            return request();
+        }
+        let mut result = self.with_spare_back(more, request);
         let Some(evictor) = self.evictor.as_ref().filter(|_| is_refused(&result)) else {
             return result;
         };
@@ -239,6 +266,40 @@ impl Budget {
                 Err(if is_temporary { Error::BudgetPending { sum } } else { Error::Budget { sum } })
             }
             (result, _) => result,
+        }
+    }
+
+    /// Runs `request` again while ranks give back their further slots.
+    fn with_spare_back(&self, more: u64, request: &dyn Fn() -> Result<()>) -> Result<()> {
+        let deadline = Deadline::after(&SystemClock, SPARE_WAIT);
+        loop {
+            let sum = match request() {
+                Err(Error::Budget { sum }) => sum,
+                other => return other,
+            };
+            let may_help = self.spare.is_raised(Signal::InUse) && self.shortage(more)?.is_some();
+            if !may_help || self.spare.raise(Signal::Wanted).is_err() {
+                return Err(Error::Budget { sum });
+            }
+            if deadline.left(&SystemClock).is_none() {
+                let sum = format!("a checkpoint has to be copied out of RAM first; {sum}");
+                return Err(Error::BudgetPending { sum });
+            }
+            SystemClock.pause(Duration::from_millis(50));
+        }
+    }
+
+    /// Checks that a further slot of `len` bytes leaves as much again, in the budget and in the machine.
+    fn check_spare(&self, len: u64) -> Result<()> {
+        let twice = len.saturating_mul(2);
+        let what = format!("a further slot and its margin need {}", human(twice));
+        self.check_limits(twice, &what)?;
+        let needed = twice.saturating_add(self.usage()?.reserved).saturating_add(LOADERS_BYTES);
+        match machine_available() {
+            Some(free) if free < needed => Err(Error::Budget {
+                sum: format!("{what}, but this machine has {} free", human(free)),
+            }),
+            _ => Ok(()),
         }
     }
 
@@ -410,7 +471,11 @@ impl Budget {
         let more = len.saturating_sub(before.len().min(before.blocks() * 512));
         self.with_room(more, &|| {
             let _guard = self.lock()?;
-            self.check_limits(more, &format!("{} for {}", human(more), path.display()))?;
+            if self.is_optional {
+                self.check_spare(more)?;
+            } else {
+                self.check_limits(more, &format!("{} for {}", human(more), path.display()))?;
+            }
             if before.len() < len {
                 file.set_len(len).at("set the length of", path)?;
             }

@@ -12,6 +12,7 @@
 //! - Readers cannot find a slot that is being filled, because it has no payload name.
 //! - Before a slot is reused, the manifest of the checkpoint in it is deleted.
 
+pub(crate) mod further;
 mod growth;
 mod room;
 mod surplus;
@@ -24,6 +25,7 @@ use std::{
     },
 };
 
+use self::further::Further;
 use super::{budget::Budget, map::Pin, overflow, slot::Slot};
 use crate::{
     error::Result,
@@ -86,6 +88,8 @@ pub struct SlotPool {
     root: PathBuf,
     rank: Rank,
     slots_max: usize,
+    /// No other lock is taken while this one is held.
+    further: Mutex<Further>,
     budget: Budget,
     held: Mutex<Vec<SlotEntry>>,
     /// Deletions that can wait, so that a save does not wait for them.
@@ -152,6 +156,7 @@ impl SlotPool {
             root,
             rank,
             slots_max,
+            further: Mutex::default(),
             budget,
             held,
             left,
@@ -331,21 +336,22 @@ impl SlotPool {
             place.populated = false;
         }
         self.new_bytes.fetch_add(len, Ordering::AcqRel);
-        let created = self.create(index, len, memory);
+        let created = self.create(index, len, memory, &self.budget);
         self.new_bytes.fetch_sub(len, Ordering::AcqRel);
         created
     }
 
-    fn create(&self, index: usize, len: u64, memory: Memory) -> Result<Arc<Slot>> {
+    fn create(&self, index: usize, len: u64, memory: Memory, budget: &Budget) -> Result<Arc<Slot>> {
         let path = slot_path(&self.root, self.rank);
         let go_on: &dyn Fn() -> bool = &|| self.is_open();
         let in_place = memory == Memory::InPlace;
         let go_on = in_place.then_some(go_on);
         let node = *locked(&self.numa_node);
-        let slot = Arc::new(Slot::create(&path, (len, node), self.mapped, &self.budget, go_on)?);
+        let slot = Arc::new(Slot::create(&path, (len, node), self.mapped, budget, go_on)?);
         slot.fit(slot.file_len()?, len)?;
         if in_place {
-            self.put_in_place(&slot, false)?;
+            // No entry has the file yet. Return the first error.
+            self.put_in_place(&slot, false).inspect_err(|_| drop(slot.remove()))?;
         }
         let place = &mut locked(&self.held)[index];
         place.slot = Some(slot.clone());

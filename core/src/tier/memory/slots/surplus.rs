@@ -1,7 +1,15 @@
-//! Deletes the slots that a pool has too many, because an earlier process of the rank had more.
+//! Changes the number of a pool's slots: adds `further` ones, and deletes those that it has too many.
 
-use super::{SlotEntry, SlotGuard, SlotPool, SlotState};
-use crate::{error::Result, format::paths::CheckpointKey, util::notify::locked};
+use super::{Further, Memory, SlotEntry, SlotGuard, SlotPool, SlotState};
+use crate::{
+    error::{Error, Result},
+    format::paths::CheckpointKey,
+    tier::memory::budget::spare::Signal,
+    util::{
+        clock::{Clock, SystemClock},
+        notify::locked,
+    },
+};
 
 const DELETED: SlotEntry = SlotEntry { slot: None, used: SlotState::Deleted, populated: false };
 
@@ -63,6 +71,80 @@ impl SlotPool {
     }
 
     fn has_surplus(&self, held: &[SlotEntry]) -> bool {
-        held.iter().filter(|h| h.used != SlotState::Deleted).count() > self.slots_max
+        count(held) > self.slots_max && !locked(&self.further).keeps_slots()
     }
+
+    pub(crate) fn allow_further(&self) {
+        let mut further = locked(&self.further);
+        if *further == Further::Never {
+            *further = Further::Allowed;
+        }
+    }
+
+    pub(crate) fn further(&self) -> Further {
+        locked(&self.further).clone()
+    }
+
+    /// The number of slots, with those that are not created yet.
+    pub(crate) fn count(&self) -> usize {
+        count(&locked(&self.held))
+    }
+
+    pub(crate) fn has_further(&self) -> bool {
+        self.count() > self.slots_max && self.further() != Further::Never
+    }
+
+    /// Creates a further slot of `len` bytes, or notes why there is no room for it.
+    pub(crate) fn add_further(&self, len: u64) {
+        let since = SystemClock.monotonic();
+        if self.budget.wants_spare_back(self.bytes_in_memory()) {
+            *locked(&self.further) = Further::Returning { since };
+            return;
+        }
+        *locked(&self.further) = Further::Allowed;
+        let index = self.add_busy_entry();
+        let create = |()| self.create(index, len, Memory::InPlace, &self.budget.optional());
+        let why = match self.budget.spare.raise(Signal::InUse).and_then(create) {
+            Ok(_) => return self.set(index, SlotState::Free),
+            Err(Error::Budget { sum }) => sum,
+            Err(e) => e.chain(),
+        };
+        self.set(index, SlotState::Deleted);
+        *locked(&self.further) = Further::NoRoom { since, why };
+    }
+
+    fn add_busy_entry(&self) -> usize {
+        let mut held = locked(&self.held);
+        let index = held.iter().position(|h| h.used == SlotState::Deleted).unwrap_or(held.len());
+        if index == held.len() {
+            held.push(DELETED);
+        }
+        held[index].used = SlotState::Busy;
+        index
+    }
+
+    /// Gives back the further slots if their memory is wanted, as far as `may_go` allows. While the pool has
+    /// any, this has to be called several times a second.
+    pub(crate) fn review_further(&self, may_go: &dyn Fn(&CheckpointKey) -> bool) -> Result<()> {
+        let now = SystemClock.monotonic();
+        if self.further().keeps_slots() && self.budget.wants_spare_back(self.bytes_in_memory()) {
+            *locked(&self.further) = Further::Returning { since: now };
+        }
+        if !self.further().keeps_slots() {
+            self.trim_if(|_| false)?;
+            for (oldest, _) in self.holders() {
+                self.retire_if(&|key| *key == oldest && self.has_further() && may_go(key))?;
+                self.trim_if(|_| false)?;
+            }
+            self.notifier.notify(); // An agent tells its trainer to unmap them.
+        }
+        if self.further().is_worth_waiting(now) {
+            self.budget.spare.raise(Signal::InUse)?;
+        }
+        Ok(())
+    }
+}
+
+fn count(held: &[SlotEntry]) -> usize {
+    held.iter().filter(|h| h.used != SlotState::Deleted).count()
 }
