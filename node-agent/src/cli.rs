@@ -522,7 +522,8 @@ pub(crate) struct Gc {
     #[arg(long)]
     pub(crate) abandoned: bool,
     /// Delete even if half of the run's nodes or more do not answer. With --keep-last, also skip
-    /// reading the steps that stay to check that one of them is intact
+    /// reading the steps that stay to check that one of them is intact, and delete steps that wait for
+    /// their upload
     #[arg(long)]
     pub(crate) force: bool,
     /// Show what would be deleted, and delete nothing

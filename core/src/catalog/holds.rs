@@ -43,8 +43,10 @@ pub(crate) enum Hold {
     Parent,
     /// It is the newest one with replicas on other nodes.
     Protected,
-    /// It is being copied to or from this tier, or may still be.
+    /// It is being copied to this tier, or may still be.
     Copying,
+    /// The bucket does not have it yet.
+    Owed,
     /// It is outside the lineage, where only the user deletes.
     Abandoned,
     /// A fact about it cannot be read.
@@ -215,6 +217,18 @@ pub(crate) fn holds(rules: &Rules, facts: &Facts<'_>) -> Holds {
         }
     }
     all
+}
+
+/// The checkpoints on a disk that wait for their upload, for a caller that cannot ask the job or the bucket:
+/// the bucket keeps them, and the job would otherwise have deleted them. Reads no tier.
+pub(crate) fn awaiting_upload(facts: &Facts<'_>) -> Vec<CheckpointKey> {
+    let start = facts.attempts.newest().and_then(|it| facts.attempts.start_info(&it.attempt));
+    let rules = start.and_then(|it| it.disk_keeps.as_ref().zip(it.bucket_keeps.as_ref()));
+    let Some((of_disk, of_bucket)) = rules.filter(|_| !facts.is_bucket) else { return Vec::new() };
+    let on_disk = holds(of_disk, facts);
+    let mut in_bucket = holds(of_bucket, facts);
+    in_bucket.retain(|key, all| all.contains(&Hold::Multiple) && !on_disk.contains_key(key));
+    in_bucket.into_keys().collect()
 }
 
 /// Why a tier would keep each of `steps`, if it had them all. RAM holds them until then.

@@ -1,8 +1,8 @@
 //! Uploads this rank's shards to the bucket, in the background: one step at a time, the same step on every
 //! rank. It has its own thread.
 //!
-//! The leader records which step goes next: one that is sealed on disk (`bucket::queue`), or has failed there
-//! (`bucket::without_disk`). Every rank uploads its shard of that step and reports it.
+//! The leader records which step goes next: one that is sealed on disk (`bucket::ledger`), or has failed
+//! there (`bucket::without_disk`). Every rank uploads its shard of that step and reports it.
 //! After all ranks have reported, the leader seals the
 //! checkpoint in the bucket. While the bucket does not answer, only the upload waits, until its
 //! deadline; saves and copies to disk go on.
@@ -15,13 +15,14 @@
 //! - Every chunk is checked when it is read for the upload, and the bucket receives checksums that go back
 //!   to those of the save.
 //! - A step is reported as being in the bucket only after it was sealed there.
-//! - Retention keeps a step on disk while it is being uploaded.
+//! - Retention keeps a step on disk while the bucket is owed it, unless the disk lacks room for new steps.
 
+mod catch_up;
 mod closed_ranks;
 mod collector;
 mod commit;
+mod ledger;
 mod lost_ranks;
-mod missed;
 mod progress;
 mod queue;
 mod scrub;
@@ -31,11 +32,13 @@ mod without_disk;
 use std::sync::{Arc, Mutex};
 
 pub use self::progress::ToBucket;
-use self::progress::{AGAIN, BucketProgress, BucketTransfer};
+use self::{
+    ledger::Ledger,
+    progress::{AGAIN, BucketProgress, BucketTransfer},
+};
 use super::{
     activity,
     context::{PersistContext, Turn, closed},
-    kept::Reason,
     save::{Level, Save},
     shards::RamShards,
 };
@@ -79,8 +82,14 @@ impl BucketLane {
         target: BucketTarget,
     ) -> Self {
         let BucketTarget { tier, settings, first, sealed } = target;
-        let offered = first.into_iter().collect();
-        let state = Mutex::new(BucketProgress { offered, sealed, ..BucketProgress::default() });
+        let mut ledger = Ledger::default();
+        if let Some(step) = sealed {
+            ledger.arrive(step);
+        }
+        if let Some(step) = first {
+            ledger.add(step);
+        }
+        let state = Mutex::new(BucketProgress { ledger, ..BucketProgress::default() });
         Self { context, shards, tier, settings, state, failures: Failures::default() }
     }
 
@@ -89,11 +98,13 @@ impl BucketLane {
         let decisions = &self.context.decisions;
         let chosen = decisions.chosen(Lane::Bucket)?;
         let outcome = chosen.map(|step| decisions.was_in_bucket(step)).transpose()?.flatten();
-        locked(&self.state).chosen = chosen;
+        if let Some(step) = chosen {
+            locked(&self.state).ledger.choose(step);
+        }
         let found = survey(&[&*self.context.disk])?.into_iter();
         let own = found.filter(|found| self.context.is_own(&found.key) && found.sealed());
-        let due = own.map(|found| found.key.step.0).filter(|step| self.is_due(*step));
-        let mut due: Vec<u64> = due.filter(|step| Some(*step) > chosen).collect();
+        let mut due =
+            Vec::from_iter(own.map(|found| found.key.step.0).filter(|step| self.is_due(*step)));
         if self.context.config.is_lone() {
             // No decision says how far the uploads were. The backlog has the kept steps.
             due.drain(..due.len().saturating_sub(1));
@@ -105,12 +116,16 @@ impl BucketLane {
             .for_each(|step| self.enqueue(step));
         let mut state = locked(&self.state);
         state.now = chosen.filter(|_| outcome.is_none()).map(|step| self.transfer(step));
-        // The attempt's record shows the parent as it was before its upload.
-        if let (Some(step), Some(StepOutcome::Whole)) = (chosen, outcome)
-            && self.context.is_parent(step)
-        {
-            state.has(step);
+        match chosen.zip(outcome) {
+            // The attempt's record shows the parent as it was before its upload.
+            Some((step, StepOutcome::Whole)) if self.context.is_parent(step) => {
+                state.ledger.arrive(step)
+            }
+            Some((step, StepOutcome::Whole)) => state.ledger.forget(step),
+            Some((step, StepOutcome::GivenUp(_))) => state.ledger.fail(step),
+            None => {}
         }
+        self.prune(&mut state.ledger);
         Ok(())
     }
 
@@ -138,7 +153,7 @@ impl BucketLane {
         }
         self.forget_skipped()?;
         let has_clock = self.settings.every_minutes.is_some() && self.context.config.leads();
-        if has_clock && locked(&self.state).waits().is_some() {
+        if has_clock && locked(&self.state).ledger.newest_waiting().is_some() {
             self.context.read_marks()?; // Another rank may have pinned the step.
         }
         let chosen = self.choose()?;
@@ -225,41 +240,23 @@ impl BucketLane {
     }
 
     pub(super) fn chosen(&self) -> Option<u64> {
-        locked(&self.state).chosen
+        locked(&self.state).ledger.chosen()
     }
 
     /// The newest step that this owner saw sealed in the bucket.
     pub(super) fn sealed(&self) -> Option<u64> {
-        locked(&self.state).sealed
+        locked(&self.state).ledger.sealed()
     }
 
     /// Whether the bucket has `step` or a newer one. False for a kept step whose upload has failed.
     pub(super) fn has_passed(&self, step: u64) -> bool {
         let state = locked(&self.state);
-        state.sealed >= Some(step) && !state.failed.contains(&step)
+        state.ledger.sealed() >= Some(step) && state.ledger.stage(step).is_none()
     }
 
     /// How far the uploads are, for status reports.
     pub(super) fn view(&self) -> ToBucket {
         locked(&self.state).view(self.context.clock.monotonic())
-    }
-
-    /// The steps that retention must keep on disk, because they are being uploaded or wait for it. Those
-    /// that a stopping job has skipped wait for its next start.
-    pub(super) fn needed(&self) -> Vec<CheckpointKey> {
-        let state = locked(&self.state);
-        let choosing = state.choosing.filter(|step| Some(*step) > state.chosen);
-        let steps = state.now.iter().map(|now| now.step).chain(choosing).chain(state.waiting());
-        // The disk keeps the best steps anyway, and only the leader knows when one is displaced.
-        let is_best = |step| matches!(self.why_kept(step), Some(Reason::Best | Reason::LateBest));
-        let failed = state.failed.iter().rev().filter(|step| !is_best(**step));
-        let (backlog, own): (Vec<u64>, _) = failed.partition(|step| self.waited_at_start(**step));
-        steps
-            .chain(state.postponed.iter().copied())
-            .chain(backlog)
-            .chain(own.into_iter().take(queue::WAITING_MAX))
-            .map(|step| self.context.key_of(step))
-            .collect()
     }
 
     /// Whether this rank must keep its slot of `key`, because it is being uploaded from there.
@@ -274,7 +271,7 @@ impl BucketLane {
             return Vec::new();
         }
         let state = locked(&self.state);
-        let mut steps = state.waiting();
+        let mut steps = state.ledger.waiting();
         steps.retain(|step| state.trouble.is_none() && self.why_kept(*step).is_some());
         steps.extend(state.now.as_ref().map(|now| now.step));
         steps
@@ -285,7 +282,7 @@ impl BucketLane {
     pub(super) fn may_be_chosen(&self, step: u64) -> bool {
         let (chosen, is_busy, is_away) = {
             let state = locked(&self.state);
-            (state.chosen, state.now.is_some(), state.trouble.is_some())
+            (state.ledger.chosen(), state.now.is_some(), state.trouble.is_some())
         };
         if !self.context.is_bucket_only()
             || !self.is_due(step)
@@ -301,14 +298,18 @@ impl BucketLane {
             true => decisions.skip_step(Lane::Bucket, step),
             false => decisions.was_step_skipped(Lane::Bucket, step),
         };
-        !is_skipped.unwrap_or(false)
+        let is_skipped = is_skipped.unwrap_or(false);
+        if is_skipped {
+            self.warn_too_slow(step);
+        }
+        !is_skipped
     }
 
     /// True while something is uploaded or about to be, or while old checkpoints are deleted in the bucket.
     pub(super) fn is_busy(&self) -> bool {
         let (is_busy, waits) = {
             let state = locked(&self.state);
-            (state.now.is_some() || state.collect_after.is_some(), state.waits())
+            (state.now.is_some() || state.collect_after.is_some(), state.ledger.newest_waiting())
         };
         is_busy || waits.is_some_and(|step| self.is_time(step))
     }
@@ -326,8 +327,9 @@ impl BucketLane {
         }
         // The other ranks do not know the leader's schedule, so they do not wait for it.
         let (now, state) = (self.context.clock.monotonic(), locked(&self.state));
-        let has_kept = || state.waiting().into_iter().any(|step| self.why_kept(step).is_some());
-        state.urgent > state.chosen
+        let has_kept =
+            || state.ledger.waiting().into_iter().any(|step| self.why_kept(step).is_some());
+        state.urgent > state.ledger.chosen()
             || (self.context.config.leads() && (state.is_time(minutes, now) || has_kept()))
     }
 
@@ -344,7 +346,7 @@ impl BucketLane {
         let (config, decisions) = (&self.context.config, &self.context.decisions);
         let (is_idle, before) = {
             let state = locked(&self.state);
-            (state.now.is_none(), state.chosen)
+            (state.now.is_none(), state.ledger.chosen())
         };
         let newer = |step: &u64| before.is_none_or(|before| *step > before);
         let next = match config.leads() {
@@ -355,34 +357,21 @@ impl BucketLane {
         };
         let Some(step) = next.filter(newer) else { return Ok(false) };
         if config.leads() {
-            if !self.reserve(step) {
-                return Ok(true);
-            }
             if !decisions.choose(Lane::Bucket, step)? {
-                locked(&self.state).chosen = Some(step); // A rank skipped it, because it needed the slot.
-                self.warn_too_slow(step);
+                self.skip_round(step); // A rank has needed its slot.
                 return Ok(true);
             }
             let has_shard = self.context.is_earlier(step) || self.shards.get(step).is_some();
             if self.context.is_bucket_only() && config.saves() && !has_shard {
                 let why = "a newer step replaced it in RAM".into();
                 decisions.in_bucket(step, StepOutcome::GivenUp(why))?;
-                locked(&self.state).chosen = Some(step);
-                self.warn_too_slow(step);
+                self.skip_round(step);
                 return Ok(true);
             }
         }
-        if !config.leads() {
-            // No save follows these, so this rank may not have seen their outcome. It asks the bucket later.
-            let unseen = before.map_or(0, |before| before + u64::from(is_idle))..step;
-            for passed in
-                self.context.backlog_for_bucket().into_iter().filter(|it| unseen.contains(it))
-            {
-                self.note_failure(passed);
-            }
-        }
         let mut state = locked(&self.state);
-        state.chosen = Some(step);
+        state.ledger.choose(step);
+        self.prune(&mut state.ledger);
         state.chosen_at = Some(self.context.clock.monotonic());
         state.saves.get(&step).iter().for_each(|save| save.set_due(Level::Object));
         if let Some(old) = state.now.replace(self.transfer(step)) {
@@ -391,12 +380,19 @@ impl BucketLane {
         Ok(true)
     }
 
+    fn skip_round(&self, step: u64) {
+        self.warn_too_slow(step);
+        let ledger = &mut locked(&self.state).ledger;
+        ledger.choose(step);
+        ledger.lose(step);
+    }
+
     /// Decides the saves of steps before the chosen one: the bucket has them, or they
     /// failed or were skipped.
     fn settle_older(&self) -> Result<bool> {
         let older: Vec<(Save, bool, u64)> = {
             let state = locked(&self.state);
-            let Some(chosen) = state.chosen else { return Ok(false) };
+            let Some(chosen) = state.ledger.chosen() else { return Ok(false) };
             let now = state.now.as_ref().map(|now| now.step);
             let older = state.saves.range(..=chosen).filter(|(step, _)| Some(**step) != now);
             older.map(|(step, s)| (s.clone(), state.doubtful.contains(step), chosen)).collect()
@@ -426,11 +422,8 @@ impl BucketLane {
                 state.saves.remove(&step);
                 state.doubtful.remove(&step);
                 if is_there {
-                    state.has(step);
+                    state.ledger.arrive(step);
                 }
-            }
-            if has_failed {
-                self.note_failure(step);
             }
             if is_there {
                 save.reach(Level::Object, false);
@@ -513,16 +506,22 @@ impl BucketLane {
     /// Ends the upload of the chosen step, whose outcome is known. The leader's collector runs next.
     fn end_upload(&self, step: u64, outcome: &StepOutcome) {
         match outcome {
-            StepOutcome::Whole => self.forget_missed(),
-            StepOutcome::GivenUp(_) => self.note_failure(step),
+            StepOutcome::Whole if self.context.config.leads() => {}
+            StepOutcome::Whole => self.look_for_passed(),
+            StepOutcome::GivenUp(why) => {
+                self.report_failure(step, &Level::Object.not_reached(step, why))
+            }
         }
         let save = {
             let mut state = locked(&self.state);
             state.now.take_if(|now| now.step == step);
             state.collect_after = self.context.config.leads().then_some(step);
             if *outcome == StepOutcome::Whole {
-                state.has(step);
+                state.ledger.arrive(step);
                 state.trouble = None;
+            } else {
+                state.ledger.fail(step);
+                self.prune(&mut state.ledger);
             }
             state.saves.remove(&step)
         };
@@ -538,10 +537,8 @@ impl BucketLane {
             }
             StepOutcome::GivenUp(why) => {
                 add(&counters.object_failed, 1);
-                let error = Level::Object.not_reached(step, why);
-                self.report_failure(step, &error);
                 if let Some(save) = save {
-                    save.fail(Level::Object, &error);
+                    save.fail(Level::Object, &Level::Object.not_reached(step, why));
                 }
             }
         }

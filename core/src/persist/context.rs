@@ -26,7 +26,7 @@ use crate::{
     format::paths::CheckpointKey,
     ids::Step,
     restore::priority::Resuming,
-    tier::Tier,
+    tier::{Tier, disk::DiskTier},
     util::{
         clock::{Deadline, SharedClock},
         events::{EventLog, add},
@@ -52,6 +52,8 @@ pub(crate) struct PersistContext {
     /// [`Config::ram_dir`], which asks the disk each time.
     pub(crate) ram_dir: PathBuf,
     pub(crate) disk: Arc<dyn Tier>,
+    /// The same without its wrappers, to ask how much room is left.
+    pub(crate) disk_limits: Arc<DiskTier>,
     pub(crate) file_server: Arc<FileServer>,
     pub(crate) decisions: Decisions,
     pub(crate) event_log: EventLog,

@@ -21,6 +21,7 @@ mod rescued;
 mod records;
 mod retention;
 mod retry;
+mod space;
 mod stand_in;
 
 use std::{
@@ -101,6 +102,8 @@ struct DiskState {
     failed: BTreeSet<u64>,
     /// A step has failed since [`DiskLane::make_room`] last deleted what failed steps left.
     has_leftovers: bool,
+    /// A write has found no room since the last retention. The free space does not show a user's quota.
+    was_full: bool,
     /// The last retention has failed.
     cannot_delete: bool,
     retry: retry::Retry,

@@ -44,7 +44,7 @@ pub(crate) struct BacklogStep {
     pub(crate) reason: Reason,
     pub(crate) for_disk: bool,
     pub(crate) for_bucket: bool,
-    /// All ranks know of it. If not, the leader uploads it from disk (`bucket::missed`).
+    /// All ranks know of it. If not, the leader uploads it from disk (`bucket::catch_up`).
     pub(crate) is_shared: bool,
 }
 

@@ -173,6 +173,10 @@ impl KeptSteps {
             || (lane == Lane::Disk && marks.contains_key(&(step, Reason::LastFinite)))
     }
 
+    pub(super) fn is_promoted(&self, step: u64) -> bool {
+        locked(&self.0).marks.contains_key(&(step, Reason::Promoted))
+    }
+
     /// Whether the automatic schedule keeps `step` out of `lane`.
     pub(super) fn is_left_out(&self, lane: Lane, step: u64) -> bool {
         let marks = &locked(&self.0).marks;

@@ -27,10 +27,10 @@ impl Persister {
         shards.shards.values().any(waits)
             || shards.watched.values().any(Save::is_open)
             || self.disk.now().is_some()
-            || self.disk.has_protected_work()
             || !self.context.backlog_for_disk().is_empty()
             || self.is_sending()
             || peers.is_some_and(|peers| peers.is_busy())
+            || self.disk.has_protected_work() // Last, because the end of another lane's work causes it.
     }
 
     /// Whether the other nodes have stored this rank's last step in all its tiers. The lanes then wait only

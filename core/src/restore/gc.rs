@@ -8,7 +8,7 @@ use std::{path::Path, time::Duration};
 use crate::{
     catalog::{
         disk_replicas::{DISK_REPLICAS, mark_collected},
-        holds::{Facts, Hold, Metas, holds},
+        holds::{Facts, Hold, Metas, awaiting_upload, holds},
         nodes::ROSTER,
         resume_point::{ResumeRequest, decide, lineage_of},
         retention::{self, Collected, Grace, Policy, Victim},
@@ -47,6 +47,7 @@ pub struct Plan {
     /// The victims whose disk replicas go too. One that is incomplete here may be sealed on other nodes.
     everywhere: Vec<CheckpointKey>,
     retired: Vec<u64>,
+    awaiting_upload: Vec<CheckpointKey>,
 }
 
 impl Plan {
@@ -55,6 +56,15 @@ impl Plan {
     #[must_use]
     pub fn retired(&self) -> &[u64] {
         &self.retired
+    }
+
+    /// Takes the steps that wait for their upload out of the plan, and returns their number.
+    #[doc(hidden)]
+    pub fn spare_uploads(&mut self) -> usize {
+        let before = self.victims.len();
+        self.victims.retain(|(victim, _)| !self.awaiting_upload.contains(&victim.key));
+        self.everywhere.retain(|key| !self.awaiting_upload.contains(key));
+        before - self.victims.len()
     }
 
     fn number(&self) -> u32 {
@@ -160,7 +170,16 @@ pub fn plan_beside(reader: &Reader, policy: &Policy, best: Option<&KeepBest>) ->
         let files = DiskTier::reader(Path::new(&reader.home().address())).retired()?;
         retired.extend(files.into_iter().map(|(_, bytes)| bytes));
     }
-    Ok(Plan { victims, live, newest, sealed_own, ranks, everywhere, retired })
+    Ok(Plan {
+        victims,
+        live,
+        newest,
+        sealed_own,
+        ranks,
+        everywhere,
+        retired,
+        awaiting_upload: awaiting_upload(&facts),
+    })
 }
 
 /// Deletes the checkpoints in `plan`. Returns how the collection ended, and how many unfinished uploads of

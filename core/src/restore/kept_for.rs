@@ -7,7 +7,7 @@ use crate::{
     catalog::{
         availability::Availability,
         commit::TierListing,
-        holds::{Facts, Hold, best_of, holds},
+        holds::{Facts, Hold, awaiting_upload, best_of, holds},
         survey::CheckpointListing,
     },
     config::best::KeepBest,
@@ -79,6 +79,7 @@ impl Reader {
             let meta = Meta { metrics, saved_unix_ms, tags: info.tags.clone() };
             facts.add_meta(rules, found, (saved_unix_ms > 0).then_some(&meta));
         }
+        facts.hold(Hold::Owed, awaiting_upload(&facts));
         let all = holds(rules, &facts).into_iter();
         Some(all.map(|(key, holds)| (key, holds.into_iter().map(word).collect())).collect())
     }
@@ -108,6 +109,7 @@ fn word(hold: Hold) -> &'static str {
         Hold::Parent => "resume",
         Hold::Protected => "replicas",
         Hold::Copying => "copying",
+        Hold::Owed => "upload",
         Hold::Abandoned => "branch",
         Hold::Unknown => "unreadable",
     }

@@ -16,7 +16,7 @@ use crate::{
     error::{Error, Result},
     ids::Id,
     persist::disk_replicas::DiskReplicaTarget,
-    tier::{Tier, memory::slots::SlotPool},
+    tier::{Tier, disk::DiskTier, memory::slots::SlotPool},
     util::{
         clock::SharedClock,
         events::EventLog,
@@ -78,6 +78,8 @@ pub(crate) struct RankStorage {
     pub(crate) ownership: Ownership,
     pub(crate) ram: Arc<dyn Tier>,
     pub(crate) disk: Arc<dyn Tier>,
+    /// The same without its wrappers, to ask how much room is left.
+    pub(crate) disk_limits: Arc<DiskTier>,
     /// The bucket that checkpoints are uploaded to.
     pub(crate) bucket: Option<Arc<dyn Tier>>,
     /// True in an agent. Its trainer reads shards through descriptors of files on this node.

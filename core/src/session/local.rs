@@ -168,6 +168,7 @@ impl LocalSession {
         Origin::write(&config)?;
         let live = mapped.then(|| reclaim::announce(&config, &*clock)).transpose()?;
         home.sweep(&config)?;
+        let disk_limits = home.limits();
         let disk = wrap(home.into_tier(&config, &clock));
         let bucket = config.bucket.as_ref().map(|bucket| bucket.open(&clock)).transpose()?;
         let bucket = bucket.map(wrap);
@@ -201,6 +202,7 @@ impl LocalSession {
             ownership,
             ram,
             disk,
+            disk_limits,
             bucket,
             is_hosted,
             has_older_trainer: false.into(),

@@ -159,6 +159,32 @@ impl DiskTier {
         Err(Error::Io { what: format!("write {len} bytes to {}", self.root().display()), source })
     }
 
+    /// Another handle on the same directory, with the same limits.
+    pub(crate) fn with_same_limits(&self) -> Self {
+        let tier = Self::reader(self.root()).leaving(self.leaves).within(self.quotas.clone());
+        tier.spread_over(self.extra.clone())
+    }
+
+    /// The bytes of payloads that still fit. A limit that cannot be read does not count.
+    pub(crate) fn spare_bytes(&self) -> u64 {
+        let free = |dir: &Path, leaves: u64| match rustix::fs::statvfs(dir) {
+            Ok(stat) if stat.f_blocks > 0 => {
+                stat.f_bavail.saturating_mul(stat.f_frsize).saturating_sub(leaves)
+            }
+            _ => u64::MAX,
+        };
+        // Each drive gets the same share.
+        let others = if self.is_shared() { &[][..] } else { &self.extra };
+        let least = others.iter().map(|(dir, leaves)| free(dir, *leaves));
+        let least = least.fold(free(self.root(), self.leaves), u64::min);
+        let mut spare = least.saturating_mul(1 + others.len() as u64);
+        for quota in &*self.quotas {
+            spare = spare.min(quota.bytes_max.saturating_sub(quota.used().unwrap_or(0)));
+        }
+        let retired = self.retired().unwrap_or_default();
+        retired.iter().map(|(_, bytes)| *bytes).fold(spare, u64::saturating_add)
+    }
+
     /// The tier's directory.
     #[must_use]
     pub fn root(&self) -> &Path {

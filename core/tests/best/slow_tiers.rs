@@ -257,7 +257,7 @@ fn hanging_storage_blocks_no_save_and_a_missed_long_term_checkpoint_is_logged() 
 }
 
 #[test]
-fn upload_queue_stays_bounded_and_dropped_steps_are_logged_while_the_bucket_hangs() {
+fn kept_steps_wait_on_disk_for_as_long_as_the_bucket_hangs() {
     let job = Job::new(Tiers::DiskAndBucket, 1);
     job.hangs.store(true, Ordering::SeqCst);
     let (steps, logged) = job.run(
@@ -267,13 +267,8 @@ fn upload_queue_stays_bounded_and_dropped_steps_are_logged_while_the_bucket_hang
             job.hangs.store(false, Ordering::SeqCst);
         },
     );
-    assert!(
-        steps.len() <= 13 && steps.ends_with(&[12, 13, 14, 15, 16, 17, 18, 19, 20]),
-        "{steps:?}"
-    );
-    for step in (1..=20).filter(|step| !steps.contains(step)) {
-        assert!(logged.iter().any(|text| text.starts_with(&format!("step {step} "))), "{logged:?}");
-    }
+    assert_eq!(steps, Vec::from_iter(1..=20));
+    assert!(logged.is_empty(), "{logged:?}");
 }
 
 #[test]

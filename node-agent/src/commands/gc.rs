@@ -54,7 +54,15 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
             KeepBest::or_env(count, args.metric.clone(), args.mode)?.or(reader.recorded_best()?)
         }
     };
-    let plan = plan_beside(&reader, &policy, best.as_ref())?;
+    let mut plan = plan_beside(&reader, &policy, best.as_ref())?;
+    let spared = if args.force { 0 } else { plan.spare_uploads() };
+    if spared > 0 {
+        print_line(&format!(
+            "note: gc keeps {} that the bucket may still lack. The job uploads them, or --force \
+             deletes them",
+            text::count(spared, "step")
+        ));
+    }
     if !(args.force || args.dry_run || plan.victims.is_empty()) && may_miss_pins(&reader) {
         let nodes = reader.unreached().unwrap_or_default();
         return Err(Failure::own(

@@ -169,7 +169,7 @@ impl BucketLane {
         let mut missing = on_disk.difference(&pinned).filter(|key| keys.contains(key));
         missing.try_for_each(|key| retention::pin(tier, key))?;
         facts.hold(Hold::Pinned, &pinned | &on_disk);
-        facts.hold(Hold::Copying, keys.into_iter().filter(is_later).chain(self.missed()));
+        facts.hold(Hold::Copying, keys.into_iter().filter(is_later).chain(self.passed()));
         let grace =
             retention::Grace { bytes: self.settings.grace, unix_ms: self.context.clock.unix_ms() };
         let victims = retention::victims(&rules, &facts, &holds(&rules, &facts));
@@ -185,9 +185,9 @@ impl BucketLane {
         if !victims.is_empty() {
             notes::forget(tier, &found)?;
         }
-        self.send_missed(|key| {
+        self.catch_up(ended, |key| {
             let is_there = found.iter().any(|it| it.key == *key && (it.sealed() || it.deleted()));
-            key.step.0 <= ended && lineage.contains(key) && !is_there
+            lineage.contains(key) && !is_there
         })?;
         let swept = tier.sweep(&|name| checkpoint_of(name).is_none_or(|key| is_later(&key)))?;
         if swept > 0 {

@@ -55,7 +55,7 @@ impl BucketLane {
         }
         tracing::info!("a node of the job is gone; {key} is in the bucket now");
         state.saves.get(&step).iter().for_each(|save| save.reach(Level::Object, false));
-        state.has(step);
+        state.ledger.arrive(step);
         state.rescue = Rescue { sealed: Some(step), ..Rescue::default() };
         context.notifier.notify();
     }

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use super::ledger::Ledger;
 use crate::{
     catalog::holds::Metas,
     persist::save::Save,
@@ -79,24 +80,9 @@ pub(super) struct Rescue {
 pub(super) struct BucketProgress {
     pub(super) now: Option<BucketTransfer>,
     pub(super) rescue: Rescue,
-    /// Steps that are due for the bucket and sealed on disk or, without a disk tier, complete in RAM.
-    pub(super) offered: BTreeSet<u64>,
-    /// Kept steps that the last step of a stopping job has gone ahead of.
-    pub(super) postponed: BTreeSet<u64>,
-    /// Steps that were offered although their copy to disk has failed.
-    pub(super) not_on_disk: BTreeSet<u64>,
+    pub(super) ledger: Ledger,
     /// The newest step that was offered and does not wait for the clock.
     pub(super) urgent: Option<u64>,
-    /// The step whose choice the leader is recording. A newer one may push it out of `offered` meanwhile.
-    pub(super) choosing: Option<u64>,
-    /// The newest step that was ever chosen for the bucket.
-    pub(super) chosen: Option<u64>,
-    /// The newest step that was seen sealed in the bucket.
-    pub(super) sealed: Option<u64>,
-    /// Kept steps that the lane has passed (`bucket::missed`).
-    pub(super) missed: BTreeSet<u64>,
-    /// Kept steps whose upload has failed.
-    pub(super) failed: BTreeSet<u64>,
     /// Saves that are due for the bucket and not decided yet.
     pub(super) saves: BTreeMap<u64, Save>,
     /// Steps that were chosen, perhaps under an earlier owner. If no record says what became of one,
@@ -118,23 +104,13 @@ pub(super) struct BucketProgress {
 }
 
 impl BucketProgress {
-    /// The steps that wait to be chosen, oldest first.
-    pub(super) fn waiting(&self) -> Vec<u64> {
-        self.offered.iter().copied().filter(|step| Some(*step) > self.chosen).collect()
-    }
-
-    /// The newest step that waits to be chosen.
-    pub(super) fn waits(&self) -> Option<u64> {
-        self.waiting().pop()
-    }
-
     /// The state of the uploads for status reports.
     pub(super) fn view(&self, clock: Duration) -> ToBucket {
         let trouble = self.trouble.as_ref();
         ToBucket {
-            sealed: self.sealed,
+            sealed: self.ledger.sealed(),
             sending: self.now.as_ref().map(|now| now.step),
-            next: self.waits(),
+            next: self.ledger.newest_waiting(),
             trouble: trouble.map(|(_, why)| why.clone()),
             trouble_for: trouble.map(|(since, _)| clock.saturating_sub(*since)),
         }
@@ -146,11 +122,6 @@ impl BucketProgress {
         let since = before.as_ref().map_or(clock, |(since, _)| *since);
         self.trouble = Some((since, why));
         before.is_none()
-    }
-
-    /// Notes that `step` is sealed in the bucket.
-    pub(super) fn has(&mut self, step: u64) {
-        self.sealed = self.sealed.max(Some(step));
     }
 
     /// Whether the last choice is long enough ago for a schedule of one upload in so many `minutes`.

@@ -1,19 +1,14 @@
-//! The steps that wait for the bucket: the newest one that is due, and kept steps before it
-//! (`persist::kept`).
-//!
-//! # Invariants
-//!
-//! - Steps are uploaded in ascending order, so kept steps go before the newest one. While a node is being
-//!   drained, or a job with a disk and no agent is asked to stop, the newest goes first: there may be time
-//!   for one upload only.
-//! - The queue is bounded, because each step in it stays on disk and delays the newest one. The backlog has
-//!   its own bound, so its steps do not count.
+//! Gives the `ledger` the facts that only a running job has: why a step is kept, and how urgent the newest
+//! one is. Logs the steps that the bucket will not get.
 
-use super::BucketLane;
-use crate::{cluster::decisions::Lane, error::Result, persist::kept::Reason, util::notify::locked};
-
-/// How many steps may wait for the same reason.
-pub(super) const WAITING_MAX: usize = 8;
+use super::{
+    BucketLane,
+    ledger::{Claim, Ledger, Stage, Urgency},
+};
+use crate::{
+    cluster::decisions::Lane, error::Result, format::paths::CheckpointKey, persist::kept::Reason,
+    util::notify::locked,
+};
 
 impl BucketLane {
     /// Whether `step` is uploaded as soon as it can be, whatever `object_every_minutes` says. All ranks get
@@ -24,7 +19,7 @@ impl BucketLane {
             || self.waited_at_start(step)
     }
 
-    pub(super) fn waited_at_start(&self, step: u64) -> bool {
+    fn waited_at_start(&self, step: u64) -> bool {
         self.context.in_backlog(step).is_some_and(|earlier| earlier.for_bucket)
     }
 
@@ -40,79 +35,124 @@ impl BucketLane {
         self.context.why_kept(Lane::Bucket, step).filter(|reason| !is_disks(reason))
     }
 
-    /// Adds `step` to the queue, and removes the older steps that need not wait or cannot.
+    pub(super) fn claim(&self, step: u64, stage: Stage) -> Claim {
+        let context = &self.context;
+        let stays_on_disk = !context.is_bucket_only()
+            && context.config.keep_every.is_some_and(|every| step.is_multiple_of(every));
+        let claim = match self.why_kept(step) {
+            None => return Claim::None,
+            Some(_) if stays_on_disk => Claim::WhileOnDisk,
+            Some(Reason::Multiple) => Claim::UntilUploaded,
+            Some(_) if context.kept.is_promoted(step) => Claim::UntilUploaded,
+            Some(_) => Claim::WhileOnDisk,
+        };
+        if context.config.leads() || stage != Stage::Passed {
+            return claim;
+        }
+        // Another rank follows a catch-up only if it would otherwise delete what that reads.
+        let has_source = context.decisions.is_spread()
+            && (!context.is_bucket_only() || context.is_earlier(step));
+        if has_source && claim == Claim::UntilUploaded { claim } else { Claim::None }
+    }
+
+    pub(super) fn prune(&self, ledger: &mut Ledger) {
+        ledger.prune(|step, stage| self.claim(step, stage), |step| self.waited_at_start(step));
+    }
+
+    /// Records that `step` is due and can be read.
     pub(super) fn enqueue(&self, step: u64) {
-        let mut surplus = Vec::new();
         let mut state = locked(&self.state);
         if self.is_left_to_leader(step) {
-            state.missed.insert(step);
+            state.ledger.set(step, Stage::Passed);
             return;
         }
         if self.ignores_clock(step) {
             state.urgent = state.urgent.max(Some(step));
         }
-        let is_passed = Some(step) <= state.chosen && state.sealed != Some(step);
-        if is_passed && self.context.config.leads() && self.why_kept(step).is_some() {
-            state.missed.insert(step);
-            if state.now.is_none() {
-                state.collect_after = state.chosen;
-            }
+        state.ledger.add(step);
+        self.prune(&mut state.ledger);
+        let is_passed = state.ledger.stage(step) == Some(Stage::Passed);
+        if is_passed && self.context.config.leads() && state.now.is_none() {
+            state.collect_after = state.ledger.chosen();
         }
-        state.offered.insert(step);
-        let mut older = state.waiting();
-        state.offered = older.pop().into_iter().collect();
-        let mut reasons = Vec::new();
-        for step in older.into_iter().rev() {
-            let Some(reason) = self.why_kept(step) else { continue };
-            if self.waited_at_start(step) {
-                state.offered.insert(step);
-            } else if reasons.iter().filter(|other| **other == reason).count() < WAITING_MAX {
-                reasons.push(reason);
-                state.offered.insert(step);
-            } else {
-                surplus.push(step);
-            }
-        }
-        if self.context.config.leads() {
-            state.missed.extend(&surplus);
-        }
-        drop(state);
-        surplus.into_iter().for_each(|step| self.warn_too_slow(step));
     }
 
-    /// For the leader: the step to upload now, if there is one.
+    fn urgency(&self, newest: u64) -> Urgency {
+        let context = &self.context;
+        if context.schedule.is_draining() {
+            Urgency::Draining
+        } else if !context.schedule.is_last(newest) {
+            Urgency::Training
+        } else if context.is_embedded && !context.is_bucket_only() {
+            Urgency::Exiting
+        } else {
+            Urgency::Stopping
+        }
+    }
+
+    /// For the leader: reserves the step to upload now, if there is one.
     pub(super) fn next(&self) -> Option<u64> {
         if !self.context.backlog_for_disk().is_empty() {
             return None; // Those steps are older, and may have to come here too.
         }
-        let waiting = locked(&self.state).waiting();
-        let (newest, older) = waiting.split_last().filter(|(newest, _)| self.is_time(**newest))?;
-        let mut kept = older.iter().filter_map(|step| Some((*step, self.why_kept(*step)?)));
-        // Without a disk, no later start could upload a kept step.
-        let may_postpone = self.context.is_embedded && !self.context.is_bucket_only();
-        let stops = may_postpone && self.context.schedule.is_last(*newest);
-        if !stops && !self.context.schedule.is_draining() {
-            return Some(kept.next().map_or(*newest, |(step, _)| step));
+        let newest = locked(&self.state).ledger.newest_waiting()?;
+        if !self.is_time(newest) {
+            return None;
         }
-        for (step, reason) in kept {
-            let what = if stops {
-                locked(&self.state).postponed.insert(step);
-                "it stays on disk until the next start uploads it, because the job"
-            } else {
-                "the bucket skips it, because the node"
+        let urgency = self.urgency(newest);
+        let ledger = &mut locked(&self.state).ledger;
+        self.prune(ledger);
+        let next = ledger.next(urgency)?;
+        ledger.set(next, Stage::Reserved);
+        for step in ledger.waiting().into_iter().take_while(|step| *step < next) {
+            let what = match urgency {
+                Urgency::Training | Urgency::Stopping => break,
+                Urgency::Draining => "it is not in the bucket yet, because the node",
+                Urgency::Exiting => {
+                    ledger.set(step, Stage::Postponed);
+                    "it stays on disk until the next start uploads it, because the job"
+                }
             };
-            let what = format!("{what} is stopping and step {newest} is uploaded first");
-            self.context.warn_not_kept(step, reason, &what);
+            if let Some(reason) = self.why_kept(step) {
+                let what = format!("{what} is stopping and step {next} is uploaded first");
+                self.context.warn_not_kept(step, reason, &what);
+            }
         }
-        Some(*newest)
+        Some(next)
     }
 
-    /// Keeps `step` on disk while the leader records its choice. False: a newer step has pushed it out of the
-    /// queue, and retention may be deleting it.
-    pub(super) fn reserve(&self, step: u64) -> bool {
-        let mut state = locked(&self.state);
-        state.choosing = state.offered.get(&step).copied();
-        state.choosing.is_some()
+    /// The checkpoints that must stay on disk or, without one, in RAM.
+    pub(in crate::persist) fn owed(&self) -> Vec<CheckpointKey> {
+        let state = locked(&self.state);
+        let mut steps = state.ledger.owed(|step, stage| self.claim(step, stage));
+        steps.extend(state.now.as_ref().map(|now| now.step));
+        steps.into_iter().map(|step| self.context.key_of(step)).collect()
+    }
+
+    /// Gives up `count` of the owed `candidates`, because the disk needs their space. Returns them.
+    pub(in crate::persist) fn drop_owed(
+        &self,
+        candidates: &[CheckpointKey],
+        count: usize,
+    ) -> Vec<CheckpointKey> {
+        let context = &self.context;
+        let ledger = &mut locked(&self.state).ledger;
+        let mut steps = ledger.droppable(|step, stage| self.claim(step, stage));
+        steps.retain(|(_, step)| candidates.contains(&context.key_of(*step)));
+        steps.truncate(count);
+        for &(claim, step) in &steps {
+            ledger.lose(step);
+            if let (Claim::UntilUploaded, Some(reason)) = (claim, self.why_kept(step)) {
+                let text = format!(
+                    "step {step} {}, but it is deleted before the bucket has confirmed it, because {} has \
+                     no room for new steps: free some space, and check the bucket with `tierkeep doctor`",
+                    reason.in_words(),
+                    context.config.destination.display(),
+                );
+                context.event_log.warn("not_kept", Some(step), text);
+            }
+        }
+        steps.into_iter().map(|(_, step)| context.key_of(step)).collect()
     }
 
     /// Removes the steps that a rank has skipped because it needed the slot. The leader may never choose a
@@ -121,20 +161,23 @@ impl BucketLane {
         if self.context.config.leads() || !self.context.is_bucket_only() {
             return Ok(());
         }
-        let waiting = locked(&self.state).waiting();
+        let waiting = locked(&self.state).ledger.waiting();
         for step in waiting {
             if self.context.decisions.was_step_skipped(Lane::Bucket, step)? {
                 let mut state = locked(&self.state);
-                state.offered.remove(&step);
+                state.ledger.lose(step);
                 state.urgent.take_if(|urgent| *urgent == step);
             }
         }
         Ok(())
     }
 
-    /// Warns if `step`, which this lane skips, is a kept one.
+    /// Warns once if `step`, which no tier has any more, is a kept one.
     pub(super) fn warn_too_slow(&self, step: u64) {
-        if let Some(reason) = self.why_kept(step) {
+        let Some(reason) = self.why_kept(step) else { return };
+        let mut state = locked(&self.state);
+        if let Some(row) = state.ledger.row(step).filter(|row| !row.is_reported) {
+            row.is_reported = true;
             let what = "the bucket skips it, because uploads are too far behind: check the bucket \
                         with `tierkeep doctor`, or keep fewer steps";
             self.context.warn_not_kept(step, reason, what);

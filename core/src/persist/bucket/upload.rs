@@ -68,7 +68,7 @@ impl BucketLane {
         }
     }
 
-    /// Without a disk, a kept step has no later try (`bucket::missed`). So this one outlasts errors.
+    /// Without a disk, a kept step has no later try (`bucket::catch_up`). So this one outlasts errors.
     pub(super) fn may_retry(&self, step: u64, e: &Error) -> bool {
         let is_kept = self.why_kept(step).is_some_and(|reason| reason != Reason::Promoted);
         is_worth_retrying(e)

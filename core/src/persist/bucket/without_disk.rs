@@ -18,17 +18,14 @@ impl BucketLane {
             return false;
         }
         self.enqueue(step);
-        let mut state = locked(&self.state);
-        let mut steps = std::mem::take(&mut state.not_on_disk);
-        let is_taken = |step| state.chosen == Some(step) || state.choosing == Some(step);
-        steps.retain(|step| state.offered.contains(step) || is_taken(*step));
-        steps.insert(step);
-        state.not_on_disk = steps;
+        if let Some(row) = locked(&self.state).ledger.row(step) {
+            row.is_not_on_disk = true;
+        }
         true
     }
 
     pub(super) fn is_not_on_disk(&self, step: u64) -> bool {
-        locked(&self.state).not_on_disk.contains(&step)
+        locked(&self.state).ledger.row(step).is_some_and(|row| row.is_not_on_disk)
     }
 
     /// Whether the upload of `step` keeps its slot.

@@ -11,7 +11,7 @@
 //! - Retention spares that step, and the one that is being sent, until a newer one is protected.
 //! - Each rank acts on its own, and nothing is sealed: the other ranks' shards are not needed for this.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use super::DiskLane;
 use crate::{
@@ -93,15 +93,25 @@ impl DiskLane {
         sent.into_iter().chain(peers.protected_step()).collect()
     }
 
-    /// Notes the checkpoints that stay only until a newer step is protected.
+    /// The same, and those that the bucket is owed.
+    fn needed_by_other_lanes(&self) -> BTreeSet<CheckpointKey> {
+        self.bucket.iter().flat_map(|bucket| bucket.owed()).chain(self.to_spare()).collect()
+    }
+
+    /// Notes the checkpoints that stay only for another lane, so that they go when it is done with them.
     pub(super) fn note_spared(&self, found: &[CheckpointListing], holds: &Holds) {
-        let is_spared = |key: &&CheckpointKey| holds.get(key) == Some(&[Hold::Protected].into());
+        let of_lanes = BTreeSet::from([Hold::Protected, Hold::Owed]);
+        let is_spared =
+            |key: &&CheckpointKey| holds.get(key).is_some_and(|it| it.is_subset(&of_lanes));
         let spared = found.iter().map(|it| &it.key).filter(is_spared);
         locked(&self.state).protected.spared = spared.cloned().collect();
     }
 
-    fn has_spared_too_much(&self) -> bool {
-        let needed = self.to_spare();
+    pub(super) fn has_spared_too_much(&self) -> bool {
+        if locked(&self.state).protected.spared.is_empty() {
+            return false;
+        }
+        let needed = self.needed_by_other_lanes();
         locked(&self.state).protected.spared.iter().any(|key| !needed.contains(key))
     }
 
@@ -114,8 +124,9 @@ impl DiskLane {
     /// protected before. A failure here fails no other step.
     pub(in crate::persist) fn keep_protected(&self) -> bool {
         if self.has_spared_too_much() {
+            let needed = self.needed_by_other_lanes();
             self.retain();
-            let needed = self.to_spare();
+            // If that has failed, the next seal tries again.
             locked(&self.state).protected.spared.retain(|key| needed.contains(key));
             self.context.notifier.notify();
         }

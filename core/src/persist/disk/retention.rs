@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeSet, btree_map::Entry};
 
-use super::DiskLane;
+use super::{DiskLane, space};
 use crate::{
     catalog::{
         attempt::Attempts,
@@ -103,6 +103,9 @@ impl DiskLane {
             if self.is_sealed(key)? {
                 self.mark_complete(key)?;
                 marked = true;
+                if let Some(bucket) = &self.bucket {
+                    bucket.offer(key.step.0);
+                }
             }
         }
         Ok(marked)
@@ -110,7 +113,10 @@ impl DiskLane {
 
     /// Deletes the checkpoints that have no hold. A failure fails no step, and is logged when it begins.
     pub(super) fn retain(&self) {
-        let failure = self.retain_here().err();
+        let mut failure = self.retain_here().err();
+        if failure.is_none() && self.has_spared_too_much() {
+            failure = self.retain_here().err(); // The last upload has ended meanwhile, and the job may close.
+        }
         self.replica.iter().for_each(|replica| replica.was_retained(self.now()));
         let is_logged = self.failures.is_failing() && failure.as_ref().is_some_and(is_broken);
         let cannot_delete = &mut locked(&self.state).cannot_delete;
@@ -148,7 +154,7 @@ impl DiskLane {
         let written = self.now().into_iter().chain(self.context.backlog_for_disk());
         let written = written.chain(self.may_be_retried());
         facts.hold(Hold::Copying, written.map(|step| self.context.key_of(step)));
-        facts.hold(Hold::Copying, self.bucket.iter().flat_map(|bucket| bucket.needed()));
+        facts.hold(Hold::Owed, self.bucket.iter().flat_map(|bucket| bucket.owed()));
         facts.hold(Hold::Protected, self.to_spare());
         facts.hold(Hold::Pinned, retention::pins(disk)?);
         let in_ram = self.shards.lock().newest_step();
@@ -160,7 +166,8 @@ impl DiskLane {
         };
         let rules = self.context.config.disk_rules();
         self.add_ranking(&rules, &mut facts)?;
-        let held = holds(&rules, &facts);
+        let mut held = holds(&rules, &facts);
+        self.drop_owed_if_full(&found, &mut held);
         self.note_spared(&found, &held);
         let victims = retention::victims(&rules, &facts, &held);
         victims.iter().for_each(|victim| survey.forget(victim.key.step));
@@ -170,6 +177,26 @@ impl DiskLane {
         match retention::collect(disk, &victims, newest, retention::Grace::default()) {
             Ok(retention::Collected::Superseded) => Ok(()),
             collected => collected.and(notes::forget(disk, &found)),
+        }
+    }
+
+    /// Ends the holds of as many steps that only wait for the bucket as new steps need the space of.
+    fn drop_owed_if_full(&self, found: &[CheckpointListing], held: &mut Holds) {
+        let was_full = std::mem::take(&mut locked(&self.state).was_full);
+        let sealed = Vec::from_iter(found.iter().filter(|it| it.sealed() && !it.deleted()));
+        let mut candidates = Vec::from_iter(sealed.iter().map(|it| it.key.clone()));
+        candidates.retain(|key| held.get(key) == Some(&[Hold::Owed].into()));
+        if candidates.is_empty() {
+            return;
+        }
+        let (Some(bucket), Some(newest)) = (&self.bucket, sealed.last()) else { return };
+        let spare_bytes = if was_full { 0 } else { self.context.disk_limits.spare_bytes() };
+        let step_bytes = space::bytes_of(&*self.context.disk, newest);
+        let freed = sealed.iter().filter(|it| !held.contains_key(&it.key)).count();
+        for key in
+            bucket.drop_owed(&candidates, space::steps_to_drop(spare_bytes, step_bytes, freed))
+        {
+            held.remove(&key);
         }
     }
 

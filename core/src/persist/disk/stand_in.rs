@@ -11,14 +11,16 @@ use crate::{
     error::{Error, Result},
     format::paths::CheckpointKey,
     persist::save::Level,
-    tier::{Payload, fallback::is_broken},
+    tier::{Payload, disk::is_full, fallback::is_broken},
     util::notify::locked,
 };
 
 impl DiskLane {
     /// Writes the shards of `step` that this rank is in charge of, to this node's disk or to another one.
     pub(super) fn write_to_any_disk(&self, step: u64) -> Result<()> {
-        match self.write_all(step) {
+        let written = self.write_all(step);
+        locked(&self.state).was_full = written.as_ref().is_err_and(is_full);
+        match written {
             Ok(()) => {
                 *locked(&self.stand_in) = None;
                 locked(&self.state).refusal = None;

@@ -114,7 +114,7 @@ impl PeerLane {
         let Some(bucket) = self.bucket.as_ref().filter(|_| context.is_bucket_only()) else {
             return context.backlog_for_disk();
         };
-        let steps = bucket.needed().into_iter().map(|key| key.step.0);
+        let steps = bucket.owed().into_iter().map(|key| key.step.0);
         steps
             .filter(|step| context.is_earlier(*step) && context.in_backlog(*step).is_some())
             .collect()

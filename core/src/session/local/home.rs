@@ -117,6 +117,10 @@ impl Home {
         self.tolerate(self.disk.sweep(Rank(config.rank), true)).map(drop)
     }
 
+    pub(super) fn limits(&self) -> Arc<DiskTier> {
+        Arc::new(self.disk.with_same_limits())
+    }
+
     /// The disk tier.
     pub(super) fn into_tier(self, config: &Config, clock: &SharedClock) -> Arc<dyn Tier> {
         let disk = RetryTier::new(self.disk, clock.clone());

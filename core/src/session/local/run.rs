@@ -108,6 +108,7 @@ impl LocalSession {
             ram: storage.ram.clone(),
             ram_dir: storage.config.ram_dir(),
             disk: storage.disk.clone(),
+            disk_limits: storage.disk_limits.clone(),
             file_server: FileServer::new(
                 storage.config.home(),
                 storage.clock.clone(),

@@ -6,7 +6,7 @@
 //! - The result follows from the settings, the pins and the checkpoints themselves, so it needs nothing that
 //!   the earlier process knew.
 //! - Only steps of this start's lineage count, and only those that this start would not let a lane skip.
-//! - A step that the disk keeps anyway never takes the place of one that it would delete.
+//! - All ranks learn of each step that their disks would otherwise delete.
 //! - No failure here stops a start, and a bucket that does not answer delays it by seconds only.
 
 use std::{
@@ -49,8 +49,8 @@ use crate::{
     util::parallel::try_parallel_map,
 };
 
-/// The ranks upload the newest so many steps of each kind, which is more than a full queue leaves behind. The
-/// limit is for a bucket that is new or away: it seems to lack every kept step.
+/// Of the steps that the disk keeps for ever, the newest so many get rounds, and the leader catches up on the
+/// others. A bucket that is new or away seems to lack them all, and they would delay this start's steps.
 const SHARED_MAX: usize = 16;
 
 /// The bucket gets one request for each kept step that a node has, and so many at once.
@@ -156,11 +156,13 @@ impl Search<'_> {
             Ok((*candidate, BacklogStep { for_bucket, ..step.clone() }))
         })?;
         backlog.retain(|(_, step)| step.for_disk || step.for_bucket);
-        let mut counts = BTreeMap::new();
-        for (_, step) in backlog.iter_mut().filter(|((found, _), _)| found.sealed()) {
-            let count = counts.entry((step.reason, held.get(&step.key))).or_insert(0);
-            *count += 1;
-            step.is_shared = *count <= SHARED_MAX;
+        let mut permanent = 0;
+        for ((found, _), step) in &mut backlog {
+            let is_multiple = held.get(&step.key).is_some_and(|all| all.contains(&Hold::Multiple));
+            if found.sealed() && (is_multiple || pinned.contains(&step.key)) {
+                permanent += 1;
+                step.is_shared = permanent <= SHARED_MAX;
+            }
         }
         let checked =
             try_parallel_map(PARALLEL, &backlog, |(found, step)| self.check(found, step))?;

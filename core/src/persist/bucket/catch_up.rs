@@ -1,0 +1,110 @@
+//! Uploads the kept steps that the rounds have passed (`ledger`). The leader's collector sends all their
+//! shards, after each round and for as long as the disks have them.
+
+use super::{
+    BucketLane,
+    ledger::{Claim, Stage},
+};
+use crate::{
+    catalog::{attempt::Attempts, commit::TierListing, notes, retention::pins},
+    error::{Error, Result},
+    format::paths::{CheckpointKey, SEAL},
+    ids::Rank,
+    persist::kept::pin_follows_schedule,
+    util::notify::locked,
+};
+
+/// Every rank asks the bucket, so each stops after so many steps that are not there yet.
+const MISSES_MAX: usize = 4;
+
+impl BucketLane {
+    /// The steps that are still to be uploaded outside the rounds, by this start or the next.
+    pub(super) fn passed(&self) -> Vec<CheckpointKey> {
+        let steps = locked(&self.state).ledger.steps_at(&[Stage::Passed, Stage::Postponed]);
+        steps.into_iter().map(|step| self.context.key_of(step)).collect()
+    }
+
+    /// For the other ranks: finds the steps that the leader has caught up on. It takes the newest first.
+    pub(super) fn look_for_passed(&self) {
+        let mut misses = 0;
+        for key in self.passed().into_iter().rev() {
+            if self.tier.open(&key.file(SEAL)).is_ok() {
+                locked(&self.state).ledger.arrive(key.step.0);
+            } else {
+                misses += 1;
+            }
+            if misses == MISSES_MAX {
+                return;
+            }
+        }
+    }
+
+    /// For the leader: uploads the passed and the pinned steps up to `ended` for which `is_lacking` is true.
+    pub(super) fn catch_up(
+        &self,
+        ended: u64,
+        is_lacking: impl Fn(&CheckpointKey) -> bool,
+    ) -> Result<()> {
+        let disk = &*self.context.disk;
+        let mut keys = pins(disk)?;
+        keys.retain(|key| {
+            is_lacking(key) && !pin_follows_schedule(&[disk], key, self.context.config.rank)
+        });
+        keys.extend(self.passed());
+        for key in keys.iter().rev().filter(|key| key.step.0 <= ended) {
+            if !is_lacking(key) {
+                locked(&self.state).ledger.forget(key.step.0);
+            } else if let Err(e) = self.catch_up_on(key) {
+                self.context.lifecycle.check()?;
+                tracing::warn!(
+                    "{key} is not in the bucket yet, and is tried again after the next upload: {}",
+                    e.chain()
+                );
+                if locked(&self.state).trouble.is_some() {
+                    break; // The others would fail too.
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn catch_up_on(&self, key: &CheckpointKey) -> Result<()> {
+        let step = key.step.0;
+        let stage = locked(&self.state).ledger.stage(step);
+        if stage == Some(Stage::Postponed) {
+            return Ok(());
+        }
+        let here = TierListing::of(&*self.context.disk, key)?;
+        // An earlier start may have run on other nodes.
+        let may_be_elsewhere = !self.context.is_own(key) && stage == Some(Stage::Passed);
+        if !here.deleted && (here.sealed || may_be_elsewhere) {
+            match self.send_all(key) {
+                Ok(()) => {
+                    locked(&self.state).ledger.forget(step);
+                    self.context.notifier.notify(); // The disk may delete it now.
+                    return Ok(());
+                }
+                Err(e @ Error::Lost { .. }) if !here.sealed => {
+                    tracing::warn!("{key} is not in the bucket: {}", e.chain());
+                }
+                Err(e) => return Err(e),
+            }
+        }
+        let has_expired = self.claim(step, Stage::Passed) == Claim::WhileOnDisk
+            && !self.is_left_to_leader(step)
+            && !self.context.is_bucket_only();
+        if !has_expired {
+            self.warn_too_slow(step);
+        }
+        locked(&self.state).ledger.lose(step);
+        Ok(())
+    }
+
+    fn send_all(&self, key: &CheckpointKey) -> Result<()> {
+        let attempts = Attempts::load(&[&*self.context.disk, &*self.context.ram])?;
+        let Some(record) = attempts.find_or_rebuild(&key.attempt) else { return Ok(()) };
+        record.savers.iter().try_for_each(|rank| self.send_shard(key, Rank(*rank)))?;
+        notes::copy(&*self.context.disk, &*self.tier, &[key.clone()].into())?;
+        self.seal(key, &record.savers)
+    }
+}
