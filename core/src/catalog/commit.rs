@@ -66,6 +66,11 @@ pub struct TierListing {
 }
 
 impl TierListing {
+    /// Whether a deletion has left nothing but payloads.
+    pub(crate) fn is_in_grace(&self) -> bool {
+        self.deleted && !self.sealed && !self.non_finite && self.manifests.is_empty()
+    }
+
     /// Lists the checkpoint's directory.
     ///
     /// # Errors

@@ -47,7 +47,7 @@ pub(crate) enum Hold {
     Copying,
     /// The bucket does not have it yet.
     Owed,
-    /// It is outside the lineage, where only the user deletes.
+    /// It is outside the lineage, by the user's choice or by a fallback that the run has not made up for.
     Abandoned,
     /// A fact about it cannot be read.
     Unknown,
@@ -138,6 +138,15 @@ impl<'a> Facts<'a> {
         best_of(self.attempts, &record.attempt)
     }
 
+    /// Whether a fallback has left `key` behind, and `finite`, of the lineage, is past its whole branch.
+    fn is_passed_branch(&self, key: &CheckpointKey, finite: &CheckpointKey) -> bool {
+        let mut branch = self.found.iter().filter(|it| it.key.attempt == key.attempt);
+        !self.is_gc
+            && finite.attempt.number > key.attempt.number
+            && branch.all(|it| it.key.step < finite.step)
+            && self.attempts.has_fallen_back_from(&key.attempt, self.lineage)
+    }
+
     /// Whether `found` is an upload that an earlier start left incomplete, and the run is past it.
     fn is_dead_upload(&self, found: &CheckpointListing, newest: &CheckpointKey) -> bool {
         let key = &found.key;
@@ -168,7 +177,8 @@ pub(crate) fn holds(rules: &Rules, facts: &Facts<'_>) -> Holds {
     for key in newest.into_iter().chain(scheduled).take(policy.keep_last.max(1)) {
         hold(key, Hold::Newest);
     }
-    if let Some(finite) = line.iter().rfind(|it| !it.non_finite())
+    let last_finite = line.iter().rfind(|it| !it.non_finite());
+    if let Some(finite) = last_finite
         && Some(&finite.key) != newest
     {
         hold(&finite.key, Hold::LastFinite);
@@ -209,7 +219,10 @@ pub(crate) fn holds(rules: &Rules, facts: &Facts<'_>) -> Holds {
             continue;
         }
         if !facts.lineage.contains(key) {
-            if newest.is_none_or(|it| !policy.abandoned && !facts.is_dead_upload(found, it)) {
+            let is_unwanted =
+                newest.is_some_and(|it| policy.abandoned || facts.is_dead_upload(found, it));
+            let is_passed = last_finite.is_some_and(|it| facts.is_passed_branch(key, &it.key));
+            if !is_unwanted && !is_passed {
                 hold(key, Hold::Abandoned);
             }
         } else if !found.sealed() && newest.is_none_or(|newest| key.step >= newest.step) {

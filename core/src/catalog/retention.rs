@@ -8,6 +8,7 @@
 //! - A collector stops when it finds an attempt newer than its plan, and takes back its last tombstone.
 //! - A checkpoint that cannot be deleted does not keep the others from being deleted.
 
+mod grace;
 pub mod merit;
 
 use std::{
@@ -15,6 +16,7 @@ use std::{
     time::Duration,
 };
 
+pub(crate) use self::grace::InGrace;
 pub use crate::config::retention::Policy;
 use crate::{
     catalog::{
@@ -105,6 +107,9 @@ pub(crate) fn victims(rules: &Rules, facts: &Facts<'_>, holds: &Holds) -> Vec<Vi
             Some(held) if !(found.deleted() && held.contains(&Hold::Pinned)) => return None,
             _ if found.deleted() => UNFINISHED.into(),
             _ if is_abandoned => format!("the run abandoned attempt {}", key.attempt.number),
+            _ if found.sealed() && !facts.lineage.contains(&key) => {
+                "a fallback left it behind, and the run has passed it".into()
+            }
             _ if found.sealed() => {
                 format!("keep_last = {} keeps newer ones only", rules.policy.keep_last)
             }
@@ -169,6 +174,14 @@ pub struct Grace {
     pub unix_ms: u64,
 }
 
+impl Grace {
+    /// When the time ends for a deletion that has `begun` then. `None`: it is over.
+    fn end(self, begun: u64) -> Option<u64> {
+        let end = begun.saturating_add(u64::try_from(self.bytes.as_millis()).unwrap_or(u64::MAX));
+        (end > self.unix_ms).then_some(end)
+    }
+}
+
 /// The reason to delete a step that has a tombstone.
 const UNFINISHED: &str = "an earlier deletion did not finish";
 
@@ -183,19 +196,43 @@ pub fn collect(
     newest: u32,
     grace: Grace,
 ) -> Result<Collected> {
+    collect_noting(tier, victims, newest, grace, &mut InGrace::default())
+}
+
+/// The same, and adds the victims whose payloads stay to `in_grace`.
+pub(crate) fn collect_noting(
+    tier: &dyn Tier,
+    victims: &[Victim],
+    newest: u32,
+    grace: Grace,
+    in_grace: &mut InGrace,
+) -> Result<Collected> {
     let mut result = Ok(Collected::All);
     for victim in victims {
         // This also ends the loop if the whole tier has stopped answering.
         if has_newer(tier, newest)? {
             return Ok(Collected::Superseded);
         }
-        result = result.and(delete(tier, victim, newest, grace));
+        result = result.and(delete(tier, victim, newest, grace, in_grace));
     }
     result
 }
 
-fn delete(tier: &dyn Tier, victim: &Victim, newest: u32, grace: Grace) -> Result<Collected> {
+fn delete(
+    tier: &dyn Tier,
+    victim: &Victim,
+    newest: u32,
+    grace: Grace,
+    in_grace: &mut InGrace,
+) -> Result<Collected> {
     let key = &victim.key;
+    if victim.why == UNFINISHED && tier.kind() == TierKind::Object {
+        let listing = TierListing::of(tier, key)?;
+        if listing.is_in_grace() {
+            let begun = deleted_at(tier, key, grace)?;
+            return delete_payloads(tier, (key, &listing), grace.end(begun), in_grace);
+        }
+    }
     let created = tombstone(tier, victim, grace.unix_ms)?;
     // The plan may be old: this process may have been frozen. A start that chooses this checkpoint either
     // sees the tombstone, or has recorded its attempt already, which this check finds.
@@ -209,19 +246,29 @@ fn delete(tier: &dyn Tier, victim: &Victim, newest: u32, grace: Grace) -> Result
     if !listing.manifests.is_empty() && pins(tier)?.contains(key) {
         return tier.delete(&key.file(TOMBSTONE)).map(|()| Collected::All);
     }
-    // A step is a victim again at each collection of its grace period.
     if victim.why != UNFINISHED {
         tracing::info!("deleting {key}: {}", victim.why);
     }
-    tier.delete(&key.file(SEAL))?;
-    tier.delete(&key.file(COMPLETE_MARK))?;
+    tier.delete_all(&[key.file(SEAL), key.file(COMPLETE_MARK)])?;
     if listing.non_finite {
         tier.delete(&key.file(NON_FINITE))?;
     }
     let manifests = listing.manifests.iter().map(|rank| key.file(&manifest_name(*rank)));
     tier.delete_all(&manifests.collect::<Vec<_>>())?;
-    if !listing.payloads.is_empty() && is_young(tier, key, grace)? {
-        return Ok(Collected::All); // The next collector finds the tombstone and deletes the payloads.
+    let begun = if created == Created::New { grace.unix_ms } else { deleted_at(tier, key, grace)? };
+    delete_payloads(tier, (key, &listing), grace.end(begun), in_grace)
+}
+
+/// Ends a deletion, unless readers have time until `stays_until`.
+fn delete_payloads(
+    tier: &dyn Tier,
+    (key, listing): (&CheckpointKey, &TierListing),
+    stays_until: Option<u64>,
+    in_grace: &mut InGrace,
+) -> Result<Collected> {
+    if let Some(until) = stays_until.filter(|_| !listing.payloads.is_empty()) {
+        in_grace.add(key, until);
+        return Ok(Collected::All);
     }
     let payloads = listing.payloads.values().flatten().map(|file| key.file(file));
     match tier.kind() == TierKind::Object || tier.is_shared() {
@@ -249,17 +296,15 @@ struct Tombstone {
     unix_ms: u64,
 }
 
-/// Whether the deletion began so recently that somebody may still be reading the payloads.
-fn is_young(tier: &dyn Tier, key: &CheckpointKey, grace: Grace) -> Result<bool> {
+/// When the deletion began, in ms since 1970. It is 0 if that does not matter.
+fn deleted_at(tier: &dyn Tier, key: &CheckpointKey, grace: Grace) -> Result<u64> {
     if grace.bytes.is_zero() {
-        return Ok(false);
+        return Ok(0);
     }
     let name = key.file(TOMBSTONE);
-    let Some(bytes) = find_record(tier, &name)? else { return Ok(false) };
+    let Some(bytes) = find_record(tier, &name)? else { return Ok(0) };
     // A tombstone without a readable time was written on a full disk. Treat it as old.
-    let begun = record::open::<Tombstone>(&bytes, &name).map_or(0, |tombstone| tombstone.unix_ms);
-    Ok(grace.unix_ms.saturating_sub(begun)
-        < u64::try_from(grace.bytes.as_millis()).unwrap_or(u64::MAX))
+    Ok(record::open::<Tombstone>(&bytes, &name).map_or(0, |tombstone| tombstone.unix_ms))
 }
 
 fn tombstone(tier: &dyn Tier, victim: &Victim, unix_ms: u64) -> Result<Created> {

@@ -89,6 +89,8 @@ impl RepeatedSurvey {
         let again = settled.get(self.rounds % settled.len().max(1));
         self.sealed.retain(|step, _| Some(step) != again && settled.binary_search(step).is_ok());
         let mut all: Vec<_> = self.sealed.values().flatten().cloned().collect();
+        let is_at_rest =
+            |it: &CheckpointListing| (it.sealed() && !it.deleted()) || it.listings[0].is_in_grace();
         let mut survey = Survey::default();
         survey.add(tier, &names, |step| !self.sealed.contains_key(step))?;
         for found in survey.list(ALL_STEPS)?.chunk_by(|a, b| a.key.step == b.key.step) {
@@ -96,7 +98,7 @@ impl RepeatedSurvey {
             all.extend(found.iter().cloned());
             if let Some(step) = found.first().map(|it| it.key.step)
                 && settled.binary_search(&step).is_ok()
-                && found.iter().all(|it| it.sealed() && !it.deleted())
+                && found.iter().all(is_at_rest)
             {
                 found.iter_mut().for_each(|it| it.listings[0].payloads.clear());
                 self.sealed.insert(step, found);

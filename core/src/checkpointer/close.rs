@@ -119,7 +119,11 @@ impl Inner {
             && how != CloseMode::Now
             && let Some(running) = self.owner.running_attempt()
         {
-            let _ = running.request(Request::FlushProgress); // Else the next start finds it in RAM.
+            // After an error, the next start finds the progress in RAM.
+            let reply = running.request(Request::FlushProgress).unwrap_or_default();
+            if let (Some(advice), CloseMode::Done) = (reply.advice, how) {
+                self.context().event_log.warn("not_freed", None, advice);
+            }
         }
         self.owner.shut(how);
     }

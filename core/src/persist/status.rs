@@ -167,6 +167,11 @@ impl Persister {
         self.bucket.as_ref().is_some_and(|bucket| bucket.is_busy())
     }
 
+    /// What the user should know about the run's storage at the end of the job.
+    pub(crate) fn closing_advice(&self) -> Option<String> {
+        self.bucket.as_ref()?.advice_on_deleted()
+    }
+
     /// How far this rank's uploads to the bucket are. Empty if the run has no bucket.
     pub(crate) fn to_bucket(&self) -> ToBucket {
         self.bucket.as_ref().map(|bucket| bucket.view()).unwrap_or_default()

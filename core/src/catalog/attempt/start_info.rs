@@ -9,11 +9,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{AttemptRecord, Attempts, read, store_once};
+use super::{AttemptRecord, Attempts, Lineage, read, store_once};
 use crate::{
     config::{job::JobNames, retention::Rules},
     error::{Error, Result},
-    format::record,
+    format::{paths::AttemptDir, record},
     ids::AttemptRef,
     tier::Tier,
 };
@@ -105,6 +105,19 @@ impl Attempts {
 
     pub(crate) fn start_info(&self, attempt: &AttemptRef) -> Option<&StartInfo> {
         self.starts.get(attempt)
+    }
+
+    /// Whether `lineage` has left the last steps of `attempt` behind only because a start could not reach
+    /// them. False if the user has chosen a step since, or if the records do not tell.
+    pub(crate) fn has_fallen_back_from(&self, attempt: &AttemptDir, lineage: &Lineage) -> bool {
+        let took_newest = |start| self.start_info(start).is_some_and(|info| info.took_newest);
+        let is_known = self.outlines.get(&attempt.number).is_some_and(|it| attempt.is(&it.attempt));
+        let mut later = self.outlines.values().filter(|it| it.attempt.number > attempt.number);
+        let successor =
+            lineage.chain.iter().map(|link| &link.0).rfind(|it| it.number > attempt.number);
+        is_known
+            && successor.is_some_and(|it| took_newest(it) && self.ancestors(it).next().is_some())
+            && later.all(|it| !it.rollback || took_newest(&it.attempt))
     }
 
     /// Whether the first start has taken the run for a new one, because the bucket did not answer.

@@ -4,6 +4,7 @@
 //!
 //! - No upload waits for a deletion.
 //! - A collection begins after every upload. Uploads that end during one collection share the next.
+//! - The payloads of a deleted step go when their readers' time is over, without waiting for an upload.
 //! - The lane is busy until the last collection has ended, so a clean close waits for it.
 
 use super::{BucketLane, is_worth_retrying};
@@ -32,7 +33,37 @@ impl BucketLane {
         locked(&self.state).collect_after = None;
     }
 
+    /// For the end of a job: how to free the deleted steps, if they take more room than the newest ones.
+    pub(in crate::persist) fn advice_on_deleted(&self) -> Option<String> {
+        let count = locked(&self.state).in_grace.count();
+        let text = format!(
+            "the data of {count} deleted steps stays in the bucket, because readers get {} s to finish. \
+             After that, the next start frees it, or `tierkeep gc {}`",
+            self.settings.grace.as_secs(),
+            self.settings.url,
+        );
+        if count > self.settings.keep_last {
+            return Some(text);
+        }
+        if count > 0 {
+            tracing::info!("{text}");
+        }
+        None
+    }
+
+    /// Deletes the payloads whose readers have had their time.
+    fn end_grace(&self) {
+        let due = locked(&self.state).in_grace.take_due(self.context.clock.unix_ms());
+        if !due.is_empty()
+            && let Err(e) = self.delete(&due)
+        {
+            // The next collection finds their tombstones, and reports its own failure.
+            tracing::debug!("could not free deleted steps in the bucket: {}", e.chain());
+        }
+    }
+
     fn collect(&self) -> Turn {
+        self.end_grace();
         let Some(step) = locked(&self.state).collect_after else { return Turn::Idle };
         if let Err(e) = self.retain(step) {
             tracing::warn!(

@@ -139,6 +139,21 @@ impl BucketLane {
         }
     }
 
+    /// Deletes `victims`, and remembers those whose payloads stay for their readers.
+    pub(super) fn delete(&self, victims: &[retention::Victim]) -> Result<retention::Collected> {
+        let own = self.context.record.attempt.number;
+        let grace =
+            retention::Grace { bytes: self.settings.grace, unix_ms: self.context.clock.unix_ms() };
+        let mut in_grace = locked(&self.state).in_grace.clone();
+        let collected = retention::collect_noting(&*self.tier, victims, own, grace, &mut in_grace);
+        let mut state = locked(&self.state);
+        state.in_grace = in_grace;
+        for victim in victims {
+            state.survey.forget(victim.key.step);
+        }
+        collected
+    }
+
     /// Deletes the checkpoints in the bucket that the policy does not keep. The uploads of all steps up to
     /// `ended` are over. Later steps stay untouched, because ranks may begin to upload them at any moment.
     /// That includes the steps of earlier starts that this one uploads.
@@ -170,12 +185,13 @@ impl BucketLane {
         missing.try_for_each(|key| retention::pin(tier, key))?;
         facts.hold(Hold::Pinned, &pinned | &on_disk);
         facts.hold(Hold::Copying, keys.into_iter().filter(is_later).chain(self.passed()));
-        let grace =
-            retention::Grace { bytes: self.settings.grace, unix_ms: self.context.clock.unix_ms() };
-        let victims = retention::victims(&rules, &facts, &holds(&rules, &facts));
-        victims.iter().for_each(|victim| survey.forget(victim.key.step));
-        locked(&self.state).survey = survey;
-        let collected = retention::collect(tier, &victims, newest, grace);
+        let mut victims = retention::victims(&rules, &facts, &holds(&rules, &facts));
+        {
+            let mut state = locked(&self.state);
+            victims.retain(|victim| !state.in_grace.contains(&victim.key));
+            state.survey = survey;
+        }
+        let collected = self.delete(&victims);
         if collected.as_ref().is_ok_and(|it| *it == retention::Collected::Superseded)
             || (collected.is_err() && retention::has_newer(tier, newest)?)
         {

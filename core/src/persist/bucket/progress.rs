@@ -12,7 +12,7 @@ use std::{
 
 use super::ledger::Ledger;
 use crate::{
-    catalog::holds::Metas,
+    catalog::{holds::Metas, retention::InGrace},
     persist::save::Save,
     util::{backoff::Backoff, clock::Deadline},
 };
@@ -93,6 +93,7 @@ pub(super) struct BucketProgress {
     /// Metrics and tags of the checkpoints in the bucket, as far as they were read.
     pub(super) metas: Metas,
     pub(super) survey: crate::catalog::survey::RepeatedSurvey,
+    pub(super) in_grace: InGrace,
     /// The last collection could not delete some checkpoint.
     pub(super) cannot_delete: bool,
     /// When a step was last chosen.

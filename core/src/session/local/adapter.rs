@@ -164,7 +164,10 @@ impl RunningAttempt for LocalAttempt {
         let _scope = self.persister.limit_calls(is_optional);
         match request {
             Request::OpenProgress => return self.session.open_progress(&self.record),
-            Request::FlushProgress => self.session.flush_progress(),
+            Request::FlushProgress => {
+                self.session.flush_progress();
+                return Ok(Reply { advice: self.persister.closing_advice(), ..Reply::default() });
+            }
             Request::Promote { step } => self.persister.promote(step)?,
             Request::Refuse { why } => {
                 self.persister.decisions().refuse(&why)?;
