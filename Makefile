@@ -542,7 +542,7 @@ test-packages: dist
 	done
 	$(firstword $(PYTHONS))/bin/python scripts/check_install.py 'git+file://$(CURDIR)#subdirectory=python'
 
-ARM_TESTS := --locked --package tierkeep --lib
+ARM_TESTS := --locked --package tierkeep --package tierkeep-kernels --lib
 ifeq ($(shell uname -m),aarch64)
 test-arm:
 	cargo test $(ARM_TESTS) $(CARGO_TEST_ARGS)

@@ -24,7 +24,7 @@ pub enum Float {
 impl Float {
     /// Removes the signs from a word of eight bytes. For a double this keeps the upper half only, which
     /// is enough to recognise infinity and NaN.
-    #[cfg_attr(not(target_arch = "x86_64"), allow(dead_code))]
+    #[cfg_attr(not(any(target_arch = "x86_64", target_arch = "aarch64")), allow(dead_code))]
     pub(crate) fn mask(self) -> u64 {
         match self {
             Self::F64 => 0x7fff_ffff_0000_0000,
@@ -35,7 +35,7 @@ impl Float {
     }
 
     /// The width of the lanes that the greatest number is taken over, in bytes.
-    #[cfg_attr(not(target_arch = "x86_64"), allow(dead_code))]
+    #[cfg_attr(not(any(target_arch = "x86_64", target_arch = "aarch64")), allow(dead_code))]
     pub(crate) fn lane_bytes(self) -> usize {
         match self {
             Self::F64 | Self::F32 => 4,
@@ -65,7 +65,7 @@ pub struct Numbers {
 
 impl Numbers {
     /// From two registers: the greatest number of each lane, and sums of words.
-    #[cfg_attr(not(target_arch = "x86_64"), allow(dead_code))]
+    #[cfg_attr(not(any(target_arch = "x86_64", target_arch = "aarch64")), allow(dead_code))]
     pub(crate) fn of_lanes(float: Float, greatest: &[u8], sums: &[u8]) -> Self {
         Self { sum: sum(sums, 0), ..plain(float, greatest, 0) }
     }

@@ -12,6 +12,7 @@ use std::sync::OnceLock;
 
 use crc32fast::Hasher;
 
+use self::loops::kernels;
 use crate::{
     BLOCK_BYTES,
     floats::{Float, Numbers, numbers},
@@ -28,7 +29,7 @@ type Kernel =
 
 static CHOSEN: OnceLock<Option<Kernel>> = OnceLock::new();
 
-/// For benchmarks, before the first copy: uses `vpclmulqdq`, `pclmulqdq`, or `portable` as on arm64. False
+/// For benchmarks, before the first copy: uses `vpclmulqdq`, `pclmulqdq`, `pmull` or `portable`. False
 /// if this processor cannot.
 #[doc(hidden)]
 #[must_use]
@@ -98,115 +99,14 @@ unsafe fn copy_with(
     seen
 }
 
-#[cfg(not(target_arch = "x86_64"))]
-fn kernels() -> impl Iterator<Item = (&'static str, Kernel)> {
-    std::iter::empty()
-}
+#[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+mod loops;
 
-/// The kernels that this processor can run, the fastest first.
-#[cfg(target_arch = "x86_64")]
-fn kernels() -> impl Iterator<Item = (&'static str, Kernel)> {
-    use std::{arch::x86_64::*, mem::transmute};
-
-    /// x to the power of `bits`, modulo the CRC-32 polynomial, in the bit order of the multiplication.
-    const fn power(mut bits: usize) -> u64 {
-        let mut rest: u32 = 1 << 31;
-        while bits > 0 {
-            (rest, bits) = ((rest >> 1) ^ ((rest & 1) * 0xEDB8_8320), bits - 1);
-        }
-        (rest as u64) << 1
+#[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+mod loops {
+    pub(super) fn kernels() -> impl Iterator<Item = (&'static str, super::Kernel)> {
+        std::iter::empty()
     }
-    const FOLD: [[u64; 2]; 2] = [[power(8 * STEP_BYTES + 32), power(8 * STEP_BYTES - 32)]; 2];
-    /// Hardware prefetch stops at each page, and this reaches into the next one.
-    const AHEAD_BYTES: usize = 4 << 10;
-
-    /// Defines a kernel from the `Word` and the instructions that are in scope.
-    macro_rules! kernel {
-        ($features:literal) => {{
-            const WORD_BYTES: usize = size_of::<Word>();
-            const WORDS: usize = STEP_BYTES / WORD_BYTES;
-
-            /// `LANE` is [`Float::lane_bytes`], or 0 for other data.
-            #[target_feature(enable = $features)]
-            unsafe fn run<const LANE: usize>(
-                from: *const u8,
-                to: *mut u8,
-                n: usize,
-                crc: u32,
-                float: Option<Float>,
-            ) -> ([u8; STEP_BYTES], Numbers) {
-                // SAFETY: all loads and stores are inside [0, n), and the stores are aligned. Any bits are
-                // valid words. A prefetch may point anywhere.
-                unsafe {
-                    let by = FOLD.as_ptr().cast::<Word>().read_unaligned();
-                    let mask = splat(float.map_or(0, Float::mask).cast_signed());
-                    let (mut greatest, mut total) = (splat(0), splat(0));
-                    // The register of the CRC is added to the first four bytes.
-                    let mut register = [0; STEP_BYTES / 4];
-                    register[0] = !crc;
-                    let mut moved = transmute::<[u32; STEP_BYTES / 4], [Word; WORDS]>(register);
-                    let mut folded = moved;
-                    for at in (0..n).step_by(STEP_BYTES) {
-                        _mm_prefetch::<_MM_HINT_T0>(from.wrapping_add(at + AHEAD_BYTES).cast());
-                        _mm_prefetch::<_MM_HINT_T0>(from.wrapping_add(at + AHEAD_BYTES + 64).cast());
-                        let words = from.add(at).cast::<[Word; WORDS]>().read_unaligned();
-                        for index in 0..WORDS {
-                            let word = words[index];
-                            store(to.add(at).cast::<Word>().add(index), word);
-                            let sum = xor(moved[index], word);
-                            folded[index] = sum;
-                            moved[index] = xor(multiply::<0x00>(sum, by), multiply::<0x11>(sum, by));
-                            greatest = match LANE {
-                                0 => continue,
-                                1 => max8(greatest, and(word, mask)),
-                                2 => max16(greatest, and(word, mask)),
-                                _ => max32(greatest, and(word, mask)),
-                            };
-                            total = add(total, word);
-                        }
-                    }
-                    // Locks and atomics do not order stores that bypass the cache.
-                    _mm_sfence();
-                    let [greatest, total] = transmute::<[Word; 2], [[u8; WORD_BYTES]; 2]>([greatest, total]);
-                    let seen = float.map(|float| Numbers::of_lanes(float, &greatest, &total));
-                    (transmute::<[Word; WORDS], [u8; STEP_BYTES]>(folded), seen.unwrap_or_default())
-                }
-            }
-            // SAFETY: the promise of the kernel's caller.
-            |from, to, n, crc, float| unsafe {
-                match float.map(Float::lane_bytes) {
-                    None => run::<0>(from, to, n, crc, float),
-                    Some(1) => run::<1>(from, to, n, crc, float),
-                    Some(2) => run::<2>(from, to, n, crc, float),
-                    Some(_) => run::<4>(from, to, n, crc, float),
-                }
-            }
-        }};
-    }
-    let wide: Kernel = {
-        use std::arch::x86_64::{
-            __m256i as Word, _mm256_add_epi64 as add, _mm256_and_si256 as and,
-            _mm256_clmulepi64_epi128 as multiply, _mm256_max_epu8 as max8,
-            _mm256_max_epu16 as max16, _mm256_max_epu32 as max32, _mm256_set1_epi64x as splat,
-            _mm256_stream_si256 as store, _mm256_xor_si256 as xor,
-        };
-        kernel!("avx2,vpclmulqdq")
-    };
-    let narrow: Kernel = {
-        use std::arch::x86_64::{
-            __m128i as Word, _mm_add_epi64 as add, _mm_and_si128 as and,
-            _mm_clmulepi64_si128 as multiply, _mm_max_epu8 as max8, _mm_max_epu16 as max16,
-            _mm_max_epu32 as max32, _mm_set1_epi64x as splat, _mm_stream_si128 as store,
-            _mm_xor_si128 as xor,
-        };
-        kernel!("avx,pclmulqdq")
-    };
-    let has_wide = is_x86_feature_detected!("avx2") && is_x86_feature_detected!("vpclmulqdq");
-    let has_narrow = is_x86_feature_detected!("avx") && is_x86_feature_detected!("pclmulqdq");
-    has_wide
-        .then_some(("vpclmulqdq", wide))
-        .into_iter()
-        .chain(has_narrow.then_some(("pclmulqdq", narrow)))
 }
 
 #[cfg(test)]
