@@ -93,11 +93,6 @@ impl DiskLane {
         sent.into_iter().chain(peers.protected_step()).collect()
     }
 
-    /// The same, and those that the bucket is owed.
-    fn needed_by_other_lanes(&self) -> BTreeSet<CheckpointKey> {
-        self.bucket.iter().flat_map(|bucket| bucket.owed()).chain(self.to_spare()).collect()
-    }
-
     /// Notes the checkpoints that stay only for another lane, so that they go when it is done with them.
     pub(super) fn note_spared(&self, found: &[CheckpointListing], holds: &Holds) {
         let of_lanes = BTreeSet::from([Hold::Protected, Hold::Owed]);
@@ -107,12 +102,19 @@ impl DiskLane {
         locked(&self.state).protected.spared = spared.cloned().collect();
     }
 
-    pub(super) fn has_spared_too_much(&self) -> bool {
-        if locked(&self.state).protected.spared.is_empty() {
-            return false;
+    /// Those of them that no lane needs any more.
+    fn released(&self) -> BTreeSet<CheckpointKey> {
+        let mut keys = BTreeSet::from_iter(locked(&self.state).protected.spared.clone());
+        if !keys.is_empty() {
+            for key in self.bucket.iter().flat_map(|bucket| bucket.owed()).chain(self.to_spare()) {
+                keys.remove(&key);
+            }
         }
-        let needed = self.needed_by_other_lanes();
-        locked(&self.state).protected.spared.iter().any(|key| !needed.contains(key))
+        keys
+    }
+
+    pub(super) fn has_spared_too_much(&self) -> bool {
+        !self.released().is_empty()
     }
 
     /// True if [`keep_protected`](Self::keep_protected) has work to do.
@@ -123,11 +125,11 @@ impl DiskLane {
     /// Writes this rank's shard of the protected step if that is due, and deletes the steps that were
     /// protected before. A failure here fails no other step.
     pub(in crate::persist) fn keep_protected(&self) -> bool {
-        if self.has_spared_too_much() {
-            let needed = self.needed_by_other_lanes();
+        let released = self.released();
+        if !released.is_empty() {
             self.retain();
             // If that has failed, the next seal tries again.
-            locked(&self.state).protected.spared.retain(|key| needed.contains(key));
+            locked(&self.state).protected.spared.retain(|key| !released.contains(key));
             self.context.notifier.notify();
         }
         let Some(key) = self.protected_to_write() else { return false };
