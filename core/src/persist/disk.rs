@@ -96,8 +96,8 @@ struct DiskState {
     has_offered_records: bool,
     /// The checkpoint that this start resumed from is not sealed on disk, so the leader may choose it.
     parent_waits: bool,
-    /// The leader has recorded that it will not choose that checkpoint.
-    parent_is_stored: bool,
+    /// Steps after `chosen` that are recorded as skipped. Other lanes may still copy them.
+    skipped: BTreeSet<u64>,
     /// Steps of this start whose copy to disk failed. Retention deletes what they left there.
     failed: BTreeSet<u64>,
     /// A step has failed since [`DiskLane::make_room`] last deleted what failed steps left.

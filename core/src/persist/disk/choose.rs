@@ -15,7 +15,7 @@ impl DiskLane {
     pub(in crate::persist) fn may_be_chosen(&self, step: u64) -> bool {
         self.context.is_due_for_disk(step)
             && self.chosen().is_none_or(|chosen| step > chosen)
-            && !(self.context.is_parent(step) && locked(&self.state).parent_is_stored)
+            && !locked(&self.state).skipped.contains(&step)
             && !self.context.lifecycle.is_fenced()
     }
 
@@ -31,7 +31,8 @@ impl DiskLane {
             };
         if is_stored {
             let mut state = locked(&self.state);
-            (state.parent_is_stored, state.parent_waits) = (true, false);
+            state.skipped.insert(step);
+            state.parent_waits = false;
         }
         self.choose()
     }
@@ -52,7 +53,7 @@ impl DiskLane {
         // because the disks of other nodes may not.
         let parent = self.context.record.parent.filter(|_| parent_waits).map(|p| p.step);
         let shards = self.shards.lock();
-        let due = shards.complete_steps().filter(|step| self.context.is_due_for_disk(*step));
+        let due = shards.complete_steps().filter(|step| self.may_be_chosen(*step));
         let due: Vec<u64> =
             due.chain(parent).chain(self.context.backlog_for_disk()).filter(newer).collect();
         // A node that is being drained may have time for one step only.
@@ -98,6 +99,7 @@ impl DiskLane {
         let (old, before) = {
             let mut state = locked(&self.state);
             state.retry = Default::default();
+            state.skipped.retain(|other| *other > step);
             (state.now.replace(self.transfer(step)), state.chosen.replace(step))
         };
         let old = old.map(|old| old.step);
@@ -143,14 +145,14 @@ impl DiskLane {
 
     /// Another rank has skipped `step`.
     fn was_skipped(&self, step: u64) {
-        let (removed, newest) = {
-            let mut shards = self.shards.lock();
-            if self.context.is_parent(step) {
-                locked(&self.state).parent_waits = false;
-            }
-            (shards.shards.remove(&step), shards.newest_step())
+        let (in_slot, newest) = {
+            let shards = self.shards.lock();
+            let mut state = locked(&self.state);
+            state.parent_waits &= !self.context.is_parent(step);
+            state.skipped.insert(step);
+            (shards.shards.get(&step).cloned(), shards.newest_step())
         };
-        if let Some(shard) = removed {
+        if let Some(shard) = in_slot {
             self.context.skip_disk(&shard.save, newest);
         } else if self.context.backlog_for_disk().contains(&step) {
             self.skip_backlog(step, newest);
