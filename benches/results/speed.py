@@ -38,7 +38,8 @@ def controls(size: str, rounds: int) -> Iterator[Line]:
 
 
 def kernels(size: str, rounds: int) -> Iterator[Line]:
-    names = [n for n in ("vpclmulqdq", "pclmulqdq", "portable") if forked(direct.use_kernel, n)]
+    known = ("vpclmulqdq", "pclmulqdq", "pmull", "portable")
+    names = [n for n in known if forked(direct.use_kernel, n)]
     cases = [(f"`{name}`", name, THREADS) for name in names] or [("default kernel", None, THREADS)]
     for label, name, threads in [*cases, ("default kernel, one thread", None, 1)]:
         got = apart(direct.copies, size, 2 * rounds, name, threads)
