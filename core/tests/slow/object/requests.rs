@@ -250,3 +250,26 @@ fn gc_does_not_abort_an_upload_that_started_after_it() {
     let aborted = aborted.lock().unwrap();
     assert!(aborted.iter().all(|target| target.contains("deaddead")), "{aborted:?}");
 }
+
+#[test]
+fn step_is_deleted_once_while_its_readers_have_time() {
+    let places = Places::new();
+    let place = servers::s3();
+    let mut config = config(&places, &place);
+    let bucket = config.bucket.as_mut().unwrap();
+    bucket.keep_last = 1;
+    bucket.grace = Duration::from_secs(3600);
+    let marked = Arc::new(Mutex::new(Vec::new()));
+    let log = marked.clone();
+    let ckpt = hooked(config, move |call| {
+        if call.op == Op::Create && call.name.ends_with(TOMBSTONE) {
+            log.lock().unwrap().push(call.name.to_owned());
+        }
+    });
+    for step in 1..=6 {
+        wait(&save(&ckpt, &SMALL, step), Level::Object);
+    }
+    close(&ckpt);
+    let marked = marked.lock().unwrap();
+    assert_eq!(marked.len(), 5, "{marked:?}");
+}
