@@ -41,13 +41,14 @@ use super::{
     context::{PersistContext, Turn, closed},
     save::{Level, Save},
     shards::RamShards,
+    slot_plan::{LaneState, Priority, Want},
 };
 use crate::{
     catalog::{commit::TierListing, survey::survey},
     cluster::decisions::{Lane, RankProgress, StepOutcome},
     config::{bucket::Bucket, retention::singles_out},
     error::{Error, ErrorKind, Result},
-    format::paths::{CheckpointKey, ranks},
+    format::paths::ranks,
     ids::Step,
     tier::Tier,
     util::{clock::Deadline, events::add, failures::Failures, notify::locked},
@@ -259,50 +260,26 @@ impl BucketLane {
         locked(&self.state).view(self.context.clock.monotonic())
     }
 
-    /// Whether this rank must keep its slot of `key`, because it is being uploaded from there.
-    pub(super) fn needs_slot(&self, key: &CheckpointKey) -> bool {
+    /// The step that is being uploaded from its slot.
+    pub(super) fn slot_in_use(&self) -> Option<u64> {
         let now = locked(&self.state).now.as_ref().map(|now| now.step);
-        now.is_some_and(|step| self.context.key_of(step) == *key && self.holds_slot_of(step))
+        now.filter(|step| self.holds_slot_of(*step))
     }
 
-    /// Without a disk: the step that is being uploaded, and the kept ones that wait for it in their slots.
-    pub(super) fn slots_in_use(&self) -> Vec<u64> {
-        if !self.context.is_bucket_only() {
-            return Vec::new();
-        }
-        let state = locked(&self.state);
-        let mut steps = state.ledger.waiting();
-        steps.retain(|step| state.trouble.is_none() && self.why_kept(*step).is_some());
-        steps.extend(state.now.as_ref().map(|now| now.step));
-        steps
-    }
-
-    /// Whether the leader may still choose `step` for an upload from RAM. While another step is being
-    /// uploaded, this rank may record that it is skipped: the bucket is slower than the saves.
-    pub(super) fn may_be_chosen(&self, step: u64) -> bool {
+    /// What this lane wants of `step`, which is in a slot and not being uploaded.
+    pub(super) fn want(&self, step: u64, may_wait: impl Fn() -> bool) -> Want {
         let (chosen, is_busy, is_away) = {
             let state = locked(&self.state);
             (state.ledger.chosen(), state.now.is_some(), state.trouble.is_some())
         };
-        if !self.context.is_bucket_only()
-            || !self.is_due(step)
-            || chosen.is_some_and(|chosen| step <= chosen)
-        {
-            return false;
+        if !self.context.is_bucket_only() || !self.is_due(step) || Some(step) <= chosen {
+            return Want::Nothing;
         }
-        // With a schedule by time, the leader takes the newest step when the time has come, so older ones
-        // may go.
-        let decisions = &self.context.decisions;
-        let is_held = !is_away && self.why_kept(step).is_some() && self.context.holds_slot(step);
-        let is_skipped = match (is_busy || self.settings.every_minutes.is_some()) && !is_held {
-            true => decisions.skip_step(Lane::Bucket, step),
-            false => decisions.was_step_skipped(Lane::Bucket, step),
-        };
-        let is_skipped = is_skipped.unwrap_or(false);
-        if is_skipped {
-            self.warn_too_slow(step);
-        }
-        !is_skipped
+        let is_kept = !is_away && self.why_kept(step).is_some() && may_wait();
+        let priority = if is_kept { Priority::Kept } else { Priority::Due };
+        // With a schedule by time, the leader takes the newest step when the time has come.
+        let is_behind = is_busy || self.settings.every_minutes.is_some();
+        Want::Candidate(priority, if is_behind { LaneState::Behind } else { LaneState::Ready })
     }
 
     /// True while something is uploaded or about to be, or while old checkpoints are deleted in the bucket.

@@ -1,4 +1,6 @@
-//! How many slots a rank needs, so that its next save does not wait for a tier. Reads no state.
+//! Whether a tier lets go of a step's slot, and how many slots a rank needs so that no save waits for a tier.
+//! Both follow from what each tier wants of each step. Nothing here reads a lane, a clock or a decision:
+//! `slot_reuse` gathers the facts and acts on the answers.
 
 use std::collections::BTreeSet;
 
@@ -8,18 +10,84 @@ use super::save::Level;
 /// replicas. If kept steps come faster than it takes them, no number of slots would be enough.
 const SLOTS_A_TIER: usize = 2;
 
-/// A step whose slot a tier still needs.
+/// What one tier wants of a step that is in a slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Want {
+    /// It has the step, or will not get it.
+    Nothing,
+    /// The leader may still choose the step.
+    Candidate(Priority, LaneState),
+    Reading,
+    /// The tier's newest step survives the loss of a node only together with this slot.
+    Protected,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Priority {
+    /// It is due on this rank, but perhaps not on the leader.
+    Doubtful,
+    /// A newer step can take its place.
+    Due,
+    Kept,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LaneState {
+    /// It is about to choose a step.
+    Ready,
+    /// It has other things to do first.
+    Behind,
+    /// It does not answer, and the ranks' decisions may not either.
+    Away,
+}
+
+/// Whether a slot may be reused. A skip is a decision of all ranks: it fails if the leader chose first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum MayFree {
+    Yes,
+    /// This rank tries to skip the step, and goes on whatever the result.
+    AfterNotice,
+    /// If this rank succeeds in skipping the step.
+    AfterSkip,
+    /// Only if another rank has skipped it.
+    IfSkipped,
+    No,
+}
+
+pub(super) fn may_free(want: Want) -> MayFree {
+    match want {
+        Want::Nothing => MayFree::Yes,
+        Want::Reading | Want::Protected => MayFree::No,
+        Want::Candidate(priority, lane) => match (priority, lane) {
+            (_, LaneState::Away) => MayFree::AfterNotice,
+            (Priority::Kept, _) | (Priority::Due, LaneState::Ready) => MayFree::IfSkipped,
+            (Priority::Doubtful, _) | (Priority::Due, LaneState::Behind) => MayFree::AfterSkip,
+        },
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SlotUse {
     pub(super) step: u64,
     pub(super) tier: Level,
+    pub(super) want: Want,
+}
+
+/// The uses that a save would wait for. A protected step counts only while its tier reads another of these
+/// steps. Otherwise it is the newest one, or about to be replaced by that.
+fn blocking(uses: &[SlotUse]) -> impl Iterator<Item = &SlotUse> {
+    let is_reading = |tier| uses.iter().any(|it| it.tier == tier && it.want == Want::Reading);
+    uses.iter().filter(move |it| match it.want {
+        Want::Protected => is_reading(it.tier),
+        want => matches!(may_free(want), MayFree::No | MayFree::IfSkipped),
+    })
 }
 
 /// One slot for the `newest` step, one for the next, and those that the tiers use.
 pub(super) fn slots_needed(uses: &[SlotUse], newest: u64) -> usize {
     let mut held = BTreeSet::from([newest]);
     for tier in [Level::Peer, Level::Disk, Level::Object] {
-        let steps = uses.iter().filter(|it| it.tier == tier).map(|it| it.step);
+        let steps = blocking(uses).filter(|it| it.tier == tier).map(|it| it.step);
         held.extend(BTreeSet::from_iter(steps).into_iter().take(SLOTS_A_TIER));
     }
     held.len() + 1
@@ -27,29 +95,50 @@ pub(super) fn slots_needed(uses: &[SlotUse], newest: u64) -> usize {
 
 /// The tier that is furthest behind. `None`: a save can only be waiting for other ranks.
 pub(super) fn slowest(uses: &[SlotUse], newest: u64) -> Option<Level> {
-    uses.iter().filter(|it| it.step < newest).min_by_key(|it| it.step).map(|it| it.tier)
+    blocking(uses).filter(|it| it.step < newest).min_by_key(|it| it.step).map(|it| it.tier)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::persist::save::Level::{Disk, Object, Peer};
+    use super::{
+        Level::{Disk, Object, Peer},
+        Want::{Candidate, Protected, Reading},
+        *,
+    };
 
-    fn plan(uses: &[(u64, Level)]) -> (usize, Option<Level>) {
-        let uses = Vec::from_iter(uses.iter().map(|&(step, tier)| SlotUse { step, tier }));
+    fn plan(uses: &[(u64, Level, Want)]) -> (usize, Option<Level>) {
+        let uses =
+            Vec::from_iter(uses.iter().map(|&(step, tier, want)| SlotUse { step, tier, want }));
         (slots_needed(&uses, 9), slowest(&uses, 9))
     }
 
     #[test]
     fn only_a_tier_that_is_behind_needs_a_slot() {
         assert_eq!(plan(&[]), (2, None));
-        assert_eq!(plan(&[(9, Disk), (9, Peer)]), (2, None));
-        assert_eq!(plan(&[(4, Disk), (9, Peer)]), (3, Some(Disk)));
-        assert_eq!(plan(&[(7, Disk), (7, Peer), (5, Peer)]), (4, Some(Peer)));
+        assert_eq!(plan(&[(8, Peer, Protected)]), (2, None));
+        assert_eq!(plan(&[(9, Disk, Reading), (9, Peer, Reading)]), (2, None));
+        assert_eq!(plan(&[(4, Disk, Reading), (9, Peer, Reading)]), (3, Some(Disk)));
+        assert_eq!(
+            plan(&[(7, Disk, Reading), (7, Peer, Reading), (5, Peer, Protected)]),
+            (4, Some(Peer))
+        );
+    }
+
+    #[test]
+    fn only_a_kept_step_waits_behind_another() {
+        let slots =
+            |priority, lane| plan(&[(4, Disk, Reading), (6, Disk, Candidate(priority, lane))]).0;
+        assert_eq!(slots(Priority::Kept, LaneState::Behind), 4);
+        assert_eq!(slots(Priority::Due, LaneState::Behind), 3);
+        assert_eq!(slots(Priority::Kept, LaneState::Away), 3);
     }
 
     #[test]
     fn queue_of_kept_steps_does_not_take_all_memory() {
-        assert_eq!(plan(&Vec::from_iter((1..9).map(|step| (step, Object)))), (4, Some(Object)));
+        let kept = Candidate(Priority::Kept, LaneState::Behind);
+        assert_eq!(
+            plan(&Vec::from_iter((1..9).map(|step| (step, Object, kept)))),
+            (4, Some(Object))
+        );
     }
 }

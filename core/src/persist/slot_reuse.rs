@@ -1,4 +1,4 @@
-//! Decides whether a slot may be reused for the next save.
+//! Frees slots for the next save: asks each lane what it wants of a step, and does what `slot_plan` answers.
 //!
 //! # Invariants
 //!
@@ -16,9 +16,11 @@ use super::{
     Persister,
     save::{Level, Save},
     shards::Completeness,
-    slot_plan::{self, SlotUse},
+    slot_plan::{self, MayFree, SlotUse, Want},
 };
 use crate::{cluster::decisions::Lane, error::Result, format::paths::CheckpointKey};
+
+const TIERS: [Level; 3] = [Level::Disk, Level::Peer, Level::Object];
 
 impl Persister {
     /// Frees the slot that holds `key` for the next save, if that is allowed. The shard is then removed
@@ -42,7 +44,8 @@ impl Persister {
             }
             let Some(shard) = shards.shards.get(&step).filter(|s| s.key == *key) else {
                 drop(shards);
-                return !self.waits_in_backlog(key);
+                // The lanes may choose it while they are asked.
+                return self.withdraw_from_lanes(key) && !self.is_copied(key);
             };
             (shard.clone(), shards.newest_step())
         };
@@ -54,7 +57,7 @@ impl Persister {
         let is_complete =
             shard.complete || matches!(self.shards.completeness(key), Ok(Completeness::Complete));
         // The leader may be choosing the step at this moment.
-        if is_complete && (self.may_go_to_disk(step) || self.may_go_to_bucket(step)) {
+        if is_complete && !self.withdraw_from_lanes(key) {
             return false;
         }
         if self
@@ -83,15 +86,15 @@ impl Persister {
     }
 
     /// How many slots this rank needs while the tiers stay at their steps before `step`.
-    pub(crate) fn slots_needed(&self, step: u64) -> usize {
-        slot_plan::slots_needed(&self.slot_uses(step), self.last_saved())
+    pub(crate) fn slots_needed(&self, in_slots: &[CheckpointKey], step: u64) -> usize {
+        slot_plan::slots_needed(&self.slot_uses(in_slots, step), self.last_saved())
     }
 
     /// The tier that the save of `step` waits for.
-    pub(super) fn slowest_tier(&self, step: u64) -> Option<Level> {
+    pub(super) fn slowest_tier(&self, in_slots: &[CheckpointKey], step: u64) -> Option<Level> {
         // An only slot is needed although it has the newest step.
         let newest = if self.context.config.slots == 1 { step } else { self.last_saved() };
-        slot_plan::slowest(&self.slot_uses(step), newest)
+        slot_plan::slowest(&self.slot_uses(in_slots, step), newest)
     }
 
     fn last_saved(&self) -> u64 {
@@ -99,27 +102,17 @@ impl Persister {
         shards.shards.keys().next_back().copied().unwrap_or(shards.newest_step())
     }
 
-    /// The steps before `end` for which [`release`](Self::release) would wait on a tier's account.
-    fn slot_uses(&self, end: u64) -> Vec<SlotUse> {
-        let mut for_disk = self.context.backlog_for_disk();
-        for_disk.extend(self.disk.slot_in_use());
-        for (place, step) in self.steps_for_disk().into_iter().enumerate() {
-            let is_next = place == 0 && self.disk.now().is_none();
-            if is_next || self.context.why_kept(Lane::Disk, step).is_some() {
-                for_disk.push(step);
+    /// What the tiers want of the steps before `end`.
+    fn slot_uses(&self, in_slots: &[CheckpointKey], end: u64) -> Vec<SlotUse> {
+        let mut uses = Vec::new();
+        for key in in_slots.iter().filter(|key| key.step.0 < end) {
+            if self.shards.get(key.step.0).is_some_and(|shard| !shard.complete) {
+                continue; // It waits for other ranks.
+            }
+            for tier in TIERS {
+                uses.push(SlotUse { step: key.step.0, tier, want: self.want(tier, key, || true) });
             }
         }
-        let for_peers =
-            self.peers.as_ref().map(|peers| peers.slots_in_use(end)).unwrap_or_default();
-        let for_bucket =
-            self.bucket.as_ref().map(|bucket| bucket.slots_in_use()).unwrap_or_default();
-        let mut uses = Vec::new();
-        for (tier, steps) in
-            [(Level::Disk, for_disk), (Level::Peer, for_peers), (Level::Object, for_bucket)]
-        {
-            uses.extend(steps.into_iter().map(|step| SlotUse { step, tier }));
-        }
-        uses.retain(|it| it.step < end);
         uses
     }
 
@@ -136,66 +129,69 @@ impl Persister {
         }
     }
 
-    /// Whether a lane needs the slot of `key`, because it is copying from there.
+    /// What the current work of `tier` needs of `key`. The shards may be locked.
+    fn current_want(&self, tier: Level, key: &CheckpointKey) -> Want {
+        let is_read =
+            |step: Option<u64>| step.is_some_and(|step| self.context.key_of(step) == *key);
+        match (tier, &self.peers, &self.bucket) {
+            (Level::Peer, Some(peers), _) => peers.want(key),
+            (Level::Disk, ..) if is_read(self.disk.slot_in_use()) => Want::Reading,
+            (Level::Object, _, Some(bucket)) if is_read(bucket.slot_in_use()) => Want::Reading,
+            _ => Want::Nothing,
+        }
+    }
+
     fn is_copied(&self, key: &CheckpointKey) -> bool {
-        self.disk.slot_in_use().is_some_and(|step| self.context.key_of(step) == *key)
-            || self.peers.as_ref().is_some_and(|peers| peers.needs_slot(key))
-            || self.bucket.as_ref().is_some_and(|bucket| bucket.needs_slot(key))
+        TIERS.into_iter().any(|tier| self.current_want(tier, key) != Want::Nothing)
     }
 
-    /// Whether `key`, which is not among this start's shards, has to go to a tier from its slot.
-    fn waits_in_backlog(&self, key: &CheckpointKey) -> bool {
+    /// The same with the work that `tier` may do next. `may_wait`: whether a kept step may still wait.
+    fn want(&self, tier: Level, key: &CheckpointKey, may_wait: impl Fn() -> bool) -> Want {
         let step = key.step.0;
-        self.context.in_backlog(step).is_some_and(|earlier| {
-            let for_disk =
-                || self.context.backlog_for_disk().contains(&step) && self.may_go_to_disk(step);
-            let for_bucket = || earlier.for_bucket && self.may_go_to_bucket(step);
-            // The lanes may have chosen it in the meantime.
-            earlier.key == *key && (for_disk() || for_bucket() || self.is_copied(key))
-        })
+        let current = self.current_want(tier, key);
+        if current != Want::Nothing {
+            return current;
+        }
+        let is_listed = self.shards.lock().shards.get(&step).is_some_and(|shard| shard.key == *key);
+        let earlier = self.context.in_backlog(step).filter(|earlier| earlier.key == *key);
+        let in_disk_backlog = earlier.is_some() && self.context.backlog_for_disk().contains(&step);
+        let in_bucket_backlog = earlier.is_some_and(|earlier| earlier.for_bucket);
+        match (tier, &self.bucket) {
+            (Level::Disk, _) if is_listed || in_disk_backlog => self.disk.want(step, may_wait),
+            (Level::Object, Some(bucket)) if is_listed || in_bucket_backlog => {
+                bucket.want(step, may_wait)
+            }
+            _ => Want::Nothing,
+        }
     }
 
-    /// The complete steps in slots that the leader may still choose for disk, oldest first.
-    fn steps_for_disk(&self) -> Vec<u64> {
-        self.shards.lock().complete_steps().filter(|step| self.disk.may_be_chosen(*step)).collect()
-    }
-
-    fn may_go_to_bucket(&self, step: u64) -> bool {
-        self.bucket.as_ref().is_some_and(|bucket| bucket.may_be_chosen(step))
-    }
-
-    /// Whether the leader could still choose `step` for disk. While another step is being copied, this rank
-    /// may record that it is skipped: the disk is slower than the saves.
-    fn may_go_to_disk(&self, step: u64) -> bool {
+    /// Makes sure that the leader chooses `key` for no tier any more. False if it has, or still may.
+    fn withdraw_from_lanes(&self, key: &CheckpointKey) -> bool {
+        let step = key.step.0;
         let decisions = &self.context.decisions;
-        if !self.disk.may_be_chosen(step) {
+        if self.peers.as_ref().is_some_and(|peers| peers.is_chosen_unseen(key)) {
             return false;
         }
-        if self.disk.trouble().is_some() {
-            let _ = decisions.skip_step(Lane::Disk, step);
-            return false; // No slot is kept for a disk that does not answer.
+        for (tier, lane) in [(Level::Disk, Lane::Disk), (Level::Object, Lane::Bucket)] {
+            let want = self.want(tier, key, || self.context.holds_slot(step));
+            let is_skipped = match slot_plan::may_free(want) {
+                MayFree::Yes => continue,
+                MayFree::AfterNotice => {
+                    let _ = decisions.skip_step(lane, step);
+                    true
+                }
+                MayFree::AfterSkip => decisions.skip_step(lane, step).unwrap_or(false),
+                MayFree::IfSkipped => decisions.was_step_skipped(lane, step).unwrap_or(false),
+                MayFree::No => false,
+            };
+            if !is_skipped {
+                return false;
+            }
+            if let (Lane::Bucket, Some(bucket)) = (lane, &self.bucket) {
+                bucket.warn_too_slow(step);
+            }
         }
-        let is_held =
-            self.context.why_kept(Lane::Disk, step).is_some() && self.context.holds_slot(step);
-        // The leader may never choose a step that only this rank wants ahead of the schedule. It chooses the
-        // step that this start resumed from at once, or never if it has restored that step from its disk.
-        // Only a step of the backlog is certain to be chosen later, after the older ones.
-        // A leader of an earlier release never chooses a multiple of `keep_every` outside the schedule.
-        let config = &self.context.config;
-        let is_extra = config.singles_out(step) && !step.is_multiple_of(config.disk_every);
-        let is_doubtful = !self.context.is_scheduled(step)
-            || (is_extra && !is_held)
-            || (self.context.is_parent(step) && !self.context.backlog_for_disk().contains(&step));
-        let is_own_proposal = !self.context.config.leads() && is_doubtful;
-        // Between two writes, the leader may be deleting for a long time. One step waits for it.
-        let older_waits = self.steps_for_disk().first().is_some_and(|older| *older < step);
-        let is_behind = self.disk.now().is_some() || older_waits;
-        let is_skipped = if (is_behind && !is_held) || is_own_proposal {
-            decisions.skip_step(Lane::Disk, step)
-        } else {
-            decisions.was_step_skipped(Lane::Disk, step)
-        };
-        !is_skipped.unwrap_or(false)
+        true
     }
 
     /// Fails the oldest step that other ranks have not completed in RAM, so that its slot can be reused.

@@ -13,6 +13,7 @@ use super::{Persister, save::SkipReason};
 use crate::{
     cluster::decisions::{Lane, RankProgress, Saving},
     config::SLOT_WAIT,
+    tier::memory::slots::SlotPool,
     util::notify::locked,
 };
 
@@ -117,17 +118,18 @@ impl<'a> SlotWait<'a> {
     }
 
     /// Waits a moment for a change after `seen`, and charges that to the tier that is furthest behind.
-    /// `no_room`: why that tier has no further slot.
-    pub(crate) fn pause(&mut self, seen: u64, no_room: Option<&str>) {
+    pub(crate) fn pause(&mut self, seen: u64, pool: &SlotPool) {
         let context = &self.persister.context;
-        let slowest = self.persister.slowest_tier(self.step);
+        let slowest = self.persister.slowest_tier(&pool.holds(), self.step);
         context.notifier.wait(seen, Duration::from_millis(20));
         let now = context.clock.monotonic();
         let time = now.saturating_sub(std::mem::replace(&mut self.charged_until, now));
         let Some(tier) = slowest else { return };
+        let further = pool.further();
         let mut waits = locked(&context.waits);
         waits.add(tier, time);
-        if let Some(text) = no_room.and_then(|why| waits.take_warning(tier, why, now)) {
+        if let Some(text) = further.why_no_room().and_then(|why| waits.take_warning(tier, why, now))
+        {
             context.event_log.warn("slow_tier", Some(self.step), text);
         }
     }

@@ -39,8 +39,8 @@ pub(super) struct AgentAttempt {
 impl AgentAttempt {
     /// Tells each agent once that the user has not set `slots`.
     fn allow_further_slots(&self, interrupted: CancelCheck<'_>) -> Result<()> {
-        let was_told = std::mem::replace(&mut locked(&self.shared.state).has_allowed_further, true);
-        if was_told || !self.shared.further_slots {
+        let was_sent = std::mem::replace(&mut locked(&self.shared.state).has_allowed_further, true);
+        if was_sent || !self.shared.further_slots {
             return Ok(());
         }
         let call = trainer_request(encode(&StartRequest::AllowFurtherSlots)?);

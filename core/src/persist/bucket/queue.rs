@@ -173,7 +173,7 @@ impl BucketLane {
     }
 
     /// Warns once if `step`, which no tier has any more, is a kept one.
-    pub(super) fn warn_too_slow(&self, step: u64) {
+    pub(in crate::persist) fn warn_too_slow(&self, step: u64) {
         let Some(reason) = self.why_kept(step) else { return };
         let mut state = locked(&self.state);
         if let Some(row) = state.ledger.row(step).filter(|row| !row.is_reported) {

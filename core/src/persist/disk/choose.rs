@@ -8,7 +8,15 @@
 //! - An older step is never chosen after a newer one.
 
 use super::DiskLane;
-use crate::{cluster::decisions::Lane, error::Result, persist::save::Save, util::notify::locked};
+use crate::{
+    cluster::decisions::Lane,
+    error::Result,
+    persist::{
+        save::Save,
+        slot_plan::{LaneState, Priority, Want},
+    },
+    util::notify::locked,
+};
 
 impl DiskLane {
     /// Whether the leader may still choose `step` for disk.
@@ -17,6 +25,44 @@ impl DiskLane {
             && self.chosen().is_none_or(|chosen| step > chosen)
             && !locked(&self.state).skipped.contains(&step)
             && !self.context.lifecycle.is_fenced()
+    }
+
+    /// What this lane wants of `step`, which is in a slot and not being written.
+    pub(in crate::persist) fn want(&self, step: u64, may_wait: impl Fn() -> bool) -> Want {
+        if !self.may_be_chosen(step) {
+            return Want::Nothing;
+        }
+        // Between two writes, the leader may be deleting for a long time. One step waits for it.
+        let older_waits =
+            self.shards.lock().complete_steps().any(|it| it < step && self.may_be_chosen(it));
+        let lane = if self.trouble().is_some() {
+            LaneState::Away
+        } else if self.now().is_some() || older_waits {
+            LaneState::Behind
+        } else {
+            LaneState::Ready
+        };
+        let is_kept = self.context.why_kept(Lane::Disk, step).is_some() && may_wait();
+        let priority = if !self.context.config.leads() && self.may_leader_ignore(step, is_kept) {
+            Priority::Doubtful
+        } else if is_kept {
+            Priority::Kept
+        } else {
+            Priority::Due
+        };
+        Want::Candidate(priority, lane)
+    }
+
+    fn may_leader_ignore(&self, step: u64, is_kept: bool) -> bool {
+        let context = &self.context;
+        let is_own_proposal = !context.is_scheduled(step);
+        // A leader of an earlier release never chooses a multiple of `keep_every` outside the schedule.
+        let is_extra =
+            context.config.singles_out(step) && !step.is_multiple_of(context.config.disk_every);
+        // The leader chooses the resumed step at once, or never if it has restored that step from its disk.
+        // Only a step of the backlog is certain to be chosen later, after the older ones.
+        let may_be_stored = context.is_parent(step) && !context.backlog_for_disk().contains(&step);
+        is_own_proposal || (is_extra && !is_kept) || may_be_stored
     }
 
     /// Chooses the resumed `step`, or reads that choice. If the disks of other nodes or the bucket have all

@@ -23,6 +23,7 @@ use crate::{
         wire_key,
     },
     format::paths::CheckpointKey,
+    persist::slot_plan::Want,
     util::notify::locked,
 };
 
@@ -192,22 +193,30 @@ impl PeerLane {
         state.complete.clone().or_else(|| self.context.record.parent.map(|parent| parent.key()))
     }
 
-    /// If a step before `end` is being sent: that step, and the one that stays until it has arrived.
-    pub(in crate::persist) fn slots_in_use(&self, end: u64) -> Vec<u64> {
-        let state = locked(&self.state);
-        let Some(sent) = state.now.as_ref().filter(|now| now.step < end) else { return Vec::new() };
-        self.needed(&state).map(|key| key.step.0).into_iter().chain([sent.step]).collect()
+    /// Whether the leader has chosen `key`, and this lane's thread has yet to read that.
+    pub(in crate::persist) fn is_chosen_unseen(&self, key: &CheckpointKey) -> bool {
+        let step = key.step.0;
+        let may_come = self.replicas > 0 && !self.has_trouble() && self.chosen() < Some(step);
+        may_come
+            && self.context.is_own(key)
+            && self.context.decisions.copied().is_ok_and(|it| it == Some(step))
     }
 
-    /// Whether this rank must keep its own slot of `key` because of its replicas. Before the first step of
+    /// What this lane wants of the slot of `key`. One step is protected. Before the first step of
     /// this start has its replicas, that is the checkpoint that it resumed from. While that is being sent,
     /// the one before stays too, if only that had all replicas.
-    pub(in crate::persist) fn needs_slot(&self, key: &CheckpointKey) -> bool {
+    pub(in crate::persist) fn want(&self, key: &CheckpointKey) -> Want {
         let state = locked(&self.state);
         let is_sent = state.now.as_ref().is_some_and(|now| self.context.key_of(now.step) == *key);
         let keeps = self.replicas > 0 && (!state.trouble || self.lost_node().is_some());
         let sends_parent = state.now.as_ref().is_some_and(|now| self.context.is_parent(now.step));
         let is_fallback = sends_parent && self.fallback.as_ref() == Some(key);
-        is_sent || (keeps && is_fallback) || (keeps && self.protected(&state).as_ref() == Some(key))
+        if is_sent {
+            Want::Reading
+        } else if keeps && (is_fallback || self.protected(&state).as_ref() == Some(key)) {
+            Want::Protected
+        } else {
+            Want::Nothing
+        }
     }
 }

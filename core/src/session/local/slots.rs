@@ -149,7 +149,7 @@ impl LocalSession {
                     persister.why_no_slot(),
                 ));
             }
-            wait.pause(seen, storage.pool.further().why_no_room());
+            wait.pause(seen, &storage.pool);
         }
         Ok(filling)
     }
@@ -162,7 +162,8 @@ impl LocalSession {
             return;
         }
         let Some((record, persister)) = self.running() else { return };
-        let is_short = !self.is_preparing() && pool.count() < persister.slots_needed(step);
+        let is_short =
+            !self.is_preparing() && pool.count() < persister.slots_needed(&pool.holds(), step);
         let start_threads = || {
             // An earlier agent may have left further slots.
             if is_short || pool.has_further() {
