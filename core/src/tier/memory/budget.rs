@@ -152,11 +152,16 @@ impl Budget {
         Self { is_optional: true, ..self.clone() }
     }
 
-    /// Whether a rank with `bytes` in slots has to give back its further ones. They go well before the others
-    /// would move to files.
-    pub(super) fn wants_spare_back(&self, bytes: u64) -> bool {
+    /// Whether a rank with `bytes` in so many `slots` has to give back its further ones. They go well before
+    /// the others would move to files.
+    pub(super) fn wants_spare_back(&self, bytes: u64, slots: usize) -> bool {
         let free = self.groups().iter().map(|group| group.free()).chain(machine_available()).min();
+        // Data loaders and other users' jobs share the tmpfs, and cannot ask.
+        let slot_bytes = bytes / slots.max(1) as u64;
+        let is_tmpfs_short =
+            crate::tier::disk::free_bytes(&self.root).is_ok_and(|it| it < slot_bytes);
         self.spare.is_raised(Signal::Wanted)
+            || is_tmpfs_short
             || self.active_overflow().is_some()
             || free.is_some_and(|free| free < 2 * self.low_mark(bytes))
     }

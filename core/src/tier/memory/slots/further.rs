@@ -11,8 +11,9 @@ use std::time::Duration;
 /// How long a pool that has found no room does not look again.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 
-/// How long other requests wait for slots that a tier is still reading. It may hang.
-const RETURN_WITHIN: Duration = Duration::from_secs(300);
+/// How long other requests wait for slots that a tier is still reading. It may hang, and a restore has to
+/// make room in other ways within `attempt_wait`.
+const RETURN_WITHIN: Duration = Duration::from_secs(90);
 
 /// Whether a pool may have further slots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -97,7 +97,7 @@ impl SlotPool {
     /// Creates a further slot of `len` bytes, or notes why there is no room for it.
     pub(crate) fn add_further(&self, len: u64) {
         let since = SystemClock.monotonic();
-        if self.budget.wants_spare_back(self.bytes_in_memory()) {
+        if self.budget.wants_spare_back(self.bytes_in_memory(), self.count()) {
             *locked(&self.further) = Further::Returning { since };
             return;
         }
@@ -127,7 +127,9 @@ impl SlotPool {
     /// any, this has to be called several times a second.
     pub(crate) fn review_further(&self, may_go: &dyn Fn(&CheckpointKey) -> bool) -> Result<()> {
         let now = SystemClock.monotonic();
-        if self.further().keeps_slots() && self.budget.wants_spare_back(self.bytes_in_memory()) {
+        if self.further().keeps_slots()
+            && self.budget.wants_spare_back(self.bytes_in_memory(), self.count())
+        {
             *locked(&self.further) = Further::Returning { since: now };
         }
         if !self.further().keeps_slots() {
