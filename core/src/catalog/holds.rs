@@ -140,10 +140,13 @@ impl<'a> Facts<'a> {
 
     /// Whether a fallback has left `key` behind, and `finite`, of the lineage, is past its whole branch.
     fn is_passed_branch(&self, key: &CheckpointKey, finite: &CheckpointKey) -> bool {
-        let mut branch = self.found.iter().filter(|it| it.key.attempt == key.attempt);
+        let may_continue_it = |other: &CheckpointKey| {
+            other.attempt.number >= key.attempt.number && !self.lineage.contains(other)
+        };
+        let mut ahead = self.found.iter().filter(|it| it.key.step >= finite.step);
         !self.is_gc
             && finite.attempt.number > key.attempt.number
-            && branch.all(|it| it.key.step < finite.step)
+            && !ahead.any(|it| may_continue_it(&it.key))
             && self.attempts.has_fallen_back_from(&key.attempt, self.lineage)
     }
 

@@ -102,8 +102,7 @@ struct DiskState {
     failed: BTreeSet<u64>,
     /// A step has failed since [`DiskLane::make_room`] last deleted what failed steps left.
     has_leftovers: bool,
-    /// A write has found no room since the last retention. The free space does not show a user's quota.
-    was_full: bool,
+    room: space::Room,
     /// The last retention has failed.
     cannot_delete: bool,
     retry: retry::Retry,

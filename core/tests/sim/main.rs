@@ -63,7 +63,7 @@ mod slow {
 
     #[test]
     fn tiers_run_at_their_own_speeds() {
-        seeds::check(4, usize::MAX, requeue::speeds::run);
+        seeds::check(5, usize::MAX, requeue::speeds::run);
     }
 
     #[test]

@@ -8,6 +8,7 @@ import json
 import re
 import signal
 import subprocess
+import time
 
 import numpy as np
 import pytest
@@ -116,6 +117,25 @@ def test_steps_wait_for_the_bucket_through_kills_and_gc(url, run, tmp_path):
     assert steps_in(tmp_path / "bucket/run", "CHECKPOINT.json") == list(range(2, 41, 2))
 
 
+def test_kept_step_arrives_if_the_first_upload_of_a_start_fails(url, run, tmp_path):
+    bucket = tmp_path / "bucket/run"
+    state = {"w": np.zeros(SHARD, np.uint8)}
+    with uploading(url, [1], "disk", disk=str(run.parent)):
+        pass
+    with tierkeep.Checkpointer(url, disk=run.parent, object_keep_every=2) as ckpt:
+        ckpt.restore(state)
+        while not steps_in(bucket, "CHECKPOINT.json"):
+            time.sleep(0.05)
+        obstacle = bucket / f"{2:020}"
+        obstacle.touch()
+        with pytest.raises(tierkeep.TierkeepError):
+            ckpt.save(2, state).wait("object")
+        time.sleep(0.5)  # For the collection after that round, which leaves no trace.
+        obstacle.unlink()
+        ckpt.save(3, state).wait("object")
+    assert steps_in(bucket, "CHECKPOINT.json") == [1, 2, 3]
+
+
 def test_full_disk_drops_the_oldest_waiting_steps_and_names_each(url, run, ram):
     saved = range(2, 41, 2)
     with (
@@ -139,10 +159,11 @@ def test_branch_goes_once_the_run_has_passed_it_unless_the_user_rolled_back(url,
         return steps_in(run, "CHECKPOINT.json")
 
     train(run.parent, [1])
-    with uploading(url, [7], "disk", disk=str(run.parent)):
-        pass
+    for step in (4, 7):
+        with uploading(url, [step], "disk", disk=str(run.parent)):
+            pass
     train(tmp_path / "other", [2])
-    assert train(run.parent, [3]) == [3, 7]
+    assert train(run.parent, [5]) == [4, 5, 7]
     assert train(run.parent, [8, 9]) == [9]
     assert train(run.parent, [10], step=8, rollback=True) == [9, 10]
 

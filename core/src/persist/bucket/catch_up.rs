@@ -6,7 +6,12 @@ use super::{
     ledger::{Claim, Stage},
 };
 use crate::{
-    catalog::{attempt::Attempts, commit::TierListing, notes, retention::pins},
+    catalog::{
+        attempt::{Attempts, Lineage},
+        commit::TierListing,
+        notes,
+        retention::pins,
+    },
     error::{Error, Result},
     format::paths::{CheckpointKey, SEAL},
     ids::Rank,
@@ -39,22 +44,26 @@ impl BucketLane {
         }
     }
 
-    /// For the leader: uploads the passed and the pinned steps up to `ended` for which `is_lacking` is true.
+    /// For the leader: uploads the passed and the pinned steps up to `ended` that the bucket lacks. Its
+    /// `lineage` may have this start only after a round has succeeded, so steps outside it stay owed.
     pub(super) fn catch_up(
         &self,
         ended: u64,
-        is_lacking: impl Fn(&CheckpointKey) -> bool,
+        lineage: &Lineage,
+        is_there: impl Fn(&CheckpointKey) -> bool,
     ) -> Result<()> {
         let disk = &*self.context.disk;
         let mut keys = pins(disk)?;
         keys.retain(|key| {
-            is_lacking(key) && !pin_follows_schedule(&[disk], key, self.context.config.rank)
+            !is_there(key) && !pin_follows_schedule(&[disk], key, self.context.config.rank)
         });
         keys.extend(self.passed());
         for key in keys.iter().rev().filter(|key| key.step.0 <= ended) {
-            if !is_lacking(key) {
+            if is_there(key) {
                 locked(&self.state).ledger.forget(key.step.0);
-            } else if let Err(e) = self.catch_up_on(key) {
+            } else if lineage.contains(key)
+                && let Err(e) = self.catch_up_on(key)
+            {
                 self.context.lifecycle.check()?;
                 tracing::warn!(
                     "{key} is not in the bucket yet, and is tried again after the next upload: {}",

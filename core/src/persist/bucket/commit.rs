@@ -201,9 +201,8 @@ impl BucketLane {
         if !victims.is_empty() {
             notes::forget(tier, &found)?;
         }
-        self.catch_up(ended, |key| {
-            let is_there = found.iter().any(|it| it.key == *key && (it.sealed() || it.deleted()));
-            lineage.contains(key) && !is_there
+        self.catch_up(ended, &lineage, |key| {
+            found.iter().any(|it| it.key == *key && (it.sealed() || it.deleted()))
         })?;
         let swept = tier.sweep(&|name| checkpoint_of(name).is_none_or(|key| is_later(&key)))?;
         if swept > 0 {

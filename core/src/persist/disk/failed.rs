@@ -32,7 +32,9 @@ impl DiskLane {
         // Another rank's error arrives as its text.
         let is_same_disk =
             !self.context.decisions.is_spread() || self.context.file_server.is_remote();
-        state.was_full |= is_same_disk && why.contains(&format!("(os error {})", libc::EDQUOT));
+        if is_same_disk && why.contains(&format!("(os error {})", libc::EDQUOT)) {
+            state.room.note_full();
+        }
         let old = state.failed.iter().nth_back(FAILED_KEPT).copied();
         drop(state);
         self.context.settle_backlog(|other| other == step);

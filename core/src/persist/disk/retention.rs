@@ -182,7 +182,6 @@ impl DiskLane {
 
     /// Ends the holds of as many steps that only wait for the bucket as new steps need the space of.
     fn drop_owed_if_full(&self, found: &[CheckpointListing], held: &mut Holds) {
-        let was_full = std::mem::take(&mut locked(&self.state).was_full);
         let sealed = Vec::from_iter(found.iter().filter(|it| it.sealed() && !it.deleted()));
         let mut candidates = Vec::from_iter(sealed.iter().map(|it| it.key.clone()));
         candidates.retain(|key| held.get(key) == Some(&[Hold::Owed].into()));
@@ -190,9 +189,12 @@ impl DiskLane {
             return;
         }
         let (Some(bucket), Some(newest)) = (&self.bucket, sealed.last()) else { return };
-        let spare_bytes = if was_full { 0 } else { self.context.disk_limits.spare_bytes() };
+        let measured = self.context.disk_limits.spare_bytes();
+        let Some(spare_bytes) = locked(&self.state).room.take_spare(measured) else { return };
         let step_bytes = space::bytes_of(&*self.context.disk, newest);
-        let freed = sealed.iter().filter(|it| !held.contains_key(&it.key)).count();
+        // Another rank of this node may be deleting at the same time.
+        let going = found.iter().filter(|it| it.deleted() && !it.listings[0].payloads.is_empty());
+        let freed = going.count() + sealed.iter().filter(|it| !held.contains_key(&it.key)).count();
         for key in
             bucket.drop_owed(&candidates, space::steps_to_drop(spare_bytes, step_bytes, freed))
         {

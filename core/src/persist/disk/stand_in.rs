@@ -6,7 +6,7 @@
 //! - Each step tries this node's disk first.
 //! - The slot stays until the other node has written the shard.
 
-use super::DiskLane;
+use super::{DiskLane, space::Room};
 use crate::{
     error::{Error, Result},
     format::paths::CheckpointKey,
@@ -19,7 +19,11 @@ impl DiskLane {
     /// Writes the shards of `step` that this rank is in charge of, to this node's disk or to another one.
     pub(super) fn write_to_any_disk(&self, step: u64) -> Result<()> {
         let written = self.write_all(step);
-        locked(&self.state).was_full = written.as_ref().is_err_and(is_full);
+        match &written {
+            Ok(()) => locked(&self.state).room = Room::Enough,
+            Err(e) if is_full(e) => locked(&self.state).room.note_full(),
+            Err(_) => {}
+        }
         match written {
             Ok(()) => {
                 *locked(&self.stand_in) = None;
