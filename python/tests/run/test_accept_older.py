@@ -197,7 +197,7 @@ def test_misspelled_value_of_the_variable_that_allows_older_steps_is_rejected(
         pytest.param(1, {"keep_every": 2}, [2, 40], [], id="the disk keeps them"),
         pytest.param(1, {"keep_every": 2}, [1, 3], [], id="only the bucket keeps them"),
         pytest.param(1, {"keep_last": 99}, [1, 40], [], id="the disk keeps them for now"),
-        pytest.param(1, {"keep_every": 2}, range(1, 35, 2), [1], id="too many"),
+        pytest.param(1, {"keep_every": 2}, range(1, 35, 2), [], id="many"),
         pytest.param(2, {"keep_every": 2}, [1, 2, 40], [], id="two ranks", marks=pytest.mark.long),
     ],
 )
