@@ -111,11 +111,14 @@ impl Attempts {
     /// them. False if the user has chosen a step since, or if the records do not tell.
     pub(crate) fn has_fallen_back_from(&self, attempt: &AttemptDir, lineage: &Lineage) -> bool {
         let took_newest = |start| self.start_info(start).is_some_and(|info| info.took_newest);
-        let is_known = self.outlines.get(&attempt.number).is_some_and(|it| attempt.is(&it.attempt));
+        let outline = self.outlines.get(&attempt.number).filter(|it| attempt.is(&it.attempt));
+        let Some(left) = outline.map(|it| &it.attempt) else { return false };
+        let may_be_another_history = self.start_info(left).is_some_and(|it| it.without_bucket)
+            && lineage.chain.iter().all(|link| link.0 != *left);
         let mut later = self.outlines.values().filter(|it| it.attempt.number > attempt.number);
         let successor =
             lineage.chain.iter().map(|link| &link.0).rfind(|it| it.number > attempt.number);
-        is_known
+        !may_be_another_history
             && successor.is_some_and(|it| took_newest(it) && self.ancestors(it).next().is_some())
             && later.all(|it| !it.rollback || took_newest(&it.attempt))
     }
