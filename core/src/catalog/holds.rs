@@ -1,6 +1,9 @@
 //! Why each checkpoint of a tier is needed. Every deleter gathers [`Facts`], and deletes only checkpoints for
 //! which [`holds`] returns no reason.
 //!
+//! A new reason is a variant of [`Hold`] and a rule in [`holds`]. If it [must arrive](Hold::must_arrive), add
+//! its condition to [`keeps_old_steps`]: `persist` then takes its steps to all tiers.
+//!
 //! # Invariants
 //!
 //! - A complete checkpoint of the lineage is held until this tier has a newer complete one.
@@ -51,6 +54,46 @@ pub(crate) enum Hold {
     Abandoned,
     /// A fact about it cannot be read.
     Unknown,
+}
+
+impl Hold {
+    /// For `tierkeep ls`.
+    pub(crate) fn word(self) -> &'static str {
+        match self {
+            Self::Newest => "keep_last",
+            Self::Multiple => "keep_every",
+            Self::FirstOfPeriod => "keep_hours",
+            Self::Best => "keep_best",
+            Self::LastFinite => "last_finite",
+            Self::Pinned => "pin",
+            Self::Parent => "resume",
+            Self::Protected => "replicas",
+            Self::Copying => "copying",
+            Self::Owed => "upload",
+            Self::Abandoned => "branch",
+            Self::Unknown => "unreadable",
+        }
+    }
+
+    /// Whether a tier that is slower than the saves must not skip a step with this hold.
+    pub(crate) fn must_arrive(self) -> bool {
+        match self {
+            Self::Multiple | Self::Best | Self::LastFinite | Self::Pinned => true,
+            Self::Newest
+            | Self::FirstOfPeriod
+            | Self::Parent
+            | Self::Protected
+            | Self::Copying
+            | Self::Owed
+            | Self::Abandoned
+            | Self::Unknown => false,
+        }
+    }
+}
+
+/// Whether `rules` give any hold that must arrive, besides pins and NaN. If not, a start looks for no such step.
+pub(crate) fn keeps_old_steps(rules: &Rules) -> bool {
+    rules.policy.keep_every.is_some() || rules.best.is_some()
 }
 
 /// The checkpoints that have at least one hold.

@@ -2,7 +2,7 @@
 //!
 //! The leader measures and chooses an interval for each tier (`intervals`). Every few seconds, at a step that
 //! all ranks know, each rank proposes a plan by its own clock (`planner`). The first proposal counts
-//! (`cluster::decisions::plans`), and the lanes apply it (`persist::planned`).
+//! (`cluster::decisions::plans`), and the lanes apply it (`persist::promotion`).
 //!
 //! # Invariants
 //!

@@ -1,14 +1,14 @@
 //! Uploads this rank's shards to the bucket, in the background: one step at a time, the same step on every
 //! rank. It has its own thread.
 //!
-//! The leader records which step goes next: one that is sealed on disk (`bucket::ledger`), or has failed
+//! The leader records which step goes next: one that is sealed on disk (`persist::plan`), or has failed
 //! there (`bucket::without_disk`). Every rank uploads its shard of that step and reports it.
 //! After all ranks have reported, the leader seals the
 //! checkpoint in the bucket. While the bucket does not answer, only the upload waits, until its
 //! deadline; saves and copies to disk go on.
 //!
-//! Owns the step that is being uploaded, and the saves that wait for the bucket. Does not own the files in
-//! the bucket that are not shards (`persist::bucket::commit`) or how bytes are sent (`tier::object`).
+//! Owns the step that is being uploaded. Does not own the files in the bucket that are not shards
+//! (`persist::bucket::commit`) or how bytes are sent (`tier::object`).
 //!
 //! # Invariants
 //!
@@ -21,7 +21,6 @@ mod catch_up;
 mod closed_ranks;
 mod collector;
 mod commit;
-mod ledger;
 mod lost_ranks;
 mod progress;
 mod queue;
@@ -32,24 +31,22 @@ mod without_disk;
 use std::sync::{Arc, Mutex};
 
 pub use self::progress::ToBucket;
-use self::{
-    ledger::Ledger,
-    progress::{AGAIN, BucketProgress, BucketTransfer},
-};
+use self::progress::{AGAIN, BucketProgress, BucketTransfer};
 use super::{
     activity,
-    context::{PersistContext, Turn, closed},
+    context::{PersistContext, Turn},
+    ledger::Stage,
+    outcome::Outcome,
+    plan::slots::{LaneState, Priority, Want},
     save::{Level, Save},
     shards::RamShards,
-    slot_plan::{LaneState, Priority, Want},
 };
 use crate::{
     catalog::{commit::TierListing, survey::survey},
     cluster::decisions::{Lane, RankProgress, StepOutcome},
-    config::{bucket::Bucket, retention::singles_out},
+    config::bucket::Bucket,
     error::{Error, ErrorKind, Result},
     format::paths::ranks,
-    ids::Step,
     tier::Tier,
     util::{clock::Deadline, events::add, failures::Failures, notify::locked},
 };
@@ -70,7 +67,7 @@ pub(super) struct BucketLane {
     shards: Arc<RamShards>,
     tier: Arc<dyn Tier>,
     settings: Bucket,
-    /// Locked for moments only, and last: only the marks of kept steps are read while it is held.
+    /// Locked for moments only, and before the ledger.
     state: Mutex<BucketProgress>,
     /// Of uploads that take the place of the disk.
     failures: Failures,
@@ -83,14 +80,11 @@ impl BucketLane {
         target: BucketTarget,
     ) -> Self {
         let BucketTarget { tier, settings, first, sealed } = target;
-        let mut ledger = Ledger::default();
-        if let Some(step) = sealed {
-            ledger.arrive(step);
-        }
+        context.ledger().bucket.sealed = sealed;
         if let Some(step) = first {
-            ledger.add(step);
+            context.ledger().bucket.add(step);
         }
-        let state = Mutex::new(BucketProgress { ledger, ..BucketProgress::default() });
+        let state = Mutex::default();
         Self { context, shards, tier, settings, state, failures: Failures::default() }
     }
 
@@ -100,33 +94,37 @@ impl BucketLane {
         let chosen = decisions.chosen(Lane::Bucket)?;
         let outcome = chosen.map(|step| decisions.was_in_bucket(step)).transpose()?.flatten();
         if let Some(step) = chosen {
-            locked(&self.state).ledger.choose(step);
+            self.context.ledger().bucket.choose(step);
         }
+        let plan = self.context.plan();
         let found = survey(&[&*self.context.disk])?.into_iter();
         let own = found.filter(|found| self.context.is_own(&found.key) && found.sealed());
-        let mut due =
-            Vec::from_iter(own.map(|found| found.key.step.0).filter(|step| self.is_due(*step)));
+        let mut due = Vec::from_iter(
+            own.map(|found| found.key.step.0).filter(|step| plan.is_due_for_bucket(*step)),
+        );
         if self.context.config.is_lone() {
             // No decision says how far the uploads were. The backlog has the kept steps.
             due.drain(..due.len().saturating_sub(1));
         }
-        self.context
-            .backlog_for_bucket()
-            .into_iter()
-            .chain(due)
-            .for_each(|step| self.enqueue(step));
-        let mut state = locked(&self.state);
-        state.now = chosen.filter(|_| outcome.is_none()).map(|step| self.transfer(step));
+        locked(&self.state).now =
+            chosen.filter(|_| outcome.is_none()).map(|step| self.transfer(step));
+        let mut ledger = self.context.ledger();
+        for step in self.context.backlog_for_bucket().into_iter().chain(due) {
+            plan.owe(&mut ledger, step);
+        }
         match chosen.zip(outcome) {
             // The attempt's record shows the parent as it was before its upload.
             Some((step, StepOutcome::Whole)) if self.context.is_parent(step) => {
-                state.ledger.arrive(step)
+                ledger.bucket.arrive(step)
             }
-            Some((step, StepOutcome::Whole)) => state.ledger.forget(step),
-            Some((step, StepOutcome::GivenUp(_))) => state.ledger.fail(step),
+            Some((step, StepOutcome::Whole)) => ledger.bucket.forget(step),
+            Some((step, StepOutcome::GivenUp(_))) => ledger.bucket.fail(step),
             None => {}
         }
-        self.prune(&mut state.ledger);
+        plan.prune(&mut ledger);
+        if self.context.config.leads() && !ledger.bucket.steps_at(&[Stage::Passed]).is_empty() {
+            ledger.uploads.collect_after = chosen;
+        }
         Ok(())
     }
 
@@ -154,7 +152,7 @@ impl BucketLane {
         }
         self.forget_skipped()?;
         let has_clock = self.settings.every_minutes.is_some() && self.context.config.leads();
-        if has_clock && locked(&self.state).ledger.newest_waiting().is_some() {
+        if has_clock && self.context.ledger().bucket.newest_waiting().is_some() {
             self.context.read_marks()?; // Another rank may have pinned the step.
         }
         let chosen = self.choose()?;
@@ -166,98 +164,24 @@ impl BucketLane {
         Ok(settled? || watched || chosen || sent)
     }
 
-    /// Marks in `save` whether the step is due for the bucket.
-    pub(super) fn mark_due(&self, save: &Save) {
-        let (step, context) = (save.step(), &self.context);
-        let is_final = context.may_reopen_last() && context.schedule.is_last(step);
-        if is_final || context.kept.is_due(Lane::Bucket, step) {
-            save.reopen_bucket(if context.is_bucket_only() { Level::Ram } else { Level::Disk });
-        }
-        // The leader's metric is known here when the step is complete in RAM.
-        let config = &context.config;
-        let may_be_best = config.keep_best.is_some() && config.saves() && !config.leads();
-        if !self.is_due(step) && may_be_best && save.is_pending(Level::Ram) {
-            locked(&self.state).saves.insert(step, save.clone());
-        } else if !self.is_due(step) {
-            let why = match self.settings.every {
-                1 => "skipped for the bucket by every=\"auto\"".into(),
-                every => format!("skipped for the bucket because object_every = {every}"),
-            };
-            save.fail(Level::Object, &Error::Skipped { step: Step(step), why });
-        } else if save.is_pending(Level::Object) {
-            // With a schedule by time, the leader's clock decides which step is due.
-            if self.is_certain(step) || is_final {
-                save.set_due(Level::Object);
-            }
-            locked(&self.state).saves.insert(step, save.clone());
-        }
-    }
-
-    /// Called when `step` is complete in RAM, so that its marks are known.
-    pub(super) fn was_completed(&self, step: u64) {
-        let mut state = locked(&self.state);
-        let waiting = state.saves.get(&step).filter(|save| !save.is_due(Level::Object)).cloned();
-        if !self.is_due(step) {
-            state.saves.remove(&step);
-        }
-        drop(state);
-        waiting.iter().for_each(|save| self.mark_due(save));
-    }
-
-    pub(super) fn is_due(&self, step: u64) -> bool {
-        let (context, schedule) = (&self.context, &self.context.schedule);
-        let is_left_out = context.kept.is_left_out(Lane::Bucket, step);
-        let is_chosen = (step.is_multiple_of(self.settings.every) && !is_left_out)
-            || singles_out(self.settings.keep_every, step)
-            || schedule.is_last(step)
-            || context.kept.is_due(Lane::Bucket, step)
-            // Ranks whose own disks have it have offered it already, and wait for the leader's choice.
-            || (context.is_parent(step) && context.decisions.is_spread());
-        match context.is_bucket_only() {
-            true => is_chosen || context.is_parent(step) || schedule.is_expedited(step),
-            false => (is_chosen || schedule.is_draining()) && context.is_due_for_disk(step),
-        }
-    }
-
-    /// Called after `step` was sealed on disk or, without a disk tier, after it was complete in RAM.
-    pub(super) fn offer(&self, step: u64) {
-        // If a node is being drained, its disk goes with it, so the step goes to the bucket even if it is
-        // not due.
-        let is_needed = !self.context.is_bucket_only() && self.context.schedule.is_draining();
-        if is_needed || self.is_due(step) {
-            self.enqueue(step);
-            self.context.notifier.notify();
-        }
-    }
-
-    /// Notes that an earlier owner may have uploaded `step`, so that the bucket is asked for the outcome.
-    pub(super) fn doubt(&self, step: u64) {
-        locked(&self.state).doubtful.insert(step);
-    }
-
-    /// Whether `step` is due, and does not depend on the leader's clock.
-    pub(super) fn is_certain(&self, step: u64) -> bool {
-        self.is_due(step) && (self.settings.every_minutes.is_none() || self.ignores_clock(step))
-    }
-
     pub(super) fn chosen(&self) -> Option<u64> {
-        locked(&self.state).ledger.chosen()
+        self.context.ledger().bucket.chosen
     }
 
     /// The newest step that this owner saw sealed in the bucket.
     pub(super) fn sealed(&self) -> Option<u64> {
-        locked(&self.state).ledger.sealed()
+        self.context.ledger().bucket.sealed
     }
 
     /// Whether the bucket has `step` or a newer one. False for a kept step whose upload has failed.
     pub(super) fn has_passed(&self, step: u64) -> bool {
-        let state = locked(&self.state);
-        state.ledger.sealed() >= Some(step) && state.ledger.stage(step).is_none()
+        let column = &self.context.ledger().bucket;
+        column.sealed >= Some(step) && column.stage(step).is_none()
     }
 
     /// How far the uploads are, for status reports.
     pub(super) fn view(&self) -> ToBucket {
-        locked(&self.state).view(self.context.clock.monotonic())
+        locked(&self.state).view(&self.context.ledger().bucket, self.context.clock.monotonic())
     }
 
     /// The step that is being uploaded from its slot.
@@ -270,9 +194,12 @@ impl BucketLane {
     pub(super) fn want(&self, step: u64, may_wait: impl Fn() -> bool) -> Want {
         let (chosen, is_busy, is_away) = {
             let state = locked(&self.state);
-            (state.ledger.chosen(), state.now.is_some(), state.trouble.is_some())
+            (self.chosen(), state.now.is_some(), state.trouble.is_some())
         };
-        if !self.context.is_bucket_only() || !self.is_due(step) || Some(step) <= chosen {
+        if !self.context.is_bucket_only()
+            || !self.context.plan().is_due_for_bucket(step)
+            || Some(step) <= chosen
+        {
             return Want::Nothing;
         }
         let is_kept = !is_away && self.why_kept(step).is_some() && may_wait();
@@ -284,47 +211,19 @@ impl BucketLane {
 
     /// True while something is uploaded or about to be, or while old checkpoints are deleted in the bucket.
     pub(super) fn is_busy(&self) -> bool {
-        let (is_busy, waits) = {
-            let state = locked(&self.state);
-            (state.now.is_some() || state.collect_after.is_some(), state.ledger.newest_waiting())
-        };
-        is_busy || waits.is_some_and(|step| self.is_time(step))
-    }
-
-    /// Whether `step`, which waits, may be chosen now. The last step of a job does not wait for the
-    /// schedule.
-    fn is_time(&self, step: u64) -> bool {
-        let (minutes, schedule) = (self.settings.every_minutes, &self.context.schedule);
-        if minutes.is_none()
-            || schedule.is_last(step)
-            || schedule.is_expedited(step)
-            || schedule.is_draining()
-        {
-            return true;
-        }
-        // The other ranks do not know the leader's schedule, so they do not wait for it.
-        let (now, state) = (self.context.clock.monotonic(), locked(&self.state));
-        let has_kept =
-            || state.ledger.waiting().into_iter().any(|step| self.why_kept(step).is_some());
-        state.urgent > state.ledger.chosen()
-            || (self.context.config.leads() && (state.is_time(minutes, now) || has_kept()))
-    }
-
-    /// Fails the saves that still wait for the bucket, because nothing more is uploaded.
-    pub(super) fn fail_all(&self, fenced: Option<&Error>) {
-        let saves = std::mem::take(&mut locked(&self.state).saves);
-        for (step, save) in saves {
-            save.fail(Level::Object, fenced.unwrap_or(&closed(step)));
-        }
+        let state = locked(&self.state);
+        let ledger = self.context.ledger();
+        let since = state.since_choice(self.context.clock.monotonic());
+        state.now.is_some()
+            || ledger.uploads.collect_after.is_some()
+            || self.context.plan().is_time_to_upload(&ledger, since)
     }
 
     /// The leader chooses the next step for the bucket, and the other ranks read its choice.
     fn choose(&self) -> Result<bool> {
         let (config, decisions) = (&self.context.config, &self.context.decisions);
-        let (is_idle, before) = {
-            let state = locked(&self.state);
-            (state.now.is_none(), state.ledger.chosen())
-        };
+        let is_idle = locked(&self.state).now.is_none();
+        let before = self.chosen();
         let newer = |step: &u64| before.is_none_or(|before| *step > before);
         let next = match config.leads() {
             true => is_idle.then(|| self.next()).flatten(),
@@ -347,73 +246,64 @@ impl BucketLane {
             }
         }
         let mut state = locked(&self.state);
-        state.ledger.choose(step);
-        self.prune(&mut state.ledger);
+        let mut ledger = self.context.ledger();
+        ledger.bucket.choose(step);
+        self.context.plan().prune(&mut ledger);
         state.chosen_at = Some(self.context.clock.monotonic());
-        state.saves.get(&step).iter().for_each(|save| save.set_due(Level::Object));
+        ledger.uploads.saves.get(&step).iter().for_each(|save| save.set_due(Level::Object));
         if let Some(old) = state.now.replace(self.transfer(step)) {
-            state.doubtful.insert(old.step);
+            ledger.uploads.doubtful.insert(old.step);
         }
         Ok(true)
     }
 
     fn skip_round(&self, step: u64) {
         self.warn_too_slow(step);
-        let ledger = &mut locked(&self.state).ledger;
-        ledger.choose(step);
-        ledger.lose(step);
+        let column = &mut self.context.ledger().bucket;
+        column.choose(step);
+        column.lose(step);
     }
 
     /// Decides the saves of steps before the chosen one: the bucket has them, or they
     /// failed or were skipped.
     fn settle_older(&self) -> Result<bool> {
-        let older: Vec<(Save, bool, u64)> = {
-            let state = locked(&self.state);
-            let Some(chosen) = state.ledger.chosen() else { return Ok(false) };
-            let now = state.now.as_ref().map(|now| now.step);
-            let older = state.saves.range(..=chosen).filter(|(step, _)| Some(**step) != now);
-            older.map(|(step, s)| (s.clone(), state.doubtful.contains(step), chosen)).collect()
-        };
-        for (save, is_doubtful, chosen) in &older {
+        let Some(chosen) = self.chosen() else { return Ok(false) };
+        let running = locked(&self.state).now.as_ref().map(|now| now.step);
+        let mut older: Vec<Save> = self
+            .context
+            .ledger()
+            .uploads
+            .saves
+            .range(..=chosen)
+            .map(|(_, save)| save.clone())
+            .collect();
+        older.retain(|save| Some(save.step()) != running);
+        for save in &older {
             let step = save.step();
-            let outcome = self.context.decisions.was_in_bucket(step)?;
-            let is_there = match outcome {
-                Some(StepOutcome::Whole) => true,
-                None if self.sealed() == Some(step) => true, // A drain has uploaded it already.
-                None if *is_doubtful => {
-                    TierListing::of(&*self.tier, &self.context.key_of(step))?.sealed
-                }
-                Some(StepOutcome::GivenUp(_)) | None => false,
-            };
-            let is_due = save.is_due(Level::Object);
-            let has_failed = matches!(outcome, Some(StepOutcome::GivenUp(_)));
-            let why = match (outcome, self.settings.every_minutes) {
-                (Some(StepOutcome::GivenUp(why)), _) => why,
-                (_, Some(minutes)) if !is_due => {
-                    format!("skipped for the bucket because object_every_minutes = {minutes}")
-                }
-                _ => format!("skipped for the bucket because step {chosen} is newer"),
-            };
-            {
-                let mut state = locked(&self.state);
-                state.saves.remove(&step);
-                state.doubtful.remove(&step);
-                if is_there {
-                    state.ledger.arrive(step);
-                }
+            let outcome = self.outcome_of_older(step, chosen)?;
+            let mut ledger = self.context.ledger();
+            ledger.uploads.saves.remove(&step);
+            ledger.uploads.doubtful.remove(&step);
+            match outcome {
+                Outcome::Reached => ledger.bucket.arrive(step),
+                Outcome::Failed(_) => add(&self.context.event_log.counters.object_failed, 1),
+                _ => {}
             }
-            if is_there {
-                save.reach(Level::Object, false);
-            } else {
-                let counters = &self.context.event_log.counters;
-                match has_failed {
-                    true => add(&counters.object_failed, 1),
-                    false => add(&counters.object_passed_over, u64::from(is_due)),
-                }
-                save.fail(Level::Object, &Error::Skipped { step: Step(step), why });
-            }
+            drop(ledger);
+            self.context.outcomes().set(save, Level::Object, outcome);
         }
         Ok(!older.is_empty())
+    }
+
+    fn outcome_of_older(&self, step: u64, chosen: u64) -> Result<Outcome<'static>> {
+        let recorded = self.context.decisions.was_in_bucket(step)?;
+        if recorded.is_some() {
+            return Ok(Outcome::of(step, Some(chosen), recorded));
+        }
+        let is_doubtful = self.context.ledger().uploads.doubtful.contains(&step);
+        let is_there = self.sealed() == Some(step) // A drain has uploaded it already.
+            || (is_doubtful && TierListing::of(&*self.tier, &self.context.key_of(step))?.sealed);
+        Ok(if is_there { Outcome::Reached } else { Outcome::Passed(chosen) })
     }
 
     /// Notices that the chosen step was sealed or has failed. The leader seals it after every rank has
@@ -492,15 +382,16 @@ impl BucketLane {
         let save = {
             let mut state = locked(&self.state);
             state.now.take_if(|now| now.step == step);
-            state.collect_after = self.context.config.leads().then_some(step);
+            let mut ledger = self.context.ledger();
+            ledger.uploads.collect_after = self.context.config.leads().then_some(step);
             if *outcome == StepOutcome::Whole {
-                state.ledger.arrive(step);
+                ledger.bucket.arrive(step);
                 state.trouble = None;
             } else {
-                state.ledger.fail(step);
-                self.prune(&mut state.ledger);
+                ledger.bucket.fail(step);
+                self.context.plan().prune(&mut ledger);
             }
-            state.saves.remove(&step)
+            ledger.uploads.saves.remove(&step)
         };
         let counters = &self.context.event_log.counters;
         match outcome {
@@ -508,16 +399,15 @@ impl BucketLane {
                 add(&counters.object_sealed, 1);
                 self.failures.end(&self.context.event_log, step, "in the bucket");
                 tracing::info!("{} is committed in the bucket", self.context.key_of(step));
-                if let Some(save) = save {
-                    save.reach(Level::Object, false);
-                }
             }
-            StepOutcome::GivenUp(why) => {
-                add(&counters.object_failed, 1);
-                if let Some(save) = save {
-                    save.fail(Level::Object, &Level::Object.not_reached(step, why));
-                }
-            }
+            StepOutcome::GivenUp(_) => add(&counters.object_failed, 1),
+        }
+        if let Some(save) = save {
+            self.context.outcomes().set(
+                &save,
+                Level::Object,
+                Outcome::of(step, None, Some(outcome.clone())),
+            );
         }
         self.context.notifier.notify();
         if !self.context.config.leads() {

@@ -1,4 +1,4 @@
-//! What all parts of one `Persister` share: settings, tiers and services, which steps are due, and whether
+//! What all parts of one `Persister` share: settings, tiers and services, the ledger, and whether
 //! this start of the job still runs.
 //!
 //! Owns no shard (`persist::shards`) and no step that is being copied (the lanes).
@@ -6,7 +6,7 @@
 use std::{
     path::PathBuf,
     sync::{
-        Arc,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -15,12 +15,14 @@ use std::{
 use super::{
     earlier::{EarlierSteps, ShardSources},
     kept::{KeptSteps, Reason},
-    save::{Level, Save},
+    ledger::{Ledger, Source},
+    outcome::Outcomes,
+    plan::Planner,
     waits::Waits,
 };
 use crate::{
     catalog::attempt::AttemptRecord,
-    cluster::decisions::{Decisions, Lane, poll_interval},
+    cluster::decisions::{Decisions, poll_interval},
     config::Config,
     error::{Error, Result},
     format::paths::CheckpointKey,
@@ -29,9 +31,9 @@ use crate::{
     tier::{Tier, disk::DiskTier},
     util::{
         clock::{Deadline, SharedClock},
-        events::{EventLog, add},
+        events::EventLog,
         file_server::FileServer,
-        notify::Notifier,
+        notify::{Notifier, locked},
     },
 };
 
@@ -61,6 +63,7 @@ pub(crate) struct PersistContext {
     pub(crate) notifier: Arc<Notifier>,
     /// This is the trainer's own process, not an agent.
     pub(crate) is_embedded: bool,
+    pub(crate) ledger: Mutex<Ledger>,
     pub(crate) schedule: Schedule,
     pub(crate) kept: KeptSteps,
     pub(crate) earlier: EarlierSteps,
@@ -68,8 +71,8 @@ pub(crate) struct PersistContext {
     pub(crate) lifecycle: Lifecycle,
     pub(crate) resuming: Resuming,
     /// By `RankProgress`.
-    pub(crate) extensions: std::sync::Mutex<[Option<Extension>; 4]>,
-    pub(crate) waits: std::sync::Mutex<Waits>,
+    pub(crate) extensions: Mutex<[Option<Extension>; 4]>,
+    pub(crate) waits: Mutex<Waits>,
 }
 
 /// The deadline of a lane's step, after so many heartbeats were seen (`activity`).
@@ -260,10 +263,42 @@ impl PersistContext {
         Ok(())
     }
 
-    /// Whether a step can still become due for the bucket when it turns out to be the last one. Other ranks
-    /// without agents may have exited by then.
-    pub(super) fn may_reopen_last(&self) -> bool {
-        self.config.is_lone() || self.decisions.is_spread()
+    pub(super) fn plan(&self) -> Planner<'_> {
+        Planner {
+            config: &self.config,
+            schedule: &self.schedule,
+            kept: &self.kept,
+            earlier: &self.earlier,
+            parent: self.record.parent.map(|parent| parent.step),
+            is_spread: self.decisions.is_spread(),
+            is_embedded: self.is_embedded,
+        }
+    }
+
+    /// Locks the ledger. It reflects the schedule as that is now, so a stop or a drain only has to change that.
+    pub(super) fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        let mut ledger = locked(&self.ledger);
+        self.plan().follow_schedule(&mut ledger);
+        ledger
+    }
+
+    pub(super) fn outcomes(&self) -> Outcomes<'_> {
+        Outcomes(self)
+    }
+
+    /// Records that an upload could read `step`. Returns whether the bucket is owed it.
+    pub(super) fn note_readable(&self, step: u64, source: Source) -> bool {
+        let is_owed = self.plan().note_readable(&mut self.ledger(), step, source);
+        if is_owed {
+            self.notifier.notify();
+        }
+        is_owed
+    }
+
+    /// The checkpoints that must stay on disk for their upload or, without a disk, in RAM.
+    pub(super) fn owed_to_bucket(&self) -> Vec<CheckpointKey> {
+        let steps = self.plan().owed(&self.ledger());
+        steps.into_iter().map(|step| self.key_of(step)).collect()
     }
 
     /// The other ranks that save.
@@ -297,32 +332,6 @@ impl PersistContext {
         self.config.is_bucket_only()
     }
 
-    /// Whether the leader may choose `step` for disk: by the schedule, or because this rank asked for it.
-    pub(super) fn is_due_for_disk(&self, step: u64) -> bool {
-        self.is_scheduled(step) || (!self.is_bucket_only() && self.schedule.is_expedited(step))
-    }
-
-    /// The same by the schedule alone, which is equal on all ranks.
-    pub(super) fn is_scheduled(&self, step: u64) -> bool {
-        !self.is_bucket_only()
-            && ((step.is_multiple_of(self.config.disk_every)
-                && !self.kept.is_left_out(Lane::Disk, step))
-                || self.config.singles_out(step)
-                || self.is_parent(step)
-                || self.kept.is_due(Lane::Disk, step)
-                || self.schedule.is_last(step))
-    }
-
-    /// Why `lane` must not skip `step`, if it must not. Steps for the bucket pass the disk first.
-    pub(super) fn why_kept(&self, lane: Lane, step: u64) -> Option<Reason> {
-        let on_disk = self.config.keep_every.is_some_and(|every| step.is_multiple_of(every));
-        let in_bucket = self.config.bucket.as_ref().is_some_and(|bucket| bucket.keeps(step));
-        match in_bucket || (on_disk && lane == Lane::Disk) {
-            true => Some(Reason::Multiple),
-            false => self.kept.reason(step),
-        }
-    }
-
     /// Called when a save asks for the slot of a kept step; true while the save has to wait.
     pub(super) fn holds_slot(&self, step: u64) -> bool {
         self.counted(self.kept.asked_for(step, self.clock.monotonic())) < self.config.slot_wait / 2
@@ -351,41 +360,4 @@ impl PersistContext {
             self.event_log.warn("not_deleted", None, text);
         }
     }
-
-    /// Fails the disk level of a save whose step will not be copied to disk, because `newer` is copied or
-    /// the step is not due. Without effect if that level is decided, or if there is no disk.
-    pub(super) fn skip_disk(&self, save: &Save, newer: u64) {
-        if self.is_bucket_only() || !save.is_pending(Level::Disk) {
-            return;
-        }
-        let why = if self.is_due_for_disk(save.step()) {
-            add(&self.event_log.counters.disk_passed_over, 1);
-            if let Some(reason) = self.why_kept(Lane::Disk, save.step()) {
-                let what = format!(
-                    "the disk skips it, because step {newer} could not wait any longer: check the \
-                     disk with `tierkeep doctor`"
-                );
-                self.warn_not_kept(save.step(), reason, &what);
-            }
-            format!(
-                "skipped for disk because the disk is slower than the saves, and step {newer} is newer"
-            )
-        } else if self.kept.is_left_out(Lane::Disk, save.step()) {
-            "skipped for disk by every=\"auto\"".into()
-        } else {
-            format!("skipped for disk because disk_every = {}", self.config.disk_every)
-        };
-        save.fail(Level::Disk, &Error::Skipped { step: Step(save.step()), why });
-    }
-    /// Fails the level of other nodes for a save whose step is not sent to them, because `newer` is.
-    pub(super) fn skip_peers(&self, save: &Save, newer: u64) {
-        let why = format!("skipped for other nodes because step {newer} is newer");
-        save.fail(Level::Peer, &Error::Skipped { step: Step(save.step()), why });
-    }
-}
-
-/// The error of a save that was not finished when its checkpointer was closed.
-pub(super) fn closed(step: u64) -> Error {
-    let why = "the Checkpointer was closed before the save finished".into();
-    Error::Skipped { step: Step(step), why }
 }

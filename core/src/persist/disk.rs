@@ -2,7 +2,7 @@
 //! checkpoint.
 //!
 //! Owns the step that is being written, and the check for a newer start of the job. Does not own which step
-//! comes next (`persist::disk::choose`), shards (`persist::shards`), how bytes are written (`tier::disk`),
+//! comes next (`persist::plan`), shards (`persist::shards`), how bytes are written (`tier::disk`),
 //! when a checkpoint exists (`catalog::commit`) or which ones are deleted (`persist::disk::retention`).
 //!
 //! # Invariants
@@ -25,7 +25,6 @@ mod space;
 mod stand_in;
 
 use std::{
-    collections::BTreeSet,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -33,9 +32,10 @@ use std::{
 use self::{checksum::ChunkCheck, replica::DiskReplica};
 use super::{
     activity,
-    bucket::BucketLane,
     context::PersistContext,
     disk_replicas::stand_in::StandIn,
+    ledger::{Source, Stage},
+    outcome::Outcome,
     peers::PeerLane,
     save::Level,
     shards::{RamShards, Shard},
@@ -82,11 +82,7 @@ struct DiskTransfer {
 #[derive(Debug, Default)]
 struct DiskState {
     now: Option<DiskTransfer>,
-    /// The newest step that was ever chosen for disk.
-    chosen: Option<u64>,
-    /// The step that this rank saw sealed on disk last.
-    sealed: Option<u64>,
-    /// The same for a step that the agents have sealed without a lost rank.
+    /// The last step that the agents have sealed without a lost rank.
     rescued: Option<u64>,
     /// This start has recorded that it has a complete checkpoint (`attempt::join`).
     joined: bool,
@@ -96,10 +92,6 @@ struct DiskState {
     has_offered_records: bool,
     /// The checkpoint that this start resumed from is not sealed on disk, so the leader may choose it.
     parent_waits: bool,
-    /// Steps after `chosen` that are recorded as skipped. Other lanes may still copy them.
-    skipped: BTreeSet<u64>,
-    /// Steps of this start whose copy to disk failed. Retention deletes what they left there.
-    failed: BTreeSet<u64>,
     /// A step has failed since [`DiskLane::make_room`] last deleted what failed steps left.
     has_leftovers: bool,
     room: space::Room,
@@ -128,7 +120,6 @@ pub(super) struct DiskLane {
     context: Arc<PersistContext>,
     shards: Arc<RamShards>,
     peers: Option<Arc<PeerLane>>,
-    bucket: Option<Arc<BucketLane>>,
     replica: Option<DiskReplica>,
     stand_in: Mutex<Option<StandIn>>,
     state: Mutex<DiskState>,
@@ -141,12 +132,12 @@ impl DiskLane {
     pub(super) fn new(
         context: Arc<PersistContext>,
         shards: Arc<RamShards>,
-        (peers, bucket): (Option<Arc<PeerLane>>, Option<Arc<BucketLane>>),
+        peers: Option<Arc<PeerLane>>,
         parent_waits: bool,
     ) -> Self {
         let state = Mutex::new(DiskState { parent_waits, ..DiskState::default() });
         let (replica, stand_in, failures) = Default::default();
-        Self { context, shards, peers, bucket, replica, stand_in, state, failures }
+        Self { context, shards, peers, replica, stand_in, state, failures }
     }
 
     /// Continues with the step that the ranks are copying, after this rank's owner died.
@@ -162,13 +153,13 @@ impl DiskLane {
         };
         self.mark_sealed_shards(step);
         let mut state = locked(&self.state);
-        state.chosen = Some(step);
+        self.context.ledger().disk.chosen = Some(step);
         // This node's mark does not show that the disks have all shards.
         state.parent_waits |= self.context.is_parent(step);
         if sealed || deleted == Some(step) {
-            state.sealed = Some(step);
+            self.context.ledger().disk.sealed = Some(step);
         } else if gave_up {
-            state.failed.insert(step);
+            self.context.ledger().disk.set(step, Stage::Failed);
         } else {
             state.now = Some(self.transfer(step));
         }
@@ -183,7 +174,7 @@ impl DiskLane {
             self.shards.lock().shards.range(..=chosen).map(|(_, shard)| shard.clone()).collect();
         for shard in held.iter().filter(|shard| self.context.is_own(&shard.key)) {
             if self.is_sealed(&shard.key).unwrap_or(false) {
-                shard.save.reach(Level::Disk, false);
+                self.context.outcomes().set(&shard.save, Level::Disk, Outcome::Reached);
             }
         }
     }
@@ -212,12 +203,21 @@ impl DiskLane {
 
     /// The newest step that was ever chosen for disk.
     pub(super) fn chosen(&self) -> Option<u64> {
-        locked(&self.state).chosen
+        self.context.ledger().disk.chosen
     }
 
     /// The newest step that this rank knows to be sealed on disk.
     pub(super) fn sealed(&self) -> Option<u64> {
-        locked(&self.state).sealed
+        self.context.ledger().disk.sealed
+    }
+
+    fn has_failed(&self, step: u64) -> bool {
+        self.context.ledger().disk.stage(step) == Some(Stage::Failed)
+    }
+
+    /// Oldest first.
+    fn failed_steps(&self) -> Vec<u64> {
+        self.context.ledger().disk.steps_at(&[Stage::Failed])
     }
 
     /// True if the checkpoint that this start resumed from still has to go to disk.
@@ -342,7 +342,7 @@ impl DiskLane {
             add(&counters.disk_bytes, shard.payload.len);
             add(&counters.disk_ns, u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
         }
-        shard.save.reach(Level::Disk, true);
+        self.context.outcomes().set(&shard.save, Level::Disk, Outcome::ShardArrived);
         self.context.decisions.topology.expect_news();
         Ok(())
     }
@@ -484,23 +484,23 @@ impl DiskLane {
         if self.refusal().is_none() {
             self.note_seal(key);
             self.failures.end(&self.context.event_log, step, "on disk");
-        } else if let Some(bucket) = &self.bucket {
-            bucket.offer_without_disk(step, true);
+        } else if !self.context.lifecycle.has_ended() {
+            self.context.note_readable(step, Source::Substitute);
         }
         let (before, removed, newest) = {
             let mut shards = self.shards.lock();
             if let Some(save) = shards.take_for_disk(step) {
-                save.set_waiting_for(String::new());
-                save.reach(Level::Disk, false);
+                self.context.outcomes().set(&save, Level::Disk, Outcome::Reached);
             }
             shards.failed = shards.failed.split_off(&step);
             let (before, chosen) = {
                 let mut state = locked(&self.state);
                 state.now.take_if(|now| now.step == step);
-                (state.sealed.replace(step), state.chosen)
+                let column = &mut self.context.ledger().disk;
+                (column.sealed.replace(step), column.chosen)
             };
             // Before the shards are unlocked: a close in between would find nothing left to wait for.
-            self.bucket.iter().for_each(|bucket| bucket.offer(step));
+            self.context.note_readable(step, Source::Usual);
             self.context.settle_backlog(|other| other <= step);
             // The thread that sends replicas still needs the shard that it is sending.
             let sent = self.peers.as_ref().and_then(|peers| peers.now()).unwrap_or(u64::MAX);
@@ -519,7 +519,7 @@ impl DiskLane {
             // its shard of this step may not have read yet what became of the steps since then.
             if let Some(before) = before.filter(|before| *before < step) {
                 decisions.forget_before(before)?;
-                if self.bucket.is_none() {
+                if config.bucket.is_none() {
                     decisions.retention.forget_marks_before(before)?;
                 }
             }

@@ -38,7 +38,6 @@ impl Persister {
         }
         self.shards.lock().shards.get(&step).iter().for_each(|shard| self.mark_due(&shard.save));
         if self.disk.ask_for_retry(step) || is_new {
-            self.offer_from_ram(step);
             self.context.notifier.notify();
         }
     }
@@ -60,9 +59,8 @@ impl Persister {
             }
             return;
         }
-        // A step that is on disk already may not have been due for the bucket when it was sealed.
-        if !before && let (Some(bucket), Some(step)) = (&self.bucket, self.sealed()) {
-            bucket.offer(step);
+        if !before {
+            self.context.notifier.notify();
         }
         let now = self.context.clock.monotonic();
         let (there, is_busy) = match self.context.is_bucket_only() {

@@ -10,7 +10,7 @@ pub(crate) mod progress;
 mod sources;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{Arc, Mutex},
 };
 
@@ -19,6 +19,7 @@ use crate::{
     cluster::{Peers, inventory::Inventory},
     format::paths::{AttemptDir, CheckpointKey},
     tier::Tier,
+    util::notify::locked,
 };
 
 /// What a rank knows about the checkpoints of earlier starts.
@@ -28,12 +29,18 @@ pub(crate) struct EarlierSteps {
     pub(super) parent_has_other_savers: bool,
     /// The saving ranks of earlier starts, as far as they were read.
     savers: Mutex<BTreeMap<AttemptDir, Arc<[u32]>>>,
-    backlog: Mutex<Backlog>,
+    /// After a restart of its agent, that of a single rank includes steps of this start.
+    backlog: Mutex<BTreeMap<u64, BacklogStep>>,
 }
 
 impl EarlierSteps {
     pub(crate) fn new(parent_has_other_savers: bool) -> Self {
         Self { parent_has_other_savers, ..Self::default() }
+    }
+
+    /// The entry of the backlog.
+    pub(super) fn get(&self, step: u64) -> Option<BacklogStep> {
+        locked(&self.backlog).get(&step).cloned()
     }
 }
 
@@ -46,15 +53,6 @@ pub(crate) struct BacklogStep {
     pub(crate) for_bucket: bool,
     /// All ranks know of it. If not, the leader uploads it from disk (`bucket::catch_up`).
     pub(crate) is_shared: bool,
-}
-
-/// The backlog as one rank knows it.
-#[derive(Debug, Default)]
-struct Backlog {
-    steps: BTreeMap<u64, BacklogStep>,
-    /// The steps that the disk is not done with. After a restart of its agent, those of a single rank include
-    /// steps of this start.
-    waiting: BTreeSet<u64>,
 }
 
 /// Where shards may be, besides this node.

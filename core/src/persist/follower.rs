@@ -7,17 +7,15 @@
 //!
 //! # Invariants
 //!
-//! - A save reaches a level only if this rank has seen that, or a rank that saw it has recorded it.
 //! - This rank decides nothing, except that it may record that a step is complete in RAM,
 //!   as every rank may.
 
-use super::Persister;
+use super::{Persister, outcome::Outcome};
 use crate::{
     catalog::commit::TierListing,
     cluster::decisions::{Lane, Saving, StepOutcome},
-    error::{Error, Result},
+    error::Result,
     format::paths::{CheckpointKey, ranks},
-    ids::Step,
     persist::save::{Level, Save, SkipReason},
 };
 
@@ -29,7 +27,7 @@ impl Persister {
     pub(crate) fn follow(&self, save: &Save) {
         self.mark_late();
         self.mark_due(save);
-        save.reach(Level::Staged, false);
+        self.context.outcomes().set(save, Level::Staged, Outcome::Reached);
         let old = {
             let mut shards = self.shards.lock();
             shards.unchecked = true;
@@ -37,9 +35,9 @@ impl Persister {
             let is_full = shards.watched.len() > WATCHED_MAX;
             if is_full { shards.watched.pop_first() } else { None }
         };
-        if let Some((step, old)) = old {
+        if let Some((_, old)) = old {
             let why = format!("this process already waits for {WATCHED_MAX} newer steps");
-            old.fail(Level::Ram, &Error::Skipped { step: Step(step), why });
+            self.context.outcomes().set(&old, Level::Ram, Outcome::Failed(why));
         }
         self.context.notifier.notify();
     }
@@ -61,8 +59,10 @@ impl Persister {
         let mut moved = false;
         for save in &open {
             moved |= self.watch_in_ram(save)?;
-            if save.is_open() {
-                moved |= self.watch_on_peers(save)? | self.watch_on_disk(save, carried)?;
+            if save.is_open() && !save.is_pending(Level::Ram) {
+                let outcomes = self.context.outcomes();
+                moved |= outcomes.set(save, Level::Peer, self.watch_on_peers(save)?);
+                moved |= outcomes.set(save, Level::Disk, self.watch_on_disk(save, carried)?);
             }
         }
         let mut shards = self.shards.lock();
@@ -70,7 +70,8 @@ impl Persister {
         shards.watched.retain(|step, save| {
             let stays = save.is_open() || Some(*step) == newest;
             if !stays && save.is_pending(Level::Disk) {
-                self.context.skip_disk(save, *step); // The step is not due for disk.
+                // The step is not due for disk.
+                self.context.outcomes().set(save, Level::Disk, Outcome::Passed(*step));
             }
             stays
         });
@@ -106,8 +107,7 @@ impl Persister {
         };
         let why = match (outcome, newer) {
             (Some(StepOutcome::Whole), _) => {
-                save.set_waiting_for(String::new());
-                save.reach(Level::Ram, false);
+                self.context.outcomes().set(save, Level::Ram, Outcome::Reached);
                 self.shards.set_newest(&mut self.shards.lock(), key);
                 return Ok(true);
             }
@@ -126,57 +126,38 @@ impl Persister {
                 return Ok(false);
             }
         };
-        save.fail(Level::Ram, &Error::Skipped { step: Step(step), why });
-        Ok(true)
+        Ok(self.context.outcomes().set(save, Level::Ram, Outcome::Failed(why)))
     }
 
-    fn watch_on_peers(&self, save: &Save) -> Result<bool> {
-        if save.is_pending(Level::Ram) || !save.is_pending(Level::Peer) {
-            return Ok(false);
+    fn watch_on_peers(&self, save: &Save) -> Result<Outcome<'static>> {
+        if !save.is_pending(Level::Peer) {
+            return Ok(Outcome::Pending);
         }
-        let (step, decisions) = (save.step(), &self.context.decisions);
-        let newer = decisions.copied()?.filter(|newer| *newer > step);
-        match (decisions.was_on_peers(step)?, newer) {
-            (Some(StepOutcome::Whole), _) => save.reach(Level::Peer, false),
-            (Some(StepOutcome::GivenUp(why)), _) => {
-                save.fail(Level::Peer, &Level::Peer.not_reached(step, &why))
-            }
-            (None, Some(newer)) => self.context.skip_peers(save, newer),
-            (None, None) => return Ok(false),
-        }
-        Ok(true)
+        let decisions = &self.context.decisions;
+        Ok(Outcome::of(save.step(), decisions.copied()?, decisions.was_on_peers(save.step())?))
     }
 
-    fn watch_on_disk(&self, save: &Save, carried: Option<u64>) -> Result<bool> {
+    fn watch_on_disk(&self, save: &Save, carried: Option<u64>) -> Result<Outcome<'static>> {
         let step = save.step();
         let key = self.context.key_of(step);
         // A save stays open while it waits for other nodes or the bucket. That is no progress on disk.
-        if save.is_pending(Level::Ram) || !save.is_pending(Level::Disk) {
-            return Ok(false);
+        if !save.is_pending(Level::Disk) {
+            return Ok(Outcome::Pending);
         }
         if self.is_sealed(&key, carried > Some(step))? {
-            save.set_waiting_for(String::new());
             self.disk.saw_sealed(step);
-            save.reach(Level::Disk, false);
-            return Ok(true);
+            return Ok(Outcome::Reached);
         }
-        if let Some(why) = self.context.decisions.gave_up(step)? {
-            let error = Level::Disk.not_reached(step, &why);
-            match save.is_due(Level::Object) {
-                true => save.fail_on_disk_only(&error),
-                false => save.fail(Level::Disk, &error),
-            }
-            return Ok(true);
+        match self.context.decisions.gave_up(step)? {
+            Some(why) if save.is_due(Level::Object) => return Ok(Outcome::Bypassed(why)),
+            Some(why) => return Ok(Outcome::Failed(why)),
+            None => {}
         }
         if self.context.decisions.was_step_skipped(Lane::Disk, step)? {
-            self.context.skip_disk(save, self.newest().map_or(step, |newest| newest.step.0));
-            return Ok(true);
+            return Ok(Outcome::Passed(self.newest().map_or(step, |newest| newest.step.0)));
         }
         match carried {
-            Some(newer) if newer > step => {
-                self.context.skip_disk(save, newer);
-                return Ok(true);
-            }
+            Some(newer) if newer > step => return Ok(Outcome::Passed(newer)),
             Some(same)
                 if same == step && !self.context.decisions.topology.relies_on_leader()? =>
             {
@@ -189,6 +170,6 @@ impl Persister {
             _ => save.set_waiting_for(ranks(&self.context.config.savers)),
         }
         self.disk.check_fence()?;
-        Ok(false)
+        Ok(Outcome::Pending)
     }
 }

@@ -60,6 +60,17 @@ impl Reason {
     const MARKED: [Self; 5] =
         [Self::Best, Self::LateBest, Self::LastFinite, Self::Pinned, Self::Promoted];
 
+    /// The mark of a step with `hold`. Released agents know no other words, so a new hold is `Promoted`.
+    pub(crate) fn for_hold(hold: Hold) -> Option<Self> {
+        match hold {
+            Hold::Multiple => Some(Self::Multiple),
+            Hold::Best => Some(Self::Best),
+            Hold::LastFinite => Some(Self::LastFinite),
+            Hold::Pinned => Some(Self::Pinned),
+            other => other.must_arrive().then_some(Self::Promoted),
+        }
+    }
+
     /// The word in the name of a decision.
     pub(super) fn word(self) -> &'static str {
         match self {
@@ -103,7 +114,7 @@ struct KeptState {
     held: BTreeMap<CheckpointKey, Head>,
     /// When a save first asked for the slot of a kept step.
     asked_at: BTreeMap<u64, Duration>,
-    /// Steps that a mark has made due for all tiers, until the lanes are offered them.
+    /// Steps that a mark has made due for all tiers, until the ledger has them.
     newly_due: Vec<u64>,
     /// The marks that this rank records with its next save.
     late: Vec<(u64, Reason)>,

@@ -5,8 +5,14 @@
 //! - `persist::shards`: what lies in the slots, complete or not
 //! - `persist::kept`: the steps that no lane may skip
 //! - `persist::earlier`: the checkpoints of earlier starts that this start copies
-//! - `persist::disk`, `persist::peers`, `persist::bucket`: one lane a tier, each with its own state, lock
-//!   and thread
+//! - `persist::ledger`: how far each step is in each tier
+//! - `persist::plan`: what follows from that, without I/O: what is due, owed and next, and which slot is free
+//! - `persist::disk`, `persist::peers`, `persist::bucket`: one lane a tier, each with its own thread
+//! - `persist::outcome`: what the trainer learns of it
+//!
+//! ```text
+//! a save, mark, stop or drain --> ledger --> plan --> a lane moves bytes --> ledger, outcome
+//! ```
 //!
 //! The main thread waits until all ranks have their shards of a step in RAM. The leader's disk lane then
 //! records which step goes next: a kept one, or else the newest complete one. Every rank writes its shard of
@@ -36,14 +42,16 @@ mod drain;
 pub(crate) mod earlier;
 mod follower;
 pub(crate) mod kept;
+mod ledger;
 pub(crate) mod only_slot;
 pub(crate) mod outage;
 pub(crate) mod peers;
-mod planned;
+mod outcome;
+mod plan;
+mod promotion;
 mod resume;
 pub mod save;
 pub(crate) mod shards;
-mod slot_plan;
 mod slot_reuse;
 pub(crate) mod slot_wait;
 pub(crate) mod stale_slots;
@@ -59,6 +67,7 @@ use self::{
     disk::DiskLane,
     disk_replicas::DiskReplicaTarget,
     earlier::BacklogStep,
+    outcome::Outcome,
     peers::{PeerLane, PeerTarget},
     save::{Level, Save},
     shards::{Completeness, RamShards, Shard},
@@ -66,7 +75,7 @@ use self::{
 use crate::{
     cluster::decisions::{Decisions, Lane, Saving, StepOutcome},
     error::{Error, ErrorKind, Result},
-    ids::{Rank, Step},
+    ids::Rank,
     util::failed_saves::blame,
 };
 
@@ -116,11 +125,11 @@ impl Persister {
         let bucket = start
             .bucket
             .map(|target| Arc::new(BucketLane::new(context.clone(), shards.clone(), target)));
-        let peers = start.peers.map(|target| {
-            Arc::new(PeerLane::new(context.clone(), shards.clone(), bucket.clone(), target))
-        });
-        let lanes = (peers.clone(), bucket.clone());
-        let disk = DiskLane::new(context.clone(), shards.clone(), lanes, start.parent_waits);
+        let peers = start
+            .peers
+            .map(|target| Arc::new(PeerLane::new(context.clone(), shards.clone(), target)));
+        let disk =
+            DiskLane::new(context.clone(), shards.clone(), peers.clone(), start.parent_waits);
         let disk = disk.with_replicas(start.disk_replicas);
         let (pace, own_write, received, probe) = Default::default();
         let persister =
@@ -189,15 +198,8 @@ impl Persister {
         if !self.context.schedule.stop_after(step) {
             return;
         }
-        let complete: Vec<u64> = {
-            let shards = self.shards.lock();
-            shards.saves().for_each(|save| self.mark_due(save));
-            shards.complete_steps().collect()
-        };
-        complete.into_iter().for_each(|step| self.offer_from_ram(step));
-        if self.context.may_reopen_last() && self.disk.sealed() == Some(step) {
-            // The step may not have been due for the bucket when it was sealed.
-            self.bucket.iter().for_each(|bucket| bucket.offer(step));
+        for save in self.shards.lock().saves() {
+            self.mark_due(save);
         }
         self.context.notifier.notify();
     }
@@ -209,27 +211,7 @@ impl Persister {
 
     /// Marks in `save` the tiers that the step is due for, and fails the levels that it will never reach.
     pub(crate) fn mark_due(&self, save: &Save) {
-        let skip = |level, why: &str| {
-            save.fail(level, &Error::Skipped { step: Step(save.step()), why: why.into() });
-        };
-        match self.peers.as_ref().map(|peers| peers.replicas()) {
-            None => skip(
-                Level::Peer,
-                "skipped for other nodes because this node has no agent with peers",
-            ),
-            Some(0) => skip(Level::Peer, "skipped for other nodes because replicas = 0"),
-            Some(_) => save.set_due(Level::Peer),
-        }
-        if self.context.is_due_for_disk(save.step()) {
-            save.set_due(Level::Disk);
-        }
-        if self.context.is_bucket_only() {
-            save.lack_disk();
-        }
-        match &self.bucket {
-            None => skip(Level::Object, "skipped for the bucket because the run has none"),
-            Some(bucket) => bucket.mark_due(save),
-        }
+        self.context.outcomes().mark_due(save, self.peers.as_ref().map(|peers| peers.replicas()));
     }
 
     /// Adds a shard that is about to be published in RAM, before anybody can see its manifest.
@@ -248,7 +230,7 @@ impl Persister {
             let mut shards = self.shards.lock();
             if let Some(shard) = shards.shards.get_mut(&step) {
                 shard.published = true;
-                shard.save.reach(Level::Ram, true);
+                self.context.outcomes().set(&shard.save, Level::Ram, Outcome::ShardArrived);
             }
             shards.unchecked = true;
         }
@@ -277,18 +259,7 @@ impl Persister {
 
     /// All ranks have their shards of `step` in RAM.
     fn was_completed(&self, step: u64) {
-        // Locked until the step is offered: a close in between would find nothing left to wait for.
-        let mut shards = self.shards.lock();
-        if self.shards.set_complete(&mut shards, step) {
-            self.offer_from_ram(step);
-        }
-    }
-
-    /// Without a disk tier, a step goes to the bucket from RAM.
-    fn offer_from_ram(&self, step: u64) {
-        if let Some(bucket) = self.bucket.as_ref().filter(|_| self.context.is_bucket_only()) {
-            bucket.offer(step);
-        }
+        self.shards.set_complete(&mut self.shards.lock(), step);
     }
 
     /// The main thread's loop. It returns after this `Persister` was stopped.
@@ -418,7 +389,7 @@ impl Persister {
             }
             if !matches!(completeness, Completeness::Missing(_)) {
                 self.context.read_marks()?;
-                self.offer_marked()?;
+                self.apply_new_marks()?;
                 if self.context.kept.is_due(Lane::Disk, step.0) {
                     self.mark_due(&shard.save); // The mark may be another rank's.
                 }
@@ -426,7 +397,7 @@ impl Persister {
             match completeness {
                 Completeness::Complete => {
                     self.was_completed(step.0);
-                    self.bucket.iter().for_each(|bucket| bucket.was_completed(step.0));
+                    self.context.outcomes().apply_marks(step.0);
                 }
                 // One rank recorded it, so it holds for all.
                 Completeness::GivenUp(why) => self.shards.fail_incomplete(&shard, why),

@@ -39,9 +39,9 @@ use std::{
 use self::source::OwnShard;
 use super::{
     activity,
-    bucket::BucketLane,
     context::{PersistContext, Turn},
     disk_replicas::DiskReplicaTarget,
+    outcome::Outcome,
     save::{Level, Save},
     shards::RamShards,
 };
@@ -85,10 +85,6 @@ struct ReplicaTransfer {
 #[derive(Debug, Default)]
 struct ReplicaProgress {
     now: Option<ReplicaTransfer>,
-    /// The newest step that was ever chosen for other nodes.
-    chosen: Option<u64>,
-    /// The newest step of which all ranks have their replicas.
-    complete: Option<CheckpointKey>,
     /// The receipts for the shard that this rank sent last.
     receipts: Vec<PeerReceipt>,
     adopted: adopted::AdoptedReceipts,
@@ -130,7 +126,6 @@ pub(crate) struct PeerTarget {
 pub(super) struct PeerLane {
     context: Arc<PersistContext>,
     shards: Arc<RamShards>,
-    bucket: Option<Arc<BucketLane>>,
     peers: Peers,
     replicas: usize,
     node: Arc<LocalSavers>,
@@ -145,7 +140,6 @@ impl PeerLane {
     pub(super) fn new(
         context: Arc<PersistContext>,
         shards: Arc<RamShards>,
-        bucket: Option<Arc<BucketLane>>,
         target: PeerTarget,
     ) -> Self {
         let PeerTarget { peers, node, replicas, fallback, holders, disks } = target;
@@ -154,12 +148,11 @@ impl PeerLane {
         let marked = marked_on_peers(&[&*context.ram]).unwrap_or_default();
         let own = marked.into_iter().rfind(|key| context.is_own(key));
         let recorded = context.decisions.newest_on_peers().unwrap_or_default();
-        let complete = recorded.map(|step| context.key_of(step)).max(own);
-        let state = Mutex::new(ReplicaProgress { holders, complete, ..ReplicaProgress::default() });
+        context.ledger().peers.sealed = recorded.max(own.map(|key| key.step.0));
+        let state = Mutex::new(ReplicaProgress { holders, ..ReplicaProgress::default() });
         Self {
             context,
             shards,
-            bucket,
             peers,
             replicas,
             node,
@@ -201,12 +194,13 @@ impl PeerLane {
 
     /// The newest step that was ever chosen for other nodes.
     pub(super) fn chosen(&self) -> Option<u64> {
-        locked(&self.state).chosen
+        self.context.ledger().peers.chosen
     }
 
     /// The newest step of which all ranks have their replicas.
     pub(super) fn complete(&self) -> Option<CheckpointKey> {
-        locked(&self.state).complete.clone()
+        let step = self.context.ledger().peers.sealed?;
+        Some(self.context.key_of(step))
     }
 
     /// Whether `step` or a newer one is about to get its replicas.
@@ -214,7 +208,7 @@ impl PeerLane {
         let has_holders = self.peers.members().staying.len() >= self.replicas;
         let may_work = self.replicas > 0 && has_holders && self.lost_node().is_none();
         let state = locked(&self.state);
-        may_work && !state.trouble && (state.now.is_some() || state.chosen < Some(step))
+        may_work && !state.trouble && (state.now.is_some() || self.chosen() < Some(step))
     }
 
     pub(super) fn replicas(&self) -> usize {
@@ -224,13 +218,13 @@ impl PeerLane {
     /// How many of the nodes in `alive` hold each of the shards that were sent last. Parity counts as one.
     pub(super) fn copies(&self, alive: &BTreeSet<String>) -> usize {
         let state = locked(&self.state);
-        let parity = usize::from(state.has_parity && state.complete.is_some() && !state.trouble);
+        let parity = usize::from(state.has_parity && self.complete().is_some() && !state.trouble);
         let count = |all: &Vec<PeerReceipt>| all.iter().filter(|r| alive.contains(&r.node)).count();
         let sent = state.adopted.values().chain([&state.receipts]).filter(|all| !all.is_empty());
         // A new rank has no shard of the step that it resumed from, so it lacks no replica.
         let is_new = self.context.earlier.parent_has_other_savers
             && !state.has_parity
-            && state.complete.as_ref().is_some_and(|key| !self.context.is_own(key));
+            && self.complete().is_some_and(|key| !self.context.is_own(&key));
         parity + sent.map(count).min().unwrap_or(if is_new { self.replicas } else { 0 })
     }
 
@@ -261,15 +255,16 @@ impl PeerLane {
     /// The leader chooses the next step for other nodes, and the other ranks read its choice.
     fn choose(&self) -> Result<bool> {
         let (leads, decisions) = (self.context.config.leads(), &self.context.decisions);
-        let (is_idle, before) = {
-            let state = locked(&self.state);
-            (state.now.is_none(), state.chosen)
-        };
+        let is_idle = self.now().is_none();
+        let before = self.chosen();
         let newer = |step: &u64| before.is_none_or(|before| *step > before);
         let next = match leads {
             true if !is_idle => None,
             true if before.is_none() => self.first_to_send()?,
-            true => self.shards.lock().complete_steps().filter(newer).max(),
+            true => {
+                let complete = Vec::from_iter(self.shards.lock().complete_steps());
+                self.context.plan().next(&self.context.ledger(), Level::Peer, &complete)
+            }
             // A newer choice means that the leader has finished with the older step: it is complete or has
             // failed.
             false => decisions.copied()?.filter(newer),
@@ -287,7 +282,7 @@ impl PeerLane {
         let (old, older) = {
             let shards = self.shards.lock();
             let mut state = locked(&self.state);
-            state.chosen = Some(step);
+            self.context.ledger().peers.chosen = Some(step);
             let old = state.now.replace(ReplicaTransfer { step, deadline, own_done: false });
             let older = shards.shards.range(..step).map(|(_, shard)| shard.save.clone());
             (old, older.collect::<Vec<Save>>())
@@ -296,7 +291,9 @@ impl PeerLane {
             self.fail(old.step, "the job moved on to a newer step");
         }
         // Older steps cannot be chosen any more.
-        older.iter().for_each(|save| self.context.skip_peers(save, step));
+        for save in &older {
+            self.context.outcomes().set(save, Level::Peer, Outcome::Passed(step));
+        }
         Ok(true)
     }
 
@@ -319,7 +316,7 @@ impl PeerLane {
                 self.context.report_copied(step, RankProgress::Held, parity.as_deref())?;
                 // With parity, this rank's shard is safe only after the other nodes have reported too.
                 if let Some(shard) = self.shards.get(step).filter(|_| !has_parity) {
-                    shard.save.reach(Level::Peer, true);
+                    self.context.outcomes().set(&shard.save, Level::Peer, Outcome::ShardArrived);
                 }
                 let mut state = locked(&self.state);
                 state.has_parity = has_parity;
@@ -533,15 +530,15 @@ impl PeerLane {
         self.keep_roster(); // Some ranks may not have joined before.
         self.mark_complete(&key);
         if let Some(shard) = self.shards.get(step) {
-            shard.save.set_waiting_for(String::new());
-            shard.save.reach(Level::Peer, false);
+            self.context.outcomes().set(&shard.save, Level::Peer, Outcome::Reached);
         }
         let older = {
             let mut state = locked(&self.state);
             state.now.take_if(|now| now.step == step);
             (state.trouble, state.refusal) = (false, None);
             let parent = self.context.record.parent.map(|parent| parent.key());
-            let before = state.complete.replace(key.clone()).or(parent);
+            let before = self.complete().or(parent);
+            self.context.ledger().peers.sealed = Some(step);
             // If an older step was still kept, it remains the one to keep: every holder was asked to keep it
             // until now.
             state.unsure.take().map(|(older, _)| older).or(before)
@@ -589,7 +586,7 @@ impl PeerLane {
             &error.to_string(),
         );
         if let Some(shard) = self.shards.get(step) {
-            shard.save.fail(Level::Peer, &error);
+            self.context.outcomes().set(&shard.save, Level::Peer, Outcome::Failed(why.into()));
         }
         self.context.notifier.notify();
     }

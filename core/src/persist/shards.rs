@@ -20,7 +20,9 @@ use std::{
 
 pub(super) use self::completeness::Completeness;
 use super::{
-    context::{PersistContext, closed},
+    context::PersistContext,
+    ledger::Source,
+    outcome::Outcome,
     save::{Level, Save},
 };
 use crate::{
@@ -139,15 +141,18 @@ impl RamShards {
         }
     }
 
-    /// Notes that all ranks have their shards of `step` in RAM. False if this rank has none.
-    pub(super) fn set_complete(&self, state: &mut ShardState, step: u64) -> bool {
-        let Some(shard) = state.shards.get_mut(&step) else { return false };
+    /// Notes that all ranks have their shards of `step` in RAM.
+    pub(super) fn set_complete(&self, state: &mut ShardState, step: u64) {
+        let Some(shard) = state.shards.get_mut(&step) else { return };
         shard.complete = true;
-        shard.save.set_waiting_for(String::new());
-        shard.save.reach(Level::Ram, false);
+        self.context.outcomes().set(&shard.save, Level::Ram, Outcome::Reached);
         let key = shard.key.clone();
         self.set_newest(state, key);
-        true
+        // Before the shards are unlocked: a close in between would find nothing left to wait for.
+        if self.context.is_bucket_only() {
+            self.context.note_readable(step, Source::Usual);
+        }
+        self.context.ledger().in_ram = Some(state.newest_step());
     }
 
     /// Notes that `key` is complete in RAM.
@@ -224,16 +229,18 @@ impl RamShards {
                 Err(_) => Some("another rank did not save the step".into()),
             };
             match why {
-                None => shard.save.reach(Level::Ram, false),
+                None => {
+                    self.context.outcomes().set(&shard.save, Level::Ram, Outcome::Reached);
+                }
                 Some(why) => {
                     self.fail_save(shard, format!("{why}, and step {newer} is complete"));
                 }
             }
         }
         if !self.lock().watched.contains_key(&shard.key.step.0) {
-            self.context.skip_disk(&shard.save, newer);
+            self.context.outcomes().set(&shard.save, Level::Disk, Outcome::Passed(newer));
         }
-        self.context.skip_peers(&shard.save, newer);
+        self.context.outcomes().set(&shard.save, Level::Peer, Outcome::Passed(newer));
     }
 
     /// Fails the oldest step that other ranks have not completed in RAM, except for `on_disk`, which is
@@ -268,17 +275,15 @@ impl RamShards {
     }
 
     fn fail_save(&self, shard: &Shard, why: String) {
-        let error = Error::Skipped { step: shard.key.step, why };
+        let error = Error::Skipped { step: shard.key.step, why: why.clone() };
         self.context.event_log.error("incomplete", Some(shard.key.step.0), error.to_string());
-        shard.save.fail(Level::Ram, &error);
+        self.context.outcomes().set(&shard.save, Level::Ram, Outcome::Failed(why));
     }
 
     /// Fails every save that somebody still waits for, because the checkpointer was closed or, with
     /// `fenced`, because of that error.
     pub(super) fn fail_all(&self, fenced: Option<&Error>) {
-        for save in self.lock().saves() {
-            save.fail(Level::Ram, fenced.unwrap_or(&closed(save.step())));
-        }
+        self.context.outcomes().end_all(self.lock().saves(), fenced);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Frees slots for the next save: asks each lane what it wants of a step, and does what `slot_plan` answers.
+//! Frees slots for the next save: asks each lane what it wants of a step, and does what `plan::slots` answers.
 //!
 //! # Invariants
 //!
@@ -14,9 +14,9 @@
 
 use super::{
     Persister,
+    plan::slots::{self, MayFree, SlotUse, Want},
     save::{Level, Save},
     shards::Completeness,
-    slot_plan::{self, MayFree, SlotUse, Want},
 };
 use crate::{cluster::decisions::Lane, error::Result, format::paths::CheckpointKey};
 
@@ -87,14 +87,14 @@ impl Persister {
 
     /// How many slots this rank needs while the tiers stay at their steps before `step`.
     pub(crate) fn slots_needed(&self, in_slots: &[CheckpointKey], step: u64) -> usize {
-        slot_plan::slots_needed(&self.slot_uses(in_slots, step), self.last_saved())
+        slots::slots_needed(&self.slot_uses(in_slots, step), self.last_saved())
     }
 
     /// The tier that the save of `step` waits for.
     pub(super) fn slowest_tier(&self, in_slots: &[CheckpointKey], step: u64) -> Option<Level> {
         // An only slot is needed although it has the newest step.
         let newest = if self.context.config.slots == 1 { step } else { self.last_saved() };
-        slot_plan::slowest(&self.slot_uses(in_slots, step), newest)
+        slots::slowest(&self.slot_uses(in_slots, step), newest)
     }
 
     fn last_saved(&self) -> u64 {
@@ -174,7 +174,7 @@ impl Persister {
         }
         for (tier, lane) in [(Level::Disk, Lane::Disk), (Level::Object, Lane::Bucket)] {
             let want = self.want(tier, key, || self.context.holds_slot(step));
-            let is_skipped = match slot_plan::may_free(want) {
+            let is_skipped = match slots::may_free(want) {
                 MayFree::Yes => continue,
                 MayFree::AfterNotice => {
                     let _ = decisions.skip_step(lane, step);

@@ -40,7 +40,7 @@ impl Persister {
             return false;
         };
         let in_bucket = self.bucket.as_ref().and_then(|bucket| bucket.rescued()) == Some(step);
-        let is_due = || self.bucket.as_ref().is_some_and(|bucket| bucket.is_due(step));
+        let is_due = || self.context.plan().is_due_for_bucket(step);
         (in_bucket || (self.disk.rescued() == Some(step) && !is_due()))
             && self.peers.as_ref().is_some_and(|peers| peers.lost_node().is_some())
     }
@@ -74,7 +74,6 @@ impl Persister {
     pub(crate) fn stop(&self, fenced: Option<&Error>) {
         self.context.lifecycle.stop(false);
         self.shards.fail_all(fenced);
-        self.bucket.iter().for_each(|bucket| bucket.fail_all(fenced));
         self.context.notifier.notify();
     }
 

@@ -81,7 +81,7 @@ impl Reader {
         }
         facts.hold(Hold::Owed, awaiting_upload(&facts));
         let all = holds(rules, &facts).into_iter();
-        Some(all.map(|(key, holds)| (key, holds.into_iter().map(word).collect())).collect())
+        Some(all.map(|(key, holds)| (key, holds.into_iter().map(Hold::word).collect())).collect())
     }
 }
 
@@ -96,21 +96,4 @@ fn listing(info: &StepInfo, kind: TierKind) -> Option<CheckpointListing> {
         ..TierListing::default()
     };
     Some(CheckpointListing { key: info.key.clone(), listings: vec![listing] })
-}
-
-fn word(hold: Hold) -> &'static str {
-    match hold {
-        Hold::Newest => "keep_last",
-        Hold::Multiple => "keep_every",
-        Hold::FirstOfPeriod => "keep_hours",
-        Hold::Best => "keep_best",
-        Hold::LastFinite => "last_finite",
-        Hold::Pinned => "pin",
-        Hold::Parent => "resume",
-        Hold::Protected => "replicas",
-        Hold::Copying => "copying",
-        Hold::Owed => "upload",
-        Hold::Abandoned => "branch",
-        Hold::Unknown => "unreadable",
-    }
 }

@@ -1,10 +1,7 @@
 //! Uploads the kept steps that the rounds have passed (`ledger`). The leader's collector sends all their
 //! shards, after each round and for as long as the disks have them.
 
-use super::{
-    BucketLane,
-    ledger::{Claim, Stage},
-};
+use super::BucketLane;
 use crate::{
     catalog::{
         attempt::{Attempts, Lineage},
@@ -15,7 +12,7 @@ use crate::{
     error::{Error, Result},
     format::paths::{CheckpointKey, SEAL},
     ids::Rank,
-    persist::kept::pin_follows_schedule,
+    persist::{kept::pin_follows_schedule, ledger::Stage, plan::Claim},
     util::notify::locked,
 };
 
@@ -25,7 +22,7 @@ const MISSES_MAX: usize = 4;
 impl BucketLane {
     /// The steps that are still to be uploaded outside the rounds, by this start or the next.
     pub(super) fn passed(&self) -> Vec<CheckpointKey> {
-        let steps = locked(&self.state).ledger.steps_at(&[Stage::Passed, Stage::Postponed]);
+        let steps = self.context.ledger().bucket.steps_at(&[Stage::Passed, Stage::Postponed]);
         steps.into_iter().map(|step| self.context.key_of(step)).collect()
     }
 
@@ -34,7 +31,7 @@ impl BucketLane {
         let mut misses = 0;
         for key in self.passed().into_iter().rev() {
             if self.tier.open(&key.file(SEAL)).is_ok() {
-                locked(&self.state).ledger.arrive(key.step.0);
+                self.context.ledger().bucket.arrive(key.step.0);
             } else {
                 misses += 1;
             }
@@ -60,7 +57,7 @@ impl BucketLane {
         keys.extend(self.passed());
         for key in keys.iter().rev().filter(|key| key.step.0 <= ended) {
             if is_there(key) {
-                locked(&self.state).ledger.forget(key.step.0);
+                self.context.ledger().bucket.forget(key.step.0);
             } else if lineage.contains(key)
                 && let Err(e) = self.catch_up_on(key)
             {
@@ -79,7 +76,7 @@ impl BucketLane {
 
     fn catch_up_on(&self, key: &CheckpointKey) -> Result<()> {
         let step = key.step.0;
-        let stage = locked(&self.state).ledger.stage(step);
+        let stage = self.context.ledger().bucket.stage(step);
         if stage == Some(Stage::Postponed) {
             return Ok(());
         }
@@ -89,7 +86,7 @@ impl BucketLane {
         if !here.deleted && (here.sealed || may_be_elsewhere) {
             match self.send_all(key) {
                 Ok(()) => {
-                    locked(&self.state).ledger.forget(step);
+                    self.context.ledger().bucket.forget(step);
                     self.context.notifier.notify(); // The disk may delete it now.
                     return Ok(());
                 }
@@ -99,13 +96,13 @@ impl BucketLane {
                 Err(e) => return Err(e),
             }
         }
-        let has_expired = self.claim(step, Stage::Passed) == Claim::WhileOnDisk
-            && !self.is_left_to_leader(step)
+        let has_expired = self.context.plan().claim(step, Stage::Passed) == Claim::WhileOnDisk
+            && !self.context.plan().is_left_to_leader(step)
             && !self.context.is_bucket_only();
         if !has_expired {
             self.warn_too_slow(step);
         }
-        locked(&self.state).ledger.lose(step);
+        self.context.ledger().bucket.lose(step);
         Ok(())
     }
 

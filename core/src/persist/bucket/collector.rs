@@ -30,7 +30,7 @@ impl BucketLane {
                 }
             });
         });
-        locked(&self.state).collect_after = None;
+        self.context.ledger().uploads.collect_after = None;
     }
 
     /// For the end of a job: how to free the deleted steps, if they take more room than the newest ones.
@@ -64,7 +64,7 @@ impl BucketLane {
 
     fn collect(&self) -> Turn {
         self.end_grace();
-        let Some(step) = locked(&self.state).collect_after else { return Turn::Idle };
+        let Some(step) = self.context.ledger().uploads.collect_after else { return Turn::Idle };
         if let Err(e) = self.retain(step) {
             tracing::warn!(
                 "could not delete old checkpoints in the bucket after step {step}: {}",
@@ -74,7 +74,7 @@ impl BucketLane {
                 self.warn_away(step, "could not delete older checkpoints in the bucket", &e);
             }
         }
-        locked(&self.state).collect_after.take_if(|newest| *newest == step);
+        self.context.ledger().uploads.collect_after.take_if(|newest| *newest == step);
         self.context.notifier.notify();
         Turn::Moved
     }

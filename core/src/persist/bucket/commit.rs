@@ -77,7 +77,6 @@ impl BucketLane {
         self.context.lifecycle.fence(false);
         let error = Error::Fenced { why: why.into() };
         self.shards.fail_all(Some(&error));
-        self.fail_all(Some(&error));
         error
     }
 

@@ -13,7 +13,7 @@ use crate::{
     error::Result,
     format::paths::{CheckpointKey, SEAL},
     ids::Rank,
-    persist::{earlier::in_charge::assign, save::Level},
+    persist::{earlier::in_charge::assign, outcome::Outcome},
     util::{backoff::Backoff, notify::locked},
 };
 
@@ -43,7 +43,7 @@ impl BucketLane {
             return;
         }
         let later = Vec::from_iter(self.shards.lock().shards.range(step..).map(|it| *it.0));
-        let is_due = later.into_iter().any(|step| self.is_due(step));
+        let is_due = later.into_iter().any(|step| context.plan().is_due_for_bucket(step));
         let Some(survivors) = is_due.then(survivors).flatten() else { return };
         let sent = self.send_with(&key, &survivors);
         let mut state = locked(&self.state);
@@ -54,8 +54,8 @@ impl BucketLane {
             return;
         }
         tracing::info!("a node of the job is gone; {key} is in the bucket now");
-        state.saves.get(&step).iter().for_each(|save| save.reach(Level::Object, false));
-        state.ledger.arrive(step);
+        context.outcomes().set_upload(step, Outcome::Reached);
+        context.ledger().bucket.arrive(step);
         state.rescue = Rescue { sealed: Some(step), ..Rescue::default() };
         context.notifier.notify();
     }

@@ -5,15 +5,11 @@
 //! - At most one step is being uploaded at a time.
 //! - The newest step that was seen sealed never goes back to an older one.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::time::Duration;
 
-use super::ledger::Ledger;
 use crate::{
     catalog::{holds::Metas, retention::InGrace},
-    persist::save::Save,
+    persist::ledger::Column,
     util::{backoff::Backoff, clock::Deadline},
 };
 
@@ -80,14 +76,6 @@ pub(super) struct Rescue {
 pub(super) struct BucketProgress {
     pub(super) now: Option<BucketTransfer>,
     pub(super) rescue: Rescue,
-    pub(super) ledger: Ledger,
-    /// The newest step that was offered and does not wait for the clock.
-    pub(super) urgent: Option<u64>,
-    /// Saves that are due for the bucket and not decided yet.
-    pub(super) saves: BTreeMap<u64, Save>,
-    /// Steps that were chosen, perhaps under an earlier owner. If no record says what became of one,
-    /// the bucket is asked.
-    pub(super) doubtful: BTreeSet<u64>,
     /// The records of all starts have been copied to the bucket.
     pub(super) has_records: bool,
     /// Metrics and tags of the checkpoints in the bucket, as far as they were read.
@@ -98,20 +86,18 @@ pub(super) struct BucketProgress {
     pub(super) cannot_delete: bool,
     /// When a step was last chosen.
     pub(super) chosen_at: Option<Duration>,
-    /// The newest step whose upload has ended, until the leader has deleted old checkpoints after it.
-    pub(super) collect_after: Option<u64>,
     /// Since when the bucket has not answered, and why; `None` if it answers.
     pub(super) trouble: Option<(Duration, String)>,
 }
 
 impl BucketProgress {
     /// The state of the uploads for status reports.
-    pub(super) fn view(&self, clock: Duration) -> ToBucket {
+    pub(super) fn view(&self, column: &Column, clock: Duration) -> ToBucket {
         let trouble = self.trouble.as_ref();
         ToBucket {
-            sealed: self.ledger.sealed(),
+            sealed: column.sealed,
             sending: self.now.as_ref().map(|now| now.step),
-            next: self.ledger.newest_waiting(),
+            next: column.newest_waiting(),
             trouble: trouble.map(|(_, why)| why.clone()),
             trouble_for: trouble.map(|(since, _)| clock.saturating_sub(*since)),
         }
@@ -125,12 +111,8 @@ impl BucketProgress {
         before.is_none()
     }
 
-    /// Whether the last choice is long enough ago for a schedule of one upload in so many `minutes`.
-    pub(super) fn is_time(&self, minutes: Option<u64>, now: Duration) -> bool {
-        let since = self.chosen_at.map(|at| now.saturating_sub(at));
-        match minutes {
-            Some(minutes) => since.is_none_or(|since| since.as_secs() >= 60 * minutes),
-            None => true,
-        }
+    /// The time since the last round began.
+    pub(super) fn since_choice(&self, now: Duration) -> Option<Duration> {
+        self.chosen_at.map(|at| now.saturating_sub(at))
     }
 }

@@ -16,7 +16,7 @@ use crate::{
     format::paths::CheckpointKey,
     ids::Rank,
     persist::activity,
-    persist::{kept::Reason, save::Level},
+    persist::{kept::Reason, outcome::Outcome, save::Level},
     restore::{
         priority::{RESTORES, wait_within},
         reader::Reader,
@@ -45,9 +45,7 @@ impl BucketLane {
             Ok(()) => {
                 let mut state = locked(&self.state);
                 state.trouble = None;
-                if let Some(save) = state.saves.get(&step) {
-                    save.reach(Level::Object, true);
-                }
+                self.context.outcomes().set_upload(step, Outcome::ShardArrived);
                 if let Some(now) = state.now.as_mut().filter(|now| now.step == step) {
                     now.own_done = true;
                 }
@@ -128,7 +126,7 @@ impl BucketLane {
             false => self.context.find_shard(key, rank)?,
         };
         let identity = &shard.manifest().identity;
-        let save = locked(&self.state).saves.get(&key.step.0).cloned();
+        let save = self.context.ledger().uploads.saves.get(&key.step.0).cloned();
         let full_payload = shard.payload();
         let packed = match self.settings.compress {
             true => {

@@ -7,25 +7,11 @@
 //!   fails if a later save overtakes it. The check of each chunk notices that.
 
 use super::BucketLane;
-use crate::{config::SLOTS_TO_BUCKET, error::Error, util::notify::locked};
+use crate::{config::SLOTS_TO_BUCKET, error::Error, persist::ledger::Source};
 
 impl BucketLane {
-    /// Called after the copy of `step` to disk has failed. Returns whether the step goes to the bucket.
-    /// `is_sealed`: another node's disk has the shard.
-    pub(in crate::persist) fn offer_without_disk(&self, step: u64, is_sealed: bool) -> bool {
-        let is_in_ram = self.shards.get(step).is_some_and(|shard| shard.complete);
-        if !(is_in_ram || is_sealed) || !self.is_due(step) || self.context.lifecycle.has_ended() {
-            return false;
-        }
-        self.enqueue(step);
-        if let Some(row) = locked(&self.state).ledger.row(step) {
-            row.is_not_on_disk = true;
-        }
-        true
-    }
-
     pub(super) fn is_not_on_disk(&self, step: u64) -> bool {
-        locked(&self.state).ledger.row(step).is_some_and(|row| row.is_not_on_disk)
+        self.context.ledger().bucket.row(step).is_some_and(|row| row.source == Source::Substitute)
     }
 
     /// Whether the upload of `step` keeps its slot.

@@ -89,8 +89,7 @@ impl DiskLane {
                 tracing::warn!("could not record that step {step} is on disk: {}", e.chain());
             }
         }
-        let mut state = locked(&self.state);
-        state.sealed = state.sealed.max(Some(step));
+        self.context.ledger().disk.arrive(step);
     }
 
     /// Keeps evidence on other nodes that this attempt has steps.

@@ -1,5 +1,5 @@
-//! Chooses which step goes to disk next: of those that are due and complete in RAM, the oldest kept one
-//! (`persist::kept`), or else the newest. The leader chooses, and the other ranks read its choice.
+//! Begins the next round of the disk. The leader records the step that `plan` names, and the other ranks read
+//! its choice.
 //!
 //! # Invariants
 //!
@@ -12,8 +12,10 @@ use crate::{
     cluster::decisions::Lane,
     error::Result,
     persist::{
-        save::Save,
-        slot_plan::{LaneState, Priority, Want},
+        ledger::Stage,
+        outcome::Outcome,
+        plan::slots::{LaneState, Priority, Want},
+        save::{Level, Save},
     },
     util::notify::locked,
 };
@@ -21,9 +23,7 @@ use crate::{
 impl DiskLane {
     /// Whether the leader may still choose `step` for disk.
     pub(in crate::persist) fn may_be_chosen(&self, step: u64) -> bool {
-        self.context.is_due_for_disk(step)
-            && self.chosen().is_none_or(|chosen| step > chosen)
-            && !locked(&self.state).skipped.contains(&step)
+        self.context.plan().may_go_to_disk(&self.context.ledger(), step)
             && !self.context.lifecycle.is_fenced()
     }
 
@@ -42,7 +42,7 @@ impl DiskLane {
         } else {
             LaneState::Ready
         };
-        let is_kept = self.context.why_kept(Lane::Disk, step).is_some() && may_wait();
+        let is_kept = self.context.plan().why_kept(Lane::Disk, step).is_some() && may_wait();
         let priority = if !self.context.config.leads() && self.may_leader_ignore(step, is_kept) {
             Priority::Doubtful
         } else if is_kept {
@@ -55,7 +55,7 @@ impl DiskLane {
 
     fn may_leader_ignore(&self, step: u64, is_kept: bool) -> bool {
         let context = &self.context;
-        let is_own_proposal = !context.is_scheduled(step);
+        let is_own_proposal = !context.plan().is_scheduled(step);
         // A leader of an earlier release never chooses a multiple of `keep_every` outside the schedule.
         let is_extra =
             context.config.singles_out(step) && !step.is_multiple_of(context.config.disk_every);
@@ -77,7 +77,7 @@ impl DiskLane {
             };
         if is_stored {
             let mut state = locked(&self.state);
-            state.skipped.insert(step);
+            self.context.ledger().disk.lose(step);
             state.parent_waits = false;
         }
         self.choose()
@@ -85,27 +85,21 @@ impl DiskLane {
 
     /// The next step for disk: the leader finds it, and the other ranks read its choice.
     fn next(&self) -> Result<Option<u64>> {
-        let (is_idle, chosen, parent_waits) = {
-            let state = locked(&self.state);
-            (state.now.is_none(), state.chosen, state.parent_waits)
-        };
-        let newer = |step: &u64| chosen.is_none_or(|chosen| *step > chosen);
         if !self.context.config.leads() {
             // A newer choice means that the leader has finished with the older step: it is sealed or has
             // failed.
-            return Ok(self.context.decisions.chosen(Lane::Disk)?.filter(newer));
+            let chosen = self.context.decisions.chosen(Lane::Disk)?;
+            return Ok(chosen.filter(|step| Some(*step) > self.chosen()));
         }
+        if self.now().is_some() {
+            return Ok(None);
+        }
+        let mut complete = Vec::from_iter(self.shards.lock().complete_steps());
         // The checkpoint that this start resumed from is chosen even if the leader's own disk has it,
         // because the disks of other nodes may not.
-        let parent = self.context.record.parent.filter(|_| parent_waits).map(|p| p.step);
-        let shards = self.shards.lock();
-        let due = shards.complete_steps().filter(|step| self.may_be_chosen(*step));
-        let due: Vec<u64> =
-            due.chain(parent).chain(self.context.backlog_for_disk()).filter(newer).collect();
-        // A node that is being drained may have time for one step only.
-        let has_time = !self.context.schedule.is_draining();
-        let kept = due.iter().filter(|step| self.context.why_kept(Lane::Disk, **step).is_some());
-        Ok(kept.min().filter(|_| has_time).or(due.iter().max()).copied().filter(|_| is_idle))
+        complete
+            .extend(self.context.record.parent.filter(|_| self.parent_waits()).map(|it| it.step));
+        Ok(self.context.plan().next(&self.context.ledger(), Level::Disk, &complete))
     }
 
     /// The leader chooses the next step for disk, and the other ranks read its choice. True if something
@@ -145,15 +139,16 @@ impl DiskLane {
         let (old, before) = {
             let mut state = locked(&self.state);
             state.retry = Default::default();
-            state.skipped.retain(|other| *other > step);
-            (state.now.replace(self.transfer(step)), state.chosen.replace(step))
+            let column = &mut self.context.ledger().disk;
+            column.forget_if(|other, stage| stage == Stage::Lost && other <= step);
+            (state.now.replace(self.transfer(step)), column.chosen.replace(step))
         };
         let old = old.map(|old| old.step);
         let is_skipped = |other: u64| before.is_none_or(|b| other > b) && old != Some(other);
         let skipped = shards.shards.range(..step).filter(|(other, _)| is_skipped(**other));
         let skipped: Vec<Save> = skipped.map(|(_, shard)| shard.save.clone()).collect();
         drop(shards);
-        self.bucket.iter().for_each(|bucket| bucket.was_completed(step));
+        self.context.outcomes().apply_marks(step);
         if let Some(old) = old {
             let key = self.context.key_of(old);
             if self.is_sealed(&key)? {
@@ -162,7 +157,9 @@ impl DiskLane {
                 self.fail_save(old, "the job moved on to a newer step");
             }
         }
-        skipped.iter().for_each(|save| self.context.skip_disk(save, step));
+        for save in &skipped {
+            self.context.outcomes().set(save, Level::Disk, Outcome::Passed(step));
+        }
         let backlog = self.context.backlog_for_disk().into_iter();
         backlog.filter(|other| *other < step).for_each(|other| self.skip_backlog(other, step));
         if !leads {
@@ -191,25 +188,25 @@ impl DiskLane {
 
     /// Another rank has skipped `step`.
     fn was_skipped(&self, step: u64) {
+        let is_in_backlog = self.context.backlog_for_disk().contains(&step);
         let (in_slot, newest) = {
             let shards = self.shards.lock();
             let mut state = locked(&self.state);
             state.parent_waits &= !self.context.is_parent(step);
-            state.skipped.insert(step);
+            self.context.ledger().disk.lose(step);
             (shards.shards.get(&step).cloned(), shards.newest_step())
         };
         if let Some(shard) = in_slot {
-            self.context.skip_disk(&shard.save, newest);
-        } else if self.context.backlog_for_disk().contains(&step) {
+            self.context.outcomes().set(&shard.save, Level::Disk, Outcome::Passed(newest));
+        } else if is_in_backlog {
             self.skip_backlog(step, newest);
         }
-        self.context.settle_backlog(|other| other == step);
         self.context.notifier.notify();
     }
 
     /// A step of the backlog is not written, because `newer` cannot wait.
     fn skip_backlog(&self, step: u64, newer: u64) {
         self.context.settle_backlog(|other| other == step);
-        self.context.skip_disk(&Save::new(step), newer);
+        self.context.outcomes().set(&Save::new(step), Level::Disk, Outcome::Passed(newer));
     }
 }

@@ -9,9 +9,12 @@
 use super::DiskLane;
 use crate::{
     cluster::decisions::Lane,
-    error::{Error, Result},
-    ids::Step,
-    persist::save::Level,
+    error::Result,
+    persist::{
+        ledger::{Source, Stage},
+        outcome::Outcome,
+        save::Level,
+    },
     util::{events::add, notify::locked},
 };
 
@@ -27,7 +30,7 @@ impl DiskLane {
         }
         let mut state = locked(&self.state);
         state.now.take_if(|now| now.step == step);
-        state.failed.insert(step);
+        self.context.ledger().disk.set(step, Stage::Failed);
         state.has_leftovers = true;
         // Another rank's error arrives as its text.
         let is_same_disk =
@@ -35,9 +38,8 @@ impl DiskLane {
         if is_same_disk && why.contains(&format!("(os error {})", libc::EDQUOT)) {
             state.room.note_full();
         }
-        let old = state.failed.iter().nth_back(FAILED_KEPT).copied();
+        let old = self.failed_steps().into_iter().nth_back(FAILED_KEPT);
         drop(state);
-        self.context.settle_backlog(|other| other == step);
         self.context.notifier.notify();
         // Else only a seal deletes decisions, and a job may run for days without one.
         if let Some(old) = old.filter(|_| self.context.config.leads())
@@ -53,27 +55,29 @@ impl DiskLane {
 
     pub(super) fn fail_save(&self, step: u64, why: &str) {
         let error = Level::Disk.not_reached(step, why);
-        let why = format!("the copy to disk failed: {why}");
         // For an older step no save of this start has failed, and most often not the disk: a shard is gone.
         let is_older = self.context.is_earlier(step) && !self.context.is_parent(step);
         if !is_older {
             self.report_failure(Some(step), error.to_string());
             add(&self.context.event_log.counters.saves_failed, 1);
         }
-        let goes_on =
-            self.bucket.as_ref().is_some_and(|bucket| bucket.offer_without_disk(step, false));
+        let is_in_ram = self.shards.get(step).is_some_and(|shard| shard.complete);
+        let goes_on = is_in_ram
+            && !self.context.lifecycle.has_ended()
+            && self.context.note_readable(step, Source::Substitute);
         let is_unnamed = self.is_logged_once() && !goes_on;
-        if let Some(reason) = self.context.why_kept(Lane::Disk, step)
+        if let Some(reason) = self.context.plan().why_kept(Lane::Disk, step)
             && (is_older || is_unnamed)
-            && !locked(&self.state).failed.contains(&step)
+            && !self.has_failed(step)
         {
-            let what = if is_older { &why } else { "its copy to disk has failed" };
+            let in_full = format!("the copy to disk failed: {why}");
+            let what = if is_older { &in_full } else { "its copy to disk has failed" };
             self.context.warn_not_kept(step, reason, what);
         }
-        match self.shards.lock().take_for_disk(step) {
-            Some(save) if goes_on => save.fail_on_disk_only(&error),
-            Some(save) => save.fail(Level::Disk, &error),
-            None => {}
+        let outcome =
+            if goes_on { Outcome::Bypassed(why.into()) } else { Outcome::Failed(why.into()) };
+        if let Some(save) = self.shards.lock().take_for_disk(step) {
+            self.context.outcomes().set(&save, Level::Disk, outcome);
         }
     }
 
@@ -82,8 +86,7 @@ impl DiskLane {
         let text = format!("step {step} is in RAM only: {why}");
         self.context.event_log.warn("in_ram_only", Some(step), text);
         if let Some(shard) = self.shards.get(step) {
-            let why = why.to_owned();
-            shard.save.fail(Level::Disk, &Error::Skipped { step: Step(step), why });
+            self.context.outcomes().set(&shard.save, Level::Disk, Outcome::Skipped(why.into()));
         }
         self.context.notifier.notify();
     }
@@ -97,7 +100,8 @@ impl DiskLane {
 
     /// Whether another tier takes the place of the disk.
     fn is_logged_once(&self) -> bool {
-        self.bucket.is_some() || self.peers.as_ref().is_some_and(|peers| peers.replicas() > 0)
+        self.context.config.bucket.is_some()
+            || self.peers.as_ref().is_some_and(|peers| peers.replicas() > 0)
     }
 
     /// Reports a failure of the disk.
@@ -112,7 +116,7 @@ impl DiskLane {
     /// this rank.
     pub(in crate::persist) fn why_failed(&self, step: u64) -> Result<Option<String>> {
         let recorded = self.context.decisions.gave_up(step)?;
-        let here = locked(&self.state).failed.contains(&step);
+        let here = self.has_failed(step);
         Ok(recorded.or_else(|| here.then(|| "the disk did not answer".into())))
     }
 }

@@ -46,7 +46,7 @@ impl DiskLane {
     /// The protected step, if this node may have its shard only in a slot.
     pub(in crate::persist) fn protected_in_slot(&self) -> Option<CheckpointKey> {
         let key = self.peers.as_ref()?.protected_step()?;
-        let in_bucket = self.bucket.as_ref().and_then(|bucket| bucket.sealed());
+        let in_bucket = self.context.ledger().bucket.sealed;
         let is_stored = locked(&self.state).protected.stored.as_ref() == Some(&key);
         (!is_stored && in_bucket < Some(key.step.0)).then_some(key)
     }
@@ -106,7 +106,7 @@ impl DiskLane {
     fn released(&self) -> BTreeSet<CheckpointKey> {
         let mut keys = BTreeSet::from_iter(locked(&self.state).protected.spared.clone());
         if !keys.is_empty() {
-            for key in self.bucket.iter().flat_map(|bucket| bucket.owed()).chain(self.to_spare()) {
+            for key in self.context.owed_to_bucket().into_iter().chain(self.to_spare()) {
                 keys.remove(&key);
             }
         }

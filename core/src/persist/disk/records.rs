@@ -90,9 +90,6 @@ impl DiskLane {
         let is_news = self.context.lifecycle.fence(by_us);
         locked(&self.state).now = None;
         self.shards.fail_all(Some(&error));
-        if let Some(bucket) = &self.bucket {
-            bucket.fail_all(Some(&error));
-        }
         if is_news && !by_us {
             self.context.event_log.error("fenced", None, error.to_string());
         }

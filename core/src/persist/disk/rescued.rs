@@ -2,7 +2,11 @@
 //! (`persist::disk_replicas::rescue`). The lane itself can never seal that step, because a rank is missing.
 
 use super::DiskLane;
-use crate::{error::Result, persist::save::Level, util::notify::locked};
+use crate::{
+    error::Result,
+    persist::{outcome::Outcome, save::Level},
+    util::notify::locked,
+};
 
 impl DiskLane {
     /// Looks for the agents' seal, while a drain waits for the step, or the lane for a lost node.
@@ -11,14 +15,16 @@ impl DiskLane {
             return Ok(false);
         };
         let step = key.step.0;
-        let is_stuck = || self.context.is_due_for_disk(step) && peers.lost_node().is_some();
+        let is_stuck = || self.context.plan().is_due_for_disk(step) && peers.lost_node().is_some();
         let is_rescued = self.context.is_own(&key)
             && self.sealed().max(self.rescued()) < Some(step)
             && (self.context.schedule.is_expedited(step) || is_stuck())
             && self.has_seal(&key)?;
         if is_rescued {
             locked(&self.state).rescued = Some(step);
-            self.shards.get(step).iter().for_each(|shard| shard.save.reach(Level::Disk, false));
+            if let Some(shard) = self.shards.get(step) {
+                self.context.outcomes().set(&shard.save, Level::Disk, Outcome::Reached);
+            }
         }
         Ok(is_rescued)
     }

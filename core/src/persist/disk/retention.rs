@@ -23,10 +23,12 @@ use crate::{
         seal_notes::SealNotes,
         survey::{CheckpointListing, lost_payloads},
     },
+    cluster::decisions::Lane,
     config::retention::Rules,
     error::Result,
     format::{manifest::head::Head, paths::CheckpointKey},
     ids::Step,
+    persist::{ledger::Source, plan::Claim},
     tier::fallback::is_broken,
     util::notify::locked,
 };
@@ -103,9 +105,7 @@ impl DiskLane {
             if self.is_sealed(key)? {
                 self.mark_complete(key)?;
                 marked = true;
-                if let Some(bucket) = &self.bucket {
-                    bucket.offer(key.step.0);
-                }
+                self.context.note_readable(key.step.0, Source::Usual);
             }
         }
         Ok(marked)
@@ -154,16 +154,16 @@ impl DiskLane {
         let written = self.now().into_iter().chain(self.context.backlog_for_disk());
         let written = written.chain(self.may_be_retried());
         facts.hold(Hold::Copying, written.map(|step| self.context.key_of(step)));
-        facts.hold(Hold::Owed, self.bucket.iter().flat_map(|bucket| bucket.owed()));
+        facts.hold(Hold::Owed, self.context.owed_to_bucket());
         facts.hold(Hold::Protected, self.to_spare());
         facts.hold(Hold::Pinned, retention::pins(disk)?);
         let in_ram = self.shards.lock().newest_step();
-        facts.failed = {
-            let state = locked(&self.state);
+        for step in self.failed_steps() {
             // The checkpoint that this start resumed from may have no other copy.
-            let own = state.failed.range(..in_ram).filter(|s| !self.context.is_earlier(**s));
-            own.map(|s| self.context.key_of(*s)).collect()
-        };
+            if step < in_ram && !self.context.is_earlier(step) {
+                facts.failed.insert(self.context.key_of(step));
+            }
+        }
         let rules = self.context.config.disk_rules();
         self.add_ranking(&rules, &mut facts)?;
         let mut held = holds(&rules, &facts);
@@ -188,25 +188,48 @@ impl DiskLane {
         if candidates.is_empty() {
             return;
         }
-        let (Some(bucket), Some(newest)) = (&self.bucket, sealed.last()) else { return };
+        let Some(newest) = sealed.last() else { return };
         let measured = self.context.disk_limits.spare_bytes();
         let Some(spare_bytes) = locked(&self.state).room.take_spare(measured) else { return };
         let step_bytes = space::bytes_of(&*self.context.disk, newest);
         // Another rank of this node may be deleting at the same time.
         let going = found.iter().filter(|it| it.deleted() && !it.listings[0].payloads.is_empty());
         let freed = going.count() + sealed.iter().filter(|it| !held.contains_key(&it.key)).count();
-        for key in
-            bucket.drop_owed(&candidates, space::steps_to_drop(spare_bytes, step_bytes, freed))
-        {
+        let count = space::steps_to_drop(spare_bytes, step_bytes, freed);
+        for key in self.drop_owed(&candidates, count) {
             held.remove(&key);
         }
+    }
+
+    /// Gives up the uploads of `count` of the `candidates`, and returns those.
+    fn drop_owed(&self, candidates: &[CheckpointKey], count: usize) -> Vec<CheckpointKey> {
+        let context = &self.context;
+        let plan = context.plan();
+        let mut ledger = context.ledger();
+        let mut steps = plan.droppable(&ledger);
+        steps.retain(|(_, step)| candidates.contains(&context.key_of(*step)));
+        steps.truncate(count);
+        for &(claim, step) in &steps {
+            ledger.bucket.lose(step);
+            if let (Claim::UntilUploaded, Some(reason)) = (claim, plan.why_kept(Lane::Bucket, step))
+            {
+                let text = format!(
+                    "step {step} {}, but it is deleted before the bucket has confirmed it, because {} has \
+                     no room for new steps: free some space, and check the bucket with `tierkeep doctor`",
+                    reason.in_words(),
+                    context.config.destination.display(),
+                );
+                context.event_log.warn("not_kept", Some(step), text);
+            }
+        }
+        steps.into_iter().map(|(_, step)| context.key_of(step)).collect()
     }
 
     /// Deletes what failed steps before `step` left on disk, because `step` needs the space.
     pub(super) fn make_room(&self, step: u64) {
         let collects = self.context.config.leads() || self.context.decisions.is_spread();
         let mut state = locked(&self.state);
-        let has_older = state.failed.range(..step).next().is_some();
+        let has_older = self.failed_steps().first().is_some_and(|oldest| *oldest < step);
         if collects
             && has_older
             && (std::mem::take(&mut state.has_leftovers) || state.cannot_delete)

@@ -46,24 +46,21 @@ impl DiskLane {
         let (step, is_asked_for) = {
             let state = locked(&self.state);
             let is_open = state.now.is_none() && !state.retry.is_over;
-            (
-                state.chosen.filter(|it| is_open && state.failed.contains(it))?,
-                state.retry.is_asked_for,
-            )
+            (self.chosen().filter(|it| is_open && self.has_failed(*it))?, state.retry.is_asked_for)
         };
         let is_asked_for = is_asked_for && self.context.schedule.is_expedited(step);
         (is_asked_for || !self.context.config.leads() || self.is_kept_in_ram(step)).then_some(step)
     }
 
     fn is_kept_in_ram(&self, step: u64) -> bool {
-        self.context.why_kept(Lane::Disk, step).is_some()
+        self.context.plan().why_kept(Lane::Disk, step).is_some()
             && (self.context.is_earlier(step) || self.shards.get(step).is_some())
     }
 
     /// Asks for further tries of `step`, if it has failed. True the first time.
     pub(in crate::persist) fn ask_for_retry(&self, step: u64) -> bool {
         let mut state = locked(&self.state);
-        let has_failed = state.chosen == Some(step) && state.failed.contains(&step);
+        let has_failed = self.chosen() == Some(step) && self.has_failed(step);
         has_failed && !std::mem::replace(&mut state.retry.is_asked_for, true)
     }
 
@@ -104,7 +101,7 @@ impl DiskLane {
             let wait = if state.retry.is_asked_for { Duration::MAX } else { RANKS_WITHIN };
             let deadline = Deadline::after(&*context.clock, wait.min(context.config.disk_wait));
             state.now = Some(DiskTransfer { deadline, ..self.transfer(step) });
-            state.failed.remove(&step);
+            context.ledger().disk.forget(step);
         }
         may_begin
     }

@@ -10,7 +10,7 @@ use super::{DiskLane, space::Room};
 use crate::{
     error::{Error, Result},
     format::paths::CheckpointKey,
-    persist::save::Level,
+    persist::{outcome::Outcome, save::Level},
     tier::{Payload, disk::is_full, fallback::is_broken},
     util::notify::locked,
 };
@@ -51,7 +51,9 @@ impl DiskLane {
         self.failures.report(&self.context.event_log, "disk_failed", Some(step), &text);
         *locked(&self.stand_in) = Some(stand_in);
         locked(&self.state).refusal = Some(refusal.chain());
-        shard.iter().for_each(|shard| shard.save.reach(Level::Disk, true));
+        if let Some(shard) = shard {
+            self.context.outcomes().set(&shard.save, Level::Disk, Outcome::ShardArrived);
+        }
         Ok(())
     }
 

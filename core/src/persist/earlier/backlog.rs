@@ -13,7 +13,7 @@ use crate::{
     error::Result,
     format::paths::{AttemptDir, CheckpointKey},
     ids::Step,
-    persist::{Persister, context::PersistContext, kept::Reason},
+    persist::{Persister, context::PersistContext, kept::Reason, ledger::Stage},
     util::notify::locked,
 };
 
@@ -46,8 +46,7 @@ impl BacklogStep {
 impl Persister {
     /// The checkpoints of the backlog. A rank that does not save has not loaded it, and reads it now.
     pub(crate) fn backlog(&self) -> Result<Vec<CheckpointKey>> {
-        let mut steps =
-            Vec::from_iter(locked(&self.context.earlier.backlog).steps.values().cloned());
+        let mut steps = Vec::from_iter(locked(&self.context.earlier.backlog).values().cloned());
         if !self.context.config.saves() {
             steps.extend(
                 self.context.decisions.backlog.steps()?.into_iter().filter_map(BacklogStep::parse),
@@ -68,35 +67,35 @@ impl PersistContext {
             if step.reason == Reason::Pinned {
                 self.kept.add(number, Reason::Promoted);
             }
-            let mut backlog = locked(&self.earlier.backlog);
-            if step.for_disk {
-                backlog.waiting.insert(number);
+            let for_disk = step.for_disk;
+            locked(&self.earlier.backlog).insert(number, step);
+            if for_disk {
+                self.ledger().disk.set(number, Stage::Waiting);
             }
-            backlog.steps.insert(number, step);
         }
         Ok(())
     }
 
     pub(in crate::persist) fn in_backlog(&self, step: u64) -> Option<BacklogStep> {
-        locked(&self.earlier.backlog).steps.get(&step).cloned()
+        self.earlier.get(step)
     }
 
     /// The steps of the backlog that the bucket lacked, oldest first.
     pub(in crate::persist) fn backlog_for_bucket(&self) -> Vec<u64> {
         let backlog = locked(&self.earlier.backlog);
-        // A step of this start that the disk lacks is offered when it is sealed.
+        // A step of this start that the disk lacks is owed when it is sealed.
         let waits =
             |step: &&BacklogStep| step.for_bucket && !(step.for_disk && self.is_own(&step.key));
-        backlog.steps.values().filter(waits).map(|step| step.key.step.0).collect()
+        backlog.values().filter(waits).map(|step| step.key.step.0).collect()
     }
 
     /// The steps of the backlog that wait for the disk or are being written, oldest first.
     pub(in crate::persist) fn backlog_for_disk(&self) -> Vec<u64> {
-        locked(&self.earlier.backlog).waiting.iter().copied().collect()
+        self.ledger().disk.waiting()
     }
 
     /// The disk is done with the steps that `is_done` names: they are sealed, have failed or were skipped.
     pub(in crate::persist) fn settle_backlog(&self, is_done: impl Fn(u64) -> bool) {
-        locked(&self.earlier.backlog).waiting.retain(|step| !is_done(*step));
+        self.ledger().disk.forget_if(|step, stage| stage == Stage::Waiting && is_done(step));
     }
 }

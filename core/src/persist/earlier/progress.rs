@@ -47,7 +47,7 @@ impl Persister {
         let for_disk = (parent_waits && disk.may_be_chosen(step))
             || context.backlog_for_disk().contains(&step)
             || disk.now() == Some(step);
-        let for_bucket = bucket.is_some_and(|bucket| bucket.owed().contains(&key));
+        let for_bucket = context.owed_to_bucket().contains(&key);
         let is_on_disk = !for_disk && !context.is_bucket_only() && disk.is_sealed(&key)?;
         let is_in_bucket = !for_bucket
             && backlog.as_ref().is_none_or(|kept| kept.for_bucket)

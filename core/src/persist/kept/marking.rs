@@ -12,7 +12,6 @@
 use super::{Reason, pin_follows_schedule};
 use crate::{
     catalog::holds::Hold,
-    config::retention::Rules,
     error::Result,
     format::manifest::{Meta, head::Head},
     persist::{Persister, context::PersistContext, shards::Shard},
@@ -43,8 +42,10 @@ impl PersistContext {
 
     /// The holds that the content of this start's steps gives them. Only the leader's metric counts.
     fn judge(&self, step: u64, head: Head) -> Vec<(u64, Hold)> {
-        let best = self.config.disk_rules().best.filter(|_| self.config.leads());
-        let rules = Rules { best, ..Rules::new(1, 1, None) };
+        let mut rules = self.config.disk_rules();
+        rules.best.take_if(|_| !self.config.leads());
+        rules.policy.keep_last = 1;
+        rules.policy.keep_every = None; // All ranks know those steps without a mark.
         let holds = self.kept.judge(step, head, &rules, &self.record).into_iter();
         holds.flat_map(|(key, all)| all.into_iter().map(move |hold| (key.step.0, hold))).collect()
     }
@@ -60,12 +61,10 @@ impl Persister {
             self.context.judge(resumed, Head { has_non_finite, ..Head::default() });
         }
         for (step, hold) in self.context.judge(saved, Head::of(&shard.manifest)) {
-            match hold {
-                Hold::Best if step == saved => self.context.mark(step, Reason::Best),
-                Hold::LastFinite if Some(step) == before => {
-                    self.context.mark(step, Reason::LastFinite);
-                }
-                _ => {}
+            // Older steps got their marks with an earlier save.
+            let newly_held = if hold == Hold::LastFinite { before } else { Some(saved) };
+            if let Some(reason) = Reason::for_hold(hold).filter(|_| Some(step) == newly_held) {
+                self.context.mark(step, reason);
             }
         }
     }
@@ -112,8 +111,10 @@ impl Persister {
             return Ok(());
         }
         let (was_due, chosen) = match &self.bucket {
-            Some(bucket) if context.is_bucket_only() => (bucket.is_due(step), bucket.chosen()),
-            _ => (context.is_due_for_disk(step), self.disk.chosen()),
+            Some(bucket) if context.is_bucket_only() => {
+                (context.plan().is_due_for_bucket(step), bucket.chosen())
+            }
+            _ => (context.plan().is_due_for_disk(step), self.disk.chosen()),
         };
         // Other ranks may be reusing their slots of it.
         let is_replaced = !is_only_saver && self.shards.lock().saves().any(|it| it.step() > step);
@@ -124,7 +125,7 @@ impl Persister {
             }
         } else if is_only_saver {
             context.mark(step, due);
-            self.offer(step)?;
+            self.apply_mark(step)?;
         } else {
             locked(&context.kept.0).late.push((step, due));
         }

@@ -13,7 +13,7 @@ impl PeerLane {
         let state = locked(&self.state);
         let is_next = match &state.now {
             Some(now) => now.step < step || (now.step == step && !now.own_done),
-            None => may_be_chosen && state.chosen < Some(step),
+            None => may_be_chosen && self.chosen() < Some(step),
         };
         is_next && !state.trouble && !state.has_parity
     }

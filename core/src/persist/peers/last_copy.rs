@@ -62,7 +62,7 @@ impl PeerLane {
         let clock = &*self.context.clock;
         {
             let state = locked(&self.state);
-            if self.replicas == 0 || self.protected(&state).as_ref() != Some(key) {
+            if self.replicas == 0 || self.protected().as_ref() != Some(key) {
                 return false;
             }
             if state.refusal.as_ref().is_some_and(|last| last.until.left(clock).is_some()) {

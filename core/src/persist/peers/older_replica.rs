@@ -17,7 +17,6 @@ use crate::{
     format::paths::{CheckpointKey, TOMBSTONE},
     ids::Rank,
     tier::{Source, TierKind},
-    util::notify::locked,
 };
 
 impl PeerLane {
@@ -62,8 +61,7 @@ impl PeerLane {
 
     /// The replica on `node` of a step that this start saves again, until a new step has its replicas.
     fn replaced_in_ram_of(&self, node: &str, rank: Rank) -> Result<Option<CheckpointKey>> {
-        let has_own =
-            locked(&self.state).complete.as_ref().is_some_and(|key| self.context.is_own(key));
+        let has_own = self.complete().is_some_and(|key| self.context.is_own(&key));
         if has_own || !self.context.record.replaces {
             return Ok(None);
         }

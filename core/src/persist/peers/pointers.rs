@@ -132,7 +132,7 @@ impl PeerLane {
         let nodes = std::iter::once(&me).chain(others.filter(|node| **node != me)).cloned();
         let checkpoint = Parent { attempt: record.attempt, step };
         let mut pointer = Pointer::new(record.run_id, checkpoint, nodes);
-        pointer.has_bucket = self.bucket.is_some();
+        pointer.has_bucket = self.context.config.bucket.is_some();
         pointer
     }
 }

@@ -29,7 +29,7 @@ impl PeerLane {
     pub(super) fn repair(&self) -> Result<bool> {
         let (complete, receipts) = {
             let state = locked(&self.state);
-            let complete = state.complete.as_ref().filter(|_| state.now.is_none());
+            let complete = self.complete().filter(|_| state.now.is_none());
             let receipts = state.adopted.values().flatten().chain(&state.receipts);
             (complete.map(|key| key.step.0), receipts.cloned().collect::<Vec<_>>())
         };
@@ -66,7 +66,7 @@ impl PeerLane {
             sent => sent?,
         };
         let mut state = locked(&self.state);
-        if state.complete.as_ref() == Some(&key) {
+        if self.complete().as_ref() == Some(&key) {
             state.holders.extend(receipts.iter().map(|receipt| receipt.node.clone()));
             // The nodes that stay may be full. Then try again later.
             let mut all = state.adopted.values().flatten().chain(&receipts);

@@ -15,7 +15,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use tierkeep_proto::peer::{self as wire, request::Ask};
 
-use super::{PeerLane, ReplicaProgress};
+use super::PeerLane;
 use crate::{
     cluster::{
         batch::BatchWait,
@@ -23,7 +23,7 @@ use crate::{
         wire_key,
     },
     format::paths::CheckpointKey,
-    persist::slot_plan::Want,
+    persist::plan::slots::Want,
     util::notify::locked,
 };
 
@@ -58,7 +58,7 @@ impl PeerLane {
     pub(super) fn confirm_older(&self) {
         let (complete, is_unsure) = {
             let copies = locked(&self.state);
-            (copies.complete.clone(), copies.unsure.is_some())
+            (self.complete(), copies.unsure.is_some())
         };
         let Some(key) = complete.filter(|_| is_unsure) else { return };
         let (good, all) = self.confirm_copies(&key);
@@ -112,10 +112,10 @@ impl PeerLane {
     /// The steps of the backlog that have yet to be copied from RAM.
     fn backlog_in_ram(&self) -> Vec<u64> {
         let context = &self.context;
-        let Some(bucket) = self.bucket.as_ref().filter(|_| context.is_bucket_only()) else {
+        if !context.is_bucket_only() {
             return context.backlog_for_disk();
-        };
-        let steps = bucket.owed().into_iter().map(|key| key.step.0);
+        }
+        let steps = context.owed_to_bucket().into_iter().map(|key| key.step.0);
         steps
             .filter(|step| context.is_earlier(*step) && context.in_backlog(*step).is_some())
             .collect()
@@ -132,19 +132,19 @@ impl PeerLane {
 
     /// The step that holders must keep: the newest one of which all ranks have their replicas. If this start
     /// has none yet, the checkpoint that it resumed from, or the one before, if only that had all replicas.
-    fn needed(&self, state: &ReplicaProgress) -> Option<CheckpointKey> {
+    fn needed(&self) -> Option<CheckpointKey> {
         let parent = || self.context.record.parent.map(|parent| parent.key());
-        state.complete.clone().or_else(|| self.fallback.clone()).or_else(parent)
+        self.complete().or_else(|| self.fallback.clone()).or_else(parent)
     }
 
     /// The same, if other nodes do hold something of it.
     pub(in crate::persist) fn protected_step(&self) -> Option<CheckpointKey> {
         let (state, me) = (locked(&self.state), self.peers.network.me());
-        let is_held = state.complete.is_some()
+        let is_held = self.complete().is_some()
             || self.fallback.is_some()
             || self.context.config.redundancy != Default::default()
             || state.holders.iter().any(|node| *node != me);
-        self.needed(&state).filter(|_| is_held && self.replicas > 0 && self.context.config.saves())
+        self.needed().filter(|_| is_held && self.replicas > 0 && self.context.config.saves())
     }
 
     /// True while there are too few nodes for replicas, and after a step's replicas have failed.
@@ -165,7 +165,7 @@ impl PeerLane {
         let mut state = locked(&self.state);
         state.wanted = Some(step);
         state.now.as_ref().is_some_and(|now| now.step == step)
-            || (will_be_chosen && self.replicas > 0 && state.chosen < Some(step))
+            || (will_be_chosen && self.replicas > 0 && self.chosen() < Some(step))
     }
 
     /// True while a step is being sent and has time left.
@@ -179,7 +179,7 @@ impl PeerLane {
     pub(super) fn needed_by(&self, node: &str) -> Vec<CheckpointKey> {
         let kept = self.now().map(|step| self.kept_steps(step)).unwrap_or_default();
         let state = locked(&self.state);
-        let mut needed: Vec<CheckpointKey> = self.needed(&state).into_iter().chain(kept).collect();
+        let mut needed: Vec<CheckpointKey> = self.needed().into_iter().chain(kept).collect();
         if let Some((older, confirmed)) = &state.unsure
             && !confirmed.contains(node)
         {
@@ -189,8 +189,8 @@ impl PeerLane {
     }
 
     /// The newest step of which all ranks have their replicas, or else the one that this start resumed from.
-    pub(super) fn protected(&self, state: &ReplicaProgress) -> Option<CheckpointKey> {
-        state.complete.clone().or_else(|| self.context.record.parent.map(|parent| parent.key()))
+    pub(super) fn protected(&self) -> Option<CheckpointKey> {
+        self.complete().or_else(|| self.context.record.parent.map(|parent| parent.key()))
     }
 
     /// Whether the leader has chosen `key`, and this lane's thread has yet to read that.
@@ -213,7 +213,7 @@ impl PeerLane {
         let is_fallback = sends_parent && self.fallback.as_ref() == Some(key);
         if is_sent {
             Want::Reading
-        } else if keeps && (is_fallback || self.protected(&state).as_ref() == Some(key)) {
+        } else if keeps && (is_fallback || self.protected().as_ref() == Some(key)) {
             Want::Protected
         } else {
             Want::Nothing

@@ -119,6 +119,7 @@ impl LocalSession {
             clock: storage.clock.clone(),
             notifier: storage.notifier.clone(),
             is_embedded: !storage.is_hosted,
+            ledger: Default::default(),
             schedule: Schedule::default(),
             kept: KeptSteps::default(),
             earlier: EarlierSteps::new(found.parent_has_other_savers),

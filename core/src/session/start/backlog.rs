@@ -24,7 +24,7 @@ use crate::{
         attempt::{AttemptRecord, Attempts},
         availability::{Availability, availability},
         commit::TierListing,
-        holds::{Hold, Holds, holds_if_stored},
+        holds::{Hold, Holds, holds_if_stored, keeps_old_steps},
         notes::Notes,
         retention::pins,
         seal_notes::SealNotes,
@@ -118,8 +118,8 @@ impl Search<'_> {
         let mut pinned = pins(&*storage.disk)?;
         pinned.extend(self.ask_bucket(pins).into_iter().flatten());
         let has_nan = self.parent_has_nan();
-        let every = [config.keep_every, config.bucket.as_ref().and_then(|all| all.keep_every)];
-        if every == [None; 2] && config.keep_best.is_none() && pinned.is_empty() && !has_nan {
+        let mut all_rules = config.bucket_rules().into_iter().chain([config.disk_rules()]);
+        if !all_rules.any(|rules| keeps_old_steps(&rules)) && pinned.is_empty() && !has_nan {
             return Ok(Vec::new());
         }
         let attempts = Attempts::load(&self.tiers[..2])?;
@@ -131,8 +131,14 @@ impl Search<'_> {
             let keeps = config.bucket.as_ref().is_some_and(|bucket| bucket.keeps(step));
             let has = |hold| held.get(key).is_some_and(|all| all.contains(&hold));
             let is_due = step.is_multiple_of(config.disk_every) || config.singles_out(step);
+            let is_promoted = held
+                .get(key)
+                .into_iter()
+                .flatten()
+                .any(|hold| Reason::for_hold(*hold) == Some(Reason::Promoted));
             let (reason, for_bucket) = match () {
                 () if has(Hold::Best) => (Reason::Best, storage.bucket.is_some()),
+                () if is_promoted => (Reason::Promoted, storage.bucket.is_some()),
                 () if pinned.contains(key) => {
                     let is_scheduled =
                         config.bucket.as_ref().map(|it| keeps || step.is_multiple_of(it.every));

@@ -7,7 +7,7 @@
 //!   waits for a step that the leader leaves out.
 //! - A best step, the last one, and a step that a rank promotes go to all tiers despite the mark.
 
-use super::{Persister, kept::Reason, save::Level};
+use super::{Persister, kept::Reason, ledger::Source, outcome::Outcome, save::Level};
 use crate::{
     cluster::decisions::plans::{Depth, Plan},
     error::{Context, Result},
@@ -47,50 +47,53 @@ impl Persister {
             record()?;
         }
         self.context.kept.add(step, Reason::Promoted);
-        self.offer(step)
+        self.apply_mark(step)
     }
 
     /// The leader notices that another rank has promoted the newest step, and waits for it.
     pub(super) fn watch_promoted(&self) -> Result<bool> {
         let Some(step) = self.newest().map(|key| key.step.0) else { return Ok(false) };
         let is_due = match &self.bucket {
-            Some(bucket) => bucket.is_certain(step),
-            None => self.context.is_scheduled(step),
+            Some(_) => self.context.plan().is_certain_for_bucket(step),
+            None => self.context.plan().is_scheduled(step),
         };
         if self.context.config.leads() && !is_due {
             self.context.read_marks()?;
         }
-        self.offer_marked()
+        self.apply_new_marks()
     }
 
-    /// Offers the lanes the steps that new marks have made due. True if there were any.
-    pub(super) fn offer_marked(&self) -> Result<bool> {
+    /// Applies the marks that have made steps due. True if there were any.
+    pub(super) fn apply_new_marks(&self) -> Result<bool> {
         let mut steps = self.context.kept.take_newly_due();
         steps.retain(|step| self.context.in_backlog(*step).is_none());
-        steps.iter().try_for_each(|step| self.offer(*step)).map(|()| !steps.is_empty())
+        steps.iter().try_for_each(|step| self.apply_mark(*step)).map(|()| !steps.is_empty())
     }
 
-    /// Offers the lanes a step that has become due after its save.
-    pub(super) fn offer(&self, step: u64) -> Result<()> {
+    /// `step` has become due after its save. The ledger has no row of a step that was left out, so this looks
+    /// for it in the slots and on disk.
+    pub(super) fn apply_mark(&self, step: u64) -> Result<()> {
         // While this is locked, the step becomes neither complete nor sealed.
         let shards = self.shards.lock();
         for save in shards.saves().filter(|save| save.step() == step) {
             self.mark_due(save);
             if self.in_bucket() == Some(step) {
-                save.reach(Level::Object, false); // Another rank has promoted it earlier.
+                // Another rank has promoted it earlier.
+                self.context.outcomes().set(save, Level::Object, Outcome::Reached);
             }
         }
-        if shards.complete_steps().any(|complete| complete == step) {
-            self.offer_from_ram(step);
+        if self.context.is_bucket_only() && shards.complete_steps().any(|complete| complete == step)
+        {
+            self.context.note_readable(step, Source::Usual);
         }
         drop(shards);
         let (context, sealed) = (&self.context, self.disk.sealed());
         let may_be_sealed = !context.is_bucket_only() && sealed.is_none_or(|newest| newest > step);
-        if let Some(bucket) = &self.bucket
+        if self.bucket.is_some()
             && (sealed == Some(step)
                 || (may_be_sealed && self.disk.is_sealed(&context.key_of(step))?))
         {
-            bucket.offer(step);
+            context.note_readable(step, Source::Usual);
         }
         context.notifier.notify();
         Ok(())

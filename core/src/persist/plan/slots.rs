@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use super::save::Level;
+use crate::persist::save::Level;
 
 /// A tier gets slots for the step that it is copying and for one more: a kept step, or the last one with
 /// replicas. If kept steps come faster than it takes them, no number of slots would be enough.
@@ -12,7 +12,7 @@ const SLOTS_A_TIER: usize = 2;
 
 /// What one tier wants of a step that is in a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Want {
+pub(crate) enum Want {
     /// It has the step, or will not get it.
     Nothing,
     /// The leader may still choose the step.
@@ -23,7 +23,7 @@ pub(super) enum Want {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Priority {
+pub(crate) enum Priority {
     /// It is due on this rank, but perhaps not on the leader.
     Doubtful,
     /// A newer step can take its place.
@@ -32,7 +32,7 @@ pub(super) enum Priority {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LaneState {
+pub(crate) enum LaneState {
     /// It is about to choose a step.
     Ready,
     /// It has other things to do first.
@@ -43,7 +43,7 @@ pub(super) enum LaneState {
 
 /// Whether a slot may be reused. A skip is a decision of all ranks: it fails if the leader chose first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum MayFree {
+pub(crate) enum MayFree {
     Yes,
     /// This rank tries to skip the step, and goes on whatever the result.
     AfterNotice,
@@ -54,7 +54,7 @@ pub(super) enum MayFree {
     No,
 }
 
-pub(super) fn may_free(want: Want) -> MayFree {
+pub(crate) fn may_free(want: Want) -> MayFree {
     match want {
         Want::Nothing => MayFree::Yes,
         Want::Reading | Want::Protected => MayFree::No,
@@ -67,10 +67,10 @@ pub(super) fn may_free(want: Want) -> MayFree {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct SlotUse {
-    pub(super) step: u64,
-    pub(super) tier: Level,
-    pub(super) want: Want,
+pub(crate) struct SlotUse {
+    pub(crate) step: u64,
+    pub(crate) tier: Level,
+    pub(crate) want: Want,
 }
 
 /// The uses that a save would wait for. A protected step counts only while its tier reads another of these
@@ -84,7 +84,7 @@ fn blocking(uses: &[SlotUse]) -> impl Iterator<Item = &SlotUse> {
 }
 
 /// One slot for the `newest` step, one for the next, and those that the tiers use.
-pub(super) fn slots_needed(uses: &[SlotUse], newest: u64) -> usize {
+pub(crate) fn slots_needed(uses: &[SlotUse], newest: u64) -> usize {
     let mut held = BTreeSet::from([newest]);
     for tier in [Level::Peer, Level::Disk, Level::Object] {
         let steps = blocking(uses).filter(|it| it.tier == tier).map(|it| it.step);
@@ -94,7 +94,7 @@ pub(super) fn slots_needed(uses: &[SlotUse], newest: u64) -> usize {
 }
 
 /// The tier that is furthest behind. `None`: a save can only be waiting for other ranks.
-pub(super) fn slowest(uses: &[SlotUse], newest: u64) -> Option<Level> {
+pub(crate) fn slowest(uses: &[SlotUse], newest: u64) -> Option<Level> {
     blocking(uses).filter(|it| it.step < newest).min_by_key(|it| it.step).map(|it| it.tier)
 }
 
