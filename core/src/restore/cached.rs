@@ -69,7 +69,7 @@ impl<'a> CachedFile<'a> {
             is_good = sigbus::guarded_range(map.addresses.clone(), &self.is_detached, copy)
                 .unwrap_or(Ok(false))?;
             // Mapped pages would count as this process's memory.
-            map.advise(self.plan.chunk(chunk), libc::MADV_DONTNEED);
+            let _ = map.advise(self.plan.chunk(chunk), libc::MADV_DONTNEED);
         }
         // SAFETY: the caller vouches for the targets.
         let is_good = is_good || unsafe { restore_passing(self.plan, chunk, crc, buffer, read) }?;

@@ -17,8 +17,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use memmap2::MmapOptions;
-
 use crate::{
     error::{Context, Error, Result},
     format::{
@@ -35,6 +33,7 @@ use crate::{
         buffer::{AlignedBuf, padded},
         clock::{Clock, SystemClock},
         files::{create_staged, make_dirs, move_file, writer_suffix},
+        huge_pages::AlignedMap,
         sys,
     },
 };
@@ -149,7 +148,7 @@ fn pages(dir: &Path, budget: &Budget) -> Result<()> {
     let len = CHUNK_BYTES;
     budget.grow(&file, &path, len, &|| true)?;
     let bytes = usize::try_from(len).unwrap_or(usize::MAX);
-    let map = MmapOptions::new().len(bytes).map_raw(&file).at("map", &path)?;
+    let map = AlignedMap::writable(&file, bytes).at("map", &path)?;
     sys::populate(&map, 0, bytes).at("populate", &path)
 }
 

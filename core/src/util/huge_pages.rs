@@ -4,7 +4,7 @@
 //! mount `/dev/shm` without huge pages, but since Linux 6.1 a process can ask for them with `MADV_COLLAPSE`.
 //! An administrator forbids that with `deny` in `/sys/kernel/mm/transparent_hugepage/shmem_enabled`.
 
-use std::{fs::File, ops::Range, os::fd::AsRawFd, os::unix::fs::MetadataExt, ptr::null_mut};
+use std::{fs::File, io, ops::Range, os::fd::AsRawFd, os::unix::fs::MetadataExt, ptr::null_mut};
 
 use rustix::fs::{FallocateFlags, fallocate};
 
@@ -18,7 +18,10 @@ const MADV_COLLAPSE: libc::c_int = 25;
 /// For smaller files, the time of the page tables does not matter.
 const FILE_BYTES_MIN: u64 = 32 << 20;
 
-/// A read-only map of a file, at an address where the kernel can map huge pages with one entry each.
+/// A shared map of a file, at an address where the kernel can map huge pages with one entry each. At other
+/// addresses each takes 512 entries, and a copy into them can be slower than one into ordinary pages.
+///
+/// A forked child, such as a data loader, does not inherit it, and so does not keep the file's memory.
 #[derive(Debug)]
 pub(crate) struct AlignedMap {
     reserved: Range<usize>,
@@ -26,29 +29,54 @@ pub(crate) struct AlignedMap {
 }
 
 impl AlignedMap {
-    /// Maps the first `len` bytes. `None` if the system refuses.
+    /// Maps the first `len` bytes for reading. `None` if the system refuses.
     pub(crate) fn new(file: &File, len: u64) -> Option<Self> {
-        let len = usize::try_from(len).ok()?;
-        let (room, anonymous) =
-            (len.checked_add(HUGE_PAGE)?, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
+        Self::with_protection(file, usize::try_from(len).ok()?, libc::PROT_READ).ok()
+    }
+
+    pub(crate) fn writable(file: &File, len: usize) -> io::Result<Self> {
+        Self::with_protection(file, len, libc::PROT_READ | libc::PROT_WRITE)
+    }
+
+    fn with_protection(file: &File, len: usize, protection: libc::c_int) -> io::Result<Self> {
+        let room = len.saturating_add(HUGE_PAGE);
+        let anonymous = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
         // SAFETY: the kernel chooses unused addresses.
         let base = unsafe { libc::mmap(null_mut(), room, libc::PROT_NONE, anonymous, -1, 0) };
-        let base = (base != libc::MAP_FAILED).then_some(base as usize)?;
+        if base == libc::MAP_FAILED {
+            return Err(io::Error::last_os_error());
+        }
+        let base = base as usize;
         let start = base.next_multiple_of(HUGE_PAGE);
         let map = Self { reserved: base..base + room, addresses: start..start + len };
         let flags = libc::MAP_SHARED | libc::MAP_FIXED;
         // SAFETY: this replaces only addresses that were reserved above.
-        let at =
-            unsafe { libc::mmap(start as _, len, libc::PROT_READ, flags, file.as_raw_fd(), 0) };
-        (at != libc::MAP_FAILED && map.advise(0..len, libc::MADV_DONTFORK)).then_some(map)
+        let at = unsafe { libc::mmap(start as _, len, protection, flags, file.as_raw_fd(), 0) };
+        if at == libc::MAP_FAILED {
+            return Err(io::Error::last_os_error());
+        }
+        map.advise(0..len, libc::MADV_DONTFORK)?;
+        Ok(map)
     }
 
-    /// Returns false if the kernel refuses the advice.
-    pub(crate) fn advise(&self, range: Range<usize>, advice: libc::c_int) -> bool {
-        assert!(range.end <= self.addresses.len());
+    pub(crate) fn as_mut_ptr(&self) -> *mut u8 {
+        self.addresses.start as *mut u8
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.addresses.len()
+    }
+
+    /// The advice also covers the rest of the pages in which `range` begins and ends.
+    pub(crate) fn advise(&self, range: Range<usize>, advice: libc::c_int) -> io::Result<()> {
+        assert!(range.end <= self.len());
+        let start = range.start - range.start % page_bytes();
         // SAFETY: the range is inside this map, and no advice that is used here changes the file's bytes.
-        unsafe {
-            libc::madvise((self.addresses.start + range.start) as _, range.len(), advice) == 0
+        match unsafe {
+            libc::madvise(self.as_mut_ptr().add(start).cast(), range.end - start, advice)
+        } {
+            0 => Ok(()),
+            _ => Err(io::Error::last_os_error()),
         }
     }
 }
@@ -79,7 +107,7 @@ pub(crate) fn allocate(file: &File, range: Range<u64>) -> bool {
     let seed = |at| fallocate(file, FallocateFlags::KEEP_SIZE, at, 1).is_ok();
     let Some(map) = AlignedMap::new(file, end) else { return false };
     (start..end).step_by(HUGE_PAGE).all(seed)
-        && map.advise(start as usize..end as usize, MADV_COLLAPSE)
+        && map.advise(start as usize..end as usize, MADV_COLLAPSE).is_ok()
 }
 
 #[cfg(test)]

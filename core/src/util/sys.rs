@@ -119,12 +119,15 @@ pub(crate) fn nobody_else_has_it_open(file: &File) -> bool {
 /// Maps a range of pages for writing, so that later stores cause no page fault. Pages without memory get
 /// it. Kernels before 5.14 return `EINVAL`. Then this function touches every page with an atomic add of
 /// zero, which changes no byte.
-pub(crate) fn populate(map: &memmap2::MmapRaw, offset: usize, len: usize) -> io::Result<()> {
+pub(crate) fn populate(
+    map: &super::huge_pages::AlignedMap,
+    offset: usize,
+    len: usize,
+) -> io::Result<()> {
     // Each call holds the lock of the address space, so other threads cannot allocate memory meanwhile.
     const CALL_BYTES: usize = 2 << 20;
-    let advise = |at: usize| {
-        map.advise_range(memmap2::Advice::PopulateWrite, at, CALL_BYTES.min(offset + len - at))
-    };
+    let advise =
+        |at: usize| map.advise(at..(at + CALL_BYTES).min(offset + len), libc::MADV_POPULATE_WRITE);
     match (offset..offset + len).step_by(CALL_BYTES).try_for_each(advise) {
         Err(e) if matches!(e.raw_os_error(), Some(libc::EINVAL | libc::ENOSYS | libc::EPERM)) => {
             assert!(offset + len <= map.len(), "{offset}+{len} of {}", map.len());

@@ -18,12 +18,12 @@ use std::{
     },
 };
 
-use memmap2::{Advice, MmapOptions, MmapRaw};
-
 use super::pages::{PIECE_BYTES, check_open};
 use crate::{
     error::{Context, Result},
-    util::{buffer::padded, mount::is_in_memory, notify::locked, sigbus, sys},
+    util::{
+        buffer::padded, huge_pages::AlignedMap, mount::is_in_memory, notify::locked, sigbus, sys,
+    },
 };
 
 /// A map reserves addresses for this many bytes and an eighth more than its file has, so that it can grow.
@@ -43,7 +43,7 @@ enum PinState {
 #[derive(Debug)]
 pub struct SlotMap {
     file: Arc<File>,
-    map: ManuallyDrop<MmapRaw>,
+    map: ManuallyDrop<AlignedMap>,
     /// The file's last known length, rounded up to whole pages.
     len: AtomicUsize,
     /// The largest `len` so far.
@@ -78,16 +78,12 @@ impl SlotMap {
     pub(crate) fn new(file: Arc<File>, len: u64) -> Result<Self> {
         let capacity = padded(usize::try_from(len.max(1)).unwrap_or(usize::MAX));
         let reserved = capacity.saturating_add(padded(capacity / 8) + SPARE_BYTES);
-        let map = MmapOptions::new().len(reserved).map_raw(&*file);
+        let map = AlignedMap::writable(&file, reserved);
         let map = map.with_context(|| "map a checkpoint's shared memory file".into())?;
-        // A forked child, such as a data loader, must not inherit the map, or it would
-        // keep the slot's memory.
-        map.advise(Advice::DontFork)
-            .with_context(|| "call madvise on a checkpoint's shared memory".into())?;
         // Ask for huge pages. Most kernels do not grant them for tmpfs, which does no harm.
         let is_in_memory = is_in_memory(&file);
         if is_in_memory {
-            let _ = map.advise(Advice::HugePage);
+            let _ = map.advise(0..reserved, libc::MADV_HUGEPAGE);
         }
         let (len, capacity) = (capacity.into(), capacity.into());
         Ok(Self {
@@ -232,7 +228,7 @@ impl SlotMap {
         // SAFETY: the first `capacity` bytes of the map are inside the file. Nobody stores to a slot that
         // holds a checkpoint, except repairs, and readers check the bytes that those write. A thread that
         // fills a slot uses its own pointer.
-        unsafe { std::slice::from_raw_parts(self.map.as_ptr(), padded(len)) }
+        unsafe { std::slice::from_raw_parts(self.map.as_mut_ptr(), padded(len)) }
     }
 }
 
@@ -257,4 +253,20 @@ pub trait Pin: Send + Sync + Debug {
     /// has other pages there.
     #[doc(hidden)]
     fn truncate(&self, _start: usize, _len: usize) {}
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::huge_pages::HUGE_PAGE;
+
+    #[test]
+    fn map_of_a_slot_begins_at_a_huge_page() {
+        let file = Arc::new(tempfile::tempfile_in("/dev/shm").unwrap());
+        for len in [1, 5000, 100_000] {
+            file.set_len(len).unwrap();
+            let map = SlotMap::new(file.clone(), len).unwrap();
+            assert_eq!(map.as_mut_ptr().align_offset(HUGE_PAGE), 0);
+        }
+    }
 }
