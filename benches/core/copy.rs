@@ -1,6 +1,6 @@
 //! How long capture and restore take, as ratios to memcpy of the same pieces into the same memory.
 //!
-//! `cargo run --release --bin bench-copy [ROUNDS] [--kernel=vpclmulqdq|pclmulqdq|pmull|portable]`.
+//! `cargo run --release --bin bench-copy [ROUNDS] [--kernel=NAME]`. README.md names the kernels.
 //!
 //! Each round runs every line once, so that
 //! whatever else the machine does falls on all alike; a ratio is the median of the rounds' ratios.

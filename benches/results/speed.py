@@ -38,7 +38,7 @@ def controls(size: str, rounds: int) -> Iterator[Line]:
 
 
 def kernels(size: str, rounds: int) -> Iterator[Line]:
-    known = ("vpclmulqdq", "pclmulqdq", "pmull", "portable")
+    known = ("vpclmulqdq", "pclmulqdq", "pclmulqdq-cached", "pmull", "portable")
     names = [n for n in known if forked(direct.use_kernel, n)]
     cases = [(f"`{name}`", name, THREADS) for name in names] or [("default kernel", None, THREADS)]
     for label, name, threads in [*cases, ("default kernel, one thread", None, 1)]:

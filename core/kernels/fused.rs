@@ -1,8 +1,8 @@
 //! The copy of long pieces: one load of each byte feeds the store, the CRC-32 and the check of floats.
 //!
 //! Both are computed in registers while the loop waits for memory. They describe the bytes that were stored,
-//! even if the source changes meanwhile. The stores bypass the cache: others would first read the line that
-//! they overwrite, which is half as much memory traffic again.
+//! even if the source changes meanwhile. On most processors the stores bypass the cache: others would first
+//! read the line that they overwrite, which is half as much memory traffic again.
 //!
 //! A CRC is the remainder of a polynomial. Multiplying 16 bytes by a constant moves them 128 bytes further
 //! without changing that remainder, so the loop folds any number of bytes into the last 128, and crc32fast
@@ -29,7 +29,7 @@ type Kernel =
 
 static CHOSEN: OnceLock<Option<Kernel>> = OnceLock::new();
 
-/// For benchmarks, before the first copy: uses `vpclmulqdq`, `pclmulqdq`, `pmull` or `portable`. False
+/// For benchmarks, before the first copy: uses `portable`, or a kernel that `loops` names. False
 /// if this processor cannot.
 #[doc(hidden)]
 #[must_use]

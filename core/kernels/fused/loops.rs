@@ -19,7 +19,7 @@ const AHEAD_BYTES: usize = 4 << 10;
 
 /// Defines a kernel from the `Word` and the instructions that are in scope.
 macro_rules! kernel {
-    ($features:literal) => {{
+    ($features:literal, prefetches_target: $prefetches_target:literal) => {{
         const WORD_BYTES: usize = size_of::<Word>();
         const WORDS: usize = STEP_BYTES / WORD_BYTES;
 
@@ -46,6 +46,10 @@ macro_rules! kernel {
                 for at in (0..n).step_by(STEP_BYTES) {
                     prefetch(from.wrapping_add(at + AHEAD_BYTES));
                     prefetch(from.wrapping_add(at + AHEAD_BYTES + 64));
+                    if $prefetches_target {
+                        prefetch(to.wrapping_add(at + AHEAD_BYTES / 2));
+                        prefetch(to.wrapping_add(at + AHEAD_BYTES / 2 + 64));
+                    }
                     let words = from.add(at).cast::<[Word; WORDS]>().read_unaligned();
                     for index in 0..WORDS {
                         let word = words[index];
@@ -99,23 +103,39 @@ pub(super) fn kernels() -> impl Iterator<Item = (&'static str, Kernel)> {
             _mm256_max_epu16 as max16, _mm256_max_epu32 as max32, _mm256_set1_epi64x as splat,
             _mm256_stream_si256 as store, _mm256_xor_si256 as xor,
         };
-        kernel!("avx2,vpclmulqdq")
+        kernel!("avx2,vpclmulqdq", prefetches_target: false)
     };
-    let narrow: Kernel = {
+    let (narrow, cached) = {
         use std::arch::x86_64::{
             __m128i as Word, _mm_add_epi64 as add, _mm_and_si128 as and,
             _mm_clmulepi64_si128 as multiply, _mm_max_epu8 as max8, _mm_max_epu16 as max16,
-            _mm_max_epu32 as max32, _mm_set1_epi64x as splat, _mm_stream_si128 as store,
-            _mm_xor_si128 as xor,
+            _mm_max_epu32 as max32, _mm_set1_epi64x as splat, _mm_xor_si128 as xor,
         };
-        kernel!("avx,pclmulqdq")
+        let narrow: Kernel = {
+            use std::arch::x86_64::_mm_stream_si128 as store;
+            kernel!("avx,pclmulqdq", prefetches_target: false)
+        };
+        let cached: Kernel = {
+            use std::arch::x86_64::_mm_store_si128 as store;
+            kernel!("avx,pclmulqdq", prefetches_target: true)
+        };
+        (narrow, cached)
     };
     let has_wide = is_x86_feature_detected!("avx2") && is_x86_feature_detected!("vpclmulqdq");
     let has_narrow = is_x86_feature_detected!("avx") && is_x86_feature_detected!("pclmulqdq");
-    has_wide
-        .then_some(("vpclmulqdq", wide))
-        .into_iter()
-        .chain(has_narrow.then_some(("pclmulqdq", narrow)))
+    let mut all = Vec::new();
+    if has_wide {
+        all.push(("vpclmulqdq", wide));
+    }
+    if has_narrow {
+        all.extend([("pclmulqdq", narrow), ("pclmulqdq-cached", cached)]);
+    }
+    // On Xeons from Skylake to Cooper Lake, a core's stores are slower if they bypass the cache.
+    let is_skylake = is_x86_feature_detected!("avx512bw") && !has_wide;
+    if is_skylake {
+        all.reverse();
+    }
+    all.into_iter()
 }
 
 /// The stores are ordinary ones. Arm's server cores notice a stream of whole lines, and do not read those.
@@ -161,6 +181,6 @@ pub(super) fn kernels() -> impl Iterator<Item = (&'static str, Kernel)> {
     fn prefetch(_line: *const u8) {}
     fn order_stores() {}
 
-    let kernel: Kernel = kernel!("neon,aes");
+    let kernel: Kernel = kernel!("neon,aes", prefetches_target: false);
     std::arch::is_aarch64_feature_detected!("aes").then_some(("pmull", kernel)).into_iter()
 }
