@@ -29,9 +29,12 @@ impl Persister {
     /// or nobody will save anything newer. If its copy to disk has failed before, it is tried again from time
     /// to time.
     pub(crate) fn flush_now(&self) {
-        let Some(newest) = self.newest() else { return };
+        let shards = self.shards.lock(); // The step stays the newest one until the ledger has it.
+        let Some(newest) = shards.newest.clone() else { return };
         let step = newest.step.0;
         let is_new = self.context.schedule.expedite(step);
+        self.context.plan().follow_schedule(&mut self.context.ledger());
+        drop(shards);
         self.context.resuming.end();
         if let Some(older) = self.disk.protected_in_slot().filter(|key| key.step < newest.step) {
             self.disk.want_slot_of(older);
@@ -59,7 +62,8 @@ impl Persister {
             }
             return;
         }
-        if !before {
+        if !before && let Some(step) = self.sealed() {
+            self.context.plan().catch_up_now(&mut self.context.ledger(), step);
             self.context.notifier.notify();
         }
         let now = self.context.clock.monotonic();

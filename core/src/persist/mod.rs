@@ -201,6 +201,7 @@ impl Persister {
         for save in self.shards.lock().saves() {
             self.mark_due(save);
         }
+        self.context.plan().catch_up_now(&mut self.context.ledger(), step);
         self.context.notifier.notify();
     }
 

@@ -197,7 +197,7 @@ impl Planner<'_> {
 
     /// Owes the bucket the newest readable step, if a stop or a drain has made it due since it was noted.
     pub(super) fn follow_schedule(self, ledger: &mut Ledger) {
-        if self.config.bucket.is_none() {
+        if self.config.bucket.is_none() || !self.config.saves() {
             return;
         }
         let has_disk = !self.config.is_bucket_only();
@@ -226,6 +226,11 @@ impl Planner<'_> {
         }
         ledger.bucket.add(step);
         self.prune(ledger);
+        self.catch_up_now(ledger, step);
+    }
+
+    /// If the rounds have passed `step`, the leader catches up on it without waiting for another round.
+    pub(super) fn catch_up_now(self, ledger: &mut Ledger, step: u64) {
         let needs_catch_up =
             self.config.leads() && ledger.bucket.stage(step) == Some(Stage::Passed);
         if needs_catch_up && ledger.bucket.steps_at(&[Stage::Running]).is_empty() {

@@ -70,7 +70,7 @@ impl AlignedMap {
     /// The advice also covers the rest of the pages in which `range` begins and ends.
     pub(crate) fn advise(&self, range: Range<usize>, advice: libc::c_int) -> io::Result<()> {
         assert!(range.end <= self.len());
-        let start = range.start - range.start % page_bytes();
+        let start = range.start - range.start % page_bytes() as usize;
         // SAFETY: the range is inside this map, and no advice that is used here changes the file's bytes.
         match unsafe {
             libc::madvise(self.as_mut_ptr().add(start).cast(), range.end - start, advice)

@@ -29,12 +29,14 @@ impl BucketLane {
         let next = plan.next(&ledger, Level::Object, &[])?;
         let urgency = plan.urgency(ledger.bucket.newest_waiting()?);
         ledger.bucket.set(next, Stage::Reserved);
-        for step in ledger.bucket.waiting().into_iter().take_while(|step| *step < next) {
+        let waiting = ledger.bucket.waiting();
+        drop(ledger);
+        for step in waiting.into_iter().take_while(|step| *step < next) {
             let what = match urgency {
                 Urgency::Training | Urgency::Stopping => break,
                 Urgency::Draining => "it is not in the bucket yet, because the node",
                 Urgency::Exiting => {
-                    ledger.bucket.set(step, Stage::Postponed);
+                    self.context.ledger().bucket.set(step, Stage::Postponed);
                     "it stays on disk until the next start uploads it, because the job"
                 }
             };
@@ -69,6 +71,7 @@ impl BucketLane {
         let mut ledger = self.context.ledger();
         if let Some(row) = ledger.bucket.row(step).filter(|row| !row.is_reported) {
             row.is_reported = true;
+            drop(ledger);
             let what = "the bucket skips it, because uploads are too far behind: check the bucket \
                         with `tierkeep doctor`, or keep fewer steps";
             self.context.warn_not_kept(step, reason, what);

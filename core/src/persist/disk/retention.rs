@@ -209,8 +209,11 @@ impl DiskLane {
         let mut steps = plan.droppable(&ledger);
         steps.retain(|(_, step)| candidates.contains(&context.key_of(*step)));
         steps.truncate(count);
-        for &(claim, step) in &steps {
+        for &(_, step) in &steps {
             ledger.bucket.lose(step);
+        }
+        drop(ledger);
+        for &(claim, step) in &steps {
             if let (Claim::UntilUploaded, Some(reason)) = (claim, plan.why_kept(Lane::Bucket, step))
             {
                 let text = format!(
