@@ -75,6 +75,9 @@
 #+   make bench    build with the `dist` profile, measure it beside a copy and other tools, and write
 #+                 benches/RESULTS.md; 11 minutes after the build, wants 10 GiB of free memory and a quiet machine.
 #+                 BENCH_WHEEL=FILE or BENCH_WHEEL=installed builds nothing; BENCH_ARGS=--help lists the options
+#+   make bench-lost-time
+#+                 the time that a job loses to crashes and lost nodes, beside other tools; 11 minutes after
+#+                 the build, wants root and a quiet machine; takes BENCH_WHEEL and BENCH_ARGS
 #+   make bench-nodes
 #+                 measure between nodes, in network namespaces: half an hour, wants root, 12 GiB of
 #+                 free memory and a quiet machine; prints JSON
@@ -216,7 +219,7 @@ PYTHON_PATHS := python examples charts scripts docs/site $(wildcard benches)
 	test-oldest test-between quick-oldest quick-between install-oldest install-between \
 	semver test-released sim test-upgrade test-hosts test-tools zoo compare gameday soak fuzz sanitize \
 	lab lab-tools test-machines machine-tools kube kube-tools faketime slurm browser chart-tools prometheus \
-	bench bench-nodes bench-object bench-compress clean
+	bench-package bench bench-lost-time bench-nodes bench-object bench-compress clean
 
 help:
 	@sed -n 's/^## \{0,1\}//p' Makefile
@@ -625,7 +628,7 @@ $(BENCH): $(SYSTEM) benches/results/requirements.txt
 	@touch $@
 
 # The wheel is unpacked into a folder of its own, so the tests keep their build.
-bench: $(BENCH)
+bench-package: $(BENCH)
 	@rm -rf build/bench/package
 ifeq ($(BENCH_WHEEL),)
 	@rm -rf build/bench/wheel
@@ -635,8 +638,14 @@ endif
 ifneq ($(BENCH_WHEEL),installed)
 	@$(INSTALL) --no-cache --no-deps --target build/bench/package $(or $(BENCH_WHEEL),build/bench/wheel/*.whl)
 endif
-	PYTHONPATH=$(abspath build/bench/package):$(abspath $(VENV)/bench) $(BIN)/python benches/results/run.py \
-		$(if $(BENCH_WHEEL),,--build "dist profile") $(BENCH_ARGS)
+
+BENCH_PYTHON := PYTHONPATH=$(abspath build/bench/package):$(abspath $(VENV)/bench) $(BIN)/python
+
+bench: bench-package
+	$(BENCH_PYTHON) benches/results/run.py $(if $(BENCH_WHEEL),,--build "dist profile") $(BENCH_ARGS)
+
+bench-lost-time: lab-tools bench-package
+	$(BENCH_PYTHON) benches/lost_time/run.py $(BENCH_ARGS)
 
 bench-nodes: wheel lab-tools
 	@command -v openssl >/dev/null || { echo "error: openssl is needed; on Debian: apt-get install openssl" >&2; exit 1; }
