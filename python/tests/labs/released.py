@@ -33,6 +33,9 @@ DIFFERENCES = {
     "test_patch_that_keeps_a_method_in_an_attribute": "it calls the private _overrides.extends",
     "test_checkpoint_without_the_running_loss": "it replaces the private running_loss",
     "test_hash_of_earlier_releases_with_that_original": "it calls the private _trained._sha256",
+    "test_start_in_an_outage_uploads_old_kept_steps_behind_many_that_the_bucket_has[False-too": (
+        "no count drops a kept step"
+    ),
 }
 
 #: These check the release's repository and test tools, and not the installed package.
