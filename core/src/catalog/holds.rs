@@ -91,7 +91,7 @@ impl Hold {
     }
 }
 
-/// Whether `rules` give any hold that must arrive, besides pins and NaN. If not, a start looks for no such step.
+/// Whether `rules` give any hold that must arrive, besides pins and NaN. If not, a start seeks none.
 pub(crate) fn keeps_old_steps(rules: &Rules) -> bool {
     rules.policy.keep_every.is_some() || rules.best.is_some()
 }

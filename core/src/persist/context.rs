@@ -7,7 +7,7 @@ use std::{
     path::PathBuf,
     sync::{
         Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
@@ -16,8 +16,8 @@ use super::{
     earlier::{EarlierSteps, ShardSources},
     kept::{KeptSteps, Reason},
     ledger::{Ledger, Source},
-    outcome::Outcomes,
     plan::Planner,
+    schedule::Schedule,
     waits::Waits,
 };
 use crate::{
@@ -81,58 +81,6 @@ pub(crate) struct Extension {
     pub(super) step: u64,
     pub(super) heartbeats: usize,
     pub(super) deadline: Deadline,
-}
-
-/// Steps that are copied although `disk_every` and `object_every` leave them out.
-#[derive(Debug)]
-pub(crate) struct Schedule {
-    /// The job stops after this step; `u64::MAX` if it was not asked to stop.
-    last: AtomicU64,
-    /// This step goes ahead of the schedule; `u64::MAX` if there is none.
-    expedited: AtomicU64,
-    /// A node of this run is being drained.
-    is_draining: AtomicBool,
-}
-
-impl Default for Schedule {
-    fn default() -> Self {
-        let (last, expedited) = (AtomicU64::new(u64::MAX), AtomicU64::new(u64::MAX));
-        Self { last, expedited, is_draining: AtomicBool::new(false) }
-    }
-}
-
-impl Schedule {
-    /// The job stops after `step`. False if that was known.
-    pub(super) fn stop_after(&self, step: u64) -> bool {
-        self.last.fetch_min(step, Ordering::AcqRel) > step
-    }
-
-    /// True for the step that the job stops after, and for any later one.
-    pub(super) fn is_last(&self, step: u64) -> bool {
-        step >= self.last.load(Ordering::Acquire)
-    }
-
-    /// `step` goes ahead of the schedule, and no other one does. False if that was known.
-    pub(super) fn expedite(&self, step: u64) -> bool {
-        self.expedited.swap(step, Ordering::AcqRel) != step
-    }
-
-    pub(super) fn clear_expedited(&self) {
-        self.expedited.store(u64::MAX, Ordering::Release);
-    }
-
-    pub(super) fn is_expedited(&self, step: u64) -> bool {
-        step == self.expedited.load(Ordering::Acquire)
-    }
-
-    /// Returns what was set before.
-    pub(super) fn set_draining(&self, is_draining: bool) -> bool {
-        self.is_draining.swap(is_draining, Ordering::AcqRel)
-    }
-
-    pub(super) fn is_draining(&self) -> bool {
-        self.is_draining.load(Ordering::Acquire)
-    }
 }
 
 /// Whether a `Persister` still works, and what ended it.
@@ -275,15 +223,11 @@ impl PersistContext {
         }
     }
 
-    /// Locks the ledger. It reflects the schedule as that is now, so a stop or a drain only has to change that.
+    /// Locks the ledger. It follows the schedule, so a stop or a drain only has to change that.
     pub(super) fn ledger(&self) -> MutexGuard<'_, Ledger> {
         let mut ledger = locked(&self.ledger);
         self.plan().follow_schedule(&mut ledger);
         ledger
-    }
-
-    pub(super) fn outcomes(&self) -> Outcomes<'_> {
-        Outcomes(self)
     }
 
     /// Records that an upload could read `step`. Returns whether the bucket is owed it.

@@ -1,8 +1,8 @@
 //! What one rank knows about the copies of each step, in all tiers. Events and lanes record facts here, and
 //! `plan` says what follows from them.
 //!
-//! The ranks copy to a tier together in *rounds*, in ascending order of steps. In the bucket, the leader alone
-//! *catches up* on the kept steps that the rounds have passed, which sends all shards through its node.
+//! The ranks copy to a tier together in *rounds*, in ascending order of steps. In the bucket, the leader
+//! alone *catches up* on kept steps that the rounds have passed, which sends all shards through its node.
 //!
 //! # Invariants
 //!

@@ -51,6 +51,7 @@ mod plan;
 mod promotion;
 mod resume;
 pub mod save;
+mod schedule;
 pub(crate) mod shards;
 mod slot_reuse;
 pub(crate) mod slot_wait;

@@ -52,7 +52,13 @@ impl Outcome<'_> {
 
 /// See the module's documentation.
 #[derive(Clone, Copy)]
-pub(super) struct Outcomes<'a>(pub(super) &'a PersistContext);
+pub(super) struct Outcomes<'a>(&'a PersistContext);
+
+impl PersistContext {
+    pub(super) fn outcomes(&self) -> Outcomes<'_> {
+        Outcomes(self)
+    }
+}
 
 impl Outcomes<'_> {
     /// False if the level stays open. Takes neither the ledger's lock nor that of the shards.

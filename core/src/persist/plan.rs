@@ -15,11 +15,11 @@ mod tests;
 use std::{collections::BTreeSet, time::Duration};
 
 use super::{
-    context::Schedule,
     earlier::EarlierSteps,
     kept::{KeptSteps, Reason},
     ledger::{Ledger, Source, Stage},
     save::Level,
+    schedule::Schedule,
 };
 use crate::{
     cluster::decisions::Lane,
@@ -298,8 +298,8 @@ impl Planner<'_> {
         }
     }
 
-    /// For the leader: the step of the next round of `tier`. `complete` are the steps that it can read besides
-    /// those that wait in the ledger.
+    /// For the leader: the step of the next round of `tier`. `complete` are the steps that it can read
+    /// besides those that wait in the ledger.
     pub(super) fn next(self, ledger: &Ledger, tier: Level, complete: &[u64]) -> Option<u64> {
         let (column, lane) = match tier {
             Level::Staged | Level::Ram => return None,
@@ -320,7 +320,7 @@ impl Planner<'_> {
         Some(kept.min().unwrap_or(newest))
     }
 
-    /// Whether a step waits for the bucket, and its time has come. `since`: the time since the last round began.
+    /// Whether a step waits for the bucket, and its time has come. `since`: the age of the last round.
     pub(super) fn is_time_to_upload(self, ledger: &Ledger, since: Option<Duration>) -> bool {
         let Some(newest) = ledger.bucket.newest_waiting() else { return false };
         let Some(minutes) = self.upload_minutes() else { return true };

@@ -1,4 +1,4 @@
-//! Frees slots for the next save: asks each lane what it wants of a step, and does what `plan::slots` answers.
+//! Frees slots for the next save: asks each lane what it wants of a step, and follows `plan::slots`.
 //!
 //! # Invariants
 //!

@@ -149,7 +149,7 @@ fn pages(dir: &Path, budget: &Budget) -> Result<()> {
     budget.grow(&file, &path, len, &|| true)?;
     let bytes = usize::try_from(len).unwrap_or(usize::MAX);
     let map = AlignedMap::writable(&file, bytes).at("map", &path)?;
-    sys::populate(&map, 0, bytes).at("populate", &path)
+    map.populate(0, bytes).at("populate", &path)
 }
 
 /// Tests the disk tier in a temporary directory below the nearest existing parent of `dest`, with

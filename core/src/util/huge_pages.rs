@@ -67,6 +67,34 @@ impl AlignedMap {
         self.addresses.len()
     }
 
+    /// Maps a range of pages for writing, so that later stores cause no page fault. Pages without memory get
+    /// it. Kernels before 5.14 return `EINVAL`. Then this function touches every page with an atomic add of
+    /// zero, which changes no byte.
+    pub(crate) fn populate(&self, offset: usize, len: usize) -> io::Result<()> {
+        // Each call holds the lock of the address space, so other threads cannot allocate memory meanwhile.
+        const CALL_BYTES: usize = 2 << 20;
+        let advise = |at: usize| {
+            self.advise(at..(at + CALL_BYTES).min(offset + len), libc::MADV_POPULATE_WRITE)
+        };
+        match (offset..offset + len).step_by(CALL_BYTES).try_for_each(advise) {
+            Err(e)
+                if matches!(e.raw_os_error(), Some(libc::EINVAL | libc::ENOSYS | libc::EPERM)) =>
+            {
+                assert!(offset + len <= self.len(), "{offset}+{len} of {}", self.len());
+                for at in (offset..offset + len).step_by(4096) {
+                    // SAFETY: `at` is inside the map, which is writable. The atomic add of zero changes no
+                    // byte, even if another process has mapped the same page.
+                    unsafe {
+                        (*self.as_mut_ptr().add(at).cast::<std::sync::atomic::AtomicU8>())
+                            .fetch_add(0, std::sync::atomic::Ordering::Relaxed)
+                    };
+                }
+                Ok(())
+            }
+            other => other,
+        }
+    }
+
     /// The advice also covers the rest of the pages in which `range` begins and ends.
     pub(crate) fn advise(&self, range: Range<usize>, advice: libc::c_int) -> io::Result<()> {
         assert!(range.end <= self.len());

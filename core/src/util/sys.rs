@@ -116,35 +116,6 @@ pub(crate) fn nobody_else_has_it_open(file: &File) -> bool {
     granted == 0
 }
 
-/// Maps a range of pages for writing, so that later stores cause no page fault. Pages without memory get
-/// it. Kernels before 5.14 return `EINVAL`. Then this function touches every page with an atomic add of
-/// zero, which changes no byte.
-pub(crate) fn populate(
-    map: &super::huge_pages::AlignedMap,
-    offset: usize,
-    len: usize,
-) -> io::Result<()> {
-    // Each call holds the lock of the address space, so other threads cannot allocate memory meanwhile.
-    const CALL_BYTES: usize = 2 << 20;
-    let advise =
-        |at: usize| map.advise(at..(at + CALL_BYTES).min(offset + len), libc::MADV_POPULATE_WRITE);
-    match (offset..offset + len).step_by(CALL_BYTES).try_for_each(advise) {
-        Err(e) if matches!(e.raw_os_error(), Some(libc::EINVAL | libc::ENOSYS | libc::EPERM)) => {
-            assert!(offset + len <= map.len(), "{offset}+{len} of {}", map.len());
-            for at in (offset..offset + len).step_by(4096) {
-                // SAFETY: `at` is inside the map, which is writable. The atomic add of zero changes no
-                // byte, even if another process has mapped the same page.
-                unsafe {
-                    (*map.as_mut_ptr().add(at).cast::<std::sync::atomic::AtomicU8>())
-                        .fetch_add(0, std::sync::atomic::Ordering::Relaxed)
-                };
-            }
-            Ok(())
-        }
-        other => other,
-    }
-}
-
 /// Allocates the pages of a range that is about to be overwritten, if its last whole page has no memory
 /// yet. One call takes about half the time of a page fault for each page. It changes no byte, and where
 /// the kernel refuses it, the page faults do the work.

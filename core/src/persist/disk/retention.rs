@@ -193,8 +193,9 @@ impl DiskLane {
         let Some(spare_bytes) = locked(&self.state).room.take_spare(measured) else { return };
         let step_bytes = space::bytes_of(&*self.context.disk, newest);
         // Another rank of this node may be deleting at the same time.
-        let going = found.iter().filter(|it| it.deleted() && !it.listings[0].payloads.is_empty());
-        let freed = going.count() + sealed.iter().filter(|it| !held.contains_key(&it.key)).count();
+        let deleted = found.iter().filter(|it| it.deleted() && !it.listings[0].payloads.is_empty());
+        let freed =
+            deleted.count() + sealed.iter().filter(|it| !held.contains_key(&it.key)).count();
         let count = space::steps_to_drop(spare_bytes, step_bytes, freed);
         for key in self.drop_owed(&candidates, count) {
             held.remove(&key);

@@ -16,7 +16,7 @@ use crate::{
     persist::{
         PersistStart, Persister,
         bucket::BucketTarget,
-        context::{Lifecycle, PersistContext, Schedule},
+        context::{Lifecycle, PersistContext},
         earlier::{EarlierSteps, ShardSources},
         kept::KeptSteps,
         peers::PeerTarget,
@@ -120,7 +120,7 @@ impl LocalSession {
             notifier: storage.notifier.clone(),
             is_embedded: !storage.is_hosted,
             ledger: Default::default(),
-            schedule: Schedule::default(),
+            schedule: Default::default(),
             kept: KeptSteps::default(),
             earlier: EarlierSteps::new(found.parent_has_other_savers),
             sources: ShardSources::new(storage.peers.clone(), storage.bucket.clone()),

@@ -21,9 +21,7 @@ use std::{
 use super::pages::{PIECE_BYTES, check_open};
 use crate::{
     error::{Context, Result},
-    util::{
-        buffer::padded, huge_pages::AlignedMap, mount::is_in_memory, notify::locked, sigbus, sys,
-    },
+    util::{buffer::padded, huge_pages::AlignedMap, mount::is_in_memory, notify::locked, sigbus},
 };
 
 /// A map reserves addresses for this many bytes and an eighth more than its file has, so that it can grow.
@@ -117,7 +115,8 @@ impl SlotMap {
             if !self.can_grow_to(len) {
                 return Ok(false);
             }
-            sys::populate(&self.map, before, after - before)
+            self.map
+                .populate(before, after - before)
                 .with_context(|| "allocate the pages of a checkpoint's shared memory".into())?;
             self.capacity.fetch_max(after, Ordering::AcqRel);
         } else if after < before
@@ -147,7 +146,7 @@ impl SlotMap {
                     return Ok(());
                 }
                 let len = (here - offset).min(piece);
-                match sys::populate(&self.map, offset, len) {
+                match self.map.populate(offset, len) {
                     // The file was shortened meanwhile, for the next payload.
                     Err(e) if e.raw_os_error() == Some(libc::EFAULT) && self.mapped()? < here => {}
                     other => {
