@@ -90,6 +90,7 @@ struct DiskState {
     is_synced: bool,
     /// Since the last save, the disk was offered the records that it had refused.
     has_offered_records: bool,
+    is_fence_check_due: bool,
     /// The checkpoint that this start resumed from is not sealed on disk, so the leader may choose it.
     parent_waits: bool,
     /// A step has failed since [`DiskLane::make_room`] last deleted what failed steps left.

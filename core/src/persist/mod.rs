@@ -324,6 +324,7 @@ impl Persister {
     /// Runs every stage of the disk lane once; true if one of them made progress. An error in one stage does
     /// not keep the others from running.
     fn disk_turn(&self) -> Result<bool> {
+        let fence_check = self.disk.check_fence_if_due();
         if self.is_fenced() {
             return Ok(false);
         }
@@ -331,6 +332,7 @@ impl Persister {
         // Of the steps that were found in slots, the leader would otherwise take the first that is checked.
         let may_choose = self.shards.lock().judged || !self.context.config.leads();
         let stages = [
+            fence_check.map(|()| false),
             self.watch_promoted(),
             Ok(self.disk.keep_protected()),
             Ok(self.write_only_slot()),
@@ -368,7 +370,7 @@ impl Persister {
     fn watch_ram(&self) -> Result<bool> {
         if std::mem::take(&mut self.shards.lock().unchecked) {
             self.context.look_for_other_nodes()?;
-            self.disk.check_fence()?;
+            self.disk.check_fence_soon()?;
         }
         self.shards.report_shards()?;
         let mut open: Vec<Shard> =
@@ -408,7 +410,7 @@ impl Persister {
                     oldest.get_or_insert((step, missing));
                     incomplete.push(shard);
                     // The missing rank may have gone on to a newer start of the job.
-                    self.disk.check_fence()?;
+                    self.disk.check_fence_soon()?;
                     continue;
                 }
             }

@@ -157,6 +157,19 @@ def outage(lab: Lab) -> Iterator[None]:
         send(signal.SIGCONT)
 
 
+def test_steps_reach_other_nodes_while_the_file_server_hangs(lab):
+    mount(lab, "attr_timeout=0,entry_timeout=0")
+    job = Job(lab.nodes)
+    assert job.restore(lab.run, replicas=1) == 0
+    job.save(1, "disk")
+    job.save(2, "peer")
+    with outage(lab):
+        for step in range(3, 9):
+            job.save(step, "peer")
+    job.save(9, "disk")
+    job.close()
+
+
 def long(*values: object) -> object:
     return pytest.param(*values, marks=pytest.mark.long)
 

@@ -65,6 +65,20 @@ impl DiskLane {
         }
     }
 
+    /// With agents, a step in RAM needs nothing else of the disk. So this lane's thread makes the check.
+    pub(in crate::persist) fn check_fence_soon(&self) -> Result<()> {
+        if !self.context.decisions.is_spread() {
+            return self.check_fence();
+        }
+        locked(&self.state).is_fence_check_due = true;
+        Ok(())
+    }
+
+    pub(in crate::persist) fn check_fence_if_due(&self) -> Result<()> {
+        let is_due = std::mem::take(&mut locked(&self.state).is_fence_check_due);
+        if is_due { self.check_fence() } else { Ok(()) }
+    }
+
     /// Checks for a newer start of the job. If there is one, this start completes no checkpoint any more.
     pub(in crate::persist) fn check_fence(&self) -> Result<()> {
         let (disk, own) = (&*self.context.disk, self.context.record.attempt);
