@@ -203,7 +203,7 @@ impl DiskTier {
             let free = entry.name.strip_prefix("free-");
             let ours = free.unwrap_or(&entry.name).starts_with(&mine);
             if ours && !(keep_free && free.is_some()) {
-                remove(&self.root().join(STAGING).join(&entry.name))?;
+                remove_in_background(&self.root().join(STAGING).join(&entry.name))?;
             }
         }
         sweep_dead(&self.dir.root, Duration::from_secs(600))
@@ -237,13 +237,7 @@ impl DiskTier {
 
     /// The same, without waiting until the file system has freed the blocks of large files.
     pub(crate) fn drop_retired_in_background(&self) -> Result<()> {
-        let flags = (OFlags::PATH | OFlags::NOFOLLOW).bits().cast_signed();
-        for (path, bytes) in self.retired()? {
-            let file = OpenOptions::new().read(true).custom_flags(flags).open(&path);
-            remove(&path)?;
-            file.into_iter().filter(|_| bytes >= FREED_BEHIND_BYTES).for_each(close_behind);
-        }
-        Ok(())
+        self.retired()?.iter().try_for_each(|(path, _)| remove_in_background(path))
     }
 
     /// The retired files of all ranks, with their sizes.
@@ -434,6 +428,16 @@ impl Tier for DiskTier {
 
 /// The length from which on [`close_behind`] is worth a thread.
 const FREED_BEHIND_BYTES: u64 = 64 << 20;
+
+/// Removes the name at once. Another thread waits until the file system has freed a large file's blocks.
+fn remove_in_background(path: &Path) -> Result<()> {
+    let flags = (OFlags::PATH | OFlags::NOFOLLOW).bits().cast_signed();
+    let is_large = |file: &File| file.metadata().is_ok_and(|meta| meta.len() >= FREED_BEHIND_BYTES);
+    let large = OpenOptions::new().read(true).custom_flags(flags).open(path).ok().filter(is_large);
+    remove(path)?;
+    large.into_iter().for_each(close_behind);
+    Ok(())
+}
 
 /// Closes the deleted file of a stopped write on a thread of its own. The close frees the file's blocks,
 /// which took 0.4 s for 1 GiB on ext4, and the restore that has stopped the write waits for the writer.
