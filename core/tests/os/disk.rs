@@ -92,8 +92,9 @@ pub fn set_health(machine: usize, health: Health) {
     with(|os| os.disks[machine].health = health);
 }
 
-/// Makes the sync of a shard's payload take `time` longer, on all disks and on the file server.
-pub fn set_payload_time(time: Duration) {
+/// Makes the sync of a shard's payload take `time` longer, on one `machine` or on all.
+pub fn set_payload_time(time: Duration, machine: Option<usize>) {
+    with(|os| os.slow_machine = machine);
     with(|os| os.payload_time = time);
 }
 
@@ -163,7 +164,8 @@ pub(super) fn sync(fd: c_int) {
     let Some(machine) = machine() else { return };
     let path = fs::read_link(path_of(fd)).unwrap();
     let time = with(|os| os.payload_time);
-    if !time.is_zero() && path.to_string_lossy().contains(".safetensors") {
+    let is_slow = !time.is_zero() && with(|os| os.slow_machine).is_none_or(|slow| slow == machine);
+    if is_slow && path.to_string_lossy().contains(".safetensors") {
         sleep(time);
     }
     // Reading the file would drop its lock, and a lease is synced under a mutex that all processes share.

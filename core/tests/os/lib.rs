@@ -85,6 +85,7 @@ struct Os {
     disks: Vec<disk::Disk>,
     file_server: Option<std::path::PathBuf>,
     payload_time: Duration,
+    slow_machine: Option<usize>,
     /// The process of the next new thread, if that is not the process of its parent.
     forks: Option<Pid>,
     turns_now: u64,
@@ -119,6 +120,7 @@ pub fn boot(seed: u64) {
         disks: Vec::new(),
         file_server: None,
         payload_time: Duration::ZERO,
+        slow_machine: None,
         forks: None,
         turns_now: 0,
         fingerprint: 0,

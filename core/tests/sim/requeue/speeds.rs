@@ -123,9 +123,11 @@ impl Run {
         Ok(())
     }
 
-    fn set_speeds(&self, speeds: Speeds) {
+    fn set_speeds(&mut self, speeds: Speeds) {
+        let Trial { dice, nodes, .. } = &mut self.trial;
+        let only_slow_node = dice.once_in(3).then(|| *dice.pick(nodes));
         self.trial.cluster.state().weather.chunk_time = INTERVAL * speeds.network as u32;
-        disk::set_payload_time(INTERVAL * speeds.disk as u32);
+        disk::set_payload_time(INTERVAL * speeds.disk as u32, only_slow_node);
         self.trial.bucket.set_payload_time(INTERVAL * speeds.bucket as u32);
     }
 
