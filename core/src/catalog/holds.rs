@@ -2,7 +2,8 @@
 //! which [`holds`] returns no reason.
 //!
 //! A new reason is a variant of [`Hold`] and a rule in [`holds`]. If it [must arrive](Hold::must_arrive), add
-//! its condition to [`keeps_old_steps`]: `persist` then takes its steps to all tiers.
+//! its condition to [`keeps_old_steps`]: `persist` then takes its steps to all tiers. Disk replicas also read
+//! `keep_every` by itself, to estimate their space and for seals that they have missed.
 //!
 //! # Invariants
 //!

@@ -33,7 +33,7 @@ use crate::{
     util::notify::locked,
 };
 
-/// How many marks a rank remembers. The lanes have long passed older ones.
+/// How many of the newest marks a rank remembers, besides those that still keep their steps.
 const MARKS_MAX: usize = 1024;
 
 /// Why a step is kept.
@@ -140,13 +140,19 @@ impl KeptSteps {
     /// Adds a mark, unless this rank knows it.
     pub(super) fn add(&self, step: u64, reason: Reason) {
         let KeptState { marks, newly_due, .. } = &mut *locked(&self.0);
-        if matches!(reason, Reason::Best | Reason::Promoted) && !marks.contains_key(&(step, reason))
-        {
+        if marks.contains_key(&(step, reason)) {
+            return;
+        }
+        if matches!(reason, Reason::Best | Reason::Promoted) {
             newly_due.push(step);
         }
-        marks.entry((step, reason)).or_insert(true);
-        if marks.len() > MARKS_MAX {
-            marks.pop_first();
+        marks.insert((step, reason), true);
+        if marks.len().is_multiple_of(MARKS_MAX)
+            && let Some(&last_old) = marks.keys().nth_back(MARKS_MAX)
+        {
+            marks.retain(|mark, holds| {
+                *mark > last_old || (*holds && Reason::MARKED.contains(&mark.1))
+            });
         }
     }
 
@@ -227,6 +233,18 @@ impl KeptSteps {
 mod tests {
     use super::*;
     use crate::{catalog::attempt::tests::record, config::best::Mode};
+
+    #[test]
+    fn best_step_stays_kept_however_many_saves_an_outage_lasts() {
+        let kept = KeptSteps::default();
+        kept.add(1, Reason::Best);
+        for step in 2..10_000 {
+            kept.add(step, Reason::OnlyRam);
+            assert!(kept.is_left_out(Lane::Disk, step));
+        }
+        assert_eq!(kept.reason(1), Some(Reason::Best));
+        assert!(locked(&kept.0).marks.len() < 2 * MARKS_MAX);
+    }
 
     #[test]
     fn step_counts_among_the_n_best_unless_n_others_have_an_equal_or_better_metric() {
