@@ -27,7 +27,7 @@ STORE_VARIABLES = {
 
 @contextlib.contextmanager
 def disk(job: Job, seconds: float | None, **settings: object) -> Iterator[None]:
-    """A FUSE folder, which tierkeep treats as a network file system: it gets no disk replicas."""
+    """A FUSE folder."""
     with job.new_run(_mount_folder(job, seconds), **settings):
         yield
 
@@ -35,8 +35,7 @@ def disk(job: Job, seconds: float | None, **settings: object) -> Iterator[None]:
 @contextlib.contextmanager
 def ext4(job: Job, seconds: float | None, **settings: object) -> Iterator[None]:
     """A local file system on a slow device."""
-    copies = 2 if job.layout.agents else 1  # Disk replicas.
-    below = _mount_folder(job, seconds and seconds / copies)
+    below = _mount_folder(job, seconds)
     name, folder = uuid.uuid4().hex, f"{below}-ext4"
     for node in job.lab.nodes:
         size = f"{2**20 + 64 * job.node_bytes // 1024}k"
@@ -69,7 +68,8 @@ def start_store(lab: Lab) -> Iterator[Remote]:
 
 
 def _mount_folder(job: Job, seconds: float | None) -> str:
-    limit = [f"--write-rate={job.node_bytes / seconds:.0f}"] if seconds else []
+    copies = 2 if job.layout.agents and not job.layout.shares_folder else 1  # Disk replicas.
+    limit = [f"--write-rate={copies * job.node_bytes / seconds:.0f}"] if seconds else []
     folder = f"{job.lab.here}/{uuid.uuid4().hex}"
     for node in job.lab.nodes:
         node.run("mkdir", "-p", job.disk, folder)

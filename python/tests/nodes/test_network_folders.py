@@ -56,6 +56,17 @@ def test_job_saves_stops_and_resumes_on_a_caching_network_file_system(lab, ranks
     job.close()
 
 
+def test_own_disks_behind_fuse_get_disk_replicas(lab):
+    for node in lab.nodes:
+        (lab.root / "server" / node.name).mkdir()
+        node.run("bindfs", str(lab.root / "server" / node.name), f"{lab.here}/disk")
+    job = Job(lab.nodes)
+    assert job.restore(lab.run) == 0
+    job.save(1, "disk")
+    job.close()
+    assert len(list(lab.root.glob("server/*/gpt/0*/*/rank-*.safetensors"))) == 4
+
+
 def test_gc_on_another_node_leaves_the_file_that_a_rank_is_writing(lab):
     mount(lab, "negative_timeout=0")
     job = Job(lab.nodes[:1])
@@ -167,6 +178,7 @@ def test_steps_reach_other_nodes_while_the_file_server_hangs(lab):
         for step in range(3, 9):
             job.save(step, "peer")
     job.save(9, "disk")
+    assert job.each("[line for line in logged if 'disk replica' in line]") == [[]] * 2
     job.close()
 
 
