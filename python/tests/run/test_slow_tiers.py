@@ -25,7 +25,7 @@ JOB = f"""
 import json, sys, numpy as np, tierkeep
 steps, level, options = json.loads(sys.argv[2])
 state = {{"w": np.zeros({SHARD}, np.uint8)}}
-ckpt = tierkeep.Checkpointer(sys.argv[1], object_keep_every=2, **options)
+ckpt = tierkeep.Checkpointer(sys.argv[1], **options)
 ckpt.restore(state)
 for step in steps:
     state["w"][:] = step
@@ -44,7 +44,7 @@ def url(run, tmp_path):
 @contextlib.contextmanager
 def uploading(url, steps, level, **options):
     """A job that has saved `steps`, and is still at its first upload. It is killed at the end."""
-    options["object_bytes_per_second_max"] = CRAWL
+    options.update(object_keep_every=2, object_bytes_per_second_max=CRAWL)
     job = python(JOB, url, json.dumps([list(steps), level, options]))
     try:
         assert job.stdout.readline() == "saved\n", ended(job)
@@ -85,6 +85,23 @@ def test_further_slot_goes_to_a_job_that_needs_its_memory(
             for step in (1, 2):
                 ckpt.save(step, {"w": np.full(SHARD, step, np.uint8)}).wait("disk")
         assert steps_in(slots, "*.safetensors") == [2, 4, 9]
+
+
+@pytest.mark.parametrize(("pinned", "left"), [(3, [2, 3]), (1, [1, 3])])
+def test_third_slot_of_a_killed_job_goes_to_the_next_job(run, ram, monkeypatch, pinned, left):
+    monkeypatch.setenv("TIERKEEP_RAM_BYTES_MAX", str(SHARD * 9 // 2))
+    job = python(JOB, run, json.dumps([[1, 2, 3], "ram", {"slots": 3, "disk_every": 100}]))
+    assert job.stdout.readline() == "saved\n", ended(job)
+    job.kill()
+    job.communicate()
+    command("pin", run, pinned)
+    (slots,) = ram.glob("run-*")
+    assert steps_in(slots, "*.safetensors") == [1, 2, 3]
+    with tierkeep.Checkpointer(run.with_name("other")) as ckpt:
+        for step in (1, 2):
+            ckpt.save(step, {"w": np.full(SHARD, step, np.uint8)}).wait("disk")
+    assert steps_in(slots, "*.safetensors") == left
+    assert (tierkeep.load(run)["w"] == 3).all()
 
 
 def test_number_of_slots_that_the_user_has_set_is_fixed(url):

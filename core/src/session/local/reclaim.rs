@@ -8,22 +8,31 @@
 //!
 //! - Nothing is taken from a live run. Each of its ranks holds a lock beside its slots.
 //! - If the run's directory exists, memory is freed only if everything in it is sealed on disk, or is
-//!   older than a sealed step of the same attempt.
+//!   older than a sealed step of the same attempt. Otherwise only slots beyond the usual two go, and never
+//!   with the newest complete step or a kept one.
 //! - A run counts as deleted only if the file system that it was on is still mounted.
 //! - Memory that does not name its run stays, because an older release or an agent wrote it.
 
 use std::{
+    collections::BTreeMap,
     fs,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
 use crate::{
-    catalog::survey::{has_lost_payload, survey},
+    catalog::{
+        attempt::Attempts,
+        holds::holds_if_stored,
+        notes::Notes,
+        retention::pins,
+        survey::{CheckpointListing, has_lost_payload, survey},
+    },
     config::Config,
     error::{Context, Result},
     format::paths::{CheckpointKey, parse_manifest_name, parse_step_dir},
-    ids::Rank,
+    ids::{Rank, Step},
+    persist::kept::head_in,
     restore::origin::{Origin, id_of},
     tier::{
         Tier,
@@ -92,12 +101,15 @@ fn reclaim_from(dir: &Path) -> Result<Option<String>> {
             return Ok(None);
         }
     }
-    let why = match is_deleted(&origin) {
-        true => "was deleted",
-        false if is_on_disk(&ram, &origin)? => "is dead, and its checkpoints are on disk",
-        false => return Ok(None),
+    let (bytes, why) = if is_deleted(&origin) {
+        (clear(dir, |_| true)?, "was deleted")
+    } else if is_on_disk(&ram, &origin)? {
+        (clear(dir, |_| true)?, "is dead, and its checkpoints are on disk")
+    } else if let Some(steps) = steps_in_further_slots(&ram, &origin)? {
+        (clear(dir, |step| steps.contains(&step))?, "is dead, and needs only its last steps")
+    } else {
+        return Ok(None);
     };
-    let bytes = clear(dir)?;
     let run = origin.destination.display();
     Ok((bytes > 0)
         .then(|| format!("freed {} of memory, because the run {run} {why}", human(bytes))))
@@ -129,11 +141,50 @@ fn is_on_disk(ram: &dyn Tier, origin: &Origin) -> Result<bool> {
         .all(|f| has(&f.key)))
 }
 
-/// Deletes checkpoints and slots, each manifest before its payload. Returns the bytes that they used.
-fn clear(dir: &Path) -> Result<u64> {
+/// The steps that can go so that the usual two stay. `None` if the run has fewer, or no resume point here.
+fn steps_in_further_slots(ram: &dyn Tier, origin: &Origin) -> Result<Option<Vec<Step>>> {
+    let disk = DiskTier::reader(&origin.destination);
+    let attempts = Attempts::load(&[&disk])?;
+    let Some(last) = attempts.newest() else { return Ok(None) };
+    let Some(start) = attempts.start_info(&last.attempt) else { return Ok(None) };
+    let mut found = survey(&[ram])?;
+    found.retain(|it| !it.listings[0].manifests.is_empty());
+    let Some(surplus) = found.len().checked_sub(2) else { return Ok(None) };
+    let lineage = attempts.lineage_of(&last.attempt);
+    let is_complete = |it: &CheckpointListing| {
+        it.key.attempt.is(&last.attempt) && it.listings[0].missing(&last.savers).is_empty()
+    };
+    let has_branch = found.iter().any(|it| !lineage.contains(&it.key));
+    let Some(newest) = found.iter().rposition(is_complete).filter(|_| !has_branch) else {
+        return Ok(None);
+    };
+
+    let notes = Notes::of(&[&disk])?;
+    let mut heads = BTreeMap::new();
+    for CheckpointListing { key, .. } in &found[..=newest] {
+        let mut head = head_in(&[ram], key, last.savers[0]);
+        notes.add_to(key, Rank(last.savers[0]), &mut head.meta)?;
+        head.has_non_finite =
+            last.savers.iter().any(|rank| head_in(&[ram], key, *rank).has_non_finite);
+        heads.insert(key.clone(), head);
+    }
+    let mut kept = pins(&disk)?;
+    for rules in start.disk_keeps.iter().chain(&start.bucket_keeps) {
+        for (key, holds) in holds_if_stored(rules, &attempts, &last.attempt, &heads) {
+            if holds.iter().any(|hold| hold.must_arrive()) {
+                kept.insert(key);
+            }
+        }
+    }
+    let replaced = found[..newest].iter().filter(|it| !kept.contains(&it.key));
+    Ok(Some(replaced.take(surplus).map(|it| it.key.step).collect()))
+}
+
+/// Deletes free slots and the steps that `may_go`, each manifest before its payload. Returns their bytes.
+fn clear(dir: &Path, may_go: impl Fn(Step) -> bool) -> Result<u64> {
     let mut files = Vec::new();
     for step in fs::read_dir(dir).at("list", dir)?.flatten() {
-        let is_step = step.file_name().to_str().is_some_and(|name| parse_step_dir(name).is_some());
+        let is_step = step.file_name().to_str().and_then(parse_step_dir).is_some_and(&may_go);
         if is_step || step.file_name() == SLOTS {
             gather(&step.path(), &mut files)?;
         }
