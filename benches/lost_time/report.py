@@ -6,7 +6,7 @@ from html import escape
 from statistics import mean
 
 from scenario import Scenario, Setting
-from tools import TIERKEEP_OPTIONS
+from tools import OUR_OPTIONS
 from trials import PARTS, Result
 
 RATIO_TARGET = 0.33
@@ -26,8 +26,8 @@ def best_of_each_tool(results: Results) -> Results:
 def ratios(results: Results) -> dict[str, float]:
     """tierkeep's lost time, divided by that of the best other tool."""
     lost = {setting.tool: row["lost_s"] for setting, row in best_of_each_tool(results).items()}
-    others = [lost[tool] for tool in lost if tool not in TIERKEEP_OPTIONS]
-    return {tool: lost[tool] / min(others) for tool in lost if others and tool in TIERKEEP_OPTIONS}
+    others = [lost[tool] for tool in lost if tool not in OUR_OPTIONS]
+    return {tool: lost[tool] / min(others) for tool in lost if others and tool in OUR_OPTIONS}
 
 
 def mean_cost(result: Result, of_crash: bool) -> str:

@@ -29,7 +29,7 @@ from intervals import candidates
 from job import Job
 from report import Results, picture, ratios, table
 from scenario import Scenario, Setting
-from tools import TIERKEEP_OPTIONS, TOOLS
+from tools import OUR_OPTIONS, TOOLS
 from trials import Result, measure_lost_time, measure_save
 
 #: Between the starts of two jobs, so that they do not fail and restore at the same moments.
@@ -111,11 +111,11 @@ def main() -> None:
         sys.exit(f"error: --only matches none of {list(TOOLS)}")
     gc.freeze()  # A collection in a fork would copy the pages of all imported modules.
 
-    others = [Setting(tool, every=1) for tool in tools if tool not in TIERKEEP_OPTIONS]
+    others = [Setting(tool, every=1) for tool in tools if tool not in OUR_OPTIONS]
     saves = run_jobs(measure_save, scenario, others, 1, output / "saves")
     if len(saves) < len(others):
         sys.exit(1)
-    settings = [Setting(tool) for tool in tools if tool in TIERKEEP_OPTIONS]
+    settings = [Setting(tool) for tool in tools if tool in OUR_OPTIONS]
     for other, cost in saves.items():
         settings += candidates(scenario, other.tool, cost["stall_s"], cost["save_s"], args.factors)
 

@@ -29,7 +29,7 @@ from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 import tierkeep
 
 KEEP_LAST = 2
-TIERKEEP_OPTIONS: dict[str, dict[str, Any]] = {
+OUR_OPTIONS: dict[str, dict[str, Any]] = {
     "tierkeep, defaults": {},
     'tierkeep, every="auto"': {"every": "auto"},
     "tierkeep, replicas=1": {"replicas": 1},
@@ -66,7 +66,7 @@ class Tool:
 
 class Tierkeep(Tool):
     def restore(self) -> tuple[int, str]:
-        self.ckpt = tierkeep.Checkpointer(self.folder, **TIERKEEP_OPTIONS[self.setting.tool])
+        self.ckpt = tierkeep.Checkpointer(self.folder, **OUR_OPTIONS[self.setting.tool])
         found = self.ckpt.restore(self.sharded)
         return (found.step, found.tier) if found else (0, "nothing")
 
@@ -239,7 +239,7 @@ class Dlrover(Tool):
 
 
 TOOLS: dict[str, type[Tool]] = {
-    **dict.fromkeys(TIERKEEP_OPTIONS, Tierkeep),
+    **dict.fromkeys(OUR_OPTIONS, Tierkeep),
     "torch.save": TorchSave,
     "dcp.async_save": DcpAsync,
     "Orbax": Orbax,
