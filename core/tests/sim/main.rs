@@ -44,6 +44,7 @@ mod slow {
     fn job_resumes_from_an_acknowledged_step_under_random_faults() {
         seeds::check(12, usize::MAX, trial::run);
         seeds::replay(trial::REPLAYED, trial::run);
+        seeds::replay(&[2077], trial::run); // A holder's disk refuses the rescue of a step.
     }
 
     #[test]

@@ -89,7 +89,12 @@ pub(super) fn answer(run: &Arc<RunReplicas>, from: &str, request: &Request) -> R
         }
         folder.learn_steps(&run.peers, from, theirs)?;
         match &request.store {
-            Some(store) => run.repair.was_active(store.purpose == Purpose::Rescue),
+            Some(store) => {
+                // Before the seal, a rescue that fails would begin again without a pause.
+                let is_rescued =
+                    store.purpose == Purpose::Rescue && theirs.sealed.contains(&store.key);
+                run.repair.was_active(is_rescued);
+            }
             None => drop(folder.collect(&[theirs])?),
         }
     }

@@ -37,7 +37,7 @@ use crate::{
     format::paths::CheckpointKey,
     ids::Rank,
     tier::TierKind,
-    util::parallel::try_parallel_map,
+    util::parallel::parallel_map,
 };
 
 /// How many nodes write at the same time.
@@ -111,32 +111,62 @@ pub(super) fn rescue(run: &RunReplicas, own: &Summary, was_running: bool) -> Res
     if on_disks.sealed && on_disks.missing(&newest.savers).is_empty() {
         return Ok(());
     }
-    let (mut places, mut writers) =
-        (inventory.places(&key), BTreeMap::<String, BTreeSet<u32>>::new());
+    let mut places = inventory.places(&key);
+    let mut candidates = BTreeMap::new();
     for rank in newest.savers {
-        let places = places.remove(&rank).unwrap_or_default();
-        let node = match places.iter().find(|(_, kind)| *kind == TierKind::Disk).or(places.first())
-        {
-            Some((node, _)) => node.clone(),
-            None => {
-                let parity = Arc::new(PeersTier::of_parity(&inventory));
-                write_shard(run, parity, (&key, Rank(rank)), &AtomicU64::new(0))?;
-                peers.network.me()
-            }
-        };
-        writers.entry(node).or_default().insert(rank);
+        let mut places = places.remove(&rank).unwrap_or_default();
+        places.sort_by_key(|(_, kind)| *kind != TierKind::Disk);
+        let mut nodes = Vec::from_iter(places.into_iter().map(|(node, _)| node));
+        if nodes.is_empty() {
+            let parity = Arc::new(PeersTier::of_parity(&inventory));
+            write_shard(run, parity, (&key, Rank(rank)), &AtomicU64::new(0))?;
+            nodes.push(peers.network.me());
+        }
+        candidates.insert(rank, nodes);
     }
-    let (writers, mut summary) = (Vec::from_iter(writers), own.clone());
-    if ask_all(run, &writers, &key, &summary)?.contains(&true) {
-        summary.non_finite.insert(key.clone());
-    }
+    let mut summary = own.clone();
+    let writers = write_shards(run, candidates, &key, &mut summary)?;
     summary.sealed.insert(key.clone());
-    ask_all(run, &writers, &key, &summary)?;
+    for result in ask_all(run, &writers, &key, &summary) {
+        result?;
+    }
     tracing::info!(
         "{}: a node of the job is gone; {key} is on disk now",
         peers.location.destination.display()
     );
     Ok(())
+}
+
+/// Has each rank's shard written by the first of its `candidates` whose disk takes it. Returns those nodes.
+fn write_shards(
+    run: &RunReplicas,
+    mut candidates: BTreeMap<u32, Vec<String>>,
+    key: &CheckpointKey,
+    summary: &mut Summary,
+) -> Result<Vec<(String, BTreeSet<u32>)>> {
+    let mut written = Vec::new();
+    while !candidates.is_empty() {
+        let mut writers = BTreeMap::<String, BTreeSet<u32>>::new();
+        for (rank, nodes) in &mut candidates {
+            writers.entry(nodes.remove(0)).or_default().insert(*rank);
+        }
+        let writers = Vec::from_iter(writers);
+        for (result, (node, ranks)) in ask_all(run, &writers, key, summary).into_iter().zip(writers)
+        {
+            match result {
+                Ok(has_non_finite) => {
+                    summary.non_finite.extend(has_non_finite.then(|| key.clone()));
+                    for rank in &ranks {
+                        candidates.remove(rank);
+                    }
+                    written.push((node, ranks));
+                }
+                Err(e) if ranks.iter().any(|rank| candidates[rank].is_empty()) => return Err(e),
+                Err(e) => tracing::debug!("{}", e.chain()),
+            }
+        }
+    }
+    Ok(written)
 }
 
 /// Has each node store its ranks' shards. Returns for each whether it has found NaN or infinity.
@@ -145,8 +175,8 @@ fn ask_all(
     writers: &[(String, BTreeSet<u32>)],
     key: &CheckpointKey,
     summary: &Summary,
-) -> Result<Vec<bool>> {
-    try_parallel_map(NODES_AT_ONCE, writers, |(node, ranks)| {
+) -> Vec<Result<bool>> {
+    parallel_map(NODES_AT_ONCE, writers, |(node, ranks)| {
         let store = Some(Store {
             key: key.clone(),
             ranks: ranks.clone(),
