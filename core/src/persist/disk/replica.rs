@@ -96,17 +96,19 @@ impl DiskReplica {
     /// Why the run has no disk replicas, if it has none.
     fn why_off(&self) -> Option<&'static str> {
         let config = &self.context.config;
-        // FUSE may be a node's own disk. The first holder finds that out, as for any local file system.
-        let is_on_server =
-            || filesystem(&config.home()).is_ok_and(|it| it.is_network && it.name != "fuse");
+        let is_shared = || match filesystem(&config.home()) {
+            // It may be a node's own disk. Without an answer, the first step finds that out.
+            Ok(found) if found.name == "fuse" => {
+                self.target.run.is_folder_shared(self.context.record.attempt).unwrap_or(false)
+            }
+            found => found.is_ok_and(|found| found.is_network),
+        };
         match self.target.setting {
             Some(false) => Some("disk_replicas is False"),
-            _ if is_on_server() => Some(SHARED),
-            Some(true) => None,
             None if self.peers.replicas() == 0 => {
                 Some("replicas is 0 (disk_replicas=True turns them on)")
             }
-            None => None,
+            Some(true) | None => is_shared().then_some(SHARED),
         }
     }
 

@@ -8,7 +8,11 @@ use std::{
 };
 
 pub(in crate::persist) use super::client::Outcome;
-use super::{RunReplicas, spawn};
+use super::{
+    RunReplicas,
+    message::{self, Reply, Request},
+    spawn,
+};
 use crate::{
     catalog::disk_replicas::Rules,
     error::Result,
@@ -56,6 +60,19 @@ impl NewSteps {
     /// The newest attempt that has a saving rank on this node now.
     pub(super) fn running(&self) -> Option<AttemptRef> {
         locked(&self.0).keys().next_back().map(|id| id.0)
+    }
+}
+
+impl RunReplicas {
+    /// Whether the first holder sees a file that this node creates. Call it before joining: on a mount with
+    /// caches, nodes that all write and delete one record make each other fail.
+    pub(in crate::persist) fn is_folder_shared(&self, attempt: AttemptRef) -> Result<bool> {
+        let Some(node) = self.peers.members().partners(1, &BTreeSet::new()).pop() else {
+            return Ok(false);
+        };
+        self.folder.mark_user(&attempt, &self.peers.network.me())?;
+        let request = Request { running: Some(attempt), is_one_off: true, ..Request::default() };
+        Ok(matches!(message::ask(&self.peers, &node, &request)?, Reply::SharedFolder))
     }
 }
 
