@@ -119,7 +119,7 @@ struct State {
     /// before may be read after it, and must not let `close` return.
     busy_until: Option<Deadline>,
     fenced: Option<String>,
-    /// The current agent was told that it may add slots.
+    /// The current agent knows that it may add slots.
     has_allowed_further: bool,
 }
 
