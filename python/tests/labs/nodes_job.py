@@ -57,7 +57,7 @@ def assert_nothing_is_left(nodes):
     for node in nodes:
         assert node.run("ss", "-Hlun") == ""
         left = node.run("find", "/dev/shm", "-type", "f", "-size", "+0")
-        assert left == "", node.run("sh", "-c", "cat /dev/shm/*/.job-*/agent.log; true")
+        assert left == "", left + node.run("sh", "-c", "cat /dev/shm/*/.job-*/agent.log; true")
 
 
 class Job:
