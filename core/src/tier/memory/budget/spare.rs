@@ -1,19 +1,17 @@
 //! Lets the processes of one budget ask each other for the memory of further slots
 //! (`tier::memory::slots::further`).
 //!
-//! They share a file with two times of the machine's monotonic clock: when a rank last said that it has
-//! further slots, and when a request last lacked memory.
+//! Each signal is an empty file, whose modification time says when it was last raised.
 //!
 //! # Invariants
 //!
 //! - Both signals expire. So nobody waits for a process that is dead or frozen, and nothing is cleaned up.
-//! - Only a rank that wants a further slot creates the file. So a full tmpfs cannot refuse the other signal.
+//! - The files take no memory. So a full tmpfs cannot refuse a signal, and a finished job leaves no page.
 
 use std::{
-    fs::OpenOptions,
-    os::unix::fs::FileExt,
+    fs,
     path::{Path, PathBuf},
-    time::Duration,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use super::open_lock;
@@ -21,7 +19,7 @@ use crate::{
     error::{Context, Result},
     util::{
         clock::{Clock, SystemClock},
-        sys::{ProcessUserGuard, open_regular},
+        sys::ProcessUserGuard,
     },
 };
 
@@ -34,8 +32,11 @@ pub(crate) enum Signal {
 }
 
 impl Signal {
-    fn offset(self) -> u64 {
-        8 * self as u64
+    fn file_name(self) -> &'static str {
+        match self {
+            Self::InUse => ".further-slots-in-use",
+            Self::Wanted => ".further-slots-wanted",
+        }
     }
 
     fn lifetime(self) -> Duration {
@@ -49,14 +50,14 @@ impl Signal {
 
 #[derive(Clone, Debug)]
 pub(crate) struct SpareSignals {
-    path: PathBuf,
-    /// An agent's threads act for its users, and its file is its own.
+    dir: PathBuf,
+    /// An agent's threads act for its users, and its files are its own.
     is_of_agent: bool,
 }
 
 impl SpareSignals {
     pub(super) fn new(dir: &Path) -> Self {
-        Self { path: dir.join(".further-slots"), is_of_agent: false }
+        Self { dir: dir.into(), is_of_agent: false }
     }
 
     pub(super) fn of_agent(dir: &Path) -> Self {
@@ -65,21 +66,17 @@ impl SpareSignals {
 
     pub(crate) fn raise(&self, signal: Signal) -> Result<()> {
         let _user = self.is_of_agent.then(ProcessUserGuard::begin);
-        let until = SystemClock.monotonic() + signal.lifetime();
-        let bytes = u64::try_from(until.as_millis()).unwrap_or(0).to_le_bytes();
-        let file = open_lock(&self.path).at("open", &self.path)?;
-        file.write_all_at(&bytes, signal.offset()).at("write", &self.path)
+        let path = self.dir.join(signal.file_name());
+        // Unlike setting the time, this works on another user's file.
+        open_lock(&path).and_then(|file| file.set_len(0)).at("write", &path)
     }
 
     pub(crate) fn is_raised(&self, signal: Signal) -> bool {
         let _user = self.is_of_agent.then(ProcessUserGuard::begin);
-        let mut bytes = [0; 8];
-        let file = open_regular(OpenOptions::new().read(true), &self.path);
-        if file.and_then(|file| file.read_exact_at(&mut bytes, signal.offset())).is_err() {
-            return false;
-        }
-        // A later time is from before a reboot.
-        let now = SystemClock.monotonic();
-        (now..=now + signal.lifetime()).contains(&Duration::from_millis(u64::from_le_bytes(bytes)))
+        let metadata = fs::symlink_metadata(self.dir.join(signal.file_name()));
+        let Ok(raised) = metadata.and_then(|it| it.modified()) else { return false };
+        let raised = raised.duration_since(UNIX_EPOCH).unwrap_or_default();
+        // The clock may have been set back.
+        raised.abs_diff(Duration::from_millis(SystemClock.unix_ms())) <= signal.lifetime()
     }
 }
