@@ -87,21 +87,41 @@ def test_further_slot_goes_to_a_job_that_needs_its_memory(
         assert steps_in(slots, "*.safetensors") == [2, 4, 9]
 
 
-@pytest.mark.parametrize(("pinned", "left"), [(3, [2, 3]), (1, [1, 3])])
-def test_third_slot_of_a_killed_job_goes_to_the_next_job(run, ram, monkeypatch, pinned, left):
+@pytest.fixture
+def slots(run, ram, monkeypatch):
+    """The RAM of a killed job with three steps. A second job fits only if one of them goes."""
     monkeypatch.setenv("TIERKEEP_RAM_BYTES_MAX", str(SHARD * 9 // 2))
     job = python(JOB, run, json.dumps([[1, 2, 3], "ram", {"slots": 3, "disk_every": 100}]))
     assert job.stdout.readline() == "saved\n", ended(job)
     job.kill()
     job.communicate()
-    command("pin", run, pinned)
-    (slots,) = ram.glob("run-*")
-    assert steps_in(slots, "*.safetensors") == [1, 2, 3]
+    (folder,) = ram.glob("run-*")
+    assert steps_in(folder, "*.safetensors") == [1, 2, 3]
+    return folder
+
+
+def run_second_job(run):
     with tierkeep.Checkpointer(run.with_name("other")) as ckpt:
         for step in (1, 2):
             ckpt.save(step, {"w": np.full(SHARD, step, np.uint8)}).wait("disk")
+
+
+@pytest.mark.parametrize(("pinned", "left"), [(3, [2, 3]), (1, [1, 3])])
+def test_third_slot_of_a_killed_job_goes_to_the_next_job(run, slots, pinned, left):
+    command("pin", run, pinned)
+    run_second_job(run)
     assert steps_in(slots, "*.safetensors") == left
     assert (tierkeep.load(run)["w"] == 3).all()
+
+
+def test_killed_job_keeps_its_older_steps_if_the_newest_is_damaged(run, slots):
+    command("pin", run, 1)
+    with max(slots.glob("*/*/*.safetensors")).open("r+b") as payload:
+        payload.seek(SHARD // 2)
+        payload.write(b"damage")
+    with contextlib.suppress(tierkeep.UnavailableError):
+        run_second_job(run)
+    assert (tierkeep.load(run, step=2)["w"] == 2).all()
 
 
 def test_number_of_slots_that_the_user_has_set_is_fixed(url):

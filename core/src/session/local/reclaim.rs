@@ -9,7 +9,7 @@
 //! - Nothing is taken from a live run. Each of its ranks holds a lock beside its slots.
 //! - If the run's directory exists, memory is freed only if everything in it is sealed on disk, or is
 //!   older than a sealed step of the same attempt. Otherwise only slots beyond the usual two go, and never
-//!   with the newest complete step or a kept one.
+//!   with a kept step, and only if the newest complete step is undamaged.
 //! - A run counts as deleted only if the file system that it was on is still mounted.
 //! - Memory that does not name its run stays, because an older release or an agent wrote it.
 
@@ -18,11 +18,13 @@ use std::{
     fs,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use crate::{
     catalog::{
         attempt::Attempts,
+        commit::{Gathered, gather},
         holds::holds_if_stored,
         notes::Notes,
         retention::pins,
@@ -33,7 +35,10 @@ use crate::{
     format::paths::{CheckpointKey, parse_manifest_name, parse_step_dir},
     ids::{Rank, Step},
     persist::kept::head_in,
-    restore::origin::{Origin, id_of},
+    restore::{
+        origin::{Origin, id_of},
+        reader::Reader,
+    },
     tier::{
         Tier,
         disk::DiskTier,
@@ -105,7 +110,7 @@ fn reclaim_from(dir: &Path) -> Result<Option<String>> {
         (clear(dir, |_| true)?, "was deleted")
     } else if is_on_disk(&ram, &origin)? {
         (clear(dir, |_| true)?, "is dead, and its checkpoints are on disk")
-    } else if let Some(steps) = steps_in_further_slots(&ram, &origin)? {
+    } else if let Some(steps) = steps_in_further_slots(dir, &origin)? {
         (clear(dir, |step| steps.contains(&step))?, "is dead, and needs only its last steps")
     } else {
         return Ok(None);
@@ -142,7 +147,8 @@ fn is_on_disk(ram: &dyn Tier, origin: &Origin) -> Result<bool> {
 }
 
 /// The steps that can go so that the usual two stay. `None` if the run has fewer, or no resume point here.
-fn steps_in_further_slots(ram: &dyn Tier, origin: &Origin) -> Result<Option<Vec<Step>>> {
+fn steps_in_further_slots(dir: &Path, origin: &Origin) -> Result<Option<Vec<Step>>> {
+    let ram: &dyn Tier = &MemoryTier::reader(dir);
     let disk = DiskTier::reader(&origin.destination);
     let attempts = Attempts::load(&[&disk])?;
     let Some(last) = attempts.newest() else { return Ok(None) };
@@ -158,6 +164,9 @@ fn steps_in_further_slots(ram: &dyn Tier, origin: &Origin) -> Result<Option<Vec<
     let Some(newest) = found.iter().rposition(is_complete).filter(|_| !has_branch) else {
         return Ok(None);
     };
+    if surplus > 0 && !is_restorable(dir, &found[newest].key, &last.savers)? {
+        return Ok(None);
+    }
 
     let notes = Notes::of(&[&disk])?;
     let mut heads = BTreeMap::new();
@@ -180,13 +189,28 @@ fn steps_in_further_slots(ram: &dyn Tier, origin: &Origin) -> Result<Option<Vec<
     Ok(Some(replaced.take(surplus).map(|it| it.key.step).collect()))
 }
 
+/// Whether the ranks' shards of a checkpoint in RAM belong together, and all their bytes are right.
+fn is_restorable(dir: &Path, key: &CheckpointKey, savers: &[u32]) -> Result<bool> {
+    let ram: Arc<dyn Tier> = Arc::new(MemoryTier::reader(dir));
+    if !matches!(gather(&*ram, key, savers)?, Gathered::Complete(_)) {
+        return Ok(false);
+    }
+    let reader = Reader::of(vec![ram]);
+    for rank in savers {
+        if !reader.shard(key, Rank(*rank))?.verify().is_empty() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
 /// Deletes free slots and the steps that `may_go`, each manifest before its payload. Returns their bytes.
 fn clear(dir: &Path, may_go: impl Fn(Step) -> bool) -> Result<u64> {
     let mut files = Vec::new();
     for step in fs::read_dir(dir).at("list", dir)?.flatten() {
         let is_step = step.file_name().to_str().and_then(parse_step_dir).is_some_and(&may_go);
         if is_step || step.file_name() == SLOTS {
-            gather(&step.path(), &mut files)?;
+            list_files(&step.path(), &mut files)?;
         }
     }
     let is_manifest = |file: &PathBuf| {
@@ -212,11 +236,11 @@ fn clear(dir: &Path, may_go: impl Fn(Step) -> bool) -> Result<u64> {
     Ok(bytes)
 }
 
-fn gather(dir: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
+fn list_files(dir: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
     for entry in fs::read_dir(dir).at("list", dir)? {
         let path = entry.at("list", dir)?.path();
         match path.is_dir() {
-            true => gather(&path, files)?,
+            true => list_files(&path, files)?,
             false => files.push(path),
         }
     }
