@@ -443,6 +443,11 @@ impl Handle {
         py.detach(|| self.core.auto_stop_requested(step, asked))
     }
 
+    /// `stop_requested` for a caller that can save any step.
+    fn stop_requested_soon(&self, py: Python<'_>, step: u64, every: u64, asked: bool) -> bool {
+        py.detach(|| self.core.stop_requested_soon(step, every, asked))
+    }
+
     /// Records for the report that training has completed `step`.
     fn note_step(&self, step: u64) {
         self.core.note_step(step);

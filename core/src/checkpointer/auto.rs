@@ -38,9 +38,20 @@ const STALLS_MAX: usize = 5;
 /// The shortest time between two log lines about the schedule.
 const LOG_SECONDS: f64 = 600.0;
 
+/// What the ranks use their plans for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    SavesAndStop,
+    /// `every` is a number.
+    Stop,
+    /// The same, but this node's agent is too old for plans.
+    Nothing,
+}
+
 /// The schedule of one start on one rank. Times are seconds since `began`.
 pub(super) struct AutoSchedule {
     began: Duration,
+    purpose: Purpose,
     planner: Planner,
     estimates: Estimates,
     /// By tier: the counters of bytes and nanoseconds after the last copy.
@@ -69,6 +80,7 @@ impl AutoSchedule {
     pub(super) fn new(began: Duration, resumed: Option<(u64, u64)>) -> Self {
         Self {
             began,
+            purpose: Purpose::SavesAndStop,
             planner: Planner::new(resumed.map(|it| it.0)),
             estimates: Estimates { bytes: resumed.map_or(0, |it| it.1), ..Estimates::default() },
             counted: Default::default(),
@@ -132,7 +144,11 @@ impl AutoSchedule {
             inner.owner.check_open(false)?;
             let Some(running) = inner.owner.running_attempt() else { break };
             let intervals = may_save.then(|| self.choose(context, now)).flatten();
-            let mut proposal = self.planner.propose(config, step, now);
+            let mut proposal = if self.purpose == Purpose::SavesAndStop {
+                self.planner.propose(config, step, now)
+            } else {
+                self.planner.propose_no_save(config, step, now)
+            };
             proposal.save.take_if(|_| !may_save || self.saved.is_some_and(|it| it.0 >= step));
             proposal.stops = self.is_asked_to_stop;
             match running.request(Request::Plan { proposal, intervals }) {
@@ -156,7 +172,8 @@ impl AutoSchedule {
                 break; // No plan can name a later step.
             }
         }
-        if config.leads() && !self.has_been_late && self.planner.is_late(step, now) {
+        let warns = config.leads() && self.purpose == Purpose::SavesAndStop;
+        if warns && !self.has_been_late && self.planner.is_late(step, now) {
             self.has_been_late = true;
             let text = format!(
                 "every=\"auto\": steps have become much slower, and the ranks have agreed to decide \
@@ -182,7 +199,7 @@ impl AutoSchedule {
             running.give_up(&[plan.step]);
         }
         let is_behind = is_missed || plan.number > self.planner.number;
-        if is_behind && !self.has_missed {
+        if is_behind && !self.has_missed && self.purpose == Purpose::SavesAndStop {
             let text = format!(
                 "every=\"auto\": this rank is at step {step} and has missed saves of the other ranks, whose \
                  schedule is at step {}: call step() with the same numbers on all ranks",
@@ -208,7 +225,8 @@ impl AutoSchedule {
     /// Tries again later, so that requests that fail take at most a fifth of the time.
     fn postpone(&mut self, context: &SessionContext, error: &Error, (step, asked): (u64, f64)) {
         let now = self.now(context);
-        if self.retry_at.replace(now + (4.0 * (now - asked)).max(1.0)).is_none() {
+        let is_first = self.retry_at.replace(now + (4.0 * (now - asked)).max(1.0)).is_none();
+        if is_first && self.purpose == Purpose::SavesAndStop {
             let text = format!(
                 "every=\"auto\": could not read the schedule, so training continues without automatic \
                  saves until that works again: {}",
@@ -250,6 +268,25 @@ impl Checkpointer {
         auto.is_asked_to_stop = asked;
         let _ = auto.advance(&self.inner, step, false); // The next save raises it.
         auto.last_step.is_some()
+    }
+
+    /// The same for a fixed schedule, if the caller can save any step. Only with an old agent does the stop
+    /// wait for a multiple of `every`.
+    #[must_use]
+    pub fn stop_requested_soon(&self, step: u64, every: u64, asked: bool) -> bool {
+        let has_others = !self.config().is_lone() && self.inner.context().is_ours();
+        if has_others
+            && let Some(auto) = &mut *locked(&self.inner.auto)
+            && auto.purpose != Purpose::Nothing
+        {
+            auto.purpose = Purpose::Stop;
+            auto.is_asked_to_stop = asked;
+            match auto.advance(&self.inner, step, false) {
+                Err(e) if e.kind() == ErrorKind::Invalid => auto.purpose = Purpose::Nothing,
+                _ => return auto.last_step.is_some(),
+            }
+        }
+        self.stop_requested(step, every, asked)
     }
 }
 

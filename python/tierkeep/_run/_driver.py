@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from tierkeep._facts import Restored
+from tierkeep._nodes.group import Group
 from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._request import Request
 from tierkeep._run._restorer import Part, Restorer, fill
@@ -17,6 +18,8 @@ from tierkeep._run._saver import Saver
 from tierkeep._run._session import Session
 from tierkeep._tierkeep import Found, Reader
 from tierkeep.errors import InvalidError
+
+_DECIDE_SECONDS = 1800.0
 
 
 class Driver:
@@ -52,6 +55,10 @@ class Driver:
         self.changes = session.changes
         #: Closes after an exception.
         self.abort = saver.abort
+        #: After `wants`: whether the job stops after this step, which the adapter then saves.
+        self.stops_soon = saver.stops_soon
+        #: For an adapter whose framework stores the last step itself.
+        self.expect_unsaved_steps = saver.expect_unsaved_steps
 
     def find(self, step: int | None = None, attempt: int | None = None, **how: Any) -> Found | None:
         """Chooses a checkpoint with all ranks, and begins an attempt that resumes from it."""
@@ -92,6 +99,14 @@ class Driver:
         self._restorer.check(state, request)
         part = Part(found, state, self._restorer.restore_options(request))
         fill([part], session.run, session.settings["threads"])
+
+    def decide(self, report: Callable[[], Any], judge: Callable[[list[Any]], Any]) -> Any:
+        """All ranks get what `judge` makes of their reports, which are JSON. Without a process
+        group, each rank judges its own.
+        """
+        session = self._session
+        group = Group.find(session.rank, session.world_size, session.shared_id)
+        return group.decide(report, judge, _DECIDE_SECONDS) if group else judge([report()])
 
     def wait_for_copy(self) -> None:
         """Waits for the background copy, as a guarded optimizer does before its step."""

@@ -124,6 +124,7 @@ class Saver:
         self._attempted_step: int | None = None
         # Whether `step` was called with a smaller number than before. The warning comes only once.
         self._went_back = False
+        self._warns_of_unsaved = True
         self._is_asked = False  # `step` has asked for the next save.
         if policy.check_state:
             restorer.missing.enable(warns=session.rank == min(session.settings["savers"]))
@@ -245,6 +246,20 @@ class Saver:
                 self._after_stop = AfterStop(self._session, last)
         return stops
 
+    def stops_soon(self) -> bool:
+        """`stop_requested` for a caller that can save any step, and saves this one if it is true.
+        Several ranks stop within seconds, whatever `every` is.
+        """
+        asked = _stop.requested(self._listener)
+        handle = self._session.handle
+        if self._policy.auto:
+            return handle.auto_stop_requested(self._restorer.newest_step, asked)
+        return handle.stop_requested_soon(self._restorer.newest_step, self._policy.every, asked)
+
+    def expect_unsaved_steps(self) -> None:
+        """`close` does not warn that training has got further than the newest checkpoint."""
+        self._warns_of_unsaved = False
+
     def _ranks_stop(self) -> bool:
         asked = _stop.requested(self._listener)
         if self._session.world_size == 1:
@@ -321,7 +336,8 @@ class Saver:
         """Logs a warning, on one rank, if training has got further than the newest checkpoint."""
         session, newest = self._session, self.saves.newest
         trained, saved = self._restorer.newest_step, self.saves.saved_step()
-        if trained <= saved or session.rank != min(session.settings["savers"]):
+        is_first = session.rank == min(session.settings["savers"])
+        if trained <= saved or not is_first or not self._warns_of_unsaved:
             return
         advice = "call save(step, state) after the loop"
         if newest is not None and newest.step == trained and newest.progress().skipped:

@@ -189,9 +189,11 @@ def _is_ray_worker() -> bool:
 
 
 def _chosen(wanted: frozenset[int] | None) -> frozenset[int]:
-    """`wanted`, or the default signals without those that the script handles."""
-    if wanted is not None:
-        return wanted
+    return defaults() if wanted is None else wanted
+
+
+def defaults() -> frozenset[int]:
+    """The default signals without those that the script handles."""
     return frozenset({signal.SIGTERM, *filter(is_free, _UNLESS_HANDLED)})
 
 
@@ -213,7 +215,7 @@ def with_ignored() -> list[int] | None:
     ignores one to protect launchers such as torchrun, and their workers inherit that.
     """
     ignored = set(filter(_is_ignored, _UNLESS_HANDLED))
-    return sorted(_chosen(None) | ignored) if ignored else None
+    return sorted(defaults() | ignored) if ignored else None
 
 
 def _is_caught(number: int) -> bool:

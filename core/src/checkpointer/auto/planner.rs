@@ -93,12 +93,29 @@ impl Planner {
             depth => depth,
         });
         let pause = if save.is_some() { interval } else { waits[0] }.min(PLAN_SECONDS);
-        let steps = step.saturating_sub(self.previous.0).max(1);
+        Plan { save, ..self.plan_after(config, step, now, pause) }
+    }
+
+    /// A plan for a job with a fixed schedule, whose ranks only agree on where they stop.
+    pub(super) fn propose_no_save(&self, config: &Config, step: u64, now: f64) -> Plan {
+        self.plan_after(config, step, now, PLAN_SECONDS)
+    }
+
+    /// A plan without a save, whose successor comes about `pause` seconds later.
+    fn plan_after(&self, config: &Config, step: u64, now: f64, pause: f64) -> Plan {
+        // The first step says nothing about the speed: the job may have resumed from another tool's files.
+        let steps = if self.number == 0 { 1 } else { step.saturating_sub(self.previous.0).max(1) };
         let ahead = (pause * steps as f64 / (now - self.previous.1).max(1e-9)).ceil() as u64;
         let next = step.saturating_add(ahead.clamp(1, steps.saturating_mul(4).min(PLAN_STEPS)));
         let kept =
             kept_multiples(config).map(|(every, _)| (step / every + 1).saturating_mul(every));
-        Plan { number: self.number, step, save, stops: false, next: kept.fold(next, u64::min) }
+        Plan {
+            number: self.number,
+            step,
+            save: None,
+            stops: false,
+            next: kept.fold(next, u64::min),
+        }
     }
 
     pub(super) fn follow(&mut self, plan: &Plan, now: f64) {

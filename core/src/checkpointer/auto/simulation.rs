@@ -180,3 +180,10 @@ fn requested_stop_does_not_count_as_a_failure() {
     timeline.starts.extend(ends.map(|end| Start { end, step: 1, ..Start::default() }));
     assert_eq!(timeline.experience(1).failures, [2, 0, 0]);
 }
+
+#[test]
+fn job_that_another_tool_has_resumed_plans_again_within_a_few_steps() {
+    let mut planner = Planner::new(None);
+    planner.intervals = Some([60.0; 3]);
+    assert_eq!(planner.propose(&config(), 100_000, 30.0).next, 100_001);
+}
