@@ -31,9 +31,9 @@ _FAILURE_SECONDS, _STOP_SECONDS = 30, 1800
 #: How long a command may load its model and data without a warning, in units of `--warn-after`.
 _LOADING = 15
 _ADVICE = (
-    "tierkeep attaches to Trainer.train of Transformers and Trainer.fit of Lightning, in processes "
-    "on this node that inherit PYTHONPATH. For any other command, pass --folder with the folder of "
-    "its checkpoints"
+    "tierkeep attaches to Trainer.train of Transformers, Trainer.fit of Lightning, and the "
+    "checkpoint managers of torchtitan and Orbax, in processes on this node that inherit "
+    "PYTHONPATH. For any other command, pass --folder with the folder of its checkpoints"
 )
 
 

@@ -20,6 +20,7 @@ from tierkeep._checkpointer import Checkpointer
 from tierkeep._events import Event
 from tierkeep._facts import Restored, StepInfo
 from tierkeep._load import latest_step, load, steps
+from tierkeep._managers.public import attach
 from tierkeep._rng import Rng
 from tierkeep._tierkeep import Progress, Save
 from tierkeep._tierkeep import __version__ as __version__
@@ -52,6 +53,7 @@ __all__ = [
     "StepInfo",
     "TierkeepError",
     "UnavailableError",
+    "attach",
     "latest_step",
     "load",
     "progress",

@@ -2,7 +2,7 @@
 this module at startup. It wraps the trainers' entry points when the process imports them.
 
 Most of these processes never train, and some belong to other environments. So this module imports
-tierkeep only when training begins, and runs on Python 3.7.
+tierkeep only for a trainer, and runs on Python 3.7.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ if TYPE_CHECKING:
 _HERE = os.path.dirname(os.path.abspath(__file__))
 
 
-def _wrap(owner: Any, method: str, adapter: str) -> None:
+def _wrap(owner: Any, method: str, adapter: str, function: str = "train") -> None:
     import functools
 
     original = getattr(owner, method)
 
     @functools.wraps(original)
     def attached(*args: Any, **kwargs: Any) -> Any:
-        return _attach(f".{adapter}").train(original, *args, **kwargs)
+        return getattr(_attach(adapter), function)(original, *args, **kwargs)
 
     setattr(owner, method, attached)
 
 
-def _attach(module: str = "") -> Any:
+def _attach(module: str = "_attach") -> Any:
     try:
         import_module("tierkeep._attach")
     except Exception as error:
@@ -39,7 +39,7 @@ def _attach(module: str = "") -> Any:
             f"`tierkeep run` cannot load tierkeep in {sys.executable} ({error}): install the same "
             "release of tierkeep in that environment, or use `tierkeep run --folder`"
         ) from error
-    return import_module(f"tierkeep._attach{module}")
+    return import_module(f"tierkeep.{module}")
 
 
 def _watch_optimizers(module: Any) -> None:
@@ -56,11 +56,27 @@ def _watch_optimizers(module: Any) -> None:
 
 
 def _wrap_transformers(module: Any) -> None:
-    _wrap(module.Trainer, "train", "transformers")
+    _wrap(module.Trainer, "train", "_attach.transformers")
 
 
 def _wrap_lightning(module: Any) -> None:
-    _wrap(module.Trainer, "fit", "lightning")
+    _wrap(module.Trainer, "fit", "_attach.lightning")
+
+
+def _wrap_orbax(module: Any) -> None:
+    _wrap(module.CheckpointManager, "__init__", "_managers.orbax.v0", "construct")
+
+
+def _wrap_orbax_v1(module: Any) -> None:
+    _wrap(module.Checkpointer, "__init__", "_managers.orbax.v1", "construct")
+
+
+def _wrap_maxtext(module: Any) -> None:
+    _attach("_managers.maxtext").patch()
+
+
+def _wrap_torchtitan(module: Any) -> None:
+    _attach("_managers.torchtitan").patch()
 
 
 _HOOKS = {
@@ -68,6 +84,13 @@ _HOOKS = {
     "transformers.trainer": _wrap_transformers,
     "lightning.pytorch.trainer.trainer": _wrap_lightning,
     "pytorch_lightning.trainer.trainer": _wrap_lightning,
+    "orbax.checkpoint": _wrap_orbax,
+    "orbax.checkpoint.experimental.v1.training": _wrap_orbax_v1,
+    "maxtext.common.checkpointing": _wrap_maxtext,
+    "torchtitan.components.checkpoint": _wrap_torchtitan,
+    "torchtitan.components.checkpointer": _wrap_torchtitan,
+    # This one raises if a release has neither of the two.
+    "torchtitan.trainer": _wrap_torchtitan,
 }
 
 

@@ -1,7 +1,8 @@
 """The part of `tierkeep run` without `--folder` that runs in the command's training processes.
 
 `_tierkeep_launcher/startup` calls `train` of the modules `transformers` and `lightning` here in
-place of the trainer's own method. They report to the launcher with empty files in a folder:
+place of the trainer's own method, and `tierkeep._managers` for a checkpoint manager. They report to
+the launcher with empty files in a folder:
 
 | file | meaning |
 |---|---|
@@ -13,11 +14,12 @@ place of the trainer's own method. They report to the launcher with empty files 
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import sys
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +35,18 @@ _SCHEDULES = ("every", "every_minutes", "disk_every", "object_every")
 _owner: weakref.ref[Any] | None = None
 _is_attached = False
 
+TITAN_IS_OFF = "torchtitan has no checkpoint manager that saves: turn it on in the configuration"
+
+
+def is_launched() -> bool:
+    """Whether `tierkeep run` has started this process."""
+    return "_TIERKEEP_ATTACH" in os.environ
+
+
+def has_trainer() -> bool:
+    """Whether the Transformers Trainer or Lightning has taken the run."""
+    return _owner is not None
+
 
 def _plan() -> Any:
     return json.loads(os.environ["_TIERKEEP_ATTACH"])
@@ -43,13 +57,23 @@ def run() -> str:
     return str(_plan()["options"]["destination"])
 
 
+def places() -> dict[str, Any]:
+    """The arguments of a Checkpointer that the command line gives."""
+    return dict(_plan()["options"])
+
+
+def default_every(given: Mapping[str, Any]) -> str | None:
+    """`"auto"`, unless the user has chosen a schedule."""
+    has_schedule = any(setting(name, given.get(name), "") for name in _SCHEDULES)
+    return None if has_schedule else "auto"
+
+
 def options(model: Any) -> dict[str, Any]:
     """The arguments of the callback."""
-    has_schedule = any(setting(name, None, "") for name in _SCHEDULES)
     is_peft = any(getattr(module, "peft_config", None) for module in model.modules())
-    every = None if has_schedule else "auto"
+    every = default_every({})
     chosen = {"every": every, "trainable_only": is_peft, "stop_signals": _stop.with_ignored()}
-    return {**_plan()["options"], **chosen}
+    return {**places(), **chosen}
 
 
 def claim(trainer: Any, continues: bool) -> None:
@@ -75,8 +99,26 @@ def begin() -> None:
     global _is_attached
     _is_attached = True
     _stop.ignore_repeats()
-    _create(_report("attached"))
-    _report("unprotected").unlink(missing_ok=True)
+    if is_launched():
+        _create(_report("attached"))
+        _report("unprotected").unlink(missing_ok=True)
+
+
+def finish() -> None:
+    """Reports the end of a training run."""
+    if is_launched():
+        _create(_finished())
+
+
+def has_finished() -> bool:
+    """Whether a training run of the command has ended."""
+    return is_launched() and _finished().exists()
+
+
+def train_further() -> None:
+    """Takes back `finish`."""
+    if is_launched():
+        _finished().unlink(missing_ok=True)
 
 
 @contextlib.contextmanager
@@ -84,12 +126,16 @@ def training() -> Iterator[None]:
     """Reports the beginning of a training run, and its end unless it raises."""
     begin()
     yield
-    _create(_finished())
+    finish()
 
 
 def on_first_step() -> None:
     """Called after the first step of any optimizer."""
-    if not _is_attached:
+    if _is_attached:
+        return
+    if any(name.startswith("torchtitan.components.checkpoint") for name in list(sys.modules)):
+        warn_unprotected(TITAN_IS_OFF)
+    else:
         _create(_report("unprotected"))
         _log(
             f"warning: this process trains outside the Transformers Trainer and Lightning, so it "
@@ -97,17 +143,26 @@ def on_first_step() -> None:
         )
 
 
-def announce(name: str, origin: object) -> None:
+@functools.cache
+def warn_unprotected(why: str) -> None:
+    """Reports once that this process trains without tierkeep."""
+    if is_launched():
+        _create(_report("unprotected"))
+    _log(f"warning: tierkeep saves NOTHING, because {why}")
+
+
+def announce(name: str, origin: object, destination: str | None = None) -> None:
     """Logs that the callback is attached to the class `name`, and what it resumes from."""
     start = f"resuming from {origin}" if origin else "starting at step 0"
-    _log(f"attached to {name}: {start}, saving to {run()}")
+    _log(f"attached to {name}: {start}, saving to {destination or run()}")
 
 
-def announce_own(destination: str | os.PathLike[str]) -> None:
-    """Logs that the script has the callback already."""
+def announce_own(destination: str | os.PathLike[str], what: str = "CheckpointCallback") -> None:
+    """Logs that the script uses tierkeep already."""
     path = os.fspath(destination)
-    unused = "" if run_key(path) == run_key(run()) else f", and nothing to {run()}"
-    _log(f"the script's own CheckpointCallback saves to {path}{unused}")
+    is_other = is_launched() and run_key(path) != run_key(run())
+    unused = f", and nothing to {run()}" if is_other else ""
+    _log(f"the script's own {what} saves to {path}{unused}")
 
 
 def _log(text: str) -> None:

@@ -48,7 +48,13 @@ def given(restore_args: Any) -> dict[str, Any]:
 
 def write(directory: epath.Path, shardings: Shardings) -> None:
     """Writes the file, if any array lies on a mesh."""
-    rows = [
+    if shardings:
+        (directory / _FILE).write_text(json.dumps(rows(shardings), default=str))
+
+
+def rows(shardings: Shardings) -> list[dict[str, Any]]:
+    """The content of the file."""
+    return [
         {
             "devices": sharding.mesh.device_ids.tolist(),
             "axes": sharding.mesh.axis_names,
@@ -58,17 +64,20 @@ def write(directory: epath.Path, shardings: Shardings) -> None:
         }
         for sharding, paths in shardings.items()
     ]
-    if rows:
-        (directory / _FILE).write_text(json.dumps(rows, default=str))
 
 
 def read(directory: epath.Path) -> dict[str, Any]:
     """Maps the paths of arrays to their saved shardings."""
     if not (directory / _FILE).exists():
         return {}
+    return from_rows(json.loads((directory / _FILE).read_text()))
+
+
+def from_rows(saved: list[dict[str, Any]]) -> dict[str, Any]:
+    """The same, from the content of the file."""
     devices = {device.id: device for device in jax.devices()}
     found: dict[str, Any] = {}
-    for row in json.loads((directory / _FILE).read_text()):
+    for row in saved:
         ids = np.array(row["devices"])
         if not devices.keys() >= set(ids.flat):
             return {}

@@ -1,0 +1,319 @@
+"""Orbax's managers with tierkeep beside them, in one process. Orbax itself gives the answers."""
+
+import contextlib
+import os
+import pickle
+import shutil
+import signal
+import subprocess
+import sys
+
+import grain
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import orbax.checkpoint as ocp
+import pytest
+from agents import COMMAND
+from orbax.checkpoint import v1
+
+import tierkeep
+import tierkeep.orbax
+from tierkeep._managers import plan
+from tierkeep._managers import run as attached
+
+pytestmark = pytest.mark.slow
+
+args = ocp.args
+
+
+@pytest.fixture
+def start(run, monkeypatch):
+    """Each `with start():` is one start of a job that calls `tierkeep.attach`."""
+
+    @contextlib.contextmanager
+    def started(**options):
+        with monkeypatch.context() as patches:
+            patches.setattr(plan, "_of_script", None)
+            patches.setattr(attached, "_loaded", {})
+            patches.setattr(attached, "_closed_folders", set())
+            patches.setenv(plan._OWNER, "0")
+            tierkeep.attach(run, **{"every": 1, **options})
+            try:
+                yield
+            finally:
+                attached._managers.clear()
+                if attached._run is not None:
+                    attached._run.close(None)
+
+    return started
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return tmp_path / "orbax"
+
+
+def old(folder, interval=4, **options):
+    options = ocp.CheckpointManagerOptions(should_save_fn=lambda n, _: n % interval == 0, **options)
+    return ocp.CheckpointManager(folder, options=options)
+
+
+def new(folder, interval=4, partial=False):
+    context = v1.Context()
+    context.pytree.loading.partial_load = partial
+    policy = v1.training.save_decision_policies.FixedIntervalPolicy(interval)
+    return v1.training.Checkpointer(folder, save_decision_policy=policy, context=context)
+
+
+def tree(step):
+    mesh = jax.sharding.Mesh(jax.devices(), ("x",))
+    sharding = jax.sharding.NamedSharding(mesh, jax.sharding.PartitionSpec("x"))
+    params = {"w": jax.device_put(np.arange(16, dtype="f4") + step, sharding)}
+    return {
+        "params": params,
+        "optimizer": optax.adam(0.1).init(params),
+        "host": [np.full(3, step), {}, None],
+        "key": jax.random.key(step),
+        "counter": jnp.array(step, "i4"),
+        "step": step,
+    }
+
+
+def abstract(dtype="f4", **changes):
+    like = jax.tree.map(
+        lambda x: ocp.utils.to_shape_dtype_struct(x) if isinstance(x, jax.Array) and x.ndim else x,
+        tree(0),
+    )
+    like["params"]["w"] = like["params"]["w"].update(dtype=dtype)
+    return like | changes
+
+
+def rows(step):
+    iterator = iter(grain.MapDataset.range(100).to_iter_dataset(grain.ReadOptions(0, 0)))
+    for _ in range(step):
+        next(iterator)
+    return iterator
+
+
+def described(value):
+    """Classes, dtypes, shardings and values."""
+
+    def leaf(it):
+        if isinstance(it, grain.DatasetIterator):
+            return f"at {next(it)}"
+        if isinstance(it, jax.Array) and it.ndim:
+            return f"{it!r} {getattr(it.sharding, 'spec', None)}"
+        return repr(it)
+
+    return repr(jax.tree.map(leaf, dict(value.items())))
+
+
+def old_items(step):
+    return args.Composite(
+        state=args.StandardSave(tree(step)),
+        plain=args.PyTreeSave(tree(step)),
+        info=args.JsonSave({"step": step, "pair": (1, 2)}),
+        data=grain.checkpoint.CheckpointSave(rows(step)),
+        key=args.JaxRandomKeySave(jax.random.key(step)),
+        numpy=args.NumpyRandomKeySave(np.random.RandomState(step).get_state()),
+    )
+
+
+def old_restores(manager):
+    half = ocp.checkpoint_utils.construct_restore_args(abstract("bfloat16"))
+    on_host = {"params": {"w": ocp.RestoreArgs(restore_type=np.ndarray)}}
+    for wanted in [
+        {"state": args.StandardRestore(tree(0)), "info": args.JsonRestore()},
+        {"state": args.StandardRestore(abstract("bfloat16", counter=0))},
+        {"state": args.StandardRestore()},
+        {"state": args.StandardRestore(manager.item_metadata(6)["state"])},
+        {"plain": args.PyTreeRestore()},
+        {"plain": args.PyTreeRestore(abstract(), half)},
+        {"plain": args.PyTreeRestore(abstract(step=ocp.PLACEHOLDER))},
+        {"plain": args.PyTreeRestore({"params": {"w": 0}}, on_host, partial_restore=True)},
+        {"data": grain.checkpoint.CheckpointRestore(rows(0))},
+        {"key": args.JaxRandomKeyRestore(), "numpy": args.NumpyRandomKeyRestore()},
+    ]:
+        yield manager.restore(manager.latest_step(), args=args.Composite(**wanted))
+    yield manager.metadata(6).custom_metadata
+
+
+def new_items(step):
+    return {"state": tree(step), "info": {"name": f"step {step}"}, "data": rows(step)}
+
+
+def new_restores(manager):
+    yield manager.load_checkpointables(None, {"state": abstract(), "info": None, "data": rows(0)})
+    yield manager.load(manager.latest)
+    yield manager.load(6, abstract("bfloat16", counter=0))
+    yield manager.load(6, {"params": abstract()["params"] | {"new": np.zeros(1)}})
+    yield manager.load(6, manager.metadata().metadata)
+    yield manager.metadata(6).custom_metadata
+
+
+def save_old(manager, step):
+    manager.save(step, args=old_items(step), custom_metadata={"at": step})
+
+
+def save_new(manager, step):
+    manager.save_checkpointables_async(step, new_items(step), custom_metadata={"at": step})
+
+
+@pytest.mark.parametrize(
+    ("make", "save", "restores"),
+    [(old, save_old, old_restores), (lambda *a: new(*a, partial=True), save_new, new_restores)],
+    ids=["v0", "v1"],
+)
+def test_restores_return_what_orbax_returns(start, folder, tmp_path, caplog, make, save, restores):
+    def results(manager):
+        found = [described(value) for value in restores(manager)]
+        return [*found, [path.name for path in (manager.directory / "6" / "data").glob("*.json")]]
+
+    with make(tmp_path / "alone", 6) as manager:
+        save(manager, 6)
+    with make(tmp_path / "alone") as manager:
+        expected = results(manager)
+    with start(), make(folder) as manager:
+        for step in range(4, 7):
+            save(manager, step)
+    with start(), make(folder) as manager:
+        assert results(manager) == expected
+        assert pickle.loads(pickle.dumps(manager.directory)) == manager.directory
+    assert os.listdir(folder) == ["4"]
+    assert not [it for it in caplog.records if it.name == "tierkeep" and it.levelname != "INFO"]
+
+
+def train(manager, last, first=None, rate=1):
+    """Adds `rate` to the weights in each step. Returns the step and the weight that it resumed."""
+    first = first or manager.latest_step() or 0
+    state = {"w": jnp.zeros(2)}
+    if first:
+        state = manager.restore(first, args=args.StandardRestore(state))
+    resumed = first, int(state["w"][0])
+    for step in range(first + 1, last + 1):
+        state = {"w": state["w"] + rate}
+        manager.save(step, args=args.StandardSave(state))
+    return resumed
+
+
+def test_start_takes_the_newer_of_the_two(start, folder):
+    for begin, last, resumed in [
+        (contextlib.nullcontext, 5, 0),
+        (start, 7, 4),
+        (start, 10, 7),
+        (contextlib.nullcontext, 13, 8),
+        (start, 13, 12),
+    ]:
+        with begin(), old(folder) as manager:
+            assert train(manager, last) == (resumed, resumed)
+
+
+@pytest.mark.parametrize("requested", [4, 5])
+def test_training_from_a_requested_step_replaces_later_ones(start, folder, requested):
+    with start(keep_every=1), old(folder) as manager:
+        train(manager, 7)
+    with start(keep_every=1), old(folder) as manager:
+        assert train(manager, requested + 1, requested, rate=10) == (requested, requested)
+    with start(), old(folder) as manager:
+        assert train(manager, 0) == (requested + 1, requested + 10)
+
+
+def test_script_that_does_not_resume_leaves_the_run_alone(start, folder, run, caplog):
+    with start(), old(folder) as manager:
+        train(manager, 3)
+    with start(), old(folder) as manager:
+        manager.save(1, args=args.StandardSave({"w": jnp.zeros(2)}))
+    assert "has not resumed from it" in caplog.text
+    with start(), old(f"{folder}-2") as manager, pytest.raises(ValueError, match="same folder"):
+        train(manager, 3)
+    assert tierkeep.load(run)["default"]["w"][0] == 3
+
+
+@pytest.mark.parametrize("last", [4, 5])
+def test_interrupted_native_save_of_the_last_step_is_repeated(start, folder, last):
+    def load(manager):
+        return manager.load_checkpointables(None, {"state": tree(0), "info": None, "data": rows(0)})
+
+    with start(), new(folder) as manager:
+        items = new_items(last)
+        if not manager.save_checkpointables(last, items):
+            manager.save_checkpointables(last, items, force=True)
+    shutil.move(folder / str(last), folder / f"{last}.orbax-checkpoint-tmp")
+    with start(), new(folder) as manager:
+        load(manager)
+    with new(folder) as manager:
+        assert described(load(manager)) == described(new_items(last))
+
+
+def test_target_of_another_model_is_refused(start, folder):
+    with start(), old(folder) as manager:
+        train(manager, 1)
+    with start(), old(folder) as manager:
+        for target in ({"w": jnp.zeros(3)}, {"v": jnp.zeros(2)}):
+            with pytest.raises(tierkeep.MismatchError):
+                manager.restore(1, args=args.StandardRestore(target))
+
+
+def test_managers_of_pretrained_and_best_weights_do_not_take_the_run(start, folder, tmp_path):
+    with old(tmp_path / "pretrained") as base:
+        train(base, 8, rate=10)
+    for resumed in (0, 3):
+        with start(), old(base.directory) as base, old(tmp_path / "best", 1, best_fn=len) as best:
+            assert train(base, 0) == (8, 80)
+            with old(folder) as manager, old(folder, read_only=True) as reader:
+                best.save(resumed, args=args.StandardSave({"w": jnp.zeros(2)}), metrics={})
+                assert train(manager, 3) == (resumed, resumed)
+                assert reader.latest_step() is None
+
+
+@pytest.mark.parametrize(("is_named", "resumed"), [(False, [4, 4]), (True, [6, 4])])
+def test_two_managers_with_parts_of_the_state_resume_together(start, folder, is_named, resumed):
+    options = {"folder": folder / "actor"} if is_named else {}
+    with start(**options), old(folder / "actor") as actor, old(folder / "critic") as critic:
+        for step in range(1, 7):
+            for manager in (actor, critic):
+                manager.save(step, args=args.StandardSave({"w": jnp.full(2, step)}))
+    with start(**options), old(folder / "actor") as actor, old(folder / "critic") as critic:
+        assert [train(actor, 0)[1], train(critic, 0)[1]] == resumed
+
+
+def test_job_with_the_adapter_keeps_its_own_run(start, folder, run):
+    with start(), old(folder) as manager:
+        manager.save(4, args=tierkeep.orbax.Save(tree(4)))
+    assert tierkeep.latest_step(folder / "tierkeep/default") == 4
+    assert tierkeep.latest_step(run) is None
+
+
+def test_changed_manager_is_refused_before_training(monkeypatch):
+    from tierkeep._managers.orbax import manager, v0
+
+    monkeypatch.setattr(ocp.CheckpointManager, "save", lambda self, number: None)
+    with pytest.raises(tierkeep.InvalidError, match="has no argument step in save"):
+        manager.wrap(ocp.CheckpointManager, "save", v0._save)
+
+
+SCRIPT = """
+import os, signal, sys
+import numpy as np
+import orbax.checkpoint as ocp
+manager = ocp.CheckpointManager(sys.argv[1], options=ocp.CheckpointManagerOptions(100))
+first = manager.latest_step() or 0
+state = manager.restore(first) if first else {"w": np.zeros(2)}
+for step in range(first + 1, 10):
+    state["w"] += step
+    if step == 5:
+        os.kill(os.getpid(), signal.SIGTERM)
+    manager.save(step, args=ocp.args.StandardSave(state), force=step == 9)
+manager.wait_until_finished()
+"""
+
+
+def test_command_stops_at_sigterm_and_ends_with_a_native_step(run, folder):
+    command = [COMMAND, "run", run, "--", sys.executable, "-c", SCRIPT, folder]
+    for code, text in [(128 + signal.SIGTERM, "starting at step 0"), (0, "resuming from step 5")]:
+        done = subprocess.run(command, capture_output=True, text=True)
+        assert done.returncode == code and text in done.stderr, done.stderr
+    with old(folder) as manager:
+        assert manager.restore(9)["w"][0] == sum(range(10))

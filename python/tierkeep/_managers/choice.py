@@ -1,0 +1,37 @@
+"""Which step a start resumes, and what becomes of a step that a script offers. Pure functions."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Sequence
+
+
+def resumes_ours(ours: int, native: Sequence[int | None], *, needs_native: bool) -> bool:
+    """Whether the job resumes from tierkeep's step `ours`.
+
+    Args:
+        native: the newest native step that each rank sees. One that a rank lacks cannot be loaded.
+        needs_native: other managers have parts of the state, and only at native steps.
+    """
+    common = min(-1 if step is None else step for step in native)
+    return ours == common if needs_native else ours >= common
+
+
+class Offer(enum.Enum):
+    #: The step continues the run.
+    NEW = enum.auto()
+    #: The run has reached exactly this step.
+    AGAIN = enum.auto()
+    #: The script has loaded an older step, and trained on from there.
+    ROLLBACK = enum.auto()
+    #: The script has loaded nothing that this step continues. It must not replace the run.
+    BEHIND = enum.auto()
+
+
+def classify(step: int, newest: int | None, loaded: int | None) -> Offer:
+    """`newest`: how far the run has got. `loaded`: what the script loaded after its last step."""
+    if newest is None or step > newest:
+        return Offer.NEW
+    if loaded is not None and loaded < step:
+        return Offer.ROLLBACK
+    return Offer.AGAIN if step == newest else Offer.BEHIND

@@ -1,0 +1,371 @@
+"""The run of this process, and the managers that may save to it.
+
+# Invariants
+
+- The run belongs to the manager of one folder, which each checkpoint names. No other manager is
+  shown its steps.
+- A native save always happens as it would without tierkeep.
+- If a second manager may hold a part of the training state, only native steps are saved and
+  resumed, because the second manager has no others.
+- Newer steps are abandoned only after the script has loaded an older one and trained on from there.
+- All ranks make the same calls here, as they do with their manager.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import signal
+import sys
+import weakref
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Any, NoReturn, TypeVar
+
+from tierkeep import _attach
+from tierkeep._checkpointer import Checkpointer, driver
+from tierkeep._hosts._unfinished import EXIT_CODE
+from tierkeep._managers import choice, plan
+from tierkeep._managers.choice import Offer
+from tierkeep._run import _stop
+from tierkeep._settings._address import run_key
+from tierkeep._settings._checks import setting
+from tierkeep._settings._ranks import detect
+from tierkeep._state import _markers
+from tierkeep._tierkeep import Found
+from tierkeep.errors import InvalidError
+
+logger = logging.getLogger("tierkeep")
+
+T = TypeVar("T")
+
+#: The key, in each saved state, of the manager's folder and of `needs_native`.
+RECORD = "tierkeep:manager"
+
+#: The tag of a step whose native save had begun.
+NATIVE = "native"
+
+
+class Manager(ABC):
+    """What the run needs of a framework's manager."""
+
+    #: Whether it keeps steps by a metric. A job does not resume a part of its state from those.
+    keeps_best = False
+
+    def __init__(self, name: str, folder: str) -> None:
+        self.name = name
+        self.folder = run_key(folder)
+        self.has_offered = False
+
+    @abstractmethod
+    def newest_native(self) -> int | None:
+        """The native step that the framework would resume from."""
+
+    @abstractmethod
+    def wait(self) -> None:
+        """Waits for the native save that is under way."""
+
+    def handles_sigterm(self) -> bool:
+        """Whether the framework listens for SIGTERM, and `is_preempted` reports it."""
+        return False
+
+    def is_preempted(self, step: int) -> bool:
+        """Whether the framework's ranks have agreed to stop after `step`."""
+        return False
+
+
+class Run:
+    """One opening of the run. All ranks create it together."""
+
+    def __init__(self, asked: plan.Plan, first: Manager) -> None:
+        self._plan = asked
+        self.ckpt = Checkpointer(**_options(asked, first))
+        self._driver = driver(self.ckpt)
+        self._driver.expect_unsaved_steps()
+        self._found = self._driver.find()
+        #: The folder of the manager that the run belongs to.
+        self._folder: str | None = self._recorded("folder")
+        self._newest = None if self._found is None else self._found.step
+        self._has_met_owner = False
+        self._is_shown = False
+        self._has_trained = False
+        self._needs_native = False
+        self._warned: set[str] = set()
+        #: The step that `wants` has last decided about, and the result.
+        self._decided: int | None = None
+        self._is_due = False
+        self._stops = False
+        plan.claim()
+        _attach.begin()
+        # This runs before the Checkpointer's own handler, which was registered earlier.
+        atexit.register(self._at_exit)
+
+    def _recorded(self, key: str) -> Any:
+        return None if self._found is None else _markers.at(self._found.tree, RECORD, key)
+
+    # -- resuming ----------------------------------------------------------------------------
+
+    def meet(self, manager: Manager) -> None:
+        """Chooses between the newest native step and ours, if the run is this manager's."""
+        if manager.folder != self._folder or self._found is None:
+            return
+        self._has_met_owner = True
+        ours = self._found.step
+        needs_native = bool(self._recorded("needs_native"))
+        self._is_shown = self._driver.decide(
+            manager.newest_native,
+            lambda native: choice.resumes_ours(ours, native, needs_native=needs_native),
+        )
+
+    def shown(self, manager: Manager) -> Found | None:
+        """The checkpoint that `manager` presents as its newest, until training has passed it."""
+        return self._found if self._is_shown and manager.folder == self._folder else None
+
+    def hide(self) -> None:
+        """The script has deleted the shown step."""
+        self._is_shown = False
+
+    def older(self, manager: Manager, step: int) -> Found | None:
+        """A step that the script asks for by its number, and that is not a native one."""
+        if manager.folder != self._folder or self._recorded("needs_native"):
+            return None
+        if not any(info.step == step and info.complete for info in self.ckpt.steps()):
+            return None
+        return self._driver.reader().choose_for(self.ckpt.rank, step)
+
+    # -- saving ------------------------------------------------------------------------------
+
+    def wants(self, manager: Manager, step: int) -> bool:
+        """Whether `save` needs the state of `step`. Call it at each step, once or more often."""
+        if not self._accepts(manager, step):
+            return False
+        if step != self._decided:
+            self._decided = step
+            self._is_due = self._driver.wants(step)
+            self._stops = self._driver.stops_soon() or manager.is_preempted(step)
+        return self._is_due or self._stops
+
+    def save(
+        self,
+        manager: Manager,
+        step: int,
+        state: Callable[[], dict[str, Any]],
+        native: Callable[[], T],
+        *,
+        is_forced: bool = False,
+    ) -> T:
+        """Offers a step to both. `native` returns something true if the framework saves the step.
+
+        Raises:
+            SystemExit: the job was asked to stop, and the step is stored.
+        """
+        is_wanted = self.wants(manager, step)
+        if manager.folder != self._folder or step != self._decided:
+            return native()
+        if self._needs_native and self._stops:
+            self.stop(manager)
+        # A native save may take longer than the grace period.
+        goes_first = self._stops or is_forced
+        if goes_first:
+            self._store(step, state, is_native=is_forced)
+        result = native()
+        is_due = bool(result) if self._needs_native else is_wanted
+        if is_due and not goes_first:
+            self._store(step, state, is_native=bool(result))
+        if self._stops:
+            self.stop(manager)
+        return result
+
+    def save_last(self, manager: Manager, step: int, state: Callable[[], dict[str, Any]]) -> None:
+        """Stores the job's last step, after the framework has. A restart then trains nothing."""
+        if self._accepts(manager, step):
+            self._store(step, state, is_native=False)
+
+    def _store(self, step: int, state: Callable[[], dict[str, Any]], *, is_native: bool) -> None:
+        self._driver.begin_stall()
+        record = {"folder": self._folder, "needs_native": self._needs_native}
+        self.ckpt.save(step, {**state(), RECORD: record}, tags=[NATIVE] if is_native else [])
+
+    def _accepts(self, manager: Manager, step: int) -> bool:
+        """Whether `step` of `manager` belongs into the run. If so, makes it the newest."""
+        is_first = not manager.has_offered
+        manager.has_offered = True
+        if not self._is_owner(manager, step):
+            return False
+        self._look_at_others(manager, is_first=is_first)
+        loaded = _loaded.get(manager.folder)
+        offer = choice.classify(step, self._newest, loaded)
+        if offer is Offer.AGAIN:
+            return self._has_trained
+        if offer is Offer.BEHIND:
+            if step != loaded:
+                self._warn(
+                    f"{self._plan.destination} has step {self._newest}, but the script has not "
+                    "resumed from it, so tierkeep saves nothing up to that step. Restore the "
+                    "manager's latest step, or give a new job a new path"
+                )
+            return False
+        if offer is Offer.ROLLBACK:
+            self._warn(f"the job goes on from step {loaded}: tierkeep abandons its later steps")
+            self._driver.replace(step)
+            self._decided = None
+        if not self._has_trained:
+            _attach.train_further()
+            self._announce(manager, loaded)
+        _loaded.pop(manager.folder, None)
+        self._has_trained = True
+        self._newest = step
+        self._found = None
+        return True
+
+    def _is_owner(self, manager: Manager, step: int) -> bool:
+        if manager.folder == self._folder:
+            return True
+        has_better = manager.keeps_best and bool(_others(manager))
+        is_later_stage = self._folder is not None and _attach.has_finished()
+        if self._has_met_owner or has_better or is_later_stage:
+            return False
+        if self._newest is not None and step <= self._newest:
+            owner = f"the manager of {self._folder}" if self._folder else "another kind of job"
+            raise InvalidError(
+                f"{self._plan.destination} has step {self._newest} of {owner}, but this job saves "
+                f"step {step} to {manager.folder}. To resume, configure the same folder as before. "
+                "For a new job, give tierkeep a new path"
+            )
+        self._folder = manager.folder
+        self._has_met_owner = True
+        return True
+
+    def _look_at_others(self, manager: Manager, *, is_first: bool) -> None:
+        """A manager that only supplies pretrained weights has other steps, and never saves."""
+        for other in _others(manager):
+            if other.has_offered or (is_first and other.newest_native() == manager.newest_native()):
+                self._needs_native = True
+                self._warn(
+                    f"the manager of {other.folder} may hold a part of the training state, so "
+                    f"tierkeep saves only the steps that {manager.folder} gets anyway. If that one "
+                    "has the whole state, name it in the script: tierkeep.attach(RUN, folder=...)"
+                )
+
+    def _announce(self, manager: Manager, loaded: int | None) -> None:
+        if self.ckpt.rank != 0:
+            return
+        origin = None
+        if loaded is not None:
+            is_ours = self._is_shown and loaded == self._newest
+            is_native = not is_ours and loaded == manager.newest_native()
+            origin = f"its own step {loaded}" if is_native else f"step {loaded}"
+        _attach.announce(manager.name, origin, self._plan.destination)
+
+    def _warn(self, text: str) -> None:
+        if self.ckpt.rank == 0 and text not in self._warned:
+            self._warned.add(text)
+            logger.warning("%s", text)
+
+    # -- ending ------------------------------------------------------------------------------
+
+    def stop(self, manager: Manager) -> NoReturn:
+        """Exits, because the script would take a half-trained model for finished."""
+        self._forget()
+        self.ckpt.close()
+        manager.wait()
+        # torchrun kills the other ranks soon after the first one has exited.
+        self._driver.decide(lambda: None, lambda _: None)
+        raise SystemExit(EXIT_CODE)
+
+    def leave(self, manager: Manager) -> None:
+        """Closes the run with the manager that has saved to it."""
+        if manager.has_offered and manager.folder == self._folder:
+            self.close(sys.exc_info()[1])
+
+    def close(self, error: BaseException | None) -> None:
+        """Waits for the durable tiers, unless `error` ends the job."""
+        self._forget()
+        self.ckpt.__exit__(None, error, None)
+        is_clean = error is None or (isinstance(error, SystemExit) and not error.code)
+        if is_clean and (self._has_met_owner or _loaded):
+            _attach.finish()
+        if self._has_trained:
+            _closed_folders.add(self._folder)
+
+    def _at_exit(self) -> None:
+        if self._driver.is_usable:
+            self.close(getattr(sys, "last_value", None))
+
+    def _forget(self) -> None:
+        global _run
+        _run = None
+        atexit.unregister(self._at_exit)
+
+
+_run: Run | None = None
+
+#: The managers that can write, and are not closed.
+_managers: weakref.WeakSet[Manager] = weakref.WeakSet()
+
+#: Maps folders to the step that the script has loaded since it last trained.
+_loaded: dict[str, int] = {}
+
+#: The folder of a manager that has trained with the run and has closed it.
+_closed_folders: set[str | None] = set()
+
+
+def join(manager: Manager) -> None:
+    """Makes a manager known, and opens the run with the first one. All ranks call this."""
+    global _run
+    asked = plan.current()
+    if asked is None or asked.folder not in (None, manager.folder):
+        return
+    if _closed_folders and manager.folder not in _closed_folders:
+        return  # A later stage, such as an export.
+    if _run is None:
+        _run = Run(asked, manager)
+    _managers.add(manager)
+    _run.meet(manager)
+
+
+def of(manager: Manager) -> Run | None:
+    """The open run, if `manager` has joined it."""
+    return _run if manager in _managers else None
+
+
+def leave(manager: Manager) -> None:
+    """The framework has closed `manager`."""
+    run = of(manager)
+    _managers.discard(manager)
+    if run is not None:
+        run.leave(manager)
+
+
+def note_load(manager: Manager, step: int) -> None:
+    """The script has loaded `step`, a native one or ours."""
+    _loaded[manager.folder] = step
+
+
+def leave_to_adapter(manager: Manager) -> None:
+    """The manager saves through one of tierkeep's adapters, to a run of its own."""
+    if _run is not None:
+        _run.close(None)
+    _attach.begin()
+    _attach.announce_own(manager.folder, "adapter")
+    _attach.finish()
+
+
+def _others(manager: Manager) -> list[Manager]:
+    return [it for it in _managers if it.folder != manager.folder and not it.keeps_best]
+
+
+def _options(asked: plan.Plan, manager: Manager) -> dict[str, Any]:
+    signals = set(_stop.with_ignored() or _stop.defaults())
+    if manager.handles_sigterm():
+        signals.discard(signal.SIGTERM)
+    defaults = {
+        "every": _attach.default_every(asked.options),
+        "stop_signals": sorted(signals),
+        "check_state": False,  # The framework decides what belongs to the state.
+    }
+    names = ("replicas", "redundancy", "agent")
+    has_chosen = any(setting(name, asked.options.get(name), "") != "" for name in names)
+    if detect(None, None).world_size > 1 and not has_chosen:
+        return {**defaults, "replicas": 1, **asked.options}
+    return {**defaults, **asked.options}
