@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import json
 import operator
@@ -24,7 +25,13 @@ Native = Callable[[], Any]
 #: The name of the item of a manager that has only one.
 _DEFAULT = "default"
 _JSON_FILE = "metadata"
-_TREES = (ocp.args.StandardSave, ocp.args.PyTreeSave, ocp.args.ArraySave, ocp.args.JaxRandomKeySave)
+_TREES = (
+    ocp.args.StandardSave,
+    ocp.args.PyTreeSave,
+    ocp.args.ArraySave,
+    ocp.args.JaxRandomKeySave,
+    ocp.args.NumpyRandomKeySave,
+)
 
 
 def construct(original: Callable[..., None], theirs: Any, *args: Any, **kwargs: Any) -> None:
@@ -157,7 +164,10 @@ def _item(theirs: Any, name: str, args: Any) -> Item:
         return Files(lambda folder: (folder / _JSON_FILE).write_text(json.dumps(args.item)), kind)
 
     def write(folder: Any) -> None:
-        handler = _handler(theirs, name, args)
+        # A handler may keep state from a native save until that is finalized.
+        handler = copy.copy(_handler(theirs, name, args))
+        if isinstance(handler, ocp.AsyncCheckpointHandler):
+            theirs.wait_until_finished()
         handler.save(folder, args=args)
         if ocp.multihost.process_index() == 0:
             handler.finalize(folder)
@@ -198,7 +208,11 @@ def _restore(
         theirs.save(ours.number, args=_joined(saves), force=True, **ours.arguments)
 
     wanted = {name: _wanted(theirs, ours, name, named.get(name)) for name in named or ours.handlers}
-    return _joined(manager.load(ours, wanted, save_natively))
+    restored = manager.load(ours, wanted, save_natively)
+    for name, value in restored.items():
+        if ours.handlers[name] == _name_of(ocp.args.NumpyRandomKeySave) and isinstance(value, list):
+            restored[name] = tuple(value)
+    return _joined(restored)
 
 
 def _has_transforms(args: Any) -> bool:
