@@ -61,6 +61,7 @@ nav:
       - Choose a way in: docs/start/choosing.md
       - Caveats: docs/start/caveats.md
   - Guides:
+      - Pretraining: docs/guides/pretraining.md
       - Fine-tuning commands: docs/guides/run.md
       - Checkpoint folders: docs/guides/folder.md
       - PyTorch: docs/guides/pytorch.md

@@ -63,7 +63,7 @@ fn option(text: &str) -> Result<(String, String), String> {
 pub(crate) enum Command {
     /// Run any trainer, save its checkpoints, and resume it
     ///
-    /// Without --folder, attaches a callback to the Transformers Trainer or Lightning in the command.
+    /// Without --folder, attaches to the Transformers Trainer, Lightning, torchtitan or Orbax (MaxText).
     ///
     /// With --folder, saves the steps, models and logs that the command writes there. They are back before it
     /// starts, and TIERKEEP_RESUME_FROM has the newest step's path. Signals and the exit code pass through.

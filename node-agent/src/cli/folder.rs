@@ -8,8 +8,8 @@ use clap::Args;
 pub(crate) struct Run {
     #[command(flatten)]
     pub(crate) job: FolderJob,
-    /// The trainer's output folder, with its steps, models and logs. Without it, tierkeep attaches its
-    /// callback to the Transformers Trainer or to Lightning in the command
+    /// The trainer's output folder, with its steps, models and logs. Without it, tierkeep attaches to
+    /// the Transformers Trainer, Lightning, torchtitan or Orbax (MaxText) in the command
     #[arg(long, value_name = "DIR")]
     pub(crate) folder: Option<PathBuf>,
     /// The name of a step's folder or file, as in 'step-{step}' or ckpt.pt; `*` and `?` are wildcards

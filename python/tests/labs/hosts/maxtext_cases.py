@@ -1,11 +1,10 @@
-"""The patch of docs/guides/frameworks.md, applied to MaxText's own source.
+"""The patch from the manual of release 0.2.1, applied to MaxText's own source.
 
 Only the module that it changes runs here: the rest of MaxText needs Python 3.12. The calls are
 those of `maxtext/common/checkpointing.py`.
 """
 
 import importlib.metadata
-import re
 import types
 
 import jax
@@ -13,20 +12,20 @@ import jax.numpy as jnp
 import optax
 import pytest
 from orbax.checkpoint import v1 as ocp
-from repository import ROOT
 from test_jax import equal
 
 import tierkeep.orbax
 
-DOCS = ROOT / "docs" / "guides" / "frameworks.md"
+LINE = "  ctx = ocp.Context()\n"
+PATCH = "  import tierkeep.orbax\n  ctx = tierkeep.orbax.context()\n"
 
 
 def maxtext(*, patched):
-    patch = re.search(r"```diff\n--- (maxtext/\S+)\n-(.*)\n((?:\+.*\n)+)```", DOCS.read_text())
-    source = importlib.metadata.distribution("maxtext").locate_file(patch[1]).read_text()
-    assert source.count(f"{patch[2]}\n") == 1
+    path = "maxtext/common/checkpoint_context.py"
+    source = importlib.metadata.distribution("maxtext").locate_file(path).read_text()
+    assert source.count(LINE) == 1
     if patched:
-        source = source.replace(f"{patch[2]}\n", re.sub(r"(?m)^\+", "", patch[3]))
+        source = source.replace(LINE, PATCH)
     module = types.ModuleType("checkpoint_context")
     exec(source, vars(module))
     return module
