@@ -50,6 +50,9 @@
 #+                 ones; SEEDS=1-600 by default, and SEEDS="7 -v" shows the starts of one
 #+   make test-tools
 #+                 interrupt LLaMA-Factory, TRL and Ray Train, and compare the weights; ten minutes, as root
+#+   make test-pretraining
+#+                 interrupt MaxText and torchtitan on three nodes, and compare losses and weights; as root,
+#+                 with micromamba or conda; PYTEST_ARGS="-k maxtext" runs one of them
 #+   make zoo      resume hundreds of real optimizers, schedulers and modules, and compare with torch.load;
 #+                 minutes; OBJECTS='timm/*' runs some of them
 #+
@@ -217,7 +220,8 @@ PYTHON_PATHS := python examples charts scripts docs/site $(wildcard benches)
 	test test-rust test-python test-system is-root system-tools system-rust system-python \
 	test-long long-rust long-python test-newest test-packages test-arm arm-tools \
 	test-oldest test-between quick-oldest quick-between install-oldest install-between \
-	semver test-released sim test-upgrade test-hosts test-tools zoo compare gameday soak fuzz sanitize \
+	semver test-released sim test-upgrade test-hosts test-tools test-pretraining \
+	zoo compare gameday soak fuzz sanitize \
 	lab lab-tools test-machines machine-tools kube kube-tools faketime slurm browser chart-tools prometheus \
 	bench-package bench bench-lost-time bench-nodes bench-object bench-compress clean
 
@@ -495,7 +499,7 @@ test-long: $(TOOLS)
 	echo "to repeat this run: make test-long TIERKEEP_TEST_SEED=$$seed" >&2; \
 	TIERKEEP_TEST_SEED=$$seed $(BIN)/python scripts/stages.py \
 		system-tools semver test-released long-rust wheel long-python test-upgrade gameday test-newest test-hosts \
-		test-tools test-oldest test-between test-machines test-packages test-arm test-ordinary
+		test-tools test-pretraining test-oldest test-between test-machines test-packages test-arm test-ordinary
 
 semver:
 	@$(INSTALL_TOOLS) semver
@@ -521,7 +525,8 @@ long-rust: system-tools
 long-python: system-tools $(ZOO) compile wheel
 	$(call python-tests,default,--tier slow --numprocesses 3 --dist loadfile)
 	TIERKEEP_NODE_KILLS=40 $(call python-tests,system,--timeout 3600)
-	$(call python-tests,long,$(addprefix --ignore ,python/tests/cluster/test_machines.py $(TOOL_TESTS)))
+	$(call python-tests,long,$(addprefix --ignore ,python/tests/cluster/test_machines.py $(TOOL_TESTS) \
+		$(PRETRAINING_TESTS)))
 
 # In an environment of its own, without the constraints.
 test-newest:
@@ -590,6 +595,13 @@ TOOL_TESTS := python/tests/attach/test_attach_tools.py python/tests/nodes/test_r
 test-tools: $(SETUP) develop lab-tools
 	@$(INSTALL_TOOLS) llamafactory trl ray
 	$(BIN)/pytest --capture=no $(TOOL_TESTS) --junitxml $(REPORTS)/python-tools.xml $(PYTEST_ARGS)
+
+PRETRAINING_TESTS := python/tests/attach/test_pretraining_trainers.py
+
+test-pretraining: $(SETUP) develop lab-tools
+	@$(INSTALL_TOOLS) maxtext torchtitan
+	TIERKEEP_LAB=require $(BIN)/pytest --capture=no $(PRETRAINING_TESTS) \
+		--junitxml $(REPORTS)/python-pretraining.xml $(PYTEST_ARGS)
 
 zoo: $(ZOO) develop
 	set -f; $(LAB_PYTHON) -m zoo $(OBJECTS)

@@ -51,6 +51,15 @@ other_python() {
     esac
 }
 
+# trainer NAME PACKAGES...: leaves out the trainer's own dependencies, many of which need an accelerator.
+trainer() {
+    name=$1
+    shift
+    pins=python/tests/labs/tools/$name.txt
+    grep -v "^$name==" "$pins" | uv_install --python "build/tools/$name" --requirement - "$@"
+    uv_install --python "build/tools/$name" --no-deps --requirement "$pins"
+}
+
 for tool; do
     case $tool in
     lab) scripts/apt-install.sh "a lab of several nodes" iproute2 iperf3 util-linux openssl bindfs ;;
@@ -89,6 +98,14 @@ for tool; do
         # shellcheck disable=SC2046 # One word for each pin.
         uv_install --python "build/tools/$tool" --reinstall-package tierkeep build/test-wheel/*.whl \
             $(grep -o '^torch==[^ ]*' $constraints) --requirement "python/tests/labs/tools/$tool.txt"
+        ;;
+    maxtext)
+        once build/tools/maxtext/.created scripts/conda-create.sh build/tools/maxtext python=3.12
+        trainer maxtext
+        ;;
+    torchtitan)
+        scripts/uv.sh "$venv" venv --quiet --allow-existing --python "$venv/bin/python" build/tools/torchtitan
+        trainer torchtitan "$(grep -o '^torch==[^ ]*' $constraints)"
         ;;
     *)
         echo "error: unknown tool $tool" >&2
