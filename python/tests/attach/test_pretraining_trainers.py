@@ -65,6 +65,8 @@ class Job:
             "PYTHONPATH": os.pathsep.join(filter(None, paths)), "PYTHONUNBUFFERED": "1",
             "PYTHONDONTWRITEBYTECODE": "", "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "",
             "HF_HUB_OFFLINE": "1", "DECOUPLE_GCLOUD": "TRUE",
+            # Compiles faster. Without any flags, MaxText would also dump its programs into /tmp.
+            "XLA_FLAGS": "--xla_backend_optimization_level=0",
             "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": str(TIMEOUT_S),
             "TIERKEEP_EVERY": "1", "TIERKEEP_BUSY": "wait", "TIERKEEP_REPLICAS": "1",
             "TIERKEEP_DISK_EVERY": str(DURABLE_EVERY),

@@ -32,7 +32,7 @@ TRAINING = {
     "steps": job.LAST_STEP + 1,  # MaxText counts from 0.
     "checkpoint_period": job.NATIVE_EVERY, "sharding_tolerance": 0.3, "log_config": False,
     "enable_tensorboard": False, "enable_goodput_recording": False, "monitor_goodput": False,
-    "jax_cache_dir": "cache", "jax_distributed_initialization_timeout": 900,
+    "jax_cache_dir": "", "jax_distributed_initialization_timeout": 900,
 }  # fmt: skip
 
 
