@@ -6,7 +6,8 @@ JAX arrays are immutable. So a save takes a view of an array's memory, and the r
 reuse this memory while the view lives. If the script donates the array to a function, the
 function gets a copy (XLA drops the donation). So the copy of the state may run in the
 background, and nobody has to wait for it. A donation on an accelerator cannot be delayed in this
-way, so those arrays are copied into the slot before `save` returns (`download`).
+way, so those arrays are copied into the slot before `save` returns (`download`). If several
+processes hold such an array, only the one that stores it fetches it, so nobody compares the copies.
 """
 
 from __future__ import annotations
@@ -134,8 +135,6 @@ def look(array: Any, sizes_only: bool = False, defers: bool = False) -> Any:
         local = functools.partial(Shard, device=None if sizes_only else "jax")
     if is_unsharded and len(ranks) == 1:
         return local(next(iter(shards.values())).data)
-    if not sizes_only and any(len(holders[offset]) > 1 for offset in shards):
-        local = _host  # The processes compare their copies, which needs them on the host.
     boxes = [
         Box(offset, local(shard.data), holders[offset])
         for offset, shard in sorted(shards.items())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import threading
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -121,10 +122,31 @@ def test_a_save_works_while_the_interpreter_exits(run, monkeypatch):
     assert numpy.array_equal(tierkeep.load(run)["w3"], arrays(1)["w3"])
 
 
-def test_multi_process_array_is_copied_to_the_host_for_comparison(monkeypatch):
+@pytest.mark.parametrize("count", [1, 6])  # With one array, a rank has nothing to fetch.
+@pytest.mark.parametrize("capture", ["now", "overlap"])
+def test_replicas_together_fetch_one_copy_from_their_devices(run, monkeypatch, capture, count):
+    host = _jax._host
+    fetched = []
+
+    def counted_host(data):
+        fetched.append(float(host(data)[0]))
+        return host(data)
+
+    def state_at(start):
+        return [jax.device_put(numpy.full(64, start + n, "f4")) for n in range(count)]
+
+    def replica(rank):
+        with tierkeep.Checkpointer(run, rank=rank, world_size=2, capture=capture) as ckpt:
+            ckpt.restore(state_at(50))
+            ckpt.save(1, state_at(0)).wait("disk", 60)
+            return ckpt.restore(state_at(50), read_only=True).state
+
     monkeypatch.setattr(_jax, "_layout", lambda *_: (True, (0, 1), {(0,): (0, 1)}))
-    [box] = _jax.look(jax.numpy.ones(3), defers=True).boxes
-    assert type(box.local) is numpy.ndarray
+    monkeypatch.setattr(_jax, "_host", counted_host)
+    with ThreadPoolExecutor(2) as pool:
+        restored = list(pool.map(replica, range(2)))
+    assert sorted(fetched) == list(range(count))
+    assert _jax.are_equal(restored, [state_at(0)] * 2)
 
 
 @pytest.mark.parametrize("second", ["same", "equal", "changed"])
