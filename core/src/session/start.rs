@@ -39,7 +39,7 @@ use self::{
     fetch::KnownLocations,
     follower::{LeaderPoll, join_elsewhere, leader_waits, leaders_error},
     leader::{own_record, record_decision, withdraw, withdraw_dead},
-    locate::{locate_shard, savers_of},
+    locate::{add_leaders_copies, locate_shard, savers_of},
     long_fetch::EarlyFetch,
     rescue::{Responder, record_other_node},
     waiting::AGAIN,
@@ -131,7 +131,7 @@ pub(crate) struct KnownReplicas {
     pub(crate) fallback: Option<CheckpointKey>,
     /// For each rank, the nodes that hold shards of it in RAM.
     pub(crate) holders: BTreeMap<u32, Vec<String>>,
-    /// For each rank, where its shard of the resumed checkpoint is.
+    /// For each rank, where its shard of the resumed checkpoint is, or will be when the other ranks join.
     pub(crate) places: BTreeMap<u32, Vec<(String, TierKind)>>,
     /// All that the other nodes have, until the backlog is known.
     pub(crate) inventory: Option<Arc<Inventory>>,
@@ -277,6 +277,9 @@ fn lead(
         };
         clear_old(storage, &record);
         elsewhere.backlog = backlog::take_over(storage, &record, elsewhere.inventory.take());
+        if let Err(e) = add_leaders_copies(storage, &record, &mut elsewhere) {
+            tracing::debug!("each rank will read its own shard from the bucket: {}", e.chain());
+        }
         match join_attempt(storage, &record, &KnownLocations::Here(&elsewhere)) {
             Ok(started) => return Ok(Started { elsewhere, ..started }),
             Err(e) => {

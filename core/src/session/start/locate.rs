@@ -12,10 +12,15 @@
 //!   elsewhere. An agent may begin to delete it while the leader of a new start chooses it.
 //! - With agents, the agent of the shard's own rank reads it from the bucket, and the others fetch it
 //!   from that agent. The leader waits for no other rank, and nobody waits for a rank that the job lacks.
+//! - So the leader reads the shards with its replicated tensors itself, and their ranks fetch them from the
+//!   leader. A rank that does not find its shard there reads the bucket, without a wait.
 
 use std::{sync::Arc, time::Duration};
 
-use super::fetch::{KnownLocations, bring_here, fetch_shard};
+use super::{
+    KnownReplicas,
+    fetch::{KnownLocations, bring_here, fetch_shard},
+};
 use crate::{
     catalog::{
         attempt::{AttemptRecord, Attempts},
@@ -28,7 +33,7 @@ use crate::{
     restore::find::Wanted,
     restore::{shard::ShardReader, sources::MoreCopies},
     session::context::RankStorage,
-    tier::{Tier, TierKind},
+    tier::{Tier, TierKind, read_manifest},
 };
 
 /// How long to search other nodes for a shard. The leader saw it, so if this agent does not see it,
@@ -50,6 +55,37 @@ pub(super) fn locate_shard(
     let others = savers.map(|saver| find_shard_of(storage, record, key, (saver, false), seen));
     own.others = others.collect::<Result<_>>()?;
     Ok(own)
+}
+
+/// Adds the leader's node as the place of the shards that it is about to read from the bucket for its
+/// replicated tensors. This must precede the fetch, during which other ranks begin to read the shards that
+/// have no place (`long_fetch`).
+pub(super) fn add_leaders_copies(
+    storage: &RankStorage,
+    record: &AttemptRecord,
+    seen: &mut KnownReplicas,
+) -> Result<()> {
+    let (Some(peers), Some(bucket), Some(parent)) =
+        (&storage.peers, &storage.bucket, record.parent)
+    else {
+        return Ok(());
+    };
+    if !matches!(record.parent_in_bucket, Some(InBucket::Sealed | InBucket::Complete)) {
+        return Ok(());
+    }
+    let key = parent.key();
+    let savers = savers_of(storage, &key)?;
+    let is_on_nodes = savers.iter().all(|rank| seen.places.contains_key(rank));
+    if is_on_nodes || savers.len() == 1 {
+        return Ok(());
+    }
+    let rank = Rank(nearest_saver(&savers, storage.config.rank));
+    let (manifest, _) = read_manifest(&**bucket, &key, rank, None)?;
+    let here = (peers.network.me(), TierKind::Ram);
+    for tensor in manifest.replicated.iter().flat_map(|table| &table.tensors) {
+        seen.places.entry(tensor.saver).or_insert_with(|| vec![here.clone()]);
+    }
+    Ok(())
 }
 
 /// The ranks that saved a checkpoint, from the record of its attempt. Other ranks may save now.
