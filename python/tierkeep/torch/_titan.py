@@ -1,14 +1,15 @@
 """Makes a run keep the steps that torchtitan's `CheckpointManager` would keep.
 
 The manager gives torch only the URL of a step, and later removes old steps through fsspec. Nobody
-removes steps of a run: its retention does. So when the manager first touches a URL, tierkeep finds
-it among the callers, and notes its `keep_latest_k` and `purge_exempt`.
+removes steps of a run: its retention does. So tierkeep wraps the manager's `save`, and notes its
+`keep_latest_k` and `purge_exempt` there. fsspec imports tierkeep only when a manager first uses the
+URL, perhaps inside `save`, so the instances that exist by then are noted too.
 """
 
 from __future__ import annotations
 
 import functools
-import inspect
+import gc
 import json
 import logging
 import os
@@ -21,6 +22,13 @@ from tierkeep._settings._names import place
 
 logger = logging.getLogger("tierkeep")
 
+#: Where the releases of torchtitan have their `CheckpointManager`.
+_MODULES = (
+    "torchtitan.components.checkpoint",
+    "torchtitan.components.checkpointer",
+    "torchtitan.components.checkpointer.dcp",
+)
+
 #: Maps runs to how many steps they keep (0: all), as JSON. It is a variable of the environment,
 #: because torch may make the writer in a child process.
 _COUNTS = "_TIERKEEP_TORCHTITAN"
@@ -28,20 +36,47 @@ _COUNTS = "_TIERKEEP_TORCHTITAN"
 #: Maps runs to a function that says whether a step stays for ever.
 _exempt: dict[str, Callable[[int], bool]] = {}
 
+#: The manager classes whose `save` is wrapped.
+_wrapped: set[type] = set()
+
 
 def notice() -> None:
-    """Notes what the manager wants to keep, if one is among the callers."""
-    frame = inspect.currentframe()
-    while frame is not None:
-        if frame.f_globals.get("__name__", "").startswith("torchtitan."):
-            caller: Any = frame.f_locals.get("self")
-            if hasattr(caller, "keep_latest_k") and str(caller.folder).startswith("tierkeep://"):
-                _note(caller)
-                return
-        frame = frame.f_back
+    """Follows the managers of torchtitan, if the process has imported them."""
+    for name in _MODULES:
+        kind = getattr(sys.modules.get(name), "CheckpointManager", None)
+        if kind is None or kind in _wrapped or not hasattr(kind, "save"):
+            continue
+        _wrapped.add(kind)
+        _wrap_save(kind)
+        for instance in gc.get_referrers(*_with_subclasses(kind)):
+            if issubclass(type(instance), kind):
+                _note(instance)
+
+
+def _with_subclasses(kind: type) -> list[type]:
+    kinds = [kind]
+    for subclass in type.__subclasses__(kind):
+        kinds += _with_subclasses(subclass)
+    return kinds
+
+
+def _wrap_save(kind: Any) -> None:
+    save = vars(kind).get("save")
+
+    @functools.wraps(kind.save)
+    def note_and_save(manager: Any, *args: Any, **kwargs: Any) -> Any:
+        _note(manager)
+        if save is None:  # Looked up now, because others may wrap the base class later.
+            return super(kind, manager).save(*args, **kwargs)
+        return save(manager, *args, **kwargs)
+
+    kind.save = note_and_save
 
 
 def _note(manager: Any) -> None:
+    has_url = str(getattr(manager, "folder", "")).startswith("tierkeep://")
+    if not has_url or not hasattr(manager, "keep_latest_k"):
+        return
     run, count, counts = place(manager.folder).run, manager.keep_latest_k, _counts()
     is_exempt = getattr(manager, "purge_exempt", None)
     if is_exempt is not None and getattr(manager, "async_mode", None) == "async_with_pinned_mem":
