@@ -12,6 +12,8 @@ torch's writers and readers are those of `tierkeep.torch`.
 
 Scripts treat a step as complete if it has torch's file `.metadata`. So `exists` and `isfile` find
 that name in each complete step. It is not listed and cannot be opened.
+
+Steps that DCP itself wrote to the folder are listed too, but without files. `dcp.load` reads them.
 """
 
 from __future__ import annotations
@@ -25,12 +27,14 @@ from typing import Any
 
 from fsspec.spec import AbstractBufferedFile, AbstractFileSystem
 
+from tierkeep._nodes import reading
 from tierkeep._restore._builder import Key, Part, empty
 from tierkeep._settings._address import anywhere
 from tierkeep._settings._names import Place, place
 from tierkeep._state._types import torch_if_imported
 from tierkeep._tierkeep import Found, Reader
 from tierkeep._versions import OLDEST, is_before
+from tierkeep._weights import _dcp_steps
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
 
 _FILE = re.compile(r"rank-([0-9]{1,9})\.safetensors")
@@ -71,15 +75,11 @@ class FileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no typ
         if file is not None:
             rows = [self._file(path, at, file)]
         elif at.step is not None:
-            files = [(f"{path}/rank-{rank}.safetensors", rank) for rank in self._chosen(at)]
+            files = [(f"{path}/rank-{rank}.safetensors", rank) for rank in self._ranks(at)]
             rows = [self._file(name, at, rank) for name, rank in files]
         else:
-            steps = [row for row in self._reader(at).steps() if row["complete"]]
-            rows = [
-                {"name": f"{path}/step-{row['step']}", "size": 0, "type": "directory"}
-                for row in steps
-                if row["in_lineage"]
-            ]
+            names = self._step_names(at)
+            rows = [{"name": f"{path}/{name}", "size": 0, "type": "directory"} for name in names]
         return rows if detail else [row["name"] for row in rows]
 
     def info(self, path: str, **kwargs: Any) -> dict[str, Any]:
@@ -92,7 +92,7 @@ class FileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no typ
         if file is not None:
             return self._file(path, at, file)
         if at.step is not None:
-            self._chosen(at)
+            self._ranks(at)
         else:
             self._reader(at).steps()
         return {"name": path, "size": 0, "type": "directory"}
@@ -154,11 +154,34 @@ class FileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no typ
         at = place(path)
         if at.step is None:
             raise CheckpointNotFoundError(f"{path} is not a step")
-        self._chosen(at)
+        self._ranks(at)
+
+    def _step_names(self, at: Place) -> list[str]:
+        rows = [row for row in self._reader(at).steps() if row["complete"] and row["in_lineage"]]
+        ours = {row["step"]: f"step-{row['step']}" for row in rows}
+        names = self._steps_of_dcp(at.run, asks_bucket=not ours) | ours
+        return [names[step] for step in sorted(names)]
+
+    def _steps_of_dcp(self, run: str, *, asks_bucket: bool) -> dict[int, str]:
+        address = anywhere(run, self._options, True)
+        in_bucket = _dcp_steps.in_bucket(address, self._options) if asks_bucket else {}
+        return in_bucket or _dcp_steps.in_folder(address)
+
+    def _ranks(self, at: Place) -> list[int]:
+        """The ranks that have a file in a step. Raises if there is no such step."""
+        reader = self._reader(at)
+        try:
+            return [rank for rank, _ in reader.choose(at.step)[0]]
+        except CheckpointNotFoundError:
+            if at.step not in self._steps_of_dcp(at.run, asks_bucket=True):
+                raise
+        return []
 
     def _reader(self, at: Place) -> Reader:
         options = dict(self._options or {})
-        return Reader(anywhere(at.run, self._options, at.step is None), self._ram_dir, options)
+        address = anywhere(at.run, self._options, at.step is None)
+        reading.connect(at.run, at.step, {"ram_dir": self._ram_dir, "storage_options": options})
+        return Reader(address, self._ram_dir, options)
 
     def _chosen(self, at: Place) -> dict[int, Found]:
         return dict(self._reader(at).choose(at.step)[0])

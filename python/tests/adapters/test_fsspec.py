@@ -6,6 +6,7 @@ import importlib.metadata
 import pickle
 import subprocess
 import sys
+import types
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,7 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 import tierkeep
 from tierkeep._state._sharded import Box, Pieces
+from tierkeep._weights import _dcp_steps
 from tierkeep.torch import StorageReader, StorageWriter, _runs, _titan
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
@@ -179,28 +181,66 @@ def test_dcp_to_torch_save_converts_a_tierkeep_checkpoint(run: Path, tmp_path: P
     assert type(dcp.FileSystemReader(tmp_path)) is dcp.FileSystemReader
 
 
-MANAGER = """
-class Manager:
-    keep_latest_k, async_mode = 3, "async"
+def resume(url: str) -> float:
+    """As torchtitan: loads the highest step that has a `.metadata`."""
+    fs, path = fsspec.core.url_to_fs(url)
+    assert fs.isdir(path)
+    names = [name for name in fs.ls(path, detail=False) if fs.isfile(f"{name}/.metadata")]
+    step = max(int(name.rpartition("-")[2]) for name in names)
+    assert fs.isdir(f"{path}/step-{step}")
+    got = state()
+    dcp.load(got, checkpoint_id=f"{url}/step-{step}")
+    return got["model"]["w"][0, 0].item()
 
-    def __init__(self, folder):
-        self.folder, self.purge_exempt = folder, lambda step: step == 1
 
-    def load(self):
-        return fsspec.filesystem("tierkeep").isdir(self.folder)
-"""
+@pytest.mark.parametrize("scheme", ["", "file://"])
+def test_job_that_switches_to_the_url_resumes_from_the_steps_of_dcp(run: Path, scheme: str) -> None:
+    for step in (5, 10, 15):
+        dcp.save(state(step), checkpoint_id=run / f"step-{step}")
+    (run / "step-15/.metadata").unlink()
+    url = f"tierkeep://{scheme}{run}"
+    assert resume(url) == 10
+    dcp.save(state(15), checkpoint_id=f"{url}/step-15")
+    assert resume(url) == 15
+    dcp.save(state(20), checkpoint_id=run / "step-20")
+    assert resume(url) == 20
 
 
+def test_steps_of_dcp_in_a_bucket_are_read_through_fsspec(run: Path, monkeypatch) -> None:
+    """A file:// URL stands in for the bucket, with the direct access to its folder turned off."""
+    dcp.save(state(5), checkpoint_id=run / "step-5")
+    monkeypatch.setattr(_dcp_steps, "_local_folder", lambda run: None)
+    monkeypatch.setattr(_dcp_steps._formats, "tool_of", lambda path: None)
+    assert resume(f"tierkeep://file://{run}") == 5
+
+
+@pytest.mark.parametrize("is_first_use", [True, False])
 def test_retention_matches_the_torchtitan_checkpoint_manager(
-    run: Path, monkeypatch: pytest.MonkeyPatch
+    run: Path, monkeypatch: pytest.MonkeyPatch, is_first_use: bool
 ) -> None:
     """With a double. `make test-hosts` has the real one."""
+
+    class Manager:
+        keep_latest_k = 3
+        folder = f"tierkeep://{run}"
+
+        def purge_exempt(self, step: int) -> bool:
+            return step == 1
+
+        def save(self, step: int) -> None:
+            dcp.async_save(state(), checkpoint_id=f"{self.folder}/step-{step}").result()
+
+    class Derived(Manager):
+        pass
+
     monkeypatch.setenv(_titan._COUNTS, "{}")
-    module = {"__name__": "torchtitan.checkpointer", "fsspec": fsspec}
-    exec(MANAGER, module)
-    assert not module["Manager"](f"tierkeep://{run}").load()
+    module = types.SimpleNamespace(CheckpointManager=Manager)
+    monkeypatch.setitem(sys.modules, "torchtitan.components.checkpointer", module)
+    if not is_first_use:
+        fsspec.filesystem("tierkeep")
+    manager = Derived()
     for step in range(1, 7):
-        dcp.async_save(state(), checkpoint_id=f"tierkeep://{run}/step-{step}").result()
+        manager.save(step)
     fsspec.filesystem("tierkeep").rm(f"{run}/step-3", recursive=True)
     _runs.close_all()
     assert [info.step for info in tierkeep.steps(run)] == [1, 4, 5, 6]

@@ -7,7 +7,7 @@
 
 # Invariants
 
-- A job that only reads starts no agent, is never refused, and leaves no file.
+- A Checkpointer that only reads starts no agent, is never refused, and leaves no file.
 - If the plan is to do nothing, no rank waits for another one in `restore`.
 """
 
@@ -22,7 +22,7 @@ from typing import Any
 
 from tierkeep._nodes import last_nodes, memory, plan
 from tierkeep._nodes.folder import Folder
-from tierkeep._nodes.group import Group
+from tierkeep._nodes.group import RANKS_MAX, Group
 from tierkeep._nodes.job_agent import JobAgent
 from tierkeep._nodes.mesh import Mesh
 from tierkeep._nodes.place import Place
@@ -36,8 +36,6 @@ logger = logging.getLogger("tierkeep")
 
 #: Ranks may be this far apart when they create their Checkpointers, as in any collective.
 _CREATED_WITHIN = 1800.0
-#: Larger jobs have installed agents, and a question to every rank would delay each start.
-_RANKS_MAX = 4096
 #: The disk tier of a "staged" run, in the folder of its file:// URL.
 _STAGE = "_disk"
 
@@ -72,7 +70,7 @@ class Nodes:
     def _find_group(self) -> Group | None:
         size = self._given["world_size"]
         return (
-            Group.find(self._rank, size, self._given["attempt_id"]) if size <= _RANKS_MAX else None
+            Group.find(self._rank, size, self._given["attempt_id"]) if size <= RANKS_MAX else None
         )
 
     def meet(self, ranks: _ranks.Ranks) -> None:
@@ -173,6 +171,18 @@ class Nodes:
         if chosen.text and self._rank == 0:
             logger.warning("%s", chosen.text)
         return self._staged(place) if chosen.action == "staged" else (self._path, self._given)
+
+    def serve_readers(self, group: Group) -> None:
+        """Starts the job's agents, and leaves them to the next start. See `reading`."""
+        seconds = self._look().wait_s
+        self.folder.agree(group, seconds)
+        chosen = self._survey(group, seconds)
+        if chosen.action == "refuse":
+            raise InvalidError(chosen.text)
+        if chosen.action == "own_agents":
+            why = "the steps to load are spread over its nodes"
+            self._with_own_agents(group, dataclasses.replace(chosen, text=why))
+            self.close(0, is_final=False)
 
     def _claim_folder(self) -> None:
         """The ranks wait for each other only if they would do so for the plan too."""

@@ -28,6 +28,9 @@ from tierkeep.errors import DeadlineError, TierkeepError, UnavailableError
 #: How long rank 0 may take to answer, and the others to read its answer.
 _ANSWER_SECONDS = 10.0
 
+#: Larger jobs have installed agents, and a question to every rank would delay each start.
+RANKS_MAX = 4096
+
 _groups_by_id: collections.Counter[str] = collections.Counter()
 
 
@@ -48,7 +51,7 @@ def listed(items: list[Any]) -> str:
     return ", ".join(map(str, items[:8])) + more
 
 
-class _Store(Protocol):
+class Store(Protocol):
     #: The host of the store, as this rank has reached it.
     host: str | None
 
@@ -89,7 +92,7 @@ class _JaxStore:
         self._client.key_value_delete(f"{key}/text")
 
 
-def store_of(rank: int, size: int) -> _Store | None:
+def store_of(rank: int, size: int) -> Store | None:
     dist = _ranks.distributed()
     if dist is not None and (dist.get_rank(), dist.get_world_size()) == (rank, size):
         store = inner = dist.distributed_c10d._get_default_store()
@@ -105,7 +108,7 @@ def store_of(rank: int, size: int) -> _Store | None:
 class Group:
     """All ranks of one start of the job."""
 
-    def __init__(self, rank: int, size: int, store: _Store | None, prefix: str) -> None:
+    def __init__(self, rank: int, size: int, store: Store | None, prefix: str) -> None:
         self.rank, self.size, self._store, self._prefix = rank, size, store, prefix
         self.host = store.host if store else None
         self._round = 0
@@ -148,7 +151,7 @@ class Group:
         return _value(answer)
 
     def _lead(
-        self, store: _Store, key: str, own: str, judge: Callable[[list[Any]], Any], seconds: float
+        self, store: Store, key: str, own: str, judge: Callable[[list[Any]], Any], seconds: float
     ) -> str:
         texts = {0: own}
 
@@ -175,7 +178,7 @@ class Group:
             store.delete(f"{key}/answer")
         return answer
 
-    def _follow(self, store: _Store, key: str, own: str, seconds: float) -> str:
+    def _follow(self, store: Store, key: str, own: str, seconds: float) -> str:
         store.put(f"{key}/{self.rank}", own)
         until(lambda: store.get(f"{key}/answer"), seconds + _ANSWER_SECONDS)
         answer = store.get(f"{key}/answer")

@@ -65,6 +65,10 @@ def fingerprint(ram_bytes_max: int | None) -> str:
     return hashlib.sha256(ascii((variables, built, ram_bytes_max)).encode()).hexdigest()
 
 
+def is_leased_by_this_process(agent_dir: Path) -> bool:
+    return agent_dir in _holders and not _holders[agent_dir].is_released
+
+
 class JobAgent:
     """Creating one takes the lease.
 
@@ -88,6 +92,10 @@ class JobAgent:
         _holders[self._dir] = self
         for name in ("closed", "ending"):
             (self._dir / name).unlink(missing_ok=True)
+
+    @property
+    def is_released(self) -> bool:
+        return self._released.is_set()
 
     def _wait_for_lease(self) -> bool:
         place = self._place

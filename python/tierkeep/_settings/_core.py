@@ -41,3 +41,22 @@ def core_settings(
         **bucket((*place, arguments["storage_options"]), arguments),
         **(arguments["timeouts_s"] or {}),
     }
+
+
+def place_settings(
+    options: Mapping[str, Any], place: tuple[str, str | None], ranks: _ranks.Ranks
+) -> dict[str, Any]:
+    """Only the settings that say where a run is, from any options. Waits for no other rank."""
+    ram_dir = options.get("ram_dir")
+    limit = options.get("ram_bytes_max")
+    limit = None if limit is None else size("ram_bytes_max", limit)
+    return {
+        "rank": ranks.rank,
+        "world_size": ranks.world_size,
+        "agent": _agent.requested(options.get("agent"), ram_dir, limit, place),
+        "ram_dir": None if ram_dir is None else absolute(os.fsdecode(ram_dir)),
+        "ram_bytes_max": limit,
+        "object": place[1],
+        "storage_options": dict(options.get("storage_options") or {}) or None,
+        **(options.get("timeouts_s") or {}),
+    }

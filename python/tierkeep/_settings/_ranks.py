@@ -70,6 +70,11 @@ def distributed() -> Any:
     return module
 
 
+def of_process_group() -> Ranks | None:
+    """None if neither torch.distributed nor jax.distributed is initialised."""
+    return _torch() or _of_jax()
+
+
 def _torch() -> Ranks | None:
     group = distributed()
     if group is None:

@@ -17,12 +17,14 @@ from torch.distributed.checkpoint.planner import LoadItemType, LoadPlan, LoadPla
 from torch.distributed.checkpoint.storage import StorageReader as _StorageReader
 from torch.futures import Future
 
+from tierkeep._nodes import reading
 from tierkeep._restore import _upload
 from tierkeep._restore._builder import Builder, Key, Part
 from tierkeep._settings._address import anywhere
 from tierkeep._settings._names import is_place, place
 from tierkeep._tierkeep import Found, Reader, parse_path
-from tierkeep._weights import _formats
+from tierkeep._versions.torch import fsspec_storage
+from tierkeep._weights import _dcp_steps, _formats
 from tierkeep.errors import CheckpointNotFoundError, InvalidError, TierkeepError
 from tierkeep.torch import _items, _runs
 
@@ -35,8 +37,8 @@ class StorageReader(_StorageReader):
         dcp.load(state_dict, storage_reader=reader)
 
     It reads only the chunks that the job needs, from the nearest tier, and checks them. It takes no
-    lock and writes nothing. If each node has its own directory, it needs this node's agent to read
-    the shards of other nodes.
+    lock and writes nothing. It reads the shards of other nodes through agents. If none are
+    installed and all ranks load, the job starts its own.
 
     Args:
         path: `<run>/step-100`, or the run: then it reads the newest complete checkpoint.
@@ -195,17 +197,33 @@ class StorageReader(_StorageReader):
         old = [one for one in old if one.path == path or one.step is not None]
         options = dict(self._storage_options or {})
         self._theirs, self._shards = None, []
+        address = anywhere(run, options)
+        if not _dcp_steps.is_step(path):
+            reading.connect(run, step, {"ram_dir": self._ram_dir, "storage_options": options})
+        reader = None
         try:
-            shards, _ = Reader(anywhere(run, options), self._ram_dir, options).choose(step)
+            reader = Reader(address, self._ram_dir, options)
+            shards, _ = reader.choose(step)
             self._shards = [found for _, found in shards]
             self._chosen = self._shards[0].step, self._shards[0].attempt
         except CheckpointNotFoundError:
+            if reader is not None and self._choose_theirs_in_bucket(run, step):
+                return
             if not old:
                 raise
         is_newer = old and old[-1].path != path and (old[-1].step or 0) > self._chosen[0]
         if is_newer or not self._shards:
             self._theirs = FileSystemReader(old[-1].path, *self._extensions)
             self._chosen = old[-1].step or 0, 0
+
+    def _choose_theirs_in_bucket(self, run: str, step: int | None) -> bool:
+        steps = _dcp_steps.in_bucket(run, self._storage_options)
+        step = max(steps, default=None) if step is None else step
+        if step is None or step not in steps:
+            return False
+        self._theirs = fsspec_storage().FsspecReader(f"{run}/{steps[step]}")
+        self._chosen = step, 0
+        return True
 
     def _form(self, fqn: str) -> tuple[tuple[int, ...], torch.dtype]:
         described = self._metadata.state_dict_metadata[fqn]

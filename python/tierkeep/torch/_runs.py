@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from tierkeep._checkpointer import Checkpointer, driver
+from tierkeep._nodes import reading
 from tierkeep._notes import add_note
 from tierkeep._run._saves import most_durable
 from tierkeep._settings import _ignored
@@ -58,6 +59,7 @@ def delegate(run: str) -> None:
     known = opened(run)
     if known is not None:
         known.ckpt.close()
+    reading.settle(run)
     _delegated.add(run_key(run))
     _seen.pop(
         run_key(run), None
@@ -124,6 +126,7 @@ def handle(
             return known
         known.ckpt.close()
     _take_back(run)
+    reading.settle(run)
     ckpt = Checkpointer(run, rank=rank, world_size=world, attempt_id=start, **options)
     ignored = _ignored.STORAGE | _ignored.METRICS | _ignored.OVERLAP
     _ignored.warn(adapter, rank, options, ignored | ({} if adapter == "DCP" else _ignored.MODEL))
