@@ -317,6 +317,19 @@ def test_orbax_can_list_and_restore_a_step_that_is_only_in_ram(root: Path) -> No
     assert on_disk(root / "tierkeep/default") == {10, 11}  # Closing writes the last step.
 
 
+@pytest.mark.parametrize("name", ["disk_every", "object_every", "object_every_minutes"])
+def test_committed_step_is_durable_whatever_the_schedule(root, tmp_path, monkeypatch, caplog, name):
+    monkeypatch.setenv(f"TIERKEEP_{name.upper()}", "10")
+    folder = tmp_path / "arrays"
+    handler = Handler(folder if name == "disk_every" else f"file://{folder}")
+    with ocp.CheckpointManager(root, item_handlers=handler) as one:
+        for step in (1, 2):
+            one.save(step, args=Save(made(step)))
+            one.wait_until_finished()
+            assert step in on_disk(folder)
+    assert caplog.text.count(f"{name} has no effect") == 1
+
+
 def test_checkpoints_follow_the_retention_policy_of_orbax(root: Path) -> None:
     run = root / "tierkeep/default"
     kept = {"best_fn": lambda metrics: metrics["good"], "max_to_keep": 2}

@@ -112,6 +112,10 @@ class Driver:
         """Waits for the background copy, as a guarded optimizer does before its step."""
         self._saver.guarded.wait()
 
+    def promote(self, step: int) -> None:
+        """Sends the newest save to all tiers, whatever their schedules. All ranks call this."""
+        self._session.handle.promote(step)
+
     def reader(self) -> Reader:
         """The tiers of the run. This takes the rank."""
         return self._session.handle.reader()

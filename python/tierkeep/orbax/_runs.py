@@ -31,12 +31,12 @@ from orbax.checkpoint import multihost
 
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import StepInfo
+from tierkeep._nodes import reading
 from tierkeep._nodes.folder import Folder
 from tierkeep._notes import add_note
 from tierkeep._restore._builder import Builder
 from tierkeep._restore._plan import RestoreOptions
 from tierkeep._run._restorer import Part, fill
-from tierkeep._run._saves import most_durable
 from tierkeep._settings import _ignored
 from tierkeep._settings._address import anywhere, places, run_key
 from tierkeep._settings._checks import names
@@ -44,7 +44,7 @@ from tierkeep._settings._ranks import detect
 from tierkeep._state._paths import Include
 from tierkeep._tierkeep import Found, Reader, Save
 from tierkeep.errors import CheckpointNotFoundError, InvalidError, TierkeepError
-from tierkeep.orbax import _cleanup, _places, _shardings, _trees
+from tierkeep.orbax import _cleanup, _levels, _places, _shardings, _trees
 
 logger = logging.getLogger("tierkeep")
 
@@ -108,7 +108,12 @@ class Commit:
         known, at = self.known, self.at
         if known.how.is_primary:
             _release(known)
-        self.save.wait(known.how.level or most_durable(self.save), known.how.timeout_s)
+        level = _levels.of(self.reference.run, known.how.level)
+        # No option turns TIERKEEP_OBJECT_EVERY_MINUTES off.
+        if "object_every_minutes" in _levels.overruled(level, known.how.options):
+            self.save.wait("ram", known.how.timeout_s)
+            driver(known.ckpt).promote(at.step)
+        self.save.wait(level, known.how.timeout_s)
         if known.how.is_primary:
             at.pins.mkdir(parents=True, exist_ok=True)
             (at.pins / at.name).touch()
@@ -125,7 +130,7 @@ def save(directory: epath.Path, tree: Any, how: HandlerSettings) -> Commit:
     run = how.run or at.run
     stored, kinds = _trees.without_keys(tree)
     known = _for_saving(run, at, how)
-    # With this tag, the pin does not override `disk_every` and `object_every`.
+    # With this tag, the pin does not override the schedules of tiers beyond the level.
     saved = known.ckpt.save(at.step, stored, tags=["tierkeep.orbax"])
     attempt = driver(known.ckpt).attempt
     assert attempt is not None
@@ -216,6 +221,7 @@ def _find(reference: _places.Reference, how: HandlerSettings) -> Found:
     known = _open.get(run_key(run))
     if known is not None and known.is_usable:
         return driver(known.ckpt).reader().choose_for(rank, step, attempt)
+    reading.connect(run, step, how.options)
     options, ram_dir = how.options.get("storage_options"), how.options.get("ram_dir")
     usual, url = places(run, how.options.get("disk"))
     folder = Folder(usual, {"object": url, "storage_options": options, "ram_dir": ram_dir})
@@ -229,7 +235,11 @@ def _find(reference: _places.Reference, how: HandlerSettings) -> Found:
             return reader.choose_for(rank, step, attempt)
         except CheckpointNotFoundError as error:
             missing = error
-    add_note(missing, f"(Orbax committed step {step}, but {run} no longer has it)")
+    add_note(
+        missing,
+        f"(Orbax committed step {step}, but {run} no longer has it. If it was lost with a "
+        f"node's RAM, delete Orbax's directory of step {step} to resume from an earlier step)",
+    )
     raise missing
 
 
@@ -258,7 +268,8 @@ def _for_saving(run: str, at: _places.Place, how: HandlerSettings) -> Open:
                 f"{run} has the item {known.at.item!r}: {at.item!r} needs a run of its own "
                 "(tierkeep.orbax.Handler(run=...))"
             )
-        if known.how.options == how.options and at.step > driver(known.ckpt).newest_step:
+        is_unchanged = (known.how.options, known.how.level) == (how.options, how.level)
+        if is_unchanged and at.step > driver(known.ckpt).newest_step:
             known.at, known.how = at, how
             return known
         # Orbax may delete a step and save it again, or save a step that is older than the newest
@@ -269,8 +280,12 @@ def _for_saving(run: str, at: _places.Place, how: HandlerSettings) -> Open:
             logger.warning("%s: the previous save failed: %s", run, error)
     for path in (run, str(at.pins)):
         _cleanup.mark(at.root, path)
-    known = _open[key] = Open(Checkpointer(run, **how.options), at, how)
-    _ignored.warn("Orbax", known.ckpt.rank, how.options, _ignored.STORAGE | _ignored.METRICS)
+    reading.settle(run)
+    level = _levels.of(run, how.level)
+    ckpt = Checkpointer(run, **_levels.for_every_step(run, level, how.options))
+    known = _open[key] = Open(ckpt, at, how)
+    ignored = _ignored.STORAGE | _ignored.METRICS | _levels.overruled(level, how.options)
+    _ignored.warn("Orbax", ckpt.rank, how.options, ignored)
     _begin(known.ckpt, run, at.step)
     return known
 
