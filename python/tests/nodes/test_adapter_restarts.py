@@ -1,7 +1,7 @@
 """DCP and Orbax load a step before their first save. Three nodes, because each of two has all."""
 
 import pytest
-from nodes_job import Job, agents, cluster
+from nodes_job import Job, agents, cluster, until
 
 LONG = pytest.mark.long
 
@@ -58,6 +58,20 @@ def test_dcp_job_resumes_from_its_newest_step(lab, place, level, next_nodes, var
     assert job.restore(lab.runs[place]) == 6
     assert job.each(f"rank or newest({lab.runs[place]!r})")[0] == 6  # As torchtitan's purge.
     job.save(8, level)
+    job.kill()
+
+
+@LONG
+def test_first_save_may_come_after_the_agents_have_repaired_a_new_node(lab):
+    a, b, c, spare = lab.nodes
+    job = start([a, b, c])
+    job.restore(lab.runs["local"])
+    job.save(1, "disk")
+    requeue(job, lab.nodes)
+    job = start([a, spare, c])
+    assert job.restore(lab.runs["local"]) == 1
+    until(lambda: "/attempts/" in spare.run("find", f"{lab.here}/disk"), "the repair begins")
+    job.save(2, "disk")
     job.kill()
 
 

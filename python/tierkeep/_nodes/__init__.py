@@ -182,6 +182,12 @@ class Nodes:
         if chosen.action == "own_agents":
             why = "the steps to load are spread over its nodes"
             self._with_own_agents(group, dataclasses.replace(chosen, text=why))
+            if not chosen.is_shared:
+                # The agents copy the run's records to a new node. Without the mark, the next start
+                # would take them for those of installed agents.
+                with contextlib.suppress(OSError):
+                    os.makedirs(self._look().home, exist_ok=True)
+                self.was_opened()
             self.close(0, is_final=False)
 
     def _claim_folder(self) -> None:
