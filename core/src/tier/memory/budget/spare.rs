@@ -67,8 +67,10 @@ impl SpareSignals {
     pub(crate) fn raise(&self, signal: Signal) -> Result<()> {
         let _user = self.is_of_agent.then(ProcessUserGuard::begin);
         let path = self.dir.join(signal.file_name());
-        // Unlike setting the time, this works on another user's file.
-        open_lock(&path).and_then(|file| file.set_len(0)).at("write", &path)
+        let file = open_lock(&path).at("open", &path)?;
+        let now = UNIX_EPOCH + Duration::from_millis(SystemClock.unix_ms());
+        // Only the file's owner may choose its time. For other users, the kernel sets it.
+        file.set_modified(now).or_else(|_| file.set_len(0)).at("write", &path)
     }
 
     pub(crate) fn is_raised(&self, signal: Signal) -> bool {
