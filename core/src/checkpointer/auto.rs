@@ -258,6 +258,18 @@ impl Checkpointer {
         Ok(is_due && auto.saved.is_none_or(|it| it.0 < step))
     }
 
+    /// For a caller with its own schedule: keeps `step` out of the last tier, unless it is promoted. All
+    /// ranks call this before they save the step. `number` counts these calls.
+    ///
+    /// # Errors
+    /// The agent is too old, or the decision could not be recorded.
+    pub fn skip_last_tier(&self, number: u64, step: u64) -> Result<()> {
+        let has_both = self.config().bucket.is_some() && !self.config().is_bucket_only();
+        let save = Some(if has_both { Depth::Disk } else { Depth::Ram });
+        let proposal = Plan { number, step, save, stops: false, next: step.saturating_add(1) };
+        self.running_attempt()?.request(Request::Plan { proposal, intervals: None }).map(drop)
+    }
+
     /// As [`stop_requested`](Self::stop_requested). Several ranks stop at one of the next two plans.
     #[must_use]
     pub fn auto_stop_requested(&self, step: u64, asked: bool) -> bool {

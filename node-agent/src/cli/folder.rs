@@ -32,6 +32,11 @@ pub(crate) struct Run {
     /// Restore only this node's and node 0's files, instead of all nodes' files
     #[arg(long, requires = "folder")]
     pub(crate) own_files: bool,
+    /// Act as the replicator service of GKE's Multi-Tier Checkpointing: answer Orbax's handshake, back up
+    /// at the job's interval, and delete old steps from the folder
+    #[arg(long, requires = "folder")]
+    #[arg(conflicts_with_all = ["done", "latest", "one_marker", "one_writer", "own_files"])]
+    pub(crate) replicator: bool,
     /// Restart a failed command up to this many times
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) restarts: u32,

@@ -52,6 +52,7 @@ impl Planner {
         python: Option<&Path>,
         (group, coordinator): (&Group, &str),
         config: &mut Config,
+        wants_replicas: bool,
     ) -> Result<Option<Self>> {
         let needs_agents = variable(&["TIERKEEP_AGENT"]).is_some_and(|agent| agent == "job")
             || config.home().join("_job_agents").exists();
@@ -70,6 +71,7 @@ impl Planner {
         planner.send(json!({
             "path": config.destination.to_string_lossy(),
             "coordinator": coordinator,
+            "wants_replicas": wants_replicas,
             "rank": config.rank,
             "world_size": config.world,
             "savers": config.savers,

@@ -24,7 +24,7 @@ use crate::{
 };
 
 const STEP: &str = "{step}";
-const ORBAX: &str = "_CHECKPOINT_METADATA";
+pub(super) const ORBAX: &str = "_CHECKPOINT_METADATA";
 const ACCELERATE: &str = "random_states_0.pkl";
 const TRACKER: &str = "latest_checkpointed_iteration.txt";
 /// The Trainer deletes this file last, when it saves after SIGTERM.
@@ -223,6 +223,8 @@ pub(super) struct Folder {
     foreign: HashSet<u64>,
     /// The user has described the steps.
     is_described: bool,
+    /// It also has the files of Orbax's handshake.
+    pub(super) has_handshake: bool,
     /// Whether each name of the last scan is that of a step, because matching is most of a scan's work.
     names: HashMap<String, bool>,
     events: Option<OwnedFd>,
@@ -241,8 +243,8 @@ impl Folder {
 
     pub(super) fn with_same_layouts(&self) -> Self {
         let (path, layouts) = (self.path.clone(), self.layouts.clone());
-        let Self { nested, is_described, .. } = *self;
-        Self { path, layouts, nested, is_described, ..Self::default() }
+        let Self { nested, is_described, has_handshake, .. } = *self;
+        Self { path, layouts, nested, is_described, has_handshake, ..Self::default() }
     }
 
     /// Checks the flags, and creates the folder.
@@ -271,6 +273,7 @@ impl Folder {
         fs::create_dir_all(path).at("create", path)?;
         rustix::fs::access(path, rustix::fs::Access::WRITE_OK).at("write", path)?;
         let mut folder = Self::new(path.canonicalize().at("open", path)?);
+        folder.has_handshake = args.replicator;
         if let Some(pattern) = &args.steps {
             let known = folder.find(&pattern.replace(STEP, "1")).map(|(it, _)| it.markers.clone());
             let usual = ["trainer_state.json", ".metadata", ORBAX];

@@ -10,7 +10,8 @@
 //! - Whatever else the folder has is stored, or logged as left out (`others`).
 //! - No node publishes its shard unless the files of all nodes were the same before and after they were
 //!   read (`rank`).
-//! - No file of the user is deleted or overwritten. What is in the way is moved aside (`unpack`).
+//! - No file of the user is deleted or overwritten. What is in the way is moved aside (`unpack`). Only
+//!   `--replicator` deletes old steps (`replicator`).
 //! - No link in a step is followed, and no name in a checkpoint leads out of the folder (`shard`).
 //! - Before the command starts, any failure ends the job on all nodes. Afterwards no failure of tierkeep
 //!   ends the command. If the newest step or another result could not be stored, the exit code is never 0
@@ -20,12 +21,14 @@ mod supervise;
 mod manual;
 mod prepare;
 mod watch;
+mod replicator;
 mod unsaved;
 mod child;
 
 mod rank;
 mod agents;
 mod group;
+mod handshake;
 mod launcher;
 
 mod others;

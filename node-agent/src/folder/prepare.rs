@@ -147,6 +147,10 @@ impl Watcher<'_> {
                  the last model: if `tierkeep ls` shows it, fetch it with `tierkeep restore --step`"
             ));
         }
+        if let Some(replicator) = &mut self.replicator {
+            let resumed = self.newest.as_ref().map(|it| it.number);
+            self.rank.group.all_succeed(replicator.begin(&self.folder.path, resumed))?;
+        }
         self.reset()?;
         if self.rank.owns_folder() {
             let start = has_all_files.then(|| self.start_text(id, self.rank.group.rank));
@@ -330,6 +334,9 @@ impl Watcher<'_> {
     /// This node's shard comes first.
     fn open_shards(&self, own: ShardReader) -> Result<Vec<FileShard>> {
         let (savers, owners) = (&own.manifest().identity.savers, &self.rank.owners);
+        if self.args.replicator && savers.len() == owners.len() {
+            return Ok(vec![FileShard::open(own)?]); // Each process has written all that it reads.
+        }
         let wants_all = !self.args.own_files || savers.len() != owners.len();
         let is_wanted = |rank: &u32| {
             let is_near = |owner: &usize| [0, self.rank.group.rank].contains(owner);
@@ -459,6 +466,9 @@ impl Watcher<'_> {
                 }
             }
             move_aside(folder, name, &why)?;
+        }
+        if self.args.replicator {
+            return Ok(()); // That manager deletes its uncommitted steps when it starts.
         }
         let mut names =
             self.folder.names().keys().filter(|it| it.contains(".orbax-checkpoint-tmp"));

@@ -74,6 +74,16 @@ pub(super) fn real_home(config: &Config) -> PathBuf {
     home.ancestors().find_map(real).unwrap_or_else(|| home.clone())
 }
 
+/// Whether a step goes to the run's last tier.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Backup {
+    /// Only if it turns out to be the last step.
+    NotDue,
+    Due,
+    /// Even if that tier is slower than the saves.
+    Requested,
+}
+
 pub(super) struct Rank {
     pub(super) group: Group,
     /// For each node, the lowest rank that shares its folder.
@@ -88,15 +98,20 @@ pub(super) struct Rank {
     newest: Option<u64>,
     save: Option<Save>,
     warned_of_metric: bool,
+    /// How many steps were kept out of the last tier, and the latest of them.
+    held_count: u64,
+    held_step: Option<u64>,
 }
 
 impl Rank {
-    /// Waits for the other nodes, which must have the same `settings`.
+    /// Waits for the other nodes, which must have the same `settings`. `wants_replicas`: even if they share
+    /// the run's directory, because most steps will not go there.
     pub(super) fn open(
         (job, mut config): (&FolderJob, Config),
         position: &Position,
         folder: &Path,
         settings: &str,
+        wants_replicas: bool,
     ) -> Result<Self> {
         for name in IGNORED.split(' ').map(|name| format!("TIERKEEP_{name}")) {
             if std::env::var_os(&name).is_some_and(|value| !value.is_empty()) {
@@ -110,8 +125,12 @@ impl Rank {
         config.savers = (0..position.nodes).collect();
         config.attempt_id = (group.nodes > 1).then(|| group.new_id()).transpose()?;
         choose_folder(&group, &mut config)?;
-        let mut planner =
-            Planner::start(job.python.as_deref(), (&group, &position.coordinator), &mut config)?;
+        let mut planner = Planner::start(
+            job.python.as_deref(),
+            (&group, &position.coordinator),
+            &mut config,
+            wants_replicas,
+        )?;
         let mut extra = ExtraConfig::from_env()?;
         extra.is_folder_chosen = true;
         extra.further_slots = false; // The trainer does not wait for these saves.
@@ -145,6 +164,8 @@ impl Rank {
             newest: None,
             save: None,
             warned_of_metric: false,
+            held_count: 0,
+            held_step: None,
         })
     }
 
@@ -283,6 +304,38 @@ impl Rank {
         Ok(true)
     }
 
+    /// Keeps `step` out of the last tier, unless the settings have a schedule for that. All nodes call this
+    /// before they save the step.
+    pub(super) fn hold_back(&mut self, step: u64) {
+        let config = self.handle.config();
+        let has_schedule = config.disk_every > 1
+            || config.bucket.as_ref().is_some_and(|it| it.every > 1 || it.every_minutes.is_some());
+        if has_schedule {
+            return;
+        }
+        if let Err(e) = self.handle.skip_last_tier(self.held_count, step) {
+            warn(format_args!(
+                "step {step} may be backed up although it is not due: {}",
+                e.chain()
+            ));
+        }
+        self.held_count += 1;
+        self.held_step = Some(step);
+    }
+
+    /// Whether `step` may have been kept out of the last tier.
+    pub(super) fn is_held_back(&self, step: u64) -> bool {
+        self.held_step >= Some(step)
+    }
+
+    /// Sends `step`, the newest one, to all tiers.
+    pub(super) fn promote(&self, step: u64) {
+        if let Err(e) = self.handle.promote(step) {
+            let tier = self.last_level().name();
+            warn(format_args!("step {step} may not reach the {tier} tier: {}", e.chain()));
+        }
+    }
+
     /// The name and the value of the metric of `keep_best`.
     fn metric(&mut self, step: &Path) -> Option<(String, f64)> {
         let name = self.handle.config().metric.clone()?;
@@ -307,6 +360,9 @@ impl Rank {
     pub(super) fn close(mut self, is_over: bool) -> Result<()> {
         let (handle, level) = (&self.handle, self.last_level());
         let patience = if self.group.gather(()).is_ok() { CLOSE } else { CLOSE_ALONE };
+        if let Some(save) = self.save.as_ref().filter(|save| self.is_held_back(save.step())) {
+            self.promote(save.step());
+        }
         self.newest.into_iter().for_each(|step| handle.end_with(step));
         let progress = || self.save.as_ref().map(Save::progress).unwrap_or_default();
         let bar = Bar::new("tierkeep: finishing the newest step", progress().bytes);

@@ -19,6 +19,7 @@ use super::{
     others::{STALL, Scope, is_model},
     prepare::{record_end, record_success},
     rank::{self, Rank},
+    replicator::Replicator,
     watch::Watcher,
 };
 use crate::{
@@ -50,9 +51,15 @@ pub(crate) fn run(cli: &Cli, args: &Run, folder: &Path) -> Result<i32> {
         warn("RUN is inside --folder, and would be lost with it: give RUN a place of its own");
     }
     let Run { steps, done, latest, one_marker, one_writer, restarts, .. } = args;
-    let settings = format!("{:?}", (steps, done.len(), latest, one_marker, one_writer, restarts));
-    let rank = Rank::open((&args.job, config), &position, &folder.path, &settings)?;
+    let mut settings =
+        format!("{:?}", (steps, done.len(), latest, one_marker, one_writer, restarts));
+    if args.replicator {
+        settings.push_str(", --replicator");
+    }
+    let rank =
+        Rank::open((&args.job, config), &position, &folder.path, &settings, args.replicator)?;
     let mut watcher = Watcher::new(args, folder, rank);
+    watcher.replicator = args.replicator.then(|| Replicator::new(position));
     let lock = watcher.lock_folder(args.job.join_timeout.min(GRACE));
     let ended = lock.and_then(|_lock| train(&mut watcher));
     if ended.is_err() {
@@ -109,6 +116,9 @@ fn command(args: &Run, folder: &Path) -> Vec<OsString> {
 /// Returns the exit code of the command's last start, and whether its last step was saved.
 fn train(watcher: &mut Watcher<'_>) -> Result<(i32, bool)> {
     let (args, mut restarts) = (watcher.args, 0);
+    if args.replicator {
+        Replicator::check_folders(&watcher.rank)?;
+    }
     loop {
         let id = watcher.rank.group.new_id()?.to_string();
         let resume_from = watcher.prepare(&id, restarts > 0)?;

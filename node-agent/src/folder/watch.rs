@@ -23,7 +23,8 @@ use super::{
     messages::{Result, error, failure, info, warn},
     metrics::best_steps,
     others::{CurrentPeriod, Others, STALL, Scope},
-    rank::Rank,
+    rank::{Backup, Rank},
+    replicator::Replicator,
     shard::Index,
     unsaved::{RETRY, Unsaved},
 };
@@ -77,6 +78,7 @@ pub(super) struct Watcher<'a> {
     pub(super) rank: Rank,
     pub(super) newest: Option<Newest>,
     pub(super) unsaved: Unsaved,
+    pub(super) replicator: Option<Replicator>,
     /// While the command runs, on the first node of each folder.
     pub(super) others: Option<(Others, Scope)>,
     pub(super) period: Option<CurrentPeriod>,
@@ -110,6 +112,7 @@ impl<'a> Watcher<'a> {
             rank,
             newest: None,
             unsaved: Unsaved::default(),
+            replicator: None,
             others: None,
             period: None,
             tag: String::new(),
@@ -233,6 +236,10 @@ impl<'a> Watcher<'a> {
             self.folder.renew_marker(name, old.markers.iter().all(Option::is_none));
         }
         let mut steps = self.survey(first)?;
+        if let Some(replicator) = &mut self.replicator {
+            let saved = self.newest.as_ref().map(|newest| newest.number);
+            replicator.poll(&self.folder, &self.rank.group, saved)?;
+        }
         if self.newest.is_none() && self.world_size.is_none() && !steps.is_empty() {
             self.record_world_size(child::world_size(&self.tag));
         }
@@ -271,10 +278,18 @@ impl<'a> Watcher<'a> {
         });
         if hurries || self.is_behind || steps.len() > BACKLOG_MAX {
             steps.reverse();
+            // Steps of which the job has requested a backup come first, in their order.
+            steps.sort_by_key(|it| {
+                it.step.number.filter(|_| self.is_requested(&it.step)).unwrap_or(u64::MAX)
+            });
         }
         let is_saved = self.save_first(&steps, phase)?;
         self.unsaved.report(self.args.warn_after);
         Ok(is_saved)
+    }
+
+    fn is_requested(&self, step: &Candidate) -> bool {
+        self.replicator.as_ref().is_some_and(|it| it.is_requested(step.number))
     }
 
     fn is_final(&self, name: &str, phase: Phase) -> bool {
@@ -394,6 +409,9 @@ impl<'a> Watcher<'a> {
     fn facts<'s>(&'s self, sighting: &'s Sighting, phase: Phase) -> Facts<'s> {
         let (Sighting { step, markers, .. }, args) = (sighting, self.args);
         let is_described = args.steps.is_some() || self.has_given_marker();
+        // Orbax's number of files varies. It matters only for an older step, which Orbax may be deleting.
+        let may_be_short = args.replicator && (!sighting.has_successor || self.is_requested(step));
+        let last = self.newest.as_ref().filter(|_| !may_be_short);
         Facts {
             phase,
             owners: &self.rank.owners,
@@ -401,14 +419,15 @@ impl<'a> Watcher<'a> {
             old_markers: self.baselines.get(&step.name).map(|old| &*old.markers),
             has_given_marker: self.has_given_marker(),
             done: &args.done,
-            needs_all_markers: (is_described || step.is_file) && !args.one_marker,
+            needs_all_markers: (is_described || step.is_file || args.replicator)
+                && !args.one_marker,
             has_one_writer: self.has_one_writer(step),
             has_number: step.number.is_some(),
             has_successor: sighting.has_successor,
             is_final: self.is_final(&step.name, phase) && !sighting.has_successor,
             world_size: self.world_size.unwrap_or(0),
             is_stopping: child::is_stopping(),
-            usual_files: self.newest.as_ref().map_or(0, |last| match self.short {
+            usual_files: last.map_or(0, |last| match self.short {
                 Some(short) if short.order < step.order() => short.files,
                 Some(short) if short.order == step.order() => short.expected,
                 _ => last.files,
@@ -500,11 +519,25 @@ impl<'a> Watcher<'a> {
         let save_others = move |attempt| {
             let _ = others.map(|(others, scope)| others.save(Scope { attempt, ..scope }, STALL));
         };
+        let backup = match &self.replicator {
+            Some(replicator) => replicator.choose(number, &self.rank.group)?,
+            None => Backup::Due,
+        };
         let saved = self.keep_newest(step, phase).and_then(|()| {
+            if backup == Backup::NotDue {
+                self.rank.hold_back(number);
+            }
             self.rank.save(number, &self.folder.path, files_to_save, &self.borrowed, save_others)
         });
         let is_saved = matches!(saved, Ok(true));
         self.is_behind = !is_saved;
+        if is_saved && let Some(replicator) = &mut self.replicator {
+            let has_become_due = backup == Backup::Due && self.rank.is_held_back(number);
+            if backup == Backup::Requested || has_become_due {
+                self.rank.promote(number);
+            }
+            replicator.was_saved(&self.folder, number, backup);
+        }
         if let Some((_, current)) = self.others.as_mut().filter(|_| is_saved) {
             *current = scope;
         }

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import signal
 import sys
 from collections.abc import Callable
@@ -58,6 +59,8 @@ def main() -> None:
     logging.basicConfig(format="tierkeep: %(message)s")
     given = _receive()
     path, coordinator = given.pop("path"), given.pop("coordinator")
+    if given.pop("wants_replicas", False) and given["world_size"] > 1:
+        os.environ.setdefault("TIERKEEP_REPLICAS", "1")
     given["agent"] = _agent.requested(None, None, None, (path, given["object"]))
     nodes = _CommandNodes(path, given, _agent.explicit_setting(None), fresh=False)
     nodes.folder.is_final = True  # The command has chosen it.

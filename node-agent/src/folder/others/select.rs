@@ -22,6 +22,7 @@ use super::{
 };
 use crate::{
     folder::{
+        handshake::is_handshake_file,
         layout::{self, Folder},
         listing::{Entry, Listing, OWN, base_name, created_ns, is_below, modified_ns, parent},
     },
@@ -234,7 +235,8 @@ impl<'a> Selection<'a> {
                 return unit;
             }
             let path = folder.path.join(&name);
-            if name.starts_with(OWN) || tiers.contains(&path) || folder.is_pointer(&name) {
+            let is_own = name.starts_with(OWN) || folder.has_handshake && is_handshake_file(&name);
+            if is_own || tiers.contains(&path) || folder.is_pointer(&name) {
                 continue;
             }
             let found = path.symlink_metadata().and_then(|it| Ok((Entry::of(&path, &it)?, it)));
