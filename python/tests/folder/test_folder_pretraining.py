@@ -5,7 +5,7 @@ import shutil
 import pytest
 from folder_jobs import end, read, start, write
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize(

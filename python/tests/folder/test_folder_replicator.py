@@ -164,11 +164,12 @@ def test_nodes_that_swap_ranks_get_only_their_new_files(run, tmp_path):
 CLIENT = """
 import sys
 import jax, numpy as np, orbax.checkpoint as ocp
+from absl import flags
 from etils import epath
 from orbax.checkpoint.experimental.emergency.multi_tier_checkpointing import (
     initialization, replicator_checkpoint_manager as replicator,
 )
-folder = epath.Path(sys.argv[1])
+folder = epath.Path(flags.FLAGS(sys.argv)[1])
 initialization.initialize_multi_tier_checkpointing(
     folder, backup_interval_steps=4, run_name="gpt", num_slices=1
 )
