@@ -1,8 +1,8 @@
 """`tierkeep run --replicator`: first with imitated files, then with Orbax's real client."""
 
 import contextlib
-import json
 import os
+import re
 import shutil
 import signal
 import sys
@@ -44,8 +44,9 @@ def steps_in(folder):
 
 
 def backups(directory):
-    seals = directory.rglob("CHECKPOINT.json")
-    return sorted({json.loads(seal.read_text())["step"] for seal in seals})
+    """On disk, agents write `_whole` in place of a seal."""
+    seals = [*directory.rglob("CHECKPOINT.json"), *directory.rglob("_whole")]
+    return sorted({int(re.search(r"\d+", str(it.relative_to(directory)))[0]) for it in seals})
 
 
 def wait_for_backup(directory, step):
