@@ -113,7 +113,8 @@ def run(request: Request) -> NoReturn:
     os.chdir(request["cwd"])
     # New interpreters have different seeds. With equal ones, a test could not tell whether a
     # generator was restored. `random` reseeds itself after a fork.
-    sys.modules["torch"].default_generator.seed()
+    if "torch" in sys.modules:
+        sys.modules["torch"].default_generator.seed()
     if "numpy.random" in sys.modules:
         sys.modules["numpy.random"].seed()
     main, file = types.ModuleType("__main__"), request["file"]

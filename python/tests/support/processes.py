@@ -33,7 +33,7 @@ import ports
 HERE = Path(__file__).parent
 
 #: The servers, by the module that a script imports, with what each imports. The first match counts.
-#: All others are forked from that for torch. JAX has none: it does not survive a fork.
+#: All others are forked from that for torch. JAX has none: its devices do not survive a fork.
 SERVERS = {
     "transformers": ["transformers.trainer"],
     "accelerate": ["accelerate"],
@@ -168,13 +168,48 @@ def _server(name: str, environment: Mapping[str, str]) -> socket.socket:
                 request = {"preload": SERVERS[name], "environment": own}
                 streams = (theirs.fileno(), write_end, write_end)
                 process = Forked(_server("torch", environment), request, streams)
-        with open(read_end) as output:
-            lines = []
-            while (line := output.readline()) != fork_server.READY:
-                assert line, f"the fork server for {name} did not start:\n{''.join(lines)}"
-                lines.append(line)
+        _wait_until_ready(name, read_end)
         _servers[key] = (ours, process)
         return ours
+
+
+def _wait_until_ready(name: str, read_end: int) -> None:
+    with open(read_end) as output:
+        lines = []
+        while (line := output.readline()) != fork_server.READY:
+            assert line, f"the fork server for {name} did not start:\n{''.join(lines)}"
+            lines.append(line)
+
+
+class OwnServer:
+    """A server of any interpreter. `module` may import JAX, but must not use a device."""
+
+    def __init__(self, interpreter: str | Path, module: str, **variables: str) -> None:
+        self._command = [interpreter, fork_server.__file__, module]
+        self.variables = variables
+        self._socket: socket.socket | None = None
+        self._lock = threading.Lock()
+
+    def _start(self) -> socket.socket:
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        read_end, write_end = os.pipe()
+        own = _ENVIRONMENT | self.variables
+        with theirs, open(write_end, "w") as log:
+            self._process = subprocess.Popen(
+                self._command, stdin=theirs, stdout=log, stderr=log, env=own
+            )
+        _wait_until_ready(str(self._command[-1]), read_end)
+        return ours
+
+    def python(
+        self, source: str, *arguments: object, node: int | None = None, log: int | None = None,
+        **variables: str,
+    ) -> Forked:  # fmt: skip
+        """`node`: a pid, as for `python_on_node`. `log`: a descriptor for output and errors."""
+        with self._lock:
+            self._socket = self._socket or self._start()
+        request = _request(source, arguments, HERE, self.variables | variables) | {"node": node}
+        return Forked(self._socket, request, (None, log, log))
 
 
 def _server_name(source: str) -> str | None:

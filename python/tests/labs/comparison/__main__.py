@@ -9,6 +9,7 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+from comparison import seeds
 from comparison.plan import Plan, plan_of
 from comparison.verdict import Verdict, compare
 
@@ -23,11 +24,6 @@ def outcome(plan: Plan) -> str:
     text = " ".join("; ".join(verdict.failures).split())
     print(f"seed {plan.seed} ({plan.trainer}, {plan.way}): {text}", flush=True)
     return "failed"
-
-
-def seeds(text: str) -> range:
-    first, _, last = text.partition("-")
-    return range(int(first), int(last or first) + 1)
 
 
 parser = argparse.ArgumentParser(prog="python -m comparison", description=__doc__)

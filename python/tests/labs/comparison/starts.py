@@ -27,7 +27,7 @@ from comparison.plan import Interruption, Plan
 
 UNDISTURBED = Interruption("none", 0)
 
-_STAND_IN = """
+STAND_IN = """
 import json, os, signal, sys
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 print(json.dumps(dict(os.environ)), flush=True)
@@ -79,7 +79,7 @@ class Node:
         if self._plan.way in ("plain", "callback"):
             return self._fork(interruption, None, {})
         start = Start(interruption, 1, [], "")
-        with self._wrap(sys.executable, "-IS", "-c", _STAND_IN) as wrapper:
+        with self._wrap(sys.executable, "-IS", "-c", STAND_IN) as wrapper:
             try:
                 if line := wrapper.stdout.readline():
                     added = dict(json.loads(line).items() - os.environ.items())
