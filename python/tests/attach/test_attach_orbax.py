@@ -220,6 +220,15 @@ def test_training_from_a_requested_step_replaces_later_ones(start, folder, reque
         assert train(manager, 0) == (requested + 1, requested + 10)
 
 
+def test_abandoned_steps_do_not_return_if_no_save_was_due_after_the_rollback(start, folder):
+    with start(), old(folder) as manager:
+        train(manager, 7)
+    with start(every=100), old(folder, 6) as manager:
+        train(manager, 6, 4, rate=10)
+    with start(), old(folder) as manager:
+        assert train(manager, 0) == (6, 24)
+
+
 def test_script_that_does_not_resume_leaves_the_run_alone(start, folder, run, caplog):
     with start(), old(folder) as manager:
         train(manager, 3)

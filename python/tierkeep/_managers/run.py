@@ -95,6 +95,8 @@ class Run:
         self._decided: int | None = None
         self._is_due = False
         self._stops = False
+        #: The first step after a rollback. The abandoned steps count until one is saved.
+        self._replacing: int | None = None
         plan.claim()
         _attach.begin()
         # This runs before the Checkpointer's own handler, which was registered earlier.
@@ -141,7 +143,7 @@ class Run:
             return False
         if step != self._decided:
             self._decided = step
-            self._is_due = self._driver.wants(step)
+            self._is_due = self._driver.wants(step) or step == self._replacing
             self._stops = self._driver.stops_soon() or manager.is_preempted(step)
         return self._is_due or self._stops
 
@@ -208,6 +210,7 @@ class Run:
         if offer is Offer.ROLLBACK:
             self._warn(f"the job goes on from step {loaded}: tierkeep abandons its later steps")
             self._driver.replace(step)
+            self._replacing = step
             self._decided = None
         if not self._has_trained:
             _attach.train_further()
