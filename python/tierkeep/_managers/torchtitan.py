@@ -20,7 +20,7 @@ from tierkeep import _attach
 from tierkeep._checkpointer import driver
 from tierkeep._hosts._patches import replaced
 from tierkeep._managers import plan, run
-from tierkeep._restore._request import Request
+from tierkeep._managers.entries import fill_entries
 from tierkeep._tierkeep import Found
 from tierkeep.errors import InvalidError
 
@@ -208,12 +208,9 @@ def _load(theirs: Any, original: Callable[..., Any], step: int = -1) -> Any:
 
 @torch.no_grad()
 def _fill(opened: run.Run, found: Found, entries: Mapping[str, Any]) -> None:
-    state = _state(entries)
-    request = Request(strict="state", cast=True)
-    restored = driver(opened.ckpt).fill(found, state, request, internal=list(state))
-    assert restored is not None
+    state = fill_entries(driver(opened.ckpt), found, _state(entries), cast=True)
     for name, entry in entries.items():
-        values = _decoded(restored.state[name])
+        values = _decoded(state[name])
         if hasattr(entry, "load_state_dict"):
             entry.load_state_dict(values)
         elif isinstance(entry, dict):

@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 
 from etils import epath
 
+from tierkeep._managers.entries import fill_entries
 from tierkeep._managers.orbax import trees
-from tierkeep._restore._request import Request
 from tierkeep._run._driver import Driver
 from tierkeep._state import _markers
 from tierkeep._tierkeep import Found
@@ -156,9 +156,7 @@ class Step:
             if isinstance(target, trees.Target):
                 state[name], results[name] = self._tree(name).plan(target)
         if state:
-            restored = driver.fill(self.found, state, Request(strict="state"), internal=list(state))
-            assert restored is not None
-            state = restored.state
+            state = fill_entries(driver, self.found, state)
         items = {}
         for name, target in wanted.items():
             if isinstance(target, trees.Target):
