@@ -35,6 +35,8 @@ _PARAMETERS = {
     "close": ["self"],
 }
 _ATTRIBUTES = ("states", "folder", "exclude_from_loading", "_find_load_step")
+#: What `_load_through` needs. Releases before 0.4 have `dcp_load` instead.
+_LOADING = ("_load_checkpoint", "_create_checkpoint_id", "_is_resumable_checkpoint", "_storage")
 _SCALARS = (type(None), bool, int, float, str)
 
 _patched: set[type] = set()
@@ -97,11 +99,10 @@ def _join(theirs: Any) -> _Manager | None:
     if not getattr(theirs, "enable", True):
         _attach.warn_unprotected(_attach.TITAN_IS_OFF)
         return None
-    for name in _ATTRIBUTES:
+    is_old = hasattr(theirs, "dcp_load") and not hasattr(theirs, "_load_checkpoint")
+    for name in _ATTRIBUTES if is_old else (*_ATTRIBUTES, *_LOADING):
         if not hasattr(theirs, name):
             raise _unsupported(f"has no attribute {name}")
-    if not (hasattr(theirs, "_load_checkpoint") or hasattr(theirs, "dcp_load")):
-        raise _unsupported("has no method _load_checkpoint")
     manager = _Manager(theirs)
     if str(theirs.folder).startswith("tierkeep://"):
         run.leave_to_adapter(manager)

@@ -1,0 +1,95 @@
+"""Unusual jobs with torchtitan's manager, in one process. Needs build/tools/torchtitan."""
+
+import os
+import textwrap
+
+import processes
+import pytest
+from comparison.managers.starts import SERVERS
+
+import tierkeep
+
+pytestmark = pytest.mark.long
+
+#: Each step adds 1 to the weight. The manager saves every second step.
+SCRIPT = """
+import sys, torch, tierkeep
+from comparison.managers.torchtitan_script import EXAMPLE
+run, folder = sys.argv[1:]
+Manager = EXAMPLE["CheckpointManager"]
+store = torch.distributed.HashStore()
+torch.distributed.init_process_group("gloo", store=store, rank=0, world_size=1)
+
+def train(last, weight=0, is_last=False, **config):
+    tierkeep.attach(run, every=1)
+    model = torch.nn.Linear(1, 1)
+    model.weight.data.fill_(weight)
+    progress = EXAMPLE["Progress"]()
+    *_, manager = EXAMPLE["components"](model, progress, **{"folder": folder, **config})
+    if last == 0:
+        manager.save(0, last_step=True)
+    else:
+        manager.load()
+        print(f"step {progress.step}, weight {model.weight.item():.0f}")
+    while progress.step < last:
+        progress.step += 1
+        model.weight.data += 1
+        manager.save(progress.step, last_step=is_last and progress.step == last)
+    manager.close()
+"""
+
+
+@pytest.fixture
+def start(run, tmp_path):
+    def started(source, error=None):
+        """Returns what the job has resumed."""
+        script = SCRIPT + textwrap.dedent(source)
+        job = SERVERS["torchtitan"].python(script, run, tmp_path / "titan", GLOO_SOCKET_IFNAME="lo")
+        code, output, errors = processes.ended(job)
+        assert code == (1 if error else 0) and (error or "") in errors, errors
+        return output.strip()
+
+    return started
+
+
+def test_manager_that_only_loads_leaves_the_run_alone(start, run):
+    start("train(3)")
+    assert start("train(5, load_only=True)") == "step 2, weight 2"
+    assert start("train(3)") == "step 3, weight 3"
+
+
+def test_job_with_the_adapter_keeps_its_own_run(start, run, tmp_path):
+    source = "import tierkeep.fsspec; train(3, folder=f'tierkeep://{folder}')"
+    start(source)
+    assert start(source) == "step 2, weight 2"
+    assert tierkeep.latest_step(tmp_path / "titan") == 2
+    assert tierkeep.latest_step(run) is None
+
+
+def test_seed_checkpoint_stays_native_and_supplies_the_first_weights(start, run, tmp_path):
+    start("train(0, weight=50)")
+    assert os.listdir(tmp_path / "titan") == ["step-0"]
+    assert tierkeep.latest_step(run) is None
+    assert start("train(1)") == "step 0, weight 50"
+    assert start("train(1)") == "step 1, weight 51"
+
+
+def test_finished_job_that_has_exported_only_its_model_trains_no_more(start):
+    source = "train(3, is_last=True, last_save_model_only=True)"
+    start(source)
+    assert start(source) == "step 3, weight 3"
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "Manager.__base__.save = lambda self, step: None",
+        "Manager.__base__.load = lambda self, step=-1: False",
+        "del Manager.__base__._find_load_step",
+        "del Manager.__base__._create_checkpoint_id",
+    ],
+)
+def test_changed_manager_is_refused_before_training(start, run, change):
+    start("train(1)")
+    assert not start(f"{change}\ntrain(3)", error="cannot attach to this release of torchtitan")
+    assert tierkeep.latest_step(run) == 1
