@@ -11,8 +11,8 @@ pytestmark = pytest.mark.system
 
 #: On three nodes: Orbax v0 gets SIGTERM, and v1 loses a node.
 QUICK = [1, 2]
-#: torchtitan, which needs build/tools/torchtitan.
-LONG = [pytest.param(seed, marks=pytest.mark.long) for seed in (3, 21, 30, 42)]
+#: 10 is Orbax on fewer nodes. The others are torchtitan, which needs build/tools/torchtitan.
+LONG = [pytest.param(seed, marks=pytest.mark.long) for seed in (3, 10, 21, 30, 42)]
 
 
 @pytest.mark.parametrize("seed", [*QUICK, *LONG])

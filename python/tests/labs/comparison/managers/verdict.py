@@ -22,9 +22,11 @@ logger = logging.getLogger("comparison")
 
 _CODES = {End.FINISH: 0, End.SIGTERM: 143}
 
-#: Warnings that are right in any start, after a loss, and after a requested step.
-_ALWAYS = ["runs an agent on each node", r"waits for the other \d+ ranks"]
-_AFTER_LOSS = []
+#: Warnings that are right.
+_ALWAYS = ["runs an agent on each node"]
+_WHEN_SLOW = [r"waits for the other \d+ ranks", "waiting for this node's agent to hand over"]
+_AFTER_LOSS = [r"(starts at step 0|resumes from .*)\. Missing: "]
+_AFTER_RESIZE = ["reassembles sharded tensors"]
 _AFTER_REQUEST = ["abandons its later steps"]
 
 
@@ -134,9 +136,11 @@ def check(plan: Plan, cluster: Cluster) -> None:
     logger.info("%s", plan._replace(starts=len(plan.starts)))
     job = Job(plan, cluster)
     history = History(plan)
-    expected_warnings = list(_ALWAYS)
+    expected_warnings = [*_ALWAYS, *_WHEN_SLOW]
     for index, start in enumerate(plan.starts):
         logger.info("seed %d: %s", plan.seed, start)
+        if start.nodes != plan.starts[0].nodes:
+            expected_warnings += _AFTER_RESIZE
         if index and start.nodes < plan.starts[index - 1].nodes:
             history.lose_node(plan.starts[index - 1].nodes)
             expected_warnings += _AFTER_LOSS
