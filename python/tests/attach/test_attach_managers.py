@@ -10,7 +10,7 @@ from comparison.managers.verdict import check
 pytestmark = pytest.mark.system
 
 #: On three nodes: Orbax v0 gets SIGTERM, and v1 loses a node.
-QUICK = [1, 2]
+QUICK = [1, 29]
 #: 10 is Orbax on fewer nodes. The others are torchtitan, which needs build/tools/torchtitan.
 LONG = [pytest.param(seed, marks=pytest.mark.long) for seed in (3, 10, 21, 30, 42)]
 
