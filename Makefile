@@ -48,6 +48,8 @@
 #+                 the trainers' own tests, with tierkeep in place of their files; HOSTS=deepspeed runs one of them
 #+   make compare  interrupt generated Trainer, Lightning and Accelerate jobs, and compare them with undisturbed
 #+                 ones; SEEDS=1-600 by default, and SEEDS="7 -v" shows the starts of one
+#+   make compare-managers
+#+                 the same for the managers of Orbax and torchtitan on several nodes; SEEDS=1-100, as root
 #+   make test-tools
 #+                 interrupt LLaMA-Factory, TRL and Ray Train, and compare the weights; ten minutes, as root
 #+   make test-pretraining
@@ -81,6 +83,8 @@
 #+   make bench-lost-time
 #+                 the time that a job loses to crashes and lost nodes, beside other tools; 11 minutes after
 #+                 the build, wants root and a quiet machine; takes BENCH_WHEEL and BENCH_ARGS
+#+   make bench-managers
+#+                 saves and resumes beside those of Orbax and torchtitan; wants root and 16 GB of free memory
 #+   make bench-nodes
 #+                 measure between nodes, in network namespaces: half an hour, wants root, 12 GiB of
 #+                 free memory and a quiet machine; prints JSON
@@ -221,9 +225,9 @@ PYTHON_PATHS := python examples charts scripts docs/site $(wildcard benches)
 	test-long long-rust long-python test-newest test-packages test-arm arm-tools \
 	test-oldest test-between quick-oldest quick-between install-oldest install-between \
 	semver test-released sim test-upgrade test-hosts test-tools test-pretraining \
-	zoo compare gameday soak fuzz sanitize \
+	zoo compare compare-managers gameday soak fuzz sanitize \
 	lab lab-tools test-machines machine-tools kube kube-tools faketime slurm browser chart-tools prometheus \
-	bench-package bench bench-lost-time bench-nodes bench-object bench-compress clean
+	bench-package bench bench-lost-time bench-managers bench-nodes bench-object bench-compress clean
 
 help:
 	@sed -n 's/^## \{0,1\}//p' Makefile
@@ -499,7 +503,8 @@ test-long: $(TOOLS)
 	echo "to repeat this run: make test-long TIERKEEP_TEST_SEED=$$seed" >&2; \
 	TIERKEEP_TEST_SEED=$$seed $(BIN)/python scripts/stages.py \
 		system-tools semver test-released long-rust wheel long-python test-upgrade gameday test-newest test-hosts \
-		test-tools test-pretraining test-oldest test-between test-machines test-packages test-arm test-ordinary
+		test-tools test-pretraining compare-managers test-oldest test-between \
+		test-machines test-packages test-arm test-ordinary
 
 semver:
 	@$(INSTALL_TOOLS) semver
@@ -596,7 +601,7 @@ test-tools: $(SETUP) develop lab-tools
 	@$(INSTALL_TOOLS) llamafactory trl ray
 	$(BIN)/pytest --capture=no $(TOOL_TESTS) --junitxml $(REPORTS)/python-tools.xml $(PYTEST_ARGS)
 
-PRETRAINING_TESTS := python/tests/attach/test_pretraining_trainers.py
+PRETRAINING_TESTS := $(call test-files,attach_torchtitan pretraining_trainers)
 
 test-pretraining: $(SETUP) develop lab-tools
 	@$(INSTALL_TOOLS) maxtext torchtitan
@@ -608,6 +613,10 @@ zoo: $(ZOO) develop
 
 compare: $(SETUP) develop
 	$(LAB_PYTHON) -m comparison --jobs $$(nproc) $(or $(SEEDS),1-600)
+
+compare-managers: $(SYSTEM) develop lab-tools
+	@$(INSTALL_TOOLS) torchtitan
+	$(LAB_PYTHON) -m comparison.managers --jobs 2 $(or $(SEEDS),1-100)
 
 gameday: $(SYSTEM) wheel lab-tools faketime
 	old=$$($(BIN)/python python/tests/labs/lab_release.py $(FIRST_RELEASE)) && $(LAB_PYTHON) -m gameday \
@@ -658,6 +667,10 @@ bench: bench-package
 
 bench-lost-time: lab-tools bench-package
 	$(BENCH_PYTHON) benches/lost_time/run.py $(BENCH_ARGS)
+
+bench-managers: lab-tools bench-package
+	@$(INSTALL_TOOLS) torchtitan
+	$(BENCH_PYTHON) benches/managers/run.py $(BENCH_ARGS)
 
 bench-nodes: wheel lab-tools
 	@command -v openssl >/dev/null || { echo "error: openssl is needed; on Debian: apt-get install openssl" >&2; exit 1; }

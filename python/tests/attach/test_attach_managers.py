@@ -11,11 +11,9 @@ pytestmark = pytest.mark.system
 
 #: On three nodes: Orbax v0 gets SIGTERM, and v1 loses a node.
 QUICK = [1, 29]
-#: 10 is Orbax on fewer nodes. The others are torchtitan, which needs build/tools/torchtitan.
-LONG = [pytest.param(seed, marks=pytest.mark.long) for seed in (3, 10, 21, 30, 42)]
 
 
-@pytest.mark.parametrize("seed", [*QUICK, *LONG])
+@pytest.mark.parametrize("seed", QUICK)
 def test_interrupted_job_resumes_and_ends_with_a_native_step(seed, caplog):
     caplog.set_level(logging.DEBUG, "comparison")
     with new_cluster() as cluster:

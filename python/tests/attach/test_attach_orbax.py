@@ -181,7 +181,7 @@ def test_restores_return_what_orbax_returns(start, folder, tmp_path, caplog, mak
     with start(), make(folder) as manager:
         assert results(manager) == expected
         assert pickle.loads(pickle.dumps(manager.directory)) == manager.directory
-    assert os.listdir(folder) == ["4"]
+        assert os.listdir(folder) == ["4"]
     assert not [it for it in caplog.records if it.name == "tierkeep" and it.levelname != "INFO"]
 
 
@@ -254,6 +254,41 @@ def test_interrupted_native_save_of_the_last_step_is_repeated(start, folder, las
         load(manager)
     with new(folder) as manager:
         assert described(load(manager)) == described(new_items(last))
+
+
+def test_final_save_with_other_weights_is_what_a_restart_loads(start, folder):
+    with start(), old(folder) as manager:
+        train(manager, 3)
+        manager.save(3, args=args.StandardSave({"w": jnp.full(2, 99.0)}), force=True)
+    with start(), old(folder) as manager:
+        assert train(manager, 3) == (3, 99)
+
+
+def test_steps_that_the_script_has_deleted_do_not_come_back(start, folder):
+    with start(), old(folder) as manager:
+        train(manager, 6)
+    with start(), old(folder) as manager:
+        for step in manager.all_steps():
+            manager.delete(step)
+        assert train(manager, 2, rate=10) == (0, 0)
+    with start(), old(folder) as manager:
+        assert train(manager, 2) == (2, 20)
+
+
+def test_retry_within_a_process_resumes_after_a_conversion(start, folder, tmp_path):
+    with start():
+        with old(tmp_path / "converted") as converter:
+            converter.save(0, args=args.StandardSave({"w": jnp.zeros(2)}))
+        train(old(folder), 2)
+        assert train(old(folder), 3) == (2, 2)
+
+
+def test_second_stage_is_reported_as_unprotected(start, folder, capsys):
+    with start():
+        for stage in ("first", "second"):
+            with old(folder / stage) as manager:
+                assert train(manager, 2) == (0, 0)
+    assert "saves NOTHING, because the run belongs to an earlier stage" in capsys.readouterr().err
 
 
 def test_target_of_another_model_is_refused(start, folder):

@@ -102,12 +102,19 @@ def begin() -> None:
     if is_launched():
         _create(_report("attached"))
         _report("unprotected").unlink(missing_ok=True)
+        _report("finished", "reading").unlink(missing_ok=True)
 
 
 def finish() -> None:
     """Reports the end of a training run."""
     if is_launched():
         _create(_finished())
+
+
+def finish_reading() -> None:
+    """Reports a process that has only loaded a step, as a job does that was finished before."""
+    if is_launched():
+        _create(_report("finished", "reading"))
 
 
 def has_finished() -> bool:

@@ -6,15 +6,21 @@ import enum
 from collections.abc import Sequence
 
 
-def resumes_ours(ours: int, native: Sequence[int | None], *, needs_native: bool) -> bool:
+def resumes_ours(
+    ours: int, native: Sequence[int | None], *, is_native: bool, needs_native: bool
+) -> bool:
     """Whether the job resumes from tierkeep's step `ours`.
 
     Args:
         native: the newest native step that each rank sees. One that a rank lacks cannot be loaded.
+        is_native: the framework was given the same state. Otherwise its step of that number may
+            have other weights, such as the averaged ones of a final save.
         needs_native: other managers have parts of the state, and only at native steps.
     """
     common = min(-1 if step is None else step for step in native)
-    return ours == common if needs_native else ours >= common
+    if ours == common:
+        return is_native
+    return ours > common and not needs_native
 
 
 class Offer(enum.Enum):

@@ -65,5 +65,5 @@ def _is_due(
     if 0 < step < manager.last_step:  # Orbax's policy would accept step 0.
         return opened.wants(manager, step)
     if manager.is_preempted(step):
-        opened.stop(manager)  # MaxText would exit with 0.
+        opened.stop()  # MaxText would exit with 0.
     return False

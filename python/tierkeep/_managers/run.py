@@ -14,13 +14,14 @@
 from __future__ import annotations
 
 import atexit
+import functools
 import logging
 import signal
 import sys
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from tierkeep import _attach
 from tierkeep._checkpointer import Checkpointer, driver
@@ -39,11 +40,11 @@ logger = logging.getLogger("tierkeep")
 
 T = TypeVar("T")
 
-#: The key, in each saved state, of the manager's folder and of `needs_native`.
+#: The key, in each saved state, of what `Run._store` records.
 RECORD = "tierkeep:manager"
 
-#: The tag of a step whose native save had begun.
-NATIVE = "native"
+#: In place of a loaded step, if the script has deleted its checkpoints.
+_NOTHING = -1
 
 
 class Manager(ABC):
@@ -56,6 +57,9 @@ class Manager(ABC):
         self.name = name
         self.folder = run_key(folder)
         self.has_offered = False
+        self.has_adapter = False
+        #: The first step that it has saved after another manager had finished with the run.
+        self.first_late_step: int | None = None
 
     @abstractmethod
     def newest_native(self) -> int | None:
@@ -74,6 +78,11 @@ class Manager(ABC):
         return False
 
 
+class _Stored(NamedTuple):
+    step: int
+    is_native: bool
+
+
 class Run:
     """One opening of the run. All ranks create it together."""
 
@@ -82,25 +91,30 @@ class Run:
         self.ckpt = Checkpointer(**_options(asked, first))
         self._driver = driver(self.ckpt)
         self._driver.expect_unsaved_steps()
-        self._found = self._driver.find()
+        self._begin()
         #: The folder of the manager that the run belongs to.
         self._folder: str | None = self._recorded("folder")
-        self._newest = None if self._found is None else self._found.step
         self._has_met_owner = False
-        self._is_shown = False
-        self._has_trained = False
         self._needs_native = False
+        self._is_listening = False
         self._warned: set[str] = set()
-        #: The step that `wants` has last decided about, and the result.
-        self._decided: int | None = None
-        self._is_due = False
-        self._stops = False
-        #: The first step after a rollback. The abandoned steps count until one is saved.
-        self._replacing: int | None = None
         plan.claim()
         _attach.begin()
         # This runs before the Checkpointer's own handler, which was registered earlier.
         atexit.register(self._at_exit)
+
+    def _begin(self) -> None:
+        self._found = self._driver.find()
+        self._newest = None if self._found is None else self._found.step
+        self._is_shown = False
+        self._has_trained = False
+        self._stored: _Stored | None = None
+        #: The step that `wants` has last decided about, and the result.
+        self._decided: int | None = None
+        self._is_due = False
+        self._stops = False
+        #: The first step after a rollback. The abandoned steps count until it is durable.
+        self._replacing: int | None = None
 
     def _recorded(self, key: str) -> Any:
         return None if self._found is None else _markers.at(self._found.tree, RECORD, key)
@@ -109,23 +123,35 @@ class Run:
 
     def meet(self, manager: Manager) -> None:
         """Chooses between the newest native step and ours, if the run is this manager's."""
-        if manager.folder != self._folder or self._found is None:
+        if manager.folder != self._folder:
+            return
+        if self._has_trained:  # The script starts again within this process.
+            self._begin()
+        if self._found is None:
             return
         self._has_met_owner = True
-        ours = self._found.step
-        needs_native = bool(self._recorded("needs_native"))
-        self._is_shown = self._driver.decide(
-            manager.newest_native,
-            lambda native: choice.resumes_ours(ours, native, needs_native=needs_native),
+        choose = functools.partial(
+            choice.resumes_ours,
+            self._found.step,
+            is_native=self.is_found_native,
+            needs_native=bool(self._recorded("needs_native")),
         )
+        self._is_shown = self._driver.decide(manager.newest_native, choose)
+
+    @property
+    def is_found_native(self) -> bool:
+        """Whether the native save of the step to resume from had begun."""
+        return bool(self._recorded("is_native"))
 
     def shown(self, manager: Manager) -> Found | None:
         """The checkpoint that `manager` presents as its newest, until training has passed it."""
         return self._found if self._is_shown and manager.folder == self._folder else None
 
-    def hide(self) -> None:
-        """The script has deleted the shown step."""
-        self._is_shown = False
+    def note_deletion(self, manager: Manager, step: int) -> None:
+        """If the script deletes its newest step, whatever it trains next replaces ours."""
+        if manager.folder == self._folder and self._newest is not None and step >= self._newest:
+            self._is_shown = False
+            _loaded[manager.folder] = _NOTHING
 
     def older(self, manager: Manager, step: int) -> Found | None:
         """A step that the script asks for by its number, and that is not a native one."""
@@ -142,9 +168,14 @@ class Run:
         if not self._accepts(manager, step):
             return False
         if step != self._decided:
+            if self._stops:  # The other managers have now saved the last step too.
+                self.stop()
             self._decided = step
             self._is_due = self._driver.wants(step) or step == self._replacing
-            self._stops = self._driver.stops_soon() or manager.is_preempted(step)
+            # A stop needs all managers. With several, it stays the framework's job.
+            self._is_listening |= not self._needs_native
+            if self._is_listening:
+                self._stops = self._driver.stops_soon() or manager.is_preempted(step)
         return self._is_due or self._stops
 
     def save(
@@ -164,32 +195,43 @@ class Run:
         is_wanted = self.wants(manager, step)
         if manager.folder != self._folder or step != self._decided:
             return native()
-        if self._needs_native and self._stops:
-            self.stop(manager)
         # A native save may take longer than the grace period.
-        goes_first = self._stops or is_forced
+        goes_first = is_forced or (self._stops and not self._needs_native)
         if goes_first:
             self._store(step, state, is_native=is_forced)
         result = native()
         is_due = bool(result) if self._needs_native else is_wanted
         if is_due and not goes_first:
             self._store(step, state, is_native=bool(result))
-        if self._stops:
-            self.stop(manager)
+        if self._stops and not self._needs_native:
+            self.stop()
         return result
 
     def save_last(self, manager: Manager, step: int, state: Callable[[], dict[str, Any]]) -> None:
         """Stores the job's last step, after the framework has. A restart then trains nothing."""
         if self._accepts(manager, step):
-            self._store(step, state, is_native=False)
+            self._store(step, state, is_native=True)
 
     def _store(self, step: int, state: Callable[[], dict[str, Any]], *, is_native: bool) -> None:
+        if self._stored is not None and self._stored.step == step:
+            if not (is_native and self._stored.is_native):
+                return
+            self._driver.replace(step)  # The script overwrites its native step.
+        self._stored = _Stored(step, is_native)
         self._driver.begin_stall()
-        record = {"folder": self._folder, "needs_native": self._needs_native}
-        self.ckpt.save(step, {**state(), RECORD: record}, tags=[NATIVE] if is_native else [])
+        record = {
+            "folder": self._folder,
+            "is_native": is_native,
+            "needs_native": self._needs_native,
+        }
+        self.ckpt.save(step, {**state(), RECORD: record})
+        if step == self._replacing:
+            self._driver.promote(step)
 
     def _accepts(self, manager: Manager, step: int) -> bool:
         """Whether `step` of `manager` belongs into the run. If so, makes it the newest."""
+        if step == 0:  # Initial or converted weights, which need not come from the trainer.
+            return False
         is_first = not manager.has_offered
         manager.has_offered = True
         if not self._is_owner(manager, step):
@@ -208,10 +250,11 @@ class Run:
                 )
             return False
         if offer is Offer.ROLLBACK:
-            self._warn(f"the job goes on from step {loaded}: tierkeep abandons its later steps")
+            self._warn(f"the job has gone back: tierkeep abandons its steps from {step} on")
             self._driver.replace(step)
             self._replacing = step
             self._decided = None
+            self._stored = None
         if not self._has_trained:
             _attach.train_further()
             self._announce(manager, loaded)
@@ -225,8 +268,10 @@ class Run:
         if manager.folder == self._folder:
             return True
         has_better = manager.keeps_best and bool(_others(manager))
-        is_later_stage = self._folder is not None and _attach.has_finished()
-        if self._has_met_owner or has_better or is_later_stage:
+        if self._has_met_owner or has_better:
+            return False
+        if _attach.has_finished():
+            note_later_stage(manager, step)
             return False
         if self._newest is not None and step <= self._newest:
             owner = f"the manager of {self._folder}" if self._folder else "another kind of job"
@@ -254,7 +299,7 @@ class Run:
         if self.ckpt.rank != 0:
             return
         origin = None
-        if loaded is not None:
+        if loaded not in (None, _NOTHING):
             is_ours = self._is_shown and loaded == self._newest
             is_native = not is_ours and loaded == manager.newest_native()
             origin = f"its own step {loaded}" if is_native else f"step {loaded}"
@@ -267,11 +312,12 @@ class Run:
 
     # -- ending ------------------------------------------------------------------------------
 
-    def stop(self, manager: Manager) -> NoReturn:
+    def stop(self) -> NoReturn:
         """Exits, because the script would take a half-trained model for finished."""
         self._forget()
         self.ckpt.close()
-        manager.wait()
+        for manager in list(_managers):
+            manager.wait()
         # torchrun kills the other ranks soon after the first one has exited.
         self._driver.decide(lambda: None, lambda _: None)
         raise SystemExit(EXIT_CODE)
@@ -286,8 +332,10 @@ class Run:
         self._forget()
         self.ckpt.__exit__(None, error, None)
         is_clean = error is None or (isinstance(error, SystemExit) and not error.code)
-        if is_clean and (self._has_met_owner or _loaded):
+        if is_clean and self._has_met_owner:
             _attach.finish()
+        elif is_clean and _loaded:
+            _attach.finish_reading()
         if self._has_trained:
             _closed_folders.add(self._folder)
 
@@ -345,8 +393,24 @@ def note_load(manager: Manager, step: int) -> None:
     _loaded[manager.folder] = step
 
 
+def note_later_stage(manager: Manager, step: int) -> None:
+    """`manager` saves without tierkeep. One step may be an export, but more are a training run."""
+    is_later = manager.folder not in _closed_folders and (_closed_folders or _attach.has_finished())
+    asked = plan.current()
+    if not is_later or asked is None or asked.folder is not None or manager.has_adapter:
+        return
+    if manager.first_late_step is None:
+        manager.first_late_step = step
+    if step != manager.first_late_step:
+        _attach.warn_unprotected(
+            f"the run belongs to an earlier stage of this job, and not to {manager.folder}: start "
+            "each stage by itself, with a path of its own"
+        )
+
+
 def leave_to_adapter(manager: Manager) -> None:
     """The manager saves through one of tierkeep's adapters, to a run of its own."""
+    manager.has_adapter = True
     if _run is not None:
         _run.close(None)
     _attach.begin()

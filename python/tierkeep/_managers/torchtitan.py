@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import os
 import pickle
 import sys
 import weakref
@@ -34,9 +35,15 @@ _PARAMETERS = {
     "save": ["self", "curr_step", "last_step"],
     "close": ["self"],
 }
-_ATTRIBUTES = ("states", "folder", "exclude_from_loading", "_find_load_step")
+_ATTRIBUTES = (
+    "states",
+    "folder",
+    "exclude_from_loading",
+    "_find_load_step",
+    "_create_checkpoint_id",
+)
 #: What `_load_through` needs. Releases before 0.4 have `dcp_load` instead.
-_LOADING = ("_load_checkpoint", "_create_checkpoint_id", "_is_resumable_checkpoint", "_storage")
+_LOADING = ("_load_checkpoint", "_is_resumable_checkpoint", "_storage")
 _SCALARS = (type(None), bool, int, float, str)
 
 _patched: set[type] = set()
@@ -98,6 +105,11 @@ def _join(theirs: Any) -> _Manager | None:
         return None
     if not getattr(theirs, "enable", True):
         _attach.warn_unprotected(_attach.TITAN_IS_OFF)
+        return None
+    if getattr(theirs, "ft_manager", None) is not None:
+        _attach.warn_unprotected(
+            "TorchFT's replica groups cannot share a run: use its own recovery"
+        )
         return None
     is_old = hasattr(theirs, "dcp_load") and not hasattr(theirs, "_load_checkpoint")
     for name in _ATTRIBUTES if is_old else (*_ATTRIBUTES, *_LOADING):
@@ -184,19 +196,16 @@ def _load(theirs: Any, original: Callable[..., Any], step: int = -1) -> Any:
     manager = _attached(theirs)
     if manager is None or (opened := run.of(manager)) is None:
         return original(theirs, step)
-    found = opened.shown(manager) if step == -1 else None
+    if step == -1:
+        found = opened.shown(manager)
+    else:
+        found = None if _is_native(theirs, step) else opened.older(manager, step)
     if found is None:
-        try:
-            result = original(theirs, step)
-        except FileNotFoundError:
-            found = opened.older(manager, step)
-            if found is None:
-                raise
-        else:
-            loaded = manager.newest_native() if step == -1 else step
-            if loaded is not None:
-                run.note_load(manager, loaded)
-            return result
+        result = original(theirs, step)
+        loaded = manager.newest_native() if step == -1 else step
+        if loaded is not None and _is_native(theirs, loaded):
+            run.note_load(manager, loaded)
+        return result
     fill = functools.partial(_fill, opened, found)
     if hasattr(theirs, "_load_checkpoint"):
         _load_through(theirs, original, found.step, fill)
@@ -205,6 +214,13 @@ def _load(theirs: Any, original: Callable[..., Any], step: int = -1) -> Any:
         fill({name: entry for name, entry in theirs.states.items() if name not in excluded})
     run.note_load(manager, found.step)
     return True
+
+
+def _is_native(theirs: Any, step: int) -> bool:
+    path = theirs._create_checkpoint_id(step)
+    if hasattr(theirs, "_is_resumable_checkpoint"):
+        return bool(theirs._is_resumable_checkpoint(path))
+    return "://" in path or os.path.isfile(f"{path}/.metadata")
 
 
 @torch.no_grad()

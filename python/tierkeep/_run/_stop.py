@@ -241,6 +241,11 @@ def requested(listener: Listener) -> bool:
     return _stop.requested
 
 
+def is_requested() -> bool:
+    """The same, without starting a listener."""
+    return _stop.requested
+
+
 def protect_workers(changes: Changes, wanted: frozenset[int] | None) -> None:
     """Lets data loaders survive the signals. They start before the first call of `requested`."""
     if torch_if_imported():

@@ -66,7 +66,9 @@ class Manager(run.Manager):
         self._inner = weakref.proxy(inner)
         self._writer = items.Writer()
         self._shown: items.Step | None = None
-        self._had_native_save = False
+        #: The step whose interrupted native save a restore has repeated.
+        self._repeated: int | None = None
+        self._save_resumed: Callable[[], object] | None = None
         self._previous = -1
         #: The job's last step, if the trainer makes it known.
         self.last_step: int | None = None
@@ -84,8 +86,6 @@ class Manager(run.Manager):
         shards = [found, *found.others()] if has_shrunk and opened.ckpt.rank == 0 else [found]
         files = driver(opened.ckpt).decide(lambda: items.files_in(shards), items.merged)
         self._shown = items.Step(found, files)
-        tags = found.meta["tags"]
-        self._had_native_save = driver(opened.ckpt).decide(lambda: run.NATIVE in tags, any)
 
     def native_steps(self) -> list[int]:
         with natively():
@@ -95,7 +95,8 @@ class Manager(run.Manager):
         return max(self.native_steps(), default=None)
 
     def wait(self) -> None:
-        self._inner.wait_until_finished()
+        with contextlib.suppress(ReferenceError):  # A running save keeps its manager alive.
+            self._inner.wait_until_finished()
 
     def handles_sigterm(self) -> bool:
         state = sys.modules["jax._src.distributed"].global_state
@@ -116,6 +117,7 @@ class Manager(run.Manager):
         opened = run.of(self)
         if opened is None or opened.shown(self) is None:
             self._shown = None
+            self._save_resumed = None
         return self._shown
 
     def added(self) -> items.Step | None:
@@ -151,12 +153,23 @@ class Manager(run.Manager):
         assert opened is not None
         restored = step.read(wanted, driver(opened.ckpt))
         run.note_load(self, step.number)
-        was_interrupted = step is self.added() and self._had_native_save
-        if was_interrupted and step.is_covered_by(wanted):
-            with natively():
-                save_natively(restored)
-                self.wait()
+        if step is self.added() and step.is_covered_by(wanted):
+            if opened.is_found_native:
+                with natively():
+                    save_natively(restored)
+                    self.wait()
+                self._repeated = step.number
+            else:
+                again = step.wanted_again(restored)
+                reader = driver(opened.ckpt)
+                self._save_resumed = lambda: save_natively(step.read(again, reader))
         return restored
+
+    def before_close(self) -> None:
+        """A script that had no step left to train may take its last step for a native one."""
+        if self.added() is not None and self._save_resumed and sys.exc_info()[1] is None:
+            with natively():
+                self._save_resumed()
 
     def directory(self, root: Any) -> Any:
         """The manager's folder, in which the script also finds the small files of an added step.
@@ -170,12 +183,15 @@ class Manager(run.Manager):
 
     def delete(self, number: int) -> bool:
         """Stops showing `number`. Returns whether Orbax has nothing to delete."""
+        added = self.added()
+        if (opened := run.of(self)) is not None:
+            opened.note_deletion(self, number)
+        return added is not None and added.number == number
+
+    def is_stopping(self) -> bool:
+        """Whether a single process has had a stop signal. JAX reports those of several."""
         opened = run.of(self)
-        shown = self.shown()
-        if opened is None or shown is None or shown.number != number:
-            return False
-        opened.hide()
-        return number not in self.native_steps()
+        return opened is not None and opened.ckpt.world_size == 1 and _stop.is_requested()
 
     # -- saving ------------------------------------------------------------------------------
 
@@ -187,16 +203,19 @@ class Manager(run.Manager):
         native: Callable[[], T],
         *,
         is_forced: bool,
-    ) -> T:
+    ) -> T | None:
         """Offers a step to Orbax and to tierkeep. `arguments` repeat the native save."""
 
         def state() -> dict[str, Any]:
             return self._writer.state(describe(), arguments)
 
+        if step == self._repeated:
+            return None
         with natively():
             if not self.has_offered and run.of(self) is not None:
                 self._check(describe)
             if (opened := run.of(self)) is None:
+                run.note_later_stage(self, step)
                 return native()
             if step != self.last_step:
                 return opened.save(self, step, state, native, is_forced=is_forced)
@@ -315,8 +334,13 @@ def directory(manager: Manager, theirs: Any, native: Callable[[], Any]) -> Any:
     return manager.directory(native())
 
 
+def should_save(manager: Manager, theirs: Any, native: Callable[[], bool]) -> bool:
+    return native() or manager.is_stopping()
+
+
 def close(manager: Manager, theirs: Any, native: Callable[[], None]) -> None:
     try:
+        manager.before_close()
         native()
     finally:
         run.leave(manager)

@@ -89,6 +89,18 @@ class Target:
     is_partial: bool = False
 
 
+def target_like(tree: Any) -> Target:
+    """Asks for a tree like this one, without keeping its arrays alive."""
+
+    def abstract(leaf: Any) -> Any:
+        if isinstance(leaf, jax.Array):
+            return jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=leaf.sharding)
+        return np.ndarray if isinstance(leaf, np.ndarray) else leaf
+
+    like = jax.tree.map(abstract, tree)
+    return Target(like, like)
+
+
 class Saved:
     """The tree `name` of a checkpoint."""
 
@@ -108,6 +120,11 @@ class Saved:
 
     def is_covered_by(self, target: Target) -> bool:
         """Whether a restore returns exactly the saved leaves."""
+        for path, like in _flatten(target.leaves).items():
+            saved = getattr(self._leaves.get(path), "dtype", None)
+            dtype = getattr(like, "dtype", None)
+            if dtype is not None and "/".join(path) not in self._keys and dtype != saved:
+                return False
         if target.tree is None:
             return True
         wanted = {path for path, leaf in _flatten(target.tree).items() if leaf is not ...}

@@ -51,6 +51,7 @@ def _patch() -> None:
     common.wrap(cls, "restore", _restore)
     common.wrap(cls, "save", _save)
     common.wrap(cls, "delete", _delete)
+    common.wrap(cls, "should_save", common.should_save)
     common.wrap(cls, "close", common.close)
 
 
@@ -151,7 +152,7 @@ def _save(
         return {name: _item(theirs, name, one) for name, one in named.items()}
 
     arguments = {"metrics": metrics, "custom_metadata": custom_metadata}
-    return manager.save(int(step), describe, arguments, native, is_forced=bool(force))
+    return bool(manager.save(int(step), describe, arguments, native, is_forced=bool(force)))
 
 
 def _item(theirs: Any, name: str, args: Any) -> Item:

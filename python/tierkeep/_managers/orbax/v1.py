@@ -43,6 +43,7 @@ def _patch() -> None:
     common.wrap(cls, "checkpointables_metadata", _all_metadata)
     common.wrap(cls, "load_checkpointables", _load)
     common.wrap(cls, "save_checkpointables_async", _save)
+    common.wrap(cls, "should_save", common.should_save)
     common.wrap(cls, "close", common.close)
     if hasattr(cls, "delete"):
         common.wrap(cls, "delete", _delete)

@@ -27,7 +27,7 @@ _ALWAYS = ["runs an agent on each node"]
 _WHEN_SLOW = [r"waits for the other \d+ ranks", "waiting for this node's agent to hand over"]
 _AFTER_LOSS = [r"(starts at step 0|resumes from .*)\. Missing: "]
 _AFTER_RESIZE = ["reassembles sharded tensors"]
-_AFTER_REQUEST = ["abandons its later steps"]
+_AFTER_REQUEST = ["abandons its steps from"]
 
 
 @dataclass(eq=False)
