@@ -45,6 +45,8 @@ mod slow {
         seeds::check(12, usize::MAX, trial::run);
         seeds::replay(trial::REPLAYED, trial::run);
         seeds::replay(&[2077], trial::run); // A holder's disk refuses the rescue of a step.
+        seeds::replay(&[3036], trial::run); // A neighbor's further slot is needed for parity.
+        seeds::replay(&[3101], trial::run); // A shard moves while another is rebuilt from it.
     }
 
     #[test]

@@ -53,6 +53,9 @@ use crate::{
 /// The pause before all nodes are asked again.
 const PAUSE: Backoff = Backoff::new(AGAIN, Duration::from_secs(4));
 
+/// How often a shard is rebuilt from parity while the other shards of its group change their nodes.
+const REBUILDS_MAX: u32 = 8;
+
 /// Tiers of other nodes, and the nodes that did not answer.
 type ListedTiers = (Vec<Arc<PeerTier>>, Vec<(String, Error)>);
 
@@ -153,6 +156,7 @@ pub(super) fn fetch_shard(
 ) -> Result<bool> {
     let deadline = Deadline::after(&*storage.clock, patience);
     let (mut pause, mut is_first) = (PAUSE.min, true);
+    let mut rebuilds = 1;
     loop {
         let mut tried = Ok(false);
         let known = seen.places(peers, record, rank);
@@ -176,6 +180,13 @@ pub(super) fn fetch_shard(
                     Ok(None) => tried,
                     Err(e) => Err(e),
                 };
+                // Other ranks fetch their shards meanwhile, and a node that lacks room then frees its copy.
+                let have_shards_moved = matches!(tried, Err(Error::Lost { .. }))
+                    && Inventory::of_others(peers).0.places(key) != inventory.places(key);
+                if have_shards_moved && rebuilds < REBUILDS_MAX {
+                    rebuilds += 1;
+                    continue;
+                }
             }
         }
         is_first = false;
