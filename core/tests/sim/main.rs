@@ -59,7 +59,7 @@ mod slow {
     fn tiers_hold_exactly_the_steps_that_retention_keeps() {
         seeds::check(2, usize::MAX, requeue::retention::run);
         seeds::replay(
-            &[14, 82, 354, 476, 495, 1797, 3030, 16_279_644, 16_281_510],
+            &[14, 82, 354, 476, 495, 1797, 3030, 3150, 16_279_644, 16_281_510],
             requeue::retention::run,
         );
     }

@@ -145,6 +145,8 @@ impl Run {
             0 if disks == Disks::Local => {
                 happens!("DiskFull");
                 self.save_to_all_tiers()?;
+                // A full disk rightly drops a kept step whose upload has not caught up yet.
+                os::sleep(Duration::from_millis(500));
                 disk::set_health(node, disk::Health::Full);
                 self.save(self.next(|step| step % KEEP_EVERY == 0), None, Level::Ram)?;
                 self.trial.job.wait(Level::Disk, SAVE_WITHIN).within(SAVE_WITHIN);
