@@ -53,6 +53,7 @@ def measure(framework: str, tool: str, size: int) -> dict[str, float]:
     with Lab(2, ram_mib=8 * size // 2**20) as lab:
         for phase in ["save", *["resume"] * RESUMES]:
             for one in start(lab, framework, tool, phase, size):
+                print(framework, tool, one, file=sys.stderr, flush=True)
                 for name, value in one.items():
                     values[name].append(value)
     return {name: statistics.median(all_of) for name, all_of in values.items()}

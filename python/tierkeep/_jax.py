@@ -41,6 +41,9 @@ _WINDOW_BYTES = 1 << 30
 # A restore never deletes smaller arrays. Counters and keys often have other users.
 _FREED_BYTES_MIN = 16 << 10
 
+_ALIGNMENT = 64
+_ALIGNED_BYTES_MIN = 4 << 20
+
 #: Maps the `id` of each live array that was saved to a number that no other array gets.
 _serials: dict[int, int] = {}
 _next_serial = itertools.count(1)
@@ -243,7 +246,7 @@ def targets(live: Any, is_weak: bool = False) -> tuple[dict[Offset, Any], Callab
     """Memory for the boxes that this process holds of an array like `live` (which may be abstract),
     by offset, and a function that makes the array and releases this memory.
     """
-    jax, numpy = if_imported(), sys.modules["numpy"]
+    jax = if_imported()
     shape, dtype = tuple(live.shape), live.dtype
     sharding, default = live.sharding, jax.sharding.SingleDeviceSharding(jax.local_devices()[0])
     if isinstance(getattr(sharding, "mesh", None), jax.sharding.AbstractMesh):  # From `eval_shape`.
@@ -263,7 +266,7 @@ def targets(live: Any, is_weak: bool = False) -> tuple[dict[Offset, Any], Callab
     for device, index in sharding.addressable_devices_indices_map(shape).items():
         offset = _offset(index)
         if offset not in boxes:
-            boxes[offset] = numpy.empty(_size(index, shape), dtype)
+            boxes[offset] = _aligned(_size(index, shape), dtype)
         devices.append((device, offset))
 
     @functools.cache
@@ -277,6 +280,17 @@ def targets(live: Any, is_weak: bool = False) -> tuple[dict[Offset, Any], Callab
         return _weak(made) if is_weak else made
 
     return boxes, make
+
+
+def _aligned(shape: tuple[int, ...], dtype: Any) -> Any:
+    """An empty numpy array. If it is large, a CPU device can take it over without a copy."""
+    numpy = sys.modules["numpy"]
+    size = math.prod(shape) * dtype.itemsize
+    if size < _ALIGNED_BYTES_MIN:
+        return numpy.empty(shape, dtype)
+    memory = numpy.empty(size + _ALIGNMENT, numpy.uint8)
+    start = -memory.ctypes.data % _ALIGNMENT
+    return memory[start : start + size].view(dtype).reshape(shape)
 
 
 def has_room_for(arrays: Sequence[Any]) -> bool:
