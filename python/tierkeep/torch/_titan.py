@@ -53,9 +53,9 @@ def notice() -> None:
                 _note(instance)
 
 
-def _with_subclasses(kind: type) -> list[type]:
+def _with_subclasses(kind: Any) -> list[type]:
     kinds = [kind]
-    for subclass in type.__subclasses__(kind):
+    for subclass in kind.__subclasses__():
         kinds += _with_subclasses(subclass)
     return kinds
 
