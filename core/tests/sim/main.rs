@@ -52,7 +52,7 @@ mod slow {
     #[test]
     fn requeued_job_follows_the_resume_policy() {
         seeds::check(3, usize::MAX, requeue::run);
-        seeds::replay(&[98, 198, 348, 350, 389, 244, 1379, 16_280_264], requeue::run);
+        seeds::replay(&[98, 198, 348, 350, 389, 244, 1379, 3387, 16_280_264], requeue::run);
     }
 
     #[test]

@@ -186,11 +186,28 @@ impl SlotPool {
     /// # Errors
     /// tmpfs did not answer.
     pub fn adopt(&self) -> Result<()> {
+        // An agent may still be serving the last request of a dead trainer, which renames one slot.
+        let found = match self.open_own() {
+            Err(e) if e.is_not_found() => self.open_own()?,
+            other => other?,
+        };
+        let mut held = locked(&self.held);
+        held.retain(|h| h.slot.is_some());
+        held.extend(found);
+        while held.len() < self.slots_max {
+            held.push(SlotEntry { slot: None, used: SlotState::Free, populated: false });
+        }
+        drop(held);
+        self.notifier.notify();
+        Ok(())
+    }
+
+    /// Opens the rank's files as slots, newest first.
+    fn open_own(&self) -> Result<Vec<SlotEntry>> {
         let mut found = self.find_own()?;
         self.tidy();
         found.sort_by_key(|(key, _)| std::cmp::Reverse(key.clone()));
-        let mut held = locked(&self.held);
-        held.retain(|h| h.slot.is_some());
+        let mut entries = Vec::new();
         for (key, path) in found {
             if overflow::is_lost(&path) {
                 key.iter().try_for_each(|key| self.tier.delete(&key.manifest(self.rank)))?;
@@ -205,14 +222,9 @@ impl SlotPool {
                     SlotState::Free
                 }
             };
-            held.push(SlotEntry { slot: Some(slot), used, populated: false });
+            entries.push(SlotEntry { slot: Some(slot), used, populated: false });
         }
-        while held.len() < self.slots_max {
-            held.push(SlotEntry { slot: None, used: SlotState::Free, populated: false });
-        }
-        drop(held);
-        self.notifier.notify();
-        Ok(())
+        Ok(entries)
     }
 
     /// Adopts the rank's files again, unless a slot is busy. Nobody may acquire a slot meanwhile.
