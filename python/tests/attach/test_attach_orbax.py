@@ -291,6 +291,13 @@ def test_second_stage_is_reported_as_unprotected(start, folder, capsys):
     assert "saves NOTHING, because the run belongs to an earlier stage" in capsys.readouterr().err
 
 
+def test_resumed_step_has_its_metrics(start, folder):
+    with start(), old(folder, best_fn=len) as manager:
+        manager.save(1, args=args.StandardSave({"w": jnp.zeros(2)}), metrics={"loss": 0.5})
+    with start(), old(folder, best_fn=len) as manager:
+        assert manager.metrics(manager.latest_step()) == {"loss": 0.5}
+
+
 def test_target_of_another_model_is_refused(start, folder):
     with start(), old(folder) as manager:
         train(manager, 1)
@@ -342,22 +349,24 @@ SCRIPT = """
 import os, signal, sys
 import numpy as np
 import orbax.checkpoint as ocp
-manager = ocp.CheckpointManager(sys.argv[1], options=ocp.CheckpointManagerOptions(100))
+manager = ocp.CheckpointManager(sys.argv[1], options=ocp.CheckpointManagerOptions(100, 1))
 first = manager.latest_step() or 0
 state = manager.restore(first) if first else {"w": np.zeros(2)}
 for step in range(first + 1, 10):
     state["w"] += step
-    if step == 5:
+    if step == 9:
         os.kill(os.getpid(), signal.SIGTERM)
-    manager.save(step, args=ocp.args.StandardSave(state), force=step == 9)
+    manager.save(step, args=ocp.args.StandardSave(state))
+if manager.latest_step() != 9:
+    manager.save(9, args=ocp.args.StandardSave(state), force=True)
 manager.wait_until_finished()
 """
 
 
 def test_command_stops_at_sigterm_and_ends_with_a_native_step(run, folder):
     command = [COMMAND, "run", run, "--", sys.executable, "-c", SCRIPT, folder]
-    for code, text in [(128 + signal.SIGTERM, "starting at step 0"), (0, "resuming from step 5")]:
+    for code, native in [(128 + signal.SIGTERM, ["1"]), (0, ["1", "9"])]:
         done = subprocess.run(command, capture_output=True, text=True)
-        assert done.returncode == code and text in done.stderr, done.stderr
+        assert done.returncode == code and sorted(os.listdir(folder)) == native, done.stderr
     with old(folder) as manager:
         assert manager.restore(9)["w"][0] == sum(range(10))

@@ -148,15 +148,6 @@ class Step:
                 return False
         return wanted.keys() == self.handlers.keys()
 
-    def wanted_again(self, restored: Mapping[str, Any]) -> dict[str, Wanted]:
-        """With this, `read` returns the same items once more."""
-
-        def again(name: str) -> Wanted:
-            value = restored[name]
-            return trees.target_like(value) if self.is_tree(name) else lambda _: value
-
-        return {name: again(name) for name in restored}
-
     def read(self, wanted: Mapping[str, Wanted], driver: Driver) -> dict[str, Any]:
         """Restores the wanted items."""
         state = {}

@@ -13,6 +13,8 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import logging
+import os
 import signal
 import sys
 import threading
@@ -25,13 +27,16 @@ from orbax.checkpoint import multihost
 
 from tierkeep import _attach
 from tierkeep._checkpointer import driver
+from tierkeep._hosts._patches import replaced
 from tierkeep._managers import maxtext, plan, run
-from tierkeep._managers.orbax import items
+from tierkeep._managers.orbax import items, trees
 from tierkeep._run import _stop
 from tierkeep._settings._address import run_key
 from tierkeep._settings._ranks import detect
 from tierkeep.errors import InvalidError
 from tierkeep.orbax import _cleanup
+
+logger = logging.getLogger("tierkeep")
 
 T = TypeVar("T")
 
@@ -160,16 +165,31 @@ class Manager(run.Manager):
                     self.wait()
                 self._repeated = step.number
             else:
-                again = step.wanted_again(restored)
+                again = dict(wanted)
+                for name in filter(step.is_tree, restored):
+                    again[name] = trees.target_like(restored[name])
                 reader = driver(opened.ckpt)
                 self._save_resumed = lambda: save_natively(step.read(again, reader))
+                # Orbax's thread pools have ended when the handlers of `atexit` run.
+                threading._register_atexit(self._at_exit, os.getpid())  # type: ignore[attr-defined]
         return restored
 
-    def before_close(self) -> None:
-        """A script that had no step left to train may take its last step for a native one."""
-        if self.added() is not None and self._save_resumed and sys.exc_info()[1] is None:
-            with natively():
-                self._save_resumed()
+    def before_close(self, error: BaseException | None) -> None:
+        """A script that had no step left to train may take its last step for a native one. So that
+        step is added to the native ones, and replaces none of them.
+        """
+        step = self.added() if self._save_resumed else None
+        may_be_alone = error is not None and jax.process_count() > 1
+        if step is None or self._save_resumed is None or may_be_alone:
+            return
+        logger.info("step %d was resumed and is the last one: saving it natively", step.number)
+        with natively(), replaced(self._inner, _get_old_steps_to_remove=list):
+            self._save_resumed()
+            self.wait()
+
+    def _at_exit(self, pid: int) -> None:
+        if os.getpid() == pid:
+            self.before_close(getattr(sys, "last_value", None))
 
     def directory(self, root: Any) -> Any:
         """The manager's folder, in which the script also finds the small files of an added step.
@@ -340,7 +360,7 @@ def should_save(manager: Manager, theirs: Any, native: Callable[[], bool]) -> bo
 
 def close(manager: Manager, theirs: Any, native: Callable[[], None]) -> None:
     try:
-        manager.before_close()
+        manager.before_close(sys.exc_info()[1])
         native()
     finally:
         run.leave(manager)

@@ -48,6 +48,7 @@ def _patch() -> None:
     common.wrap(cls, "directory", common.directory)
     common.wrap(cls, "metadata", _metadata)
     common.wrap(cls, "item_metadata", _item_metadata)
+    common.wrap(cls, "metrics", _metrics)
     common.wrap(cls, "restore", _restore)
     common.wrap(cls, "save", _save)
     common.wrap(cls, "delete", _delete)
@@ -80,6 +81,11 @@ def _metadata(manager: Manager, theirs: Any, native: Native, step: int | None) -
         metrics=added.arguments["metrics"] or {},
         custom_metadata=added.arguments["custom_metadata"] or {},
     )
+
+
+def _metrics(manager: Manager, theirs: Any, native: Native, step: int) -> Any:
+    added = manager.added()
+    return native() if added is None or added.number != step else added.arguments["metrics"]
 
 
 def _item_metadata(manager: Manager, theirs: Any, native: Native, step: int) -> Any:
