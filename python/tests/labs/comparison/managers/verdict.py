@@ -25,7 +25,10 @@ _CODES = {End.FINISH: 0, End.SIGTERM: 143}
 #: Warnings that are right.
 _ALWAYS = ["runs an agent on each node"]
 _WHEN_SLOW = [r"waits for the other \d+ ranks", "waiting for this node's agent to hand over"]
-_AFTER_LOSS = [r"(starts at step 0|resumes from .*)\. Missing: "]
+_AFTER_LOSS = [
+    r"(starts at step 0|resumes from .*)\. Missing: ",
+    "a job without a name saved on other nodes",
+]
 _AFTER_RESIZE = ["reassembles sharded tensors"]
 _AFTER_REQUEST = ["abandons its steps from"]
 
