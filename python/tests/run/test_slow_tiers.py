@@ -119,7 +119,7 @@ def test_killed_job_keeps_its_older_steps_if_the_newest_is_damaged(run, slots):
     with max(slots.glob("*/*/*.safetensors")).open("r+b") as payload:
         payload.seek(SHARD // 2)
         payload.write(b"damage")
-    with contextlib.suppress(tierkeep.UnavailableError):
+    with contextlib.suppress(tierkeep.InvalidError):
         run_second_job(run)
     assert (tierkeep.load(run, step=2)["w"] == 2).all()
 
