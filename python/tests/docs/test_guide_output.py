@@ -23,7 +23,16 @@ pytestmark = pytest.mark.slow
 
 GUIDES = sorted((ROOT / "docs" / "guides").glob("*.md"))
 #: These import a framework, or start new interpreters with PyTorch.
-SLOW = {"folder", "frameworks", "jax", "lightning", "rehearse", "run", "transformers"}
+SLOW = {
+    "folder",
+    "frameworks",
+    "jax",
+    "lightning",
+    "pretraining",
+    "rehearse",
+    "run",
+    "transformers",
+}
 MEASURED = re.compile(
     r"\d{4}-\d\d-\d\d [\d:]{8}|[0-9a-f]{64}|[\d.]+ (?:m?s|[kKMG]?i?B(?:/s)?)\b|\d+\.\d+"
 )

@@ -74,7 +74,7 @@ def patch() -> None:
 def _unsupported(why: str) -> InvalidError:
     return InvalidError(
         f"tierkeep cannot attach to this release of torchtitan, whose checkpoint manager {why}: "
-        "upgrade tierkeep, or use torchtitan 0.2 to 0.5"
+        "upgrade tierkeep, or use torchtitan 0.4 or 0.5"
     )
 
 
