@@ -115,6 +115,7 @@ def finish_reading() -> None:
     """Reports a process that has only loaded a step, as a job does that was finished before."""
     if is_launched():
         _create(_report("finished", "reading"))
+        _log(f"this process has only loaded checkpoints, and has saved nothing to {run()}")
 
 
 def has_finished() -> bool:
