@@ -225,7 +225,7 @@ PYTHON_PATHS := python examples charts scripts docs/site $(wildcard benches)
 	test-long long-rust long-python test-newest test-packages test-arm arm-tools \
 	test-oldest test-between quick-oldest quick-between install-oldest install-between \
 	semver test-released sim test-upgrade test-hosts test-tools test-pretraining \
-	zoo compare compare-managers gameday soak fuzz sanitize \
+	zoo compare compare-loop compare-managers gameday soak fuzz sanitize \
 	lab lab-tools test-machines machine-tools kube kube-tools faketime slurm browser chart-tools prometheus \
 	bench-package bench bench-lost-time bench-managers bench-nodes bench-object bench-compress clean
 
@@ -503,7 +503,7 @@ test-long: $(TOOLS)
 	echo "to repeat this run: make test-long TIERKEEP_TEST_SEED=$$seed" >&2; \
 	TIERKEEP_TEST_SEED=$$seed $(BIN)/python scripts/stages.py \
 		system-tools semver test-released long-rust wheel long-python test-upgrade gameday test-newest test-hosts \
-		test-tools test-pretraining compare-managers test-oldest test-between \
+		test-tools test-pretraining compare-loop compare-managers test-oldest test-between \
 		test-machines test-packages test-arm test-ordinary
 
 semver:
@@ -613,6 +613,9 @@ zoo: $(ZOO) develop
 
 compare: $(SETUP) develop
 	$(LAB_PYTHON) -m comparison --jobs $$(nproc) $(or $(SEEDS),1-600)
+
+compare-loop: $(SETUP) develop
+	$(LAB_PYTHON) -m comparison.loop --jobs $$(nproc) $(or $(SEEDS),1-200)
 
 compare-managers: $(SYSTEM) develop lab-tools
 	@$(INSTALL_TOOLS) torchtitan

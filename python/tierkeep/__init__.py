@@ -3,12 +3,10 @@ while training continues.
 
     import tierkeep
 
-    state = {"model": model, "optim": optimizer, "sched": scheduler, "rng": tierkeep.Rng()}
-    with tierkeep.Checkpointer("/ckpt/llama-7b", every=50) as ckpt:
-        found = ckpt.restore(state)
-        for step in range(found.step if found else 0, total):
-            train(state)
-            ckpt.step(step + 1, state)
+    state = {"model": model, "optim": optimizer, "sched": scheduler}
+    with tierkeep.Checkpointer("/ckpt/llama-7b", every="auto") as ckpt:
+        for step, batch in ckpt.loop(state, total, data=loader):
+            train(state, batch)
 
 Start with `Checkpointer`.
 """
@@ -20,6 +18,7 @@ from tierkeep._checkpointer import Checkpointer
 from tierkeep._events import Event
 from tierkeep._facts import Restored, StepInfo
 from tierkeep._load import latest_step, load, steps
+from tierkeep._loop.loop import Loop
 from tierkeep._managers.public import attach
 from tierkeep._rng import Rng
 from tierkeep._tierkeep import Progress, Save
@@ -45,6 +44,7 @@ __all__ = [
     "Event",
     "FencedError",
     "InvalidError",
+    "Loop",
     "MismatchError",
     "Progress",
     "Restored",

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 from tierkeep._events import Callback
 from tierkeep._facts import Restored, StepInfo
+from tierkeep._loop.loop import Loop
 from tierkeep._notes import add_note
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._inference import outside_inference_mode
@@ -30,10 +31,10 @@ from tierkeep._run._saves import Saves, disk_failures
 from tierkeep._run._session import Session
 from tierkeep._settings import _agent, _ranks
 from tierkeep._settings._address import absolute, places
-from tierkeep._settings._checks import count, counts, flag, names, one_of, seconds
+from tierkeep._settings._checks import at_least_one, count, counts, flag, names, one_of, seconds
 from tierkeep._settings._core import core_settings
 from tierkeep._tierkeep import Save
-from tierkeep.errors import CorruptError, TierkeepError
+from tierkeep.errors import CorruptError, InvalidError, TierkeepError
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -51,13 +52,12 @@ Level = Literal["ram", "peer", "disk", "object"]
 class Checkpointer:
     """Saves the state of a training job, and restores it after any failure.
 
-        state = {"model": model, "optim": optimizer, "sched": scheduler, "rng": tierkeep.Rng()}
-        with tierkeep.Checkpointer("/ckpt/llama-7b", every=50) as ckpt:
-            found = ckpt.restore(state)                     # newest step, nearest tier; or None
-            for step in range(found.step if found else 0, total):
-                train(state)
-                ckpt.step(step + 1, state)                  # saves if due; `save` saves now
+        state = {"model": model, "optim": optimizer, "sched": scheduler}
+        with tierkeep.Checkpointer("/ckpt/llama-7b", every="auto") as ckpt:
+            for step, batch in ckpt.loop(state, total, data=loader):
+                train(state, batch)
 
+    `loop` restores, saves and stops. For a loop of another shape, use `restore`, `step` and `save`.
     A `step` is a number of completed training steps. The state is any tree of tensors (torch, JAX,
     numpy), plain values, and objects with `state_dict` and `load_state_dict`: put in the objects
     themselves. A save copies the state to RAM (files in /dev/shm, which survive the process). From
@@ -143,9 +143,9 @@ class Checkpointer:
         resume_step: the step of `resume_from`. Default: the one in its content or its name.
         max_failures: after this many failed saves in a row, the next save raises the last error.
         check_state: False turns off the first save's warning about objects that the state lacks.
-        stop_signals: the signals that `stop_requested` reports, as in `["SIGUSR1"]`. Default:
+        stop_signals: the signals for `loop` and `stop_requested`, as in `["SIGUSR1"]`. Default:
             SIGTERM, and SIGUSR1 and SIGUSR2 (which Slurm and submitit send before the end) unless
-            the script handles them itself.
+            the script handles them itself. `loop` adds SIGINT.
         threads: the number of copy threads. By default, it depends on the size and the cores.
         publish: a repository of the Hugging Face Hub, as in `"hf://org/model"`. The lowest rank
             uploads the `model` of each pinned step and of the last step, which `close` waits for. A
@@ -292,6 +292,49 @@ class Checkpointer:
             "a Checkpointer cannot be copied or pickled, because it belongs to the process that "
             "made it: make one in each process"
         )
+
+    def loop(
+        self,
+        state: Any,
+        total: int,
+        data: Any = None,
+        *,
+        accumulate: int | None = None,
+        **restore: Any,
+    ) -> Loop:
+        """Restores `state`, and returns the remaining steps of 1 to `total`. Call it on all ranks.
+
+            for step, batch in ckpt.loop(state, total, data=loader):
+                train(state, batch)
+
+        When a step ends, the loop saves it if that is due, and always the last one. It adds the
+        global random number generators and the position in the data. A `break` or an exception
+        saves nothing, so the next start goes on; `Loop.finish` ends a run early for good.
+
+        After a stop signal or a first Ctrl-C, all ranks save one step within seconds, whatever
+        `every` is. The loop then closes the Checkpointer, and exits with 128 plus the signal's
+        number. In a notebook, Ctrl-C saves and then raises `KeyboardInterrupt`.
+
+        Args:
+            state: as for `restore`. With JAX, read and assign `Loop.state` in each step.
+            total: the number of steps in the whole run, such as `epochs * len(loader)`.
+            data: a `DataLoader`, or any iterable of batches. The loop repeats it, and calls its
+                `set_epoch`, or that of its sampler and data set. Without it, the loop yields only
+                the numbers of the steps.
+            accumulate: each step gets a list of so many batches, which may span two epochs.
+            restore: the arguments of `restore`. With `read_only=True`, the loop saves nothing.
+
+        Raises:
+            InvalidError: as `restore` and `save`; or, in the loop, the data has no more batches.
+        """
+        if total is None:
+            raise InvalidError("total = None: must be the number of steps in the whole run")
+        count("total", total)
+        if accumulate is not None:
+            accumulate = at_least_one("accumulate", accumulate)
+            if data is None:
+                raise InvalidError("accumulate is a number of batches for each step: add data=")
+        return Loop(self, self._driver, state, int(total), data, accumulate, restore)
 
     # -- reading -------------------------------------------------------------------------------
 

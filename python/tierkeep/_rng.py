@@ -130,6 +130,16 @@ def imported_states() -> dict[str, Any]:
     return state
 
 
+def is_generator(value: Any) -> bool:
+    """Whether `value` is a random number generator of Python, NumPy or PyTorch."""
+    kinds = [random.Random]
+    if torch := module_if_has("torch", "Generator"):
+        kinds.append(torch.Generator)
+    if of_numpy := module_if_has("numpy.random", "Generator"):
+        kinds += [of_numpy.Generator, of_numpy.RandomState]
+    return type(value) in kinds
+
+
 def for_other_rank(state: dict[str, Any]) -> dict[str, Any]:
     """Adapts the state of an `Rng` for a rank that did not save it.
 

@@ -6,6 +6,7 @@ without a restore. So `Checkpointer.restore` is available here in two halves, `f
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
@@ -59,6 +60,14 @@ class Driver:
         self.stops_soon = saver.stops_soon
         #: For an adapter whose framework stores the last step itself.
         self.expect_unsaved_steps = saver.expect_unsaved_steps
+        #: Installs the handlers of the stop signals before the first `stops_soon`.
+        self.listen = saver.listener.start
+        #: A block in which the first Ctrl-C is a stop signal too.
+        self.stopping_at_ctrl_c = saver.listener.with_ctrl_c
+        #: In place of a save that `wants` has not asked for.
+        self.skip = saver.skip
+        #: Whether a save now would lose gradients.
+        self.has_gradients = restorer.left_out.has_gradients
 
     def find(self, step: int | None = None, attempt: int | None = None, **how: Any) -> Found | None:
         """Chooses a checkpoint with all ranks, and begins an attempt that resumes from it."""
@@ -115,6 +124,26 @@ class Driver:
     def promote(self, step: int) -> None:
         """Sends the newest save to all tiers, whatever their schedules. All ranks call this."""
         self._session.handle.promote(step)
+
+    def end_with(self, step: int) -> None:
+        """Before the last save: nothing skips it, and it goes to all tiers. All ranks call this."""
+        self._session.handle.end_with(step)
+
+    def save_beside(self, text: Callable[[], str], objects: list[Any], advice: str) -> None:
+        """For a loop: until `close`, each save has `text()`, which covers `objects`. `advice` is
+        for the warning about steps that were not saved.
+        """
+        script = weakref.ref(self.script)
+
+        def release() -> None:
+            if (alive := script()) is not None:
+                alive.loop = None  # The data's workers end with its iterator.
+            objects.clear()
+
+        self.script.loop = text
+        self._restorer.missing.beside = objects
+        self._saver.advice = advice
+        self.changes.make(release, lambda: release)
 
     def reader(self) -> Reader:
         """The tiers of the run. This takes the rank."""

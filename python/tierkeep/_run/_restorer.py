@@ -237,7 +237,7 @@ class Restorer:
         self.script.follow(state)
         with _loader_start.skipping_unstarted(state):
             _early.prepare(self._session, state)
-        self.left_out.look(state, strict)
+        self.left_out.look(state, strict, self.missing.beside)
         self.missing.begin(self.newest_step, state)
 
     def _start_new(self, state: Any, request: Request) -> Restored | None:

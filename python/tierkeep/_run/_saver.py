@@ -111,8 +111,8 @@ class Saver:
         self._keeping = RetentionCheck(session.settings, policy.every)
         self.best = BestSteps(session.settings, saves)
         self._has_stall_begun = False
-        self._listener = _stop.Listener(session, policy.stop_signals)
-        self._last_step = _stop.LastStep(self._listener)
+        self.listener = _stop.Listener(session, policy.stop_signals)
+        self._last_step = _stop.LastStep(self.listener)
         _stop.protect_workers(session.changes, policy.stop_signals)
         self._saved_at = self._opened_at = time.monotonic()
         # How often `step` was called.
@@ -125,6 +125,8 @@ class Saver:
         # Whether `step` was called with a smaller number than before. The warning comes only once.
         self._went_back = False
         self._warns_of_unsaved = True
+        #: How the script can keep its last step.
+        self.advice = "call save(step, state) after the loop"
         self._is_asked = False  # `step` has asked for the next save.
         if policy.check_state:
             restorer.missing.enable(warns=session.rank == min(session.settings["savers"]))
@@ -250,7 +252,7 @@ class Saver:
         """`stop_requested` for a caller that can save any step, and saves this one if it is true.
         Several ranks stop within seconds, whatever `every` is.
         """
-        asked = _stop.requested(self._listener)
+        asked = _stop.requested(self.listener)
         handle = self._session.handle
         if self._policy.auto:
             return handle.auto_stop_requested(self._restorer.newest_step, asked)
@@ -261,7 +263,7 @@ class Saver:
         self._warns_of_unsaved = False
 
     def _ranks_stop(self) -> bool:
-        asked = _stop.requested(self._listener)
+        asked = _stop.requested(self.listener)
         if self._session.world_size == 1:
             newest = self.saves.newest
             asked = self._last_step.ends(
@@ -339,7 +341,7 @@ class Saver:
         is_first = session.rank == min(session.settings["savers"])
         if trained <= saved or not is_first or not self._warns_of_unsaved:
             return
-        advice = "call save(step, state) after the loop"
+        advice = self.advice
         if newest is not None and newest.step == trained and newest.progress().skipped:
             why = f"the last save was skipped ({newest.progress().skipped})"
             if session.world_size > 1 or not self._steps:

@@ -9,7 +9,7 @@ core decides at which step several ranks stop.
 - When the last listener is closed, the previous handler comes back. If ours has to stay, it acts as
   the previous one, and the next listener reuses it, on any thread.
 - A stop that is under way outlasts `close`: later Checkpointers stop too, and a launcher's copy of
-  the signal does not end the script.
+  the signal does not end the script. A Ctrl-C does not: a notebook trains again after one.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import Any, NoReturn
 
 from tierkeep._run import _pool
 from tierkeep._run._changes import Changes, Undo
@@ -82,7 +82,11 @@ class _Stop:
 
     def __init__(self) -> None:
         self.requested = False
+        self.first_signal: int | None = None
         self.first_term = 0.0
+        self.first_ctrl_c = 0.0
+        #: Set when a loop in another thread has stopped, and the main thread is to exit too.
+        self.exit_code: int | None = None
         self.ignores_repeats = False
         self.has_warned = False
 
@@ -96,6 +100,8 @@ class _Stop:
 
     def note(self, number: int) -> None:
         self.requested = True
+        if self.first_signal in (None, signal.SIGINT):
+            self.first_signal = number
         if number != signal.SIGTERM:
             return
         if not self.first_term:
@@ -113,9 +119,13 @@ class _Handler:
         self.before = before
         self.pid = os.getpid()
         self.is_listening = False
+        self.has_other_ranks = False
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        if callable(self.before):
+        if (code := _stop.exit_code) is not None:
+            _stop.exit_code = None
+            raise SystemExit(code)
+        if callable(self.before) and not self._takes_ctrl_c(number):
             self.before(number, frame)
         if os.getpid() != self.pid:
             # A forked child has inherited the handler but not the training loop. It survives
@@ -131,6 +141,19 @@ class _Handler:
         if has_default and not is_handled:
             _end(number)
 
+    def _takes_ctrl_c(self, number: int) -> bool:
+        """Whether this is the first Ctrl-C, or a launcher's copy of it. The second interrupts."""
+        interrupts = number == signal.SIGINT and self.before is signal.default_int_handler
+        if not (interrupts and self.is_listening and os.getpid() == self.pid):
+            return False
+        if _stop.first_ctrl_c:
+            is_soon = time.monotonic() - _stop.first_ctrl_c <= _ONE_REQUEST_SECONDS
+            return is_soon and self.has_other_ranks
+        _stop.first_ctrl_c = time.monotonic()
+        with contextlib.suppress(OSError):  # Not `logging`, whose stream this may have interrupted.
+            os.write(2, b"tierkeep: saving a last step. Press Ctrl-C again to interrupt now\n")
+        return True
+
 
 class Listener:
     """Handles the `wanted` signals for one Checkpointer."""
@@ -140,6 +163,22 @@ class Listener:
         self._changes = session.changes
         self._wanted = wanted
         self._has_started = False
+        self._has_other_ranks = session.world_size > 1
+
+    @contextlib.contextmanager
+    def with_ctrl_c(self) -> Iterator[None]:
+        """Adds SIGINT to the default signals, unless the script handles or ignores it."""
+        changes = Changes()
+        self._changes.make(changes, lambda: changes.undo)
+        interrupts = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+        if self._wanted is None and interrupts and _is_main_thread():
+            changes.make(changes.undo, functools.partial(self._install, signal.SIGINT))
+            protect_workers(changes, frozenset({signal.SIGINT}))
+        protect_workers(self._changes, self._wanted)  # The script may have imported torch since.
+        try:
+            yield
+        finally:
+            changes.undo()
 
     def start(self) -> None:
         """Installs the handlers, once."""
@@ -170,10 +209,15 @@ class Listener:
             signal.signal(number, handler)
         handler.pid = os.getpid()
         handler.is_listening = True
+        handler.has_other_ranks = self._has_other_ranks
         return functools.partial(self._uninstall, number, handler)
 
     def _uninstall(self, number: int, handler: _Handler) -> None:
         handler.is_listening = False
+        if number == signal.SIGINT and handler.before is signal.default_int_handler:
+            _stop.first_ctrl_c = 0.0
+            if _stop.first_signal == number:
+                forget()
         session = self._session()
         # A Checkpointer that did nothing else has installed the handler for another thread's loop.
         is_needed = _stop.requested or (session is not None and session.opened is None)
@@ -181,6 +225,10 @@ class Listener:
         if is_replaceable and not is_needed:
             with contextlib.suppress(ValueError):  # This is not the main thread.
                 signal.signal(number, handler.before)
+
+
+def _is_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
 
 
 def _is_ray_worker() -> bool:
@@ -246,6 +294,21 @@ def is_requested() -> bool:
     return _stop.requested
 
 
+def first_signal() -> int | None:
+    """The signal that has asked this process to stop. Any other counts more than a Ctrl-C."""
+    return _stop.first_signal if _stop.requested else None
+
+
+def exit_for(number: int) -> NoReturn:
+    """Raises `SystemExit` with the code of a signal: here, and in the main thread."""
+    main = threading.main_thread().ident
+    if not _is_main_thread() and main is not None:
+        if isinstance(signal.getsignal(number), _Handler):
+            _stop.exit_code = 128 + number
+        signal.pthread_kill(main, number)
+    raise SystemExit(128 + number)
+
+
 def protect_workers(changes: Changes, wanted: frozenset[int] | None) -> None:
     """Lets data loaders survive the signals. They start before the first call of `requested`."""
     if torch_if_imported():
@@ -261,7 +324,10 @@ def ignore_repeats() -> None:
 
 def forget() -> None:
     """Forgets the signals so far, because the script has stopped for them and now trains again."""
-    _stop.requested, _stop.first_term = False, 0.0
+    _stop.requested = False
+    _stop.first_signal = None
+    _stop.first_term = 0.0
+    _stop.first_ctrl_c = 0.0
 
 
 class LastStep:

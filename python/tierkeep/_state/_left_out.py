@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import logging
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from tierkeep import _jax
@@ -79,8 +79,10 @@ class LeftOut:
         self._static: dict[Keys, Any] = {}
         self._saves = 0
 
-    def look(self, state: Any, strict: bool = True) -> None:
-        """Called with the state that the training begins with. `strict`: every name had to fit."""
+    def look(self, state: Any, strict: bool = True, beside: Sequence[Any] = ()) -> None:
+        """Called with the state that the training begins with, and the objects that are saved
+        beside it. `strict`: every name had to fit.
+        """
         self._names = set(state) if strict and isinstance(state, dict) else set()
         torch = _types.torch_if_imported()
         found = _tree.leaves(state, tensors=False, is_leaf=is_copy)
@@ -94,9 +96,10 @@ class LeftOut:
                 _warn_of_static(keys, "has a state")
         if torch is None:
             return
+        others = [*beside, *(one for _, one in found)]
         for keys, live in found:
             is_loader = _data_position.is_loader(live)
-            if is_loader and (why := _data_position.inexact(live, [one for _, one in found])):
+            if is_loader and (why := _data_position.inexact(live, others)):
                 logger.warning("%s cannot resume exactly: %s", place(keys), why)
         # `training_state` wraps the optimizer.
         inner = [getattr(live, "optimizer", live) for _, live in found if not is_copy(live)]

@@ -63,6 +63,8 @@ class MissingState:
         self._globals: dict[str, tuple[Any, Any]] = {}
         self._positions: dict[tuple[str, int], Any] = {}
         self.saved: _Saved | None = None
+        #: Objects that a loop saves beside the state.
+        self.beside: list[Any] = []
 
     def enable(self, warns: bool) -> None:
         """Turns the check on, unless a framework decides what is saved. Without `warns`, it only
@@ -119,6 +121,7 @@ class MissingState:
     def _missing(self, step: int, state: Any) -> dict[str, str]:
         """Maps the description of each missing object to the entry that the state needs."""
         before, own = self.saved, _Saved(state)
+        own.add(self.beside)
         self.saved = own
         if before is not None and before.modules != own.modules:
             self._globals = {}  # A new model has drawn its weights.

@@ -25,7 +25,7 @@ import logging
 import pathlib
 import weakref
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from tierkeep import _jax
@@ -77,6 +77,8 @@ class Record(NamedTuple):
     #: `Models.sources`.
     sources: dict[str, str] | None = None
     inputs: Inputs | None = None
+    #: The JSON of `_loop/progress.py`.
+    loop: str | None = None
 
 
 class _Stored(NamedTuple):
@@ -88,8 +90,14 @@ class _WithModels(NamedTuple):
     models: str
 
 
+class _WithLoop(NamedTuple):
+    text: str
+    models: str
+    loop: str
+
+
 # With the name of `Gap`, every release takes the record for an entry without a value.
-for _kind in (_Stored, _WithModels):
+for _kind in (_Stored, _WithModels, _WithLoop):
     _kind.__module__, _kind.__qualname__ = _merge.Gap.__module__, _merge.Gap.__qualname__
 
 
@@ -115,7 +123,12 @@ def split_record(tree: Any) -> tuple[Any, Record | None]:
     return tree, _decoded(getattr(stored, "fields", {}))
 
 
-def _with_record(state: Any, stored: _Stored | _WithModels) -> Any:
+def has_room_for_record(state: Any) -> bool:
+    """False for a single tensor or object."""
+    return _with_record(state, _Stored("")) is not state
+
+
+def _with_record(state: Any, stored: _Stored | _WithModels | _WithLoop) -> Any:
     """A shallow copy of `state` with the record as its last child."""
     if type(state) in _tree.DICTS:
         state = state.copy()
@@ -156,7 +169,7 @@ def _decoded(fields: dict[str, Any]) -> Record | None:
             json.loads(fields.get("requires_grad", "[]")),
             json.loads(fields.get("aliases", "[]")),
             *(members.get(name) for name in ("rank", "seeds", "forms", "sources", "inputs")),
-        )
+        )._replace(loop=fields.get("loop"))
     except (TypeError, ValueError, AttributeError):
         return None
 
@@ -179,6 +192,9 @@ class Script:
         self._inputs: Inputs = {}
         #: Those of the restored checkpoint.
         self.saved_inputs: Inputs | None = None
+        self.saved_record: Record | None = None
+        #: Returns `Record.loop` for each save.
+        self.loop: Callable[[], str] | None = None
 
     def record_inputs(self, inputs: Inputs) -> None:
         """Adds `inputs` to all later saves."""
@@ -212,7 +228,7 @@ class Script:
             self._stored = None
         if self._models.update(state):
             self._stored = None
-        has_content = self._inputs or self._params.names or self._models.records()
+        has_content = self.loop or self._inputs or self._params.names or self._models.records()
         if self._before is None and not has_content:
             return state
         if self._stored is None:
@@ -229,7 +245,10 @@ class Script:
             text, models = json.dumps(members), self._models.records()
             described = json.dumps(models, separators=(",", ":"))
             self._stored = _WithModels(text, described) if models else _Stored(text)
-        return _with_record(state, self._stored)
+        if self.loop is None:
+            return _with_record(state, self._stored)
+        described = getattr(self._stored, "models", "[]")
+        return _with_record(state, _WithLoop(self._stored.text, described, self.loop()))
 
     def is_new(self, keys: Keys, record: Record | None) -> bool:
         """Whether the script has added the plain value at `keys` since the run began. Called for
@@ -250,6 +269,7 @@ class Script:
         settings that apply now.
         """
         self.saved_inputs = record.inputs if record else None
+        self.saved_record = record
         if record is not None and record.sources:
             self._models.find(state)
             self._models.restore_sources(record.sources)

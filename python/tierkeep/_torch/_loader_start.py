@@ -19,13 +19,12 @@ from __future__ import annotations
 import contextlib
 import copy
 import itertools
-import random
 import sys
 from collections.abc import Iterable, Iterator
 from typing import Any
 
 from tierkeep._notes import add_note
-from tierkeep._rng import Rng, imported_states
+from tierkeep._rng import Rng, imported_states, is_generator
 from tierkeep._state import _encoded, _tree
 from tierkeep._torch._data_position import UNSTARTED, sampler_of
 from tierkeep._versions import module_if_has, require_names
@@ -50,7 +49,7 @@ def defer(state: Any) -> None:
             loader._iterator = _Deferred(loader, _take_position(loader))
             loader._initial_iter_for_state_dict = True
         if isinstance(loader._iterator, _Deferred):
-            loader._iterator.generators.update(filter(_is_generator, leaves))
+            loader._iterator.generators.update(filter(is_generator, leaves))
 
 
 @contextlib.contextmanager
@@ -249,18 +248,11 @@ def _keeping_samplers(loader: Any) -> Iterator[None]:
     copies = [dict(one) for one in members]
     values = [loader.generator, *(value for one in members for value in one.values())]
     try:
-        with _keeping_numbers(filter(_is_generator, values)):
+        with _keeping_numbers(filter(is_generator, values)):
             yield
     finally:
         for live, before in zip(members, copies, strict=True):
             live.update(before)
-
-
-def _is_generator(value: Any) -> bool:
-    kinds = [random.Random, sys.modules["torch"].Generator]
-    if (of_numpy := sys.modules.get("numpy.random")) is not None:
-        kinds += [of_numpy.Generator, of_numpy.RandomState]
-    return type(value) in kinds
 
 
 # -- finding loaders -------------------------------------------------------------------------

@@ -1,0 +1,148 @@
+"""One rank of one start. It prints a line of JSON for each thing that the verdict compares."""
+
+import json
+import logging
+import os
+import signal
+import subprocess
+import sys
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+import torch
+import torch._dynamo  # So that the fork server has it.
+import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+
+from comparison.loop.sources import plain_steps, seed_all, source_of, steps_of
+
+
+def record(*row):
+    os.write(1, f"{json.dumps(row)}\n".encode())
+
+
+class TorchJob:
+    def __init__(self, plan, world):
+        nn = torch.nn
+        self.plan = plan
+        layers = [nn.Linear(1, 8), nn.BatchNorm1d(8), nn.Dropout(0.2), nn.Linear(8, 2)]
+        self.model = nn.Sequential(*layers)
+        if plan.trainer == "DDP":
+            self.model = nn.parallel.DistributedDataParallel(self.model)
+        if plan.trainer == "FSDP2":
+            fully_shard(self.model, mesh=init_device_mesh("cpu", (world,)))
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.05)
+        self.scheduler = torch.optim.lr_scheduler.StepLR(self.optimizer, 2, 0.9)
+
+    def state(self, data, is_plain):
+        if self.plan.training_state and not is_plain:
+            from tierkeep.torch import training_state
+
+            return training_state(self.model, self.optimizer, scheduler=self.scheduler, data=data)
+        return {"model": self.model, "optim": self.optimizer, "sched": self.scheduler, "data": data}
+
+    def train(self, state, batches):
+        for batch in batches:
+            x = torch.cat([batch, -batch - 1]).float()[:, None]
+            loss = (self.model(x) - x.sin()).square().mean()
+            loss.backward()
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+        self.scheduler.step()
+        return state, loss.item()
+
+    def weights(self, state):
+        tensors = self.model.state_dict().values()
+        return [getattr(one, "to_local", one.detach)().tolist() for one in tensors]
+
+
+class TrainState(NamedTuple):
+    weights: Any
+    key: Any
+    data: Any
+
+
+class JaxJob:
+    def __init__(self, plan, world):
+        import jax
+
+        def update(weights, key, x):
+            key = key * 1664525 + 1013904223
+            loss, gradient = jax.value_and_grad(lambda w: ((w * x - key % 3) ** 2).sum())(weights)
+            return weights - 0.001 * gradient, key, loss
+
+        self.update = jax.jit(update, donate_argnums=(0,) if plan.training_state else ())
+        self.first = jax.device_put((torch.ones(4).numpy(), jax.numpy.uint32(plan.seed)))
+
+    def state(self, data, is_plain):
+        return TrainState(*self.first, data)
+
+    def train(self, state, batches):
+        weights, key, loss = self.update(*state[:2], torch.cat(batches).mean().item())
+        return TrainState(weights, key, state.data), float(loss)
+
+    def weights(self, state):
+        return state.weights.tolist()
+
+
+def interrupts(interruption, rank, step, place):
+    """Whether the script is to leave its loop."""
+    if interruption is None or (step, place) != (interruption["step"], interruption["place"]):
+        return False
+    how = interruption["how"]
+    if rank not in interruption["ranks"]:
+        return False
+    record("interrupted", step)
+    if how == "exception":
+        raise RuntimeError("the planned interruption")
+    if how != "break":  # From another process, because a loader's workers obey their trainer.
+        command = f"kill -{signal.Signals[how]:d} -{os.getpid()}"
+        subprocess.run(["sh", "-c", command], start_new_session=True)
+    return how == "break"
+
+
+def train(job, plan, rank, loop, steps):
+    for step, epoch, batches in steps:
+        if interrupts(plan.interruption, rank, step, "before"):
+            return
+        loop.state, loss = job.train(loop.state, batches)
+        record("step", step, epoch, loss, [batch.tolist() for batch in batches])
+        if interrupts(plan.interruption, rank, step, "after"):
+            return
+        if plan.evaluates and step % 3 == 0 and not plan.is_plain:
+            loop.report(loss=loss)
+        if step == plan.finish and not plan.is_plain:
+            loop.finish()
+    record("weights", job.weights(loop.state))
+
+
+def main():
+    plan = SimpleNamespace(**json.loads(sys.argv[1]))
+    rank = int(os.environ["RANK"])
+    world = int(os.environ["WORLD_SIZE"])
+    os.setpgid(0, 0)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    if world > 1:
+        dist.init_process_group("gloo", f"file://{plan.store}", rank=rank, world_size=world)
+    seed_all(plan.seed)
+    job = (JaxJob if plan.trainer == "JAX" else TorchJob)(plan, world)
+    seed_all(plan.seed + rank)
+    source = source_of(plan.seed, rank, world)
+    state = job.state(source.state, plan.is_plain)
+    if plan.is_plain:
+        record("warns", source.warns)
+        steps = plain_steps(source, plan.finish or plan.total, plan.accumulate)
+        train(job, plan, rank, SimpleNamespace(state=state), steps)
+        return
+
+    import tierkeep
+
+    handler = logging.Handler(logging.WARNING)
+    handler.emit = lambda entry: record("warning", entry.getMessage())
+    logging.getLogger("tierkeep").addHandler(handler)
+    best = {"keep_best": 1, "metric": "loss", "mode": "min"} if plan.evaluates else {}
+    with tierkeep.Checkpointer(plan.run, every=plan.every, **best) as ckpt:
+        loop = ckpt.loop(state, plan.total, data=source.data, accumulate=plan.accumulate)
+        record("start", loop.start)
+        train(job, plan, rank, loop, steps_of(loop, plan.accumulate))

@@ -1,0 +1,181 @@
+"""The kinds of data that a loop can resume exactly. Each batch is a vector of numbers."""
+
+import itertools
+import random
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch.utils import data as td
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+KINDS = (
+    *("shuffle", "shuffle", "generator", "distributed", "weighted", "counting", "unbatched"),
+    *("torchdata", "torchdata distributed", "stream", "list", "cursor", "epochs", "endless"),
+)
+
+
+class Source(NamedTuple):
+    data: Any
+    #: What a script without tierkeep calls before each epoch.
+    set_epoch: Callable[[int], None] = lambda epoch: None
+    #: What the script puts into its state.
+    state: Any = None
+    warns: bool = False
+
+
+class Rows(td.Dataset):
+    def __init__(self, count, noise):
+        self.count = count
+        self.noise = noise
+        self.own = np.random.default_rng(5)
+
+    def __len__(self):
+        return self.count
+
+    def __getitem__(self, index):
+        draws = {
+            "torch": lambda: torch.rand(()).item(),
+            "numpy": np.random.rand,
+            "python": random.random,
+            "own": self.own.random,
+        }
+        return torch.tensor(index + draws.get(self.noise, float)())
+
+
+class Stream(td.IterableDataset):
+    def __init__(self, rows):
+        self.rows = rows
+        self.epoch = 0
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __iter__(self):
+        order = random.Random(self.epoch).sample(range(len(self.rows)), len(self.rows))
+        worker = td.get_worker_info()
+        return map(
+            self.rows.__getitem__, order[worker.id :: worker.num_workers] if worker else order
+        )
+
+
+class Counting(td.Sampler):
+    """It has no `set_epoch`, and makes batches of unequal sizes."""
+
+    def __init__(self, count):
+        self.count = count
+        self.passes = 0
+
+    def __iter__(self):
+        self.passes += 1
+        order = np.random.default_rng(self.passes).permutation(self.count)
+        return (batch.tolist() for batch in np.array_split(order, 3))
+
+
+class Epochs:
+    """A loader of the script's own, without a state."""
+
+    def __init__(self, batches):
+        self.batches = batches
+
+    def __len__(self):
+        return len(self.batches)
+
+    def __iter__(self):
+        yield from random.sample(self.batches, len(self))
+
+
+class Cursor(Epochs):
+    """One with a state, which `set_epoch` rewinds."""
+
+    def set_epoch(self, epoch):
+        self.left = np.random.default_rng(epoch).permutation(len(self)).tolist()
+
+    def __iter__(self):
+        while self.left:
+            yield self.batches[self.left.pop()]
+
+    def state_dict(self):
+        return {"left": list(vars(self).get("left", ()))}
+
+    def load_state_dict(self, state):
+        self.left = list(state["left"])
+
+
+def source_of(seed, rank=0, world=1):
+    choose = random.Random(f"{seed} data").choice
+    kind = choose(KINDS)
+    workers = choose((0, 0, 0, 1, 2))
+    noise = choose((None, "torch", "numpy", "python", "own"))
+    is_in_state = choose((False, True))
+    options = {"num_workers": workers, "persistent_workers": choose((False, workers > 0))}
+    batching = {"batch_size": 2, "drop_last": choose((False, True))}
+    generator = torch.Generator().manual_seed(rank)
+    # Unless a sampler deals out the rows, each rank has another number of batches.
+    count = choose((5, 8, 15)) + (0 if "distributed" in kind else 2 * rank)
+    rows = Rows(count, noise)
+    batches = list(torch.arange(float(count)).split(2))
+    if kind == "list":
+        return Source(batches)
+    if kind == "epochs":
+        return Source(Epochs(batches))
+    if kind == "cursor":
+        cursor = Cursor(batches)
+        return Source(cursor, cursor.set_epoch, cursor if is_in_state else None)
+    if kind == "endless":
+        endless = (torch.rand(2, generator=generator) for _ in itertools.count())
+        return Source(endless, state=generator if is_in_state else None, warns=True)
+    if kind == "stream":
+        stream = Stream(Rows(count, None if noise == "own" else noise))
+        loader = td.DataLoader(stream, num_workers=workers, **batching)
+        return Source(loader, stream.set_epoch, warns=True)
+    if kind == "counting":
+        return Source(td.DataLoader(rows, batch_sampler=Counting(count), **options))
+    if kind == "unbatched":
+        return Source(td.DataLoader(batches, batch_size=None, shuffle=True, **options))
+
+    create = td.DataLoader
+    if "torchdata" in kind:
+        create = StatefulDataLoader
+        rows.noise = None if workers else noise  # torchdata does not save its workers' numbers.
+    options |= batching
+    if "distributed" in kind:
+        options["sampler"] = td.DistributedSampler(rows, world, rank)
+    elif kind == "weighted":
+        options["sampler"] = td.WeightedRandomSampler(range(1, count + 1), count)
+    else:
+        has_generator = kind == "generator" or (kind == "torchdata" and choose((False, True)))
+        options |= {"shuffle": True, "generator": generator if has_generator else None}
+    loader = create(rows, **options)
+    saved = loader if "torchdata" in kind else generator
+    source = Source(loader, state=saved if is_in_state else None)
+    return source._replace(set_epoch=loader.sampler.set_epoch) if "distributed" in kind else source
+
+
+def plain_steps(source, total, accumulate):
+    """(step, epoch, batches), without tierkeep."""
+    step = 0
+    batches = []
+    for epoch in itertools.count():
+        source.set_epoch(epoch)
+        for batch in source.data:
+            batches.append(batch)
+            if len(batches) == (accumulate or 1):
+                step += 1
+                yield step, epoch, batches
+                batches = []
+            if step == total:
+                return
+
+
+def steps_of(loop, accumulate):
+    """The same from a loop."""
+    for step, batch in loop:
+        yield step, loop.epoch, batch if accumulate else [batch]
+
+
+def seed_all(seed):
+    random.seed(seed)
+    np.random.seed(seed)
+    torch.default_generator.manual_seed(seed)

@@ -1,0 +1,304 @@
+"""`Loop`: the steps of a training job, with its saves and its stop.
+
+# Invariants
+
+- A step is complete when the script asks for the next one, or calls `finish`. No other is saved.
+- The iteration ends normally only if the run is finished. A stop raises.
+- Ctrl-C is a stop signal only during the iteration.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import logging
+import signal
+import sys
+import weakref
+from collections.abc import Iterator, Mapping
+from typing import Any, NoReturn, Protocol
+
+from tierkeep import _jax
+from tierkeep._facts import Restored
+from tierkeep._run import _stop
+from tierkeep._run._driver import Driver
+from tierkeep._settings._checks import numbers
+from tierkeep._state import _script, _tree
+from tierkeep._state._types import MISSING
+from tierkeep.errors import InvalidError
+
+logger = logging.getLogger("tierkeep")
+
+#: The tag of the step at which `finish` has ended a run.
+_FINISHED = "tierkeep:finished"
+_ADVICE = "call loop.finish() before you leave the loop, if the run is to end for good"
+
+
+class _Checkpointer(Protocol):
+    """The public members of `Checkpointer` that a loop uses."""
+
+    @property
+    def rank(self) -> int: ...
+    @property
+    def world_size(self) -> int: ...
+    @property
+    def settings(self) -> dict[str, Any]: ...
+    def restore(self, state: Any) -> Restored | None: ...
+    def save(self, step: int, state: Any, *, metrics: Any, tags: Any) -> object: ...
+    def wait_all(self) -> None: ...
+    def close(self) -> None: ...
+
+
+class _Phase(enum.Enum):
+    BETWEEN_STEPS = enum.auto()
+    IN_STEP = enum.auto()
+    FINISHED = enum.auto()
+
+
+class Loop:
+    """The remaining steps of a run, as `Checkpointer.loop` returns them. `len` counts them.
+
+    Attributes:
+        start: the number of steps that earlier starts have completed; 0 in a new run.
+        total: the number of the last step.
+        restored: what `restore` has returned.
+    """
+
+    def __init__(
+        self,
+        ckpt: _Checkpointer,
+        driver: Driver,
+        state: Any,
+        total: int,
+        data: Any,
+        accumulate: int | None,
+        restore: Mapping[str, Any],
+    ) -> None:
+        from tierkeep._loop.progress import Progress  # Only here: adapters do not need it.
+
+        self._ckpt = ckpt
+        self._driver = driver
+        self._accumulate = accumulate
+        self._saves = not restore.get("read_only")
+        self._metrics: dict[str, float] | None = None
+        self._is_iterating = False
+        self.total = total
+        if data is not None and not _script.has_room_for_record(state):
+            raise InvalidError(
+                f"the state is a {type(state).__name__}, which has no place for the position in "
+                'the data: pass a dict, as in {"model": model}'
+            )
+        self._progress = Progress(state, data, ckpt.rank, ckpt.world_size)
+        if self._saves:
+            self._close_earlier_loops()
+            driver.save_beside(self._progress.text, self._progress.objects(), _ADVICE)
+
+        self.restored: Restored | None = ckpt.restore(state, **restore)
+        self.start: int = self.restored.step if self.restored else 0
+        self._state = self.restored.state if self.restored else state
+        #: The JAX arrays before the first step, until a save has compared them.
+        self._arrays = [weakref.ref(array) for array in _jax_arrays(self._state)]
+        self._must_be_read = self._state is not state and bool(self._arrays)
+        self._phase = self._first_phase()
+        self._progress.step = self.start
+        record = driver.script.saved_record if self.restored else None
+        self._progress.load_numbers(record, driver.script.seeds)
+        self._progress.load_position(record, accumulate or 1, is_needed=len(self) > 0)
+        if self._saves and len(self):
+            driver.listen()
+
+    @property
+    def state(self) -> Any:
+        """The restored state, which the loop saves. With JAX, assign the new one in each step."""
+        self._must_be_read = False
+        return self._state
+
+    @state.setter
+    def state(self, state: Any) -> None:
+        if self._must_be_read:
+            raise InvalidError(
+                f"step {self.start} was restored into loop.state, but the script has trained on "
+                "without reading it: write loop.state = train(loop.state)"
+            )
+        self._state = state
+
+    @property
+    def epoch(self) -> int:
+        """The epoch of this rank's newest batch, counted from 0."""
+        return self._progress.data.epoch if self._progress.data else 0
+
+    def report(self, metrics: Mapping[str, float | None] | None = None, /, **named: Any) -> None:
+        """Saves this step when it ends, with these metrics, as in `loop.report(val_loss=0.3)`.
+
+        Call it after an evaluation, on every rank. `keep_best` compares the lowest rank's value.
+        """
+        self._metrics = {**(self._metrics or {}), **numbers({**(metrics or {}), **named})}
+        if self._phase is not _Phase.IN_STEP and self._progress.step > self.start:
+            self._save()
+
+    def finish(self) -> None:
+        """Ends the run for good, as for early stopping: saves the state now, as that of the current
+        step. No step follows, in this start or a later one. Call it on every rank.
+        """
+        if self._phase is not _Phase.FINISHED:
+            self._save_last([_FINISHED])
+            self._phase = _Phase.FINISHED
+
+    def __len__(self) -> int:
+        return 0 if self._phase is _Phase.FINISHED else max(self.total - self._progress.step, 0)
+
+    def __repr__(self) -> str:
+        return f"Loop(step {self._progress.step} of {self.total})"
+
+    def __iter__(self) -> Iterator[Any]:
+        if self._phase is _Phase.IN_STEP:
+            raise InvalidError(
+                f"this loop was left in step {self._progress.step}, which may be half done: call "
+                "ckpt.loop again, which restores the newest checkpoint"
+            )
+        self._is_iterating = True
+        try:
+            with self._driver.stopping_at_ctrl_c() if self._saves else contextlib.nullcontext():
+                while len(self):
+                    yield self._begin_step()
+                    self._end_step()
+                if _stop.first_signal() == signal.SIGINT:
+                    self._exit()
+        finally:
+            self._is_iterating = False
+
+    def _first_phase(self) -> _Phase:
+        warn = logger.warning if self._ckpt.rank == 0 else logger.debug
+        if self.restored and _FINISHED in self.restored.meta["tags"]:
+            warn(
+                "loop.finish() has ended this run at step %d, so no step is left to train. To "
+                "train on from its weights, begin another run with init_from=",
+                self.start,
+            )
+            return _Phase.FINISHED
+        if self.start > self.total:
+            warn(
+                "total is %d, but this run has reached step %d: the state is that of step %d, "
+                "and no step is left to train",
+                *(self.total, self.start, self.start),
+            )
+        return _Phase.BETWEEN_STEPS if self.start < self.total else _Phase.FINISHED
+
+    def _begin_step(self) -> Any:
+        progress = self._progress
+        self._phase = _Phase.IN_STEP
+        step = progress.step + 1
+        if progress.data is None:
+            item: Any = step
+        elif self._accumulate is None:
+            item = (step, self._batch())
+        else:
+            item = (step, [self._batch() for _ in range(self._accumulate)])
+        progress.step = step
+        return item
+
+    def _batch(self) -> Any:
+        assert self._progress.data is not None
+        batch = self._progress.data.next()
+        if batch is not MISSING:
+            return batch
+        step = self._progress.step
+        if step > self.start and self._ckpt.world_size == 1:  # Other ranks may still have data.
+            self._save_last()
+        raise InvalidError(
+            f"the data has no batch for step {step + 1} of {self.total}: it is empty, or can be "
+            "read only once. Pass data that can be iterated again, such as a DataLoader, or lower "
+            "total"
+        )
+
+    def _end_step(self) -> None:
+        if self._phase is _Phase.FINISHED:
+            self._save()  # It logs an error if the weights have changed since `finish`.
+            return
+        self._phase = _Phase.BETWEEN_STEPS
+        step = self._progress.step
+        if not self._saves:
+            return
+        if step >= self.total:
+            self._save_last()
+            return
+        is_due = self._driver.wants(step)
+        if self._driver.stops_soon() and self._may_stop():
+            self._save_last()
+            self._exit()
+        if is_due or self._metrics is not None:
+            self._save()
+        elif step == self.start + 1:
+            self._progress.text()  # Raises now what a save would raise hours later.
+            self._driver.skip(self._state)
+
+    def _may_stop(self) -> bool:
+        """A script may accumulate gradients over several steps, and no checkpoint has those."""
+        if not self._driver.has_gradients():
+            return True
+        if self._ckpt.world_size == 1:
+            return False
+        logger.warning(
+            "the job stops at step %d with gradients that the optimizer has not used, and no "
+            "checkpoint has them: accumulate within a step, with loop(..., accumulate=)",
+            self._progress.step,
+        )
+        return True
+
+    def _save_last(self, tags: list[str] | None = None) -> None:
+        if self._saves:
+            self._driver.end_with(self._progress.step)
+            self._save(tags)
+
+    def _save(self, tags: list[str] | None = None) -> None:
+        if not self._saves:
+            return
+        if self._arrays and self._progress.step > self.start:
+            self._warn_of_old_arrays()
+        self._ckpt.save(self._progress.step, self._state, metrics=self._metrics, tags=tags or ())
+        self._metrics = None
+
+    def _warn_of_old_arrays(self) -> None:
+        before = [id(array()) for array in self._arrays]
+        self._arrays = []
+        if before == list(map(id, _jax_arrays(self._state))):
+            logger.warning(
+                "step %d is saved with the JAX arrays from before the loop, so it lacks the "
+                "training: write loop.state = train(loop.state)",
+                self._progress.step,
+            )
+
+    def _exit(self) -> NoReturn:
+        number = _stop.first_signal() or signal.SIGTERM  # Or only another rank has got one.
+        if self._ckpt.world_size > 1:
+            _stop.ignore_repeats()  # torchrun signals all ranks when the first one exits.
+        is_interactive = number == signal.SIGINT and hasattr(sys, "ps1")
+        if is_interactive:
+            self._ckpt.wait_all()
+            raise KeyboardInterrupt(f"step {self._progress.step} is saved")
+        self._ckpt.close()
+        logger.info("step %d is saved: exiting with %d", self._progress.step, 128 + number)
+        _stop.exit_for(number)
+
+    def _close_earlier_loops(self) -> None:
+        """When a notebook's cell runs again, its old loop still keeps the old Checkpointer open."""
+        key = (self._ckpt.settings["destination"], self._ckpt.rank)
+        earlier = _newest.get(key)
+        if earlier is not None:
+            earlier._give_way_to(self._ckpt)  # noqa: SLF001
+        _newest[key] = self
+
+    def _give_way_to(self, ckpt: _Checkpointer) -> None:
+        if ckpt is not self._ckpt and not self._is_iterating:
+            self._driver.expect_unsaved_steps()
+            self._ckpt.close()
+
+
+#: By run and rank.
+_newest: weakref.WeakValueDictionary[tuple[Any, int], Loop] = weakref.WeakValueDictionary()
+
+
+def _jax_arrays(state: Any) -> list[Any]:
+    if _jax.if_imported() is None:
+        return []
+    return [leaf for _, leaf in _tree.leaves(state, tensors=False) if _jax.is_array(leaf)]
