@@ -48,6 +48,8 @@
 #+                 the trainers' own tests, with tierkeep in place of their files; HOSTS=deepspeed runs one of them
 #+   make compare  interrupt generated Trainer, Lightning and Accelerate jobs, and compare them with undisturbed
 #+                 ones; SEEDS=1-600 by default, and SEEDS="7 -v" shows the starts of one
+#+   make compare-loop
+#+                 the same for ckpt.loop in one process, DDP, FSDP2 and JAX; SEEDS=1-200
 #+   make compare-managers
 #+                 the same for the managers of Orbax and torchtitan on several nodes; SEEDS=1-100, as root
 #+   make test-tools

@@ -42,13 +42,11 @@ def main() -> None:
     optimizer = nnx.Optimizer(net, adamw, wrt=nnx.Param)
     state = {"model": net, "optimizer": optimizer}  # +
     with tierkeep.Checkpointer(args.run, every=3, capture="overlap") as ckpt:  # +
-        found = ckpt.restore(state)  # +
-        start = found.step if found else 0  # +
-        print("starts at step", start)
-        for step in range(start + 1, STEPS + 1):
+        loop = ckpt.loop(state, STEPS)  # +
+        print("starts at step", loop.start)
+        for step in loop:
             batch = slice((step - 1) * BATCH, step * BATCH)
             loss = train(net, optimizer, rows[batch], classes[batch])
-            ckpt.step(step, state)  # +
             kill_if_due(step, args.kill_at)
     print(f"loss {loss:.4f}")
     leaves = jax.tree.leaves(nnx.state(net, nnx.Param))

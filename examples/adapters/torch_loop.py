@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from small import STEPS, arguments, data, kill_if_due, model, report
 from torch import nn
-from torchdata.stateful_dataloader import StatefulDataLoader
+from torch.utils.data import DataLoader
 
 import tierkeep  # +
 import tierkeep.torch  # +
@@ -16,24 +16,17 @@ def main() -> None:
     net = model()
     optimizer = torch.optim.AdamW(net.parameters(), lr=1e-2)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS)
-    loader = StatefulDataLoader(data(), batch_size=8, shuffle=True)
-    state = tierkeep.torch.training_state(  # +
-        net,
-        optimizer,
-        scheduler=scheduler,
-        loader=loader,  # +
-    )  # +
+    loader = DataLoader(data(), batch_size=8, shuffle=True)
+    state = tierkeep.torch.training_state(net, optimizer, scheduler=scheduler)  # +
     with tierkeep.Checkpointer(args.run, every=3) as ckpt:  # +
-        found = ckpt.restore(state)  # +
-        start = found.step if found else 0  # +
-        print("starts at step", start)
-        for step, (rows, classes) in enumerate(loader, start + 1):
+        loop = ckpt.loop(state, STEPS, data=loader)  # +
+        print("starts at step", loop.start)
+        for step, (rows, classes) in loop:
             optimizer.zero_grad()
             loss = nn.functional.cross_entropy(net(rows), classes)
             loss.backward()
             optimizer.step()
             scheduler.step()
-            ckpt.step(step, state)  # +
             kill_if_due(step, args.kill_at)
     print(f"loss {loss.item():.4f}")
     report(net.parameters())

@@ -57,13 +57,11 @@ def main() -> None:
 
     disk = os.environ.get("DISK")
     with tierkeep.Checkpointer(os.environ["DEST"], disk=disk, every=50, capture="overlap") as ckpt:
-        found = ckpt.restore(train_state)
-        train_state = found.state if found else train_state
-        start = found.step if found else 0
-        print(f"{ckpt!r}\nstarts after step {start}", found and f"from {found.tier}", flush=True)
-        for step in range(start + 1, STEPS + 1):
-            train_state, loss = train(train_state, np.uint32(step))
-            ckpt.step(step, train_state)
+        loop = ckpt.loop(train_state, STEPS)
+        source = loop.restored and f"from {loop.restored.tier}"
+        print(f"{ckpt!r}\nstarts after step {loop.start}", source, flush=True)
+        for step in loop:
+            loop.state, loss = train(loop.state, np.uint32(step))
             if step % 100 == 0 and rank == 0:
                 print(f"{time.strftime('%X')} step {step} loss {float(loss):.4f}", flush=True)
 

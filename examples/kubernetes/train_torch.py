@@ -34,16 +34,15 @@ def main() -> None:
     state = tierkeep.torch.training_state(net, optimizer)
     disk = os.environ.get("DISK")
     with tierkeep.Checkpointer(os.environ["DEST"], disk=disk, every=50) as ckpt:
-        found = ckpt.restore(state)
-        start = found.step if found else 0
-        print(f"{ckpt!r}\nstarts after step {start}", found and f"from {found.tier}", flush=True)
-        for step in range(start + 1, STEPS + 1):
+        loop = ckpt.loop(state, STEPS)
+        source = loop.restored and f"from {loop.restored.tier}"
+        print(f"{ckpt!r}\nstarts after step {loop.start}", source, flush=True)
+        for step in loop:
             rows = torch.randn(BATCH, WIDTH, device=kind)
             loss = nn.functional.mse_loss(net(rows), rows)
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()
-            ckpt.step(step, state)
             if step % 100 == 0 and dist.get_rank() == 0:
                 print(f"{time.strftime('%X')} step {step} loss {loss.item():.4f}", flush=True)
     dist.destroy_process_group()

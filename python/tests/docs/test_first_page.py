@@ -51,8 +51,8 @@ def python(text: str, place: Path, **variables: str) -> subprocess.CompletedProc
 
 def test_readme_example_ends_with_the_same_loss_after_a_kill(ram: Path, tmp_path: Path) -> None:
     page = re.search(r"^```python\n(.*?)^```", (ROOT / "README.md").read_text(), re.M | re.S)
-    assert page and "5_001" in page[1]
-    script = page[1].replace("5_001", "201").replace("% 1000", "% 100")
+    assert page and "5_000" in page[1]
+    script = page[1].replace("5_000", "200").replace("% 1000", "% 100")
     unkilled, killed = tmp_path / "unkilled", tmp_path / "killed"
     for place in (unkilled, killed):
         place.mkdir()

@@ -77,8 +77,20 @@ def test_migration_keeps_the_weights_and_the_optimizer(ram: Path, tmp_path: Path
     run(MODEL + OLD_CHECKPOINTS + "".join(recipes) + NOTHING_WAS_LOST, tmp_path)
 
 
+def test_loop_guide_finishes_at_its_best_step(ram: Path, tmp_path: Path) -> None:
+    names = """
+import torch, tierkeep
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+loader = torch.ones(3, 2)
+evaluate = lambda model: 200 - step
+"""
+    script = code("guides/loop.md")[0] + "print(loop.start, step)\n"
+    assert run(names + script + script, tmp_path) == "0 200\n200 200\n"
+
+
 def test_jax_loop_resumes_with_its_weights(ram: Path, tmp_path: Path) -> None:
     script = code("guides/jax.md")[0]
-    script += "print(found and found.step, state['params']['w'].tolist())\n"
+    script += "print(loop.start or None, loop.state['params']['w'].tolist())\n"
     first, second = run(script + script, tmp_path).splitlines()
     assert second == first.replace("None", "200")

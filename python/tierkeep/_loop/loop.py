@@ -41,8 +41,6 @@ class _Checkpointer(Protocol):
     def rank(self) -> int: ...
     @property
     def world_size(self) -> int: ...
-    @property
-    def settings(self) -> dict[str, Any]: ...
     def restore(self, state: Any) -> Restored | None: ...
     def save(self, step: int, state: Any, *, metrics: Any, tags: Any) -> object: ...
     def wait_all(self) -> None: ...
@@ -81,7 +79,6 @@ class Loop:
         self._accumulate = accumulate
         self._saves = not restore.get("read_only")
         self._metrics: dict[str, float] | None = None
-        self._is_iterating = False
         self.total = total
         if data is not None and not _script.has_room_for_record(state):
             raise InvalidError(
@@ -90,7 +87,6 @@ class Loop:
             )
         self._progress = Progress(state, data, ckpt.rank, ckpt.world_size)
         if self._saves:
-            self._close_earlier_loops()
             driver.save_beside(self._progress.text, self._progress.objects(), _ADVICE)
 
         self.restored: Restored | None = ckpt.restore(state, **restore)
@@ -156,16 +152,12 @@ class Loop:
                 f"this loop was left in step {self._progress.step}, which may be half done: call "
                 "ckpt.loop again, which restores the newest checkpoint"
             )
-        self._is_iterating = True
-        try:
-            with self._driver.stopping_at_ctrl_c() if self._saves else contextlib.nullcontext():
-                while len(self):
-                    yield self._begin_step()
-                    self._end_step()
-                if _stop.first_signal() == signal.SIGINT:
-                    self._exit()
-        finally:
-            self._is_iterating = False
+        with self._driver.stopping_at_ctrl_c() if self._saves else contextlib.nullcontext():
+            while len(self):
+                yield self._begin_step()
+                self._end_step()
+            if _stop.first_signal() == signal.SIGINT:
+                self._exit()
 
     def _first_phase(self) -> _Phase:
         warn = logger.warning if self._ckpt.rank == 0 else logger.debug
@@ -279,23 +271,6 @@ class Loop:
         self._ckpt.close()
         logger.info("step %d is saved: exiting with %d", self._progress.step, 128 + number)
         _stop.exit_for(number)
-
-    def _close_earlier_loops(self) -> None:
-        """When a notebook's cell runs again, its old loop still keeps the old Checkpointer open."""
-        key = (self._ckpt.settings["destination"], self._ckpt.rank)
-        earlier = _newest.get(key)
-        if earlier is not None:
-            earlier._give_way_to(self._ckpt)  # noqa: SLF001
-        _newest[key] = self
-
-    def _give_way_to(self, ckpt: _Checkpointer) -> None:
-        if ckpt is not self._ckpt and not self._is_iterating:
-            self._driver.expect_unsaved_steps()
-            self._ckpt.close()
-
-
-#: By run and rank.
-_newest: weakref.WeakValueDictionary[tuple[Any, int], Loop] = weakref.WeakValueDictionary()
 
 
 def _jax_arrays(state: Any) -> list[Any]:

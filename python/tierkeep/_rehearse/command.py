@@ -272,5 +272,8 @@ def _why_nothing(start: Start) -> tuple[str, str]:
             "it needs a checkpoint and a later step: train for longer, or pass a smaller --at",
         )
     if start.events("opened"):
-        return "the script ended and never saved", "it does not call ckpt.step or ckpt.save"
+        return (
+            "the script ended and never saved",
+            "it does not use ckpt.loop, ckpt.step or ckpt.save",
+        )
     return "the script ended and never saved", "it creates no tierkeep.Checkpointer or adapter"
