@@ -157,6 +157,12 @@ def run(ram: Path, tmp_path: Path) -> Path:
 
 
 @pytest.fixture
+def two_slots(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For tests that count memory. Otherwise a disk that falls behind gets a further slot."""
+    monkeypatch.setenv("TIERKEEP_SLOTS", "2")
+
+
+@pytest.fixture
 def agent(ram: Path) -> Iterator[Agent]:
     """Checkpointers find it by themselves."""
     agent = Agent(ram)

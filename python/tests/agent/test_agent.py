@@ -121,6 +121,7 @@ def test_trainer_killed_right_after_the_copy_to_ram_loses_nothing(agent: Agent, 
         assert bool((model.weight == 2.0).all())
 
 
+@pytest.mark.usefixtures("two_slots")
 def test_agent_upgrade_loses_no_checkpoint(agent: Agent, run: Path) -> None:
     current = state()
     with tierkeep.Checkpointer(run) as ckpt:

@@ -22,7 +22,7 @@ from same import fingerprint
 import tierkeep
 from tierkeep._device import _pinning
 
-pytestmark = pytest.mark.tmpfs
+pytestmark = [pytest.mark.tmpfs, pytest.mark.usefixtures("two_slots")]
 
 HAS_GPU = torch.cuda.is_available()
 #: A real copy must be large to be still running after `save`. A simulated one is held back.
@@ -322,7 +322,7 @@ def test_agent_upgrade_keeps_checkpoints_and_pinned_buffers(
     big = torch.nn.Parameter(torch.zeros(16 * MEGA, device="cuda"))
     optimizer = torch.optim.SGD([big], lr=1.0, maximize=True)
     big.grad = torch.ones_like(big)
-    with tierkeep.Checkpointer(run, capture=capture, slots=2, keep_last=9) as ckpt:
+    with tierkeep.Checkpointer(run, capture=capture, keep_last=9) as ckpt:
         ckpt.restore({"big": big, "optim": optimizer})
         ckpt.guard(optimizer)
         pinned = None

@@ -26,7 +26,7 @@ from tierkeep._device import _copy_check, _pinning
 from tierkeep._restore import _direct, _upload
 from tierkeep._restore._builder import collector_paused
 
-pytestmark = pytest.mark.tmpfs
+pytestmark = [pytest.mark.tmpfs, pytest.mark.usefixtures("two_slots")]
 
 KIB = 1 << 10
 owners = pytest.mark.parametrize("owner", ["embedded", "agent"], indirect=True)
@@ -220,7 +220,7 @@ def test_memory_pinning_pauses_from_an_explicit_wait_for_copies_until_the_next_s
     run: Path, cuda: FakeCuda
 ) -> None:
     state, fenced, tried = {"x": ramp(KIB)}, threading.Event(), threading.Semaphore(0)
-    with tierkeep.Checkpointer(run, slots=2) as ckpt:
+    with tierkeep.Checkpointer(run) as ckpt:
         stager: Any = ckpt._session.stager
         pin = stager.pin
         stager.pin = lambda *args: (fenced.wait(60), pin(*args), tried.release())[1]
@@ -260,7 +260,7 @@ def save_and_check(ckpt: tierkeep.Checkpointer, run: Path, step: int, kib: int) 
 def test_slightly_grown_state_reuses_its_ram_buffers(
     run: Path, cuda: FakeCuda, owner: None
 ) -> None:
-    with tierkeep.Checkpointer(run, slots=2) as ckpt:
+    with tierkeep.Checkpointer(run) as ckpt:
         for step in range(1, 7):
             save_and_check(ckpt, run, step, 256 + 8 * step)
         slots = set(cuda.registered)
@@ -286,7 +286,7 @@ def test_device_does_not_write_to_freed_buffer_pages(
 
 def test_failed_memory_pinning_is_retried_later(run: Path, cuda: FakeCuda) -> None:
     cuda.refuses_to_pin = True
-    with tierkeep.Checkpointer(run, slots=2) as ckpt:
+    with tierkeep.Checkpointer(run) as ckpt:
         for step in range(1, 7):
             save_and_check(ckpt, run, step, 256)
             cuda.refuses_to_pin = False

@@ -115,7 +115,7 @@ def maps() -> list[tuple[int, int]]:
 
 
 @pytest.fixture
-def cuda(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cuda]:
+def cuda(monkeypatch: pytest.MonkeyPatch, two_slots: None) -> Iterator[Cuda]:
     made = Cuda()
     runtime, current = Runtime(made), Stream(made, "current")
     empty, ones = torch.empty, torch.ones

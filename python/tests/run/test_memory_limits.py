@@ -78,6 +78,7 @@ def slot_files(run: Path) -> list[Path]:
     return [*run.glob("_overflow/*"), *run.glob("_memory/*")]
 
 
+@pytest.mark.usefixtures("two_slots")
 def test_a_job_that_fits_uses_memory_beside_page_cache_and_other_jobs(
     run: Path, ram: Path, tmp_path: Path, limit: Limit
 ) -> None:
@@ -89,6 +90,7 @@ def test_a_job_that_fits_uses_memory_beside_page_cache_and_other_jobs(
 
 
 @pytest.mark.parametrize("is_cached_by_another_job", [False, True])
+@pytest.mark.usefixtures("two_slots")
 def test_a_base_model_that_was_mapped_takes_no_memory_from_the_slots(
     run, tmp_path, limit, is_cached_by_another_job
 ):
@@ -138,6 +140,7 @@ def test_a_job_that_its_newest_slot_has_killed_survives_the_restart(run, limit):
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("two_slots")
 def test_a_jobs_own_agent_moves_the_slot_that_has_killed_the_job(run, limit, monkeypatch):
     monkeypatch.setenv("TIERKEEP_AGENT", "job")
     monkeypatch.setenv("TIERKEEP_STATE_DIR", str(run.with_name("state")))

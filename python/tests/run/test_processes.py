@@ -345,6 +345,7 @@ def test_ctrl_c_ends_a_wait_for_a_lock(run: Path) -> None:
         ended(owner)
 
 
+@pytest.mark.usefixtures("two_slots")
 def test_ctrl_c_interrupts_a_wait_for_a_free_ram_buffer(run: Path, short_timeouts: None) -> None:
     with tierkeep.Checkpointer(run, rank=0, world_size=2) as ckpt:
         ckpt.restore({})

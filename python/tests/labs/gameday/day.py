@@ -212,7 +212,7 @@ def _faketime() -> str:
 
 
 @contextlib.contextmanager
-def cluster(replicated: bool, first_agent: str | None = None) -> Iterator[Day]:
+def cluster(replicated: bool, first_agent: str | None = None, **more: Any) -> Iterator[Day]:
     """Nodes with agents, a bucket, and a job that has not started yet."""
     with contextlib.ExitStack() as stack:
         lab = stack.enter_context(Lab(NODES, ram_mib=256, disk_mib=256))
@@ -226,7 +226,7 @@ def cluster(replicated: bool, first_agent: str | None = None) -> Iterator[Day]:
             "object_every": 16,
             "timeouts_s": {"object_grace_s": 20},
         }
-        day = Day(lab, settings)
+        day = Day(lab, settings | more)
         day.set_bucket("well")
         server_port = options["aws_endpoint"].rpartition(":")[2]
         command = [*_in_hub(lab), *_GATEWAY, server_port, str(lab.root / "bucket-mode")]

@@ -84,7 +84,7 @@ def main() -> int:
     parser.add_argument("--into", type=Path, default=Path("build/soak.png"), help="the picture")
     args = parser.parse_args()
     series: Series = defaultdict(lambda: defaultdict(list))
-    with cluster(replicated=True) as day:
+    with cluster(replicated=True, slots=2) as day:  # A late further slot would look like a leak.
         day.begin("ram")
         begun = time.monotonic()
         for index in range(1, SAMPLES + 1):
