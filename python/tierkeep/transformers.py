@@ -93,8 +93,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     its part. Files that a subclass of the Trainer adds to its checkpoints are saved too. To get
     them, the Trainer writes a checkpoint at each save, and training waits for that.
 
-    After SIGTERM all ranks save the same step and stop, and `train` returns. See
-    `Checkpointer.stop_requested`. The process then writes no final model and exits with 143, unless
+    After SIGTERM all ranks save the same step and stop within seconds, whatever `every` is, and
+    `train` returns. The process then writes no final model and exits with 143, unless
     the script reads `stopped`. If it trains again with this keeper, only another signal stops it.
 
     A finished job that is started again does not train. A job is finished at its limit, after
@@ -401,7 +401,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         step = driver(self.ckpt).note_step(state.global_step)
         if driver(self.ckpt).is_scheduled(step, step - 1):
             self._scheduled = step  # `on_step_begin` saves.
-        if self.ckpt.stop_requested():
+        if driver(self.ckpt).stops_soon():
             self._stopped = control.should_training_stop = True
 
     def on_evaluate(

@@ -373,7 +373,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         is_last = 0 < trainer.max_steps <= step
         is_last |= ends_epoch and 0 < trainer.max_epochs <= trainer.current_epoch + 1
         is_last |= _stops(trainer)
-        if self._stop_on_sigterm and self._ckpt.stop_requested():
+        if self._stop_on_sigterm and driver(self._ckpt).stops_soon():
             self._is_cut_short |= not is_last
             is_last = trainer.should_stop = self._stopped = True
         self._is_due |= is_last or is_due
