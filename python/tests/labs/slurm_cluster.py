@@ -1,7 +1,8 @@
 """A Slurm cluster on the nodes of a lab: a slurmd on each, and the controller on the first.
 
 Partition `low` is preempted by `high`, as on clusters that share their GPUs: jobs get the signal
-that they ask for, and a minute to end.
+that they ask for, and a minute to end. With `has_defaults` they get SIGTERM instead, and Slurm's
+usual `KillWait`. Partition `sudden` has no grace time.
 """
 
 from __future__ import annotations
@@ -38,10 +39,10 @@ SchedulerParameters=sched_interval=1,sched_min_interval=0
 MpiDefault=none
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
-KillWait=2
-{preempt}
+{signals}
 NodeName={nodes} CPUs=16
 PartitionName=low Nodes=ALL Default=YES PriorityTier=1 GraceTime=60
+PartitionName=sudden Nodes=ALL PriorityTier=1
 PartitionName=high Nodes=ALL PriorityTier=10 PreemptMode=OFF
 """
 
@@ -55,7 +56,7 @@ def why_not() -> str | None:
 
 
 class Slurm:
-    def __init__(self, lab: Lab) -> None:
+    def __init__(self, lab: Lab, has_defaults: bool = False) -> None:
         self.lab = lab
         self.place = place = lab.root / "slurm"
         for name in ("munge", "state", "spool"):
@@ -68,7 +69,8 @@ class Slurm:
         if year < 23:
             preempt = "SlurmctldParameters=preempt_send_user_signal"
         nodes = ",".join(node.name for node in lab.nodes)
-        text = SETTINGS.format(nodes=nodes, place=place, preempt=preempt)
+        signals = "" if has_defaults else f"KillWait=2\n{preempt}"
+        text = SETTINGS.format(nodes=nodes, place=place, signals=signals)
         (place / "slurm.conf").write_text(text)
         # The nodes have no control groups, and only this plugin does not look for them.
         (place / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")
@@ -129,6 +131,11 @@ class Job:
 
     def state(self) -> str:
         return self.slurm.ask("squeue", f"--jobs={self.number}", "--noheader", "--format=%T")
+
+    def wait_for_end(self) -> str:
+        """For a running job. Returns "PENDING" if it was requeued, and otherwise ""."""
+        self.slurm.until(lambda: self.state() in ("", "PENDING"), "the job ends")
+        return self.state()
 
     def crash(self) -> None:
         """Kills the processes of the job's first step."""

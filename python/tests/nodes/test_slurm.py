@@ -16,6 +16,8 @@ from lab import Lab
 from nodes_job import assert_nothing_is_left
 from slurm_cluster import Slurm, why_not
 
+import tierkeep
+
 pytestmark = pytest.mark.system
 
 TRAIN = """
@@ -30,7 +32,7 @@ if "RANK" in os.environ:  # Under torchrun. The signal must not kill a loader's 
 
 state = {"x": numpy.zeros(1000)}
 with tierkeep.Checkpointer(
-    sys.argv[1], every=10, disk_every=100_000, stop_signals=["SIGUSR1"]
+    sys.argv[1], every=10, disk_every=100_000, stop_signals=["SIGTERM", "SIGUSR1"]
 ) as ckpt:
     found = ckpt.restore(state)
     step = found.step if found else 0
@@ -48,6 +50,9 @@ with tierkeep.Checkpointer(
             print(f"rank {rank} stopped after {step}", flush=True)
             break
         time.sleep(0.01)
+    time.sleep(float(os.environ.get("CLOSE_SECONDS", 0)))
+print(f"rank {rank} has closed", flush=True)
+sys.exit(int(os.environ.get("EXIT_CODE", 0)))
 """
 
 
@@ -68,13 +73,13 @@ exit $code
 
 
 @pytest.fixture
-def slurm() -> Iterator[Slurm]:
+def slurm(request: pytest.FixtureRequest) -> Iterator[Slurm]:
     if why := why_not():
         if os.environ.get("TIERKEEP_LAB") == "require":
             pytest.fail(why)
         pytest.skip(why)
     with Lab(2) as lab:
-        yield Slurm(lab)
+        yield Slurm(lab, has_defaults=getattr(request, "param", None) == "defaults")
 
 
 def script(place: Path, text: str, run: Path) -> Path:
@@ -91,6 +96,16 @@ def documented() -> str:
     return re.sub(r"^ {4}", "", found[1], flags=re.M)
 
 
+def preempt(slurm: Slurm) -> None:
+    urgent = slurm.place / "urgent.sh"
+    urgent.write_text("#!/bin/sh\nsleep 1\n")
+    slurm.submit(urgent, "--partition=high", "--exclusive")
+
+
+def documented_with(command: str) -> str:
+    return re.sub(r"(?s)torchrun.*train.py", command, documented())
+
+
 @pytest.mark.parametrize("is_released", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_preempted_job_saves_its_last_step_and_resumes_from_it(
     slurm: Slurm, tmp_path: Path, is_released: bool
@@ -101,9 +116,7 @@ def test_preempted_job_saves_its_last_step_and_resumes_from_it(
     text = text.replace("per-node=8", "per-node=1")
     job = slurm.submit(script(tmp_path, text, disk / "run"), "--nodes=2")
     job.wait_for_output("rank 1 at 100")
-    urgent = tmp_path / "urgent.sh"
-    urgent.write_text("#!/bin/sh\nsleep 1\n")
-    slurm.submit(urgent, "--partition=high", "--exclusive")
+    preempt(slurm)
     slurm.until(lambda: job.state() == "PENDING", "the job is queued again")
     if not is_released:
         assert_nothing_is_left(slurm.lab.nodes)
@@ -117,9 +130,67 @@ def test_preempted_job_saves_its_last_step_and_resumes_from_it(
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("slurm", ["defaults"], indirect=True)
+@pytest.mark.parametrize(
+    ("event", "launcher", "code"),
+    [
+        ("grace", "python", 0),
+        ("grace", "torchrun", 143),
+        ("no grace", "python", 0),
+        ("no grace", "torchrun", 143),
+        ("time limit", "python", 138),
+        ("scancel", "python", 143),
+    ],
+)
+def test_job_saves_under_slurms_defaults_and_is_requeued_unless_it_was_cancelled(
+    slurm: Slurm, tmp_path: Path, event: str, launcher: str, code: int
+) -> None:
+    text = documented().replace("per-node=8", "per-node=1")
+    if launcher == "python":
+        text = documented_with("python train.py")
+    job = slurm.submit(
+        script(tmp_path, text, tmp_path / "run"),
+        "--nodes=2",
+        "--partition=sudden" if event == "no grace" else "--partition=low",
+        f"--export=ALL,EXIT_CODE={code},CLOSE_SECONDS=3",
+    )
+    job.wait_for_output("rank 1 at 100")
+    if event == "scancel":
+        slurm.ask("scancel", job.number)
+    elif event == "time limit":
+        slurm.ask("scancel", "--batch", "--signal=USR1", job.number)
+    else:
+        preempt(slurm)
+    assert job.wait_for_end() == ("" if event == "scancel" else "PENDING"), job.output()
+    assert job.output().count("has closed") == 2, job.output()
+    stored = tierkeep.latest_step(tmp_path / "run")
+    assert re.findall(r"stopped after (\d+)", job.output()) == [str(stored)] * 2
+
+
+@pytest.mark.long
+def test_job_that_ends_by_itself_keeps_its_exit_code(slurm: Slurm, tmp_path: Path) -> None:
+    for code in (0, 1):
+        text = documented_with(f"sh -c 'exit {code}'")
+        job = slurm.submit(script(tmp_path, text, tmp_path / "run"), "--nodes=2")
+        slurm.until(lambda job=job: job.state() == "", "the job has left the queue")
+        assert f" ExitCode={code}:0" in slurm.ask("scontrol", "show", "job", job.number)
+
+
+@pytest.mark.long
+def test_job_that_is_cancelled_during_its_stop_stays_so(slurm: Slurm, tmp_path: Path) -> None:
+    text = documented_with("sh -c 'echo training; sleep 600'")
+    text = text.replace("timeout 240", "echo stopping; timeout 240")
+    job = slurm.submit(script(tmp_path, text, tmp_path / "run"), "--nodes=2")
+    job.wait_for_output("training")
+    slurm.ask("scancel", "--batch", "--signal=USR1", job.number)
+    job.wait_for_output("stopping")
+    slurm.ask("scancel", job.number)
+    assert job.wait_for_end() == ""
+
+
+@pytest.mark.long
 def test_job_that_ignores_the_signal_is_requeued_too(slurm: Slurm, tmp_path: Path) -> None:
-    text = documented().replace("timeout 240", "timeout 2")
-    text = re.sub(r"(?s)torchrun.*train.py", "sh -c 'echo training; sleep 600'", text)
+    text = documented_with("sh -c 'echo training; sleep 600'").replace("timeout 240", "timeout 2")
     job = slurm.submit(script(tmp_path, text, tmp_path / "run"), "--nodes=2")
     job.wait_for_output("training")
     slurm.ask("scancel", "--batch", "--signal=USR1", job.number)
