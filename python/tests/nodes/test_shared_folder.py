@@ -27,7 +27,7 @@ CHANGES = {
         "torch.manual_seed(torch.distributed.get_rank())\n"
     ),
     "optimizer = ": "model = torch.nn.parallel.DistributedDataParallel(model)\noptimizer = ",
-    "5_001": "601",
+    "5_000": "600",
     "% 1000": "% 200",
 }
 

@@ -253,6 +253,8 @@ class Saver:
         Several ranks stop within seconds, whatever `every` is.
         """
         asked = _stop.requested(self.listener)
+        if not asked and self._session.world_size == 1:
+            return False
         handle = self._session.handle
         if self._policy.auto:
             return handle.auto_stop_requested(self._restorer.newest_step, asked)
