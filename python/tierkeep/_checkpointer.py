@@ -85,7 +85,7 @@ class Checkpointer:
             Default: from torch.distributed or jax.distributed if initialised; else from torchrun,
             mpirun, srun, Kubeflow or an indexed Job; else a single process.
         ranks: the ranks that save, the same list on all ranks; default: all. If all ranks have the
-            same state, as with DDP, use `[0]`. On the other ranks `save` copies nothing, and the
+            same state, you can use `[0]`. On the other ranks `save` copies nothing, and the
             `Save` that it returns follows the checkpoint of the ranks that save. Such a rank
             restores the state of the nearest saving rank below it, or else of the first. It logs a
             warning if its own state differs from that one.
@@ -95,7 +95,8 @@ class Checkpointer:
             all tensors on all saving ranks; path patterns, as in `["model/*"]`; a list of ranks or
             a process group; or a mapping from patterns to one of these. In a mapping, the first
             match applies, and False marks per-rank tensors such as BatchNorm's running statistics
-            and RNG states. Each rank always stores its own plain values.
+            and RNG states. Each rank always stores its own plain values. By default,
+            `training_state` finds such tensors under DDP, on any device; False turns that off.
         job: a name that the job keeps over restarts; the run of another job is not resumed.
         attempt_id: 32 hex digits that name this start of the job (an "attempt"): new at each start,
             the same on all ranks. Default: sent over the process group, else found on the host.
@@ -227,6 +228,8 @@ class Checkpointer:
         if settings["attempt_id"] and not attempt_id:  # All ranks are here, in a process group.
             session.nodes.meet(found)
         session.find_folder(asks_agent=False)
+        # A comparison waits for the device, which an overlapped save must not do.
+        session.store_once.is_allowed = replicated is None and policy.capture == "now"
         publisher = None
         if publish is not None:
             from tierkeep._weights._publish import Publisher  # Only here: most runs do not need it.
@@ -465,7 +468,7 @@ class Checkpointer:
             InvalidError: the memory budget is too small, or a value in the state cannot be stored.
         """
         self._session.place_near(state)
-        self._session.handle.prepare(state)
+        self._session.handle.prepare(self._session.store_once.expected(state))
 
     def guard(self, *optimizers: Any) -> None:
         """Makes `optimizers` wait for the copy that `capture="overlap"` takes in the background.

@@ -213,7 +213,8 @@ class _Safetensors:
         self._tensors: list[tuple[int, int, Key, str, tuple[int, ...]]] = []
         header: dict[str, Any] = {}
         end = 0
-        elsewhere = found.elsewhere
+        # `found.tensors` has the tensors that are stored as boxes, wherever these are.
+        elsewhere = {name: rank for name, rank in found.elsewhere.items() if "#" not in name}
         forms = {name: shards[rank].tensors[name] for name, rank in elsewhere.items()}
         for saved, (dtype, shape) in {**found.tensors, **forms}.items():
             key: Key = saved

@@ -18,6 +18,7 @@ import lightning.pytorch as pl
 import numpy
 import pytest
 import torch
+from ddp_job import copies
 from lightning.pytorch.callbacks import (
     BackboneFinetuning,
     EarlyStopping,
@@ -511,6 +512,7 @@ def test_setup_that_cannot_resume_is_named_in_the_error(run: Path) -> None:
 def test_two_ranks_resume_exactly_under_every_strategy(run: Path) -> None:
     ranks = [ended(rank) for rank in start(2, JOB, run)]
     assert [code for code, *_ in ranks] == [0, 0], ranks
+    assert copies(run / "ddp-whole", 8, "model/net.0.weight") == 1
     for _, out, _ in ranks:
         for kind, (baseline, *ends) in json.loads(out.splitlines()[-1]).items():
             assert baseline["begin"] == 0

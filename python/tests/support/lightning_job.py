@@ -50,7 +50,7 @@ class Net(pl.LightningModule):
         super().__init__()
         self.kind, self.stop, self.cut = kind, stop, False
         torch.manual_seed(1)
-        self.net = nn.Sequential(nn.Linear(4, 8), nn.ReLU(), nn.Dropout(0.3), nn.Linear(8, 4))
+        self.net = nn.Sequential(nn.Linear(4, 256), nn.ReLU(), nn.Dropout(0.3), nn.Linear(256, 4))
         self.losses: list[float] = []
 
     def configure_model(self) -> None:

@@ -56,6 +56,8 @@ class Nodes:
         self._group: Group | None = None
         self._plan: Plan | None = None
         self._leads = True
+        #: The ranks with this rank's RAM tier. Empty if unknown, or if no node has several ranks.
+        self.neighbours: tuple[int, ...] = ()
         self._mesh: Mesh | None = None
         self._beacon: Beacon | None = None
         self._has_saved = self._has_room = False
@@ -103,9 +105,10 @@ class Nodes:
             for rank, other in enumerate(places):
                 if leads.setdefault(other.node, rank) == rank:
                     nodes[rank] = Node(other, other.node in saving)
+            lead_of = [leads[other.node] for other in places]
             if plan.needs_probe([*nodes.values()]):
-                return {"leads": [*nodes], "up": {key: it.put() for key, it in probes.items()}}
-            return {"leads": [*nodes], "plan": choose([{}] * group.size)}
+                return {"leads": lead_of, "up": {key: it.put() for key, it in probes.items()}}
+            return {"leads": lead_of, "plan": choose([{}] * group.size)}
 
         def look() -> dict[str, str]:
             if not self._leads:
@@ -133,6 +136,7 @@ class Nodes:
         try:
             decision = group.decide(lambda: dataclasses.asdict(place), gather, seconds)
             self._leads = self._rank in decision["leads"]
+            self.neighbours = _neighbours(self._rank, decision["leads"])
             return Plan(**(decision.get("plan") or group.decide(look, choose, seconds)))
         finally:
             for probe in probes.values():
@@ -310,6 +314,13 @@ class Nodes:
             if is_final:
                 self._mesh.agent.finish(seconds)
             self._mesh.agent.release()
+
+
+def _neighbours(rank: int, leads: list[int]) -> tuple[int, ...]:
+    """`leads` has, for each rank, the lowest rank of its node."""
+    if len(set(leads)) == len(leads):
+        return ()
+    return tuple(other for other, lead in enumerate(leads) if lead == leads[rank])
 
 
 def _is_staged(place: Place) -> bool:

@@ -82,6 +82,7 @@ class AfterStop:
         now = imported_states()
         Rng().load_state_dict(self._generators)
         try:
+            state = self._session.store_once.as_last_saved(state)
             return self._session.handle.is_saved_as(self.last.step, state)
         finally:
             Rng().load_state_dict(now)

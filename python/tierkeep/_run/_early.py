@@ -80,6 +80,7 @@ def _prepare(session: Session, state: Any, *, allocates: bool = True) -> None:
     try:
         session.move_to_disk_if_needed(state)
         handle = session.handle
+        state = session.store_once.expected(state)
         size = handle.prepare(state) if allocates else handle.check_slots(state)
         _look_at_disk(session, size)
     except InvalidError:

@@ -214,6 +214,7 @@ class Saver:
         guarded = self.guarded.live() if self._policy.capture == "overlap" else None
         self._restorer.left_out.report(number, state)
         beside = self._restorer.script.beside(state)
+        beside = self._session.store_once.for_save(handle.attempt or 0, number, beside)
         self._session.nodes.will_save()
         with _jax.after_training(handle.will_save):
             save = handle.save(number, beside, metadata, may_skip, guarded)

@@ -34,6 +34,7 @@ from tierkeep._events import Callback, EventDispatcher
 from tierkeep._facts import StepInfo
 from tierkeep._nodes import Nodes
 from tierkeep._run._changes import Changes
+from tierkeep._run._store_once import StoreOnce
 from tierkeep._settings import _numa
 from tierkeep._settings._address import is_url
 from tierkeep._settings._job_name import derived
@@ -79,6 +80,7 @@ class Session:
         # The script may change its working directory before the first use of `handle`.
         self._path = path if is_url(path) else os.fsdecode(self._expected["destination"])
         self.nodes = Nodes(self._path, settings, agent, fresh)
+        self.store_once = StoreOnce(self.nodes, settings, allow_pickle)
         self._is_set_up = False
         self._pid = os.getpid()
         self._lock = threading.Lock()

@@ -56,9 +56,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     With `keep_best`, each validated step is saved with its logged metric. The best and the newest
     files of each `ModelCheckpoint` are kept too, and put back if they are lost.
 
-    Under DDP, every rank saves a full copy. With `ranks=[0]` only rank 0 saves, and all ranks
-    restore its RNG state. On CPUs, `replicated=["model/*", "optim/*"]` divides the work between the
-    ranks.
+    Under DDP, each node stores one copy of the tensors that are identical on all ranks.
 
     `fit(ckpt_path=...)` is ignored once the run has a checkpoint. A finished job that is started
     again does not train. A job is finished at its limit, after `EarlyStopping` has stopped it, or

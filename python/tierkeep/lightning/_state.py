@@ -15,6 +15,7 @@ from tierkeep import _tierkeep
 from tierkeep._hosts import _overrides
 from tierkeep._hosts._patches import replaced
 from tierkeep._state import _markers, _omegaconf, _tree, _types
+from tierkeep._torch import _ddp
 from tierkeep.errors import InvalidError
 from tierkeep.lightning import _finetuning, _host, _pruning
 from tierkeep.lightning._edits import Edits
@@ -68,6 +69,7 @@ def state_of(
     # `configure_optimizers` may return None. Then Lightning has a mock without state.
     optimizers = [one for one in trainer.optimizers if type(one).__name__ != "_MockOptimizer"]
     model = trainer.lightning_module
+    _ddp.note(trainer.strategy.model, unwrapped(model))
     state = training_state(model, optimizers, trainable_only=trainable_only, lightning=rest)
     if optimizers and _finetuning.callbacks(trainer):
         state["optim"] = [_finetuning.Unfreezing(unwrapped(model), one) for one in optimizers]

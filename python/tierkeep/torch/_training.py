@@ -10,7 +10,7 @@ import torch
 
 from tierkeep._rng import Rng
 from tierkeep._state._tree import is_object
-from tierkeep._torch import _optimizers, _trained, _wrappers
+from tierkeep._torch import _ddp, _optimizers, _trained, _wrappers
 from tierkeep._torch._named_optimizer import NamedOptimizer
 from tierkeep.errors import InvalidError
 
@@ -36,7 +36,8 @@ def training_state(
     (`OptimizerState`), so it can be restored with another mesh, number of ranks or pipeline split.
 
     Args:
-        model: a module; if it is wrapped (DDP, `torch.compile`), the state has the inner one.
+        model: a module; if it is wrapped (DDP, `torch.compile`), the state has the inner one. Pass
+            the DDP wrapper, so that each node stores the ranks' identical tensors only once.
         optimizer: one or several optimizers of this model.
         scheduler, loader: anything with `state_dict` and `load_state_dict`, as torchdata's
             `StatefulDataLoader`, whose position is restored too.
@@ -48,6 +49,7 @@ def training_state(
     Raises:
         InvalidError: an optimizer has parameters that the model does not have.
     """
+    _ddp.note(model, unwrapped(model))
     model = unwrapped(model)
     given_as: Any = optimizer
     single = is_object(optimizer)

@@ -1,0 +1,225 @@
+"""Under DDP each node stores identical tensors once, and everything else resumes per rank."""
+
+from __future__ import annotations
+
+import json
+import random
+import textwrap
+
+import pytest
+import torch
+from ddp_job import TRAITS, copies
+from processes import ended, start
+from seeds import SEED
+
+from tierkeep._torch._checksums import checksums
+
+HEAD = """
+import contextlib, os, pathlib, sys, torch, torch.distributed as dist, tierkeep
+from ddp_job import Job, compare_with_undisturbed, copies
+from same import fingerprint
+from tierkeep._run import _store_once
+_store_once._WAIT_SECONDS = 100  # The machine may be busy.
+torch.set_num_threads(1)
+run, rank = pathlib.Path(sys.argv[1]), int(os.environ["RANK"])
+dist.init_process_group("gloo")
+"""
+TAIL = """
+dist.barrier()
+sys.stdout.flush()
+os._exit(0)
+"""
+
+
+def on_ranks(world, script, run):
+    """Returns the last line that rank 0 has printed."""
+    processes = start(world, HEAD + textwrap.dedent(script) + TAIL, run)
+    results = [ended(process, 600) for process in processes]
+    assert not any(code for code, _, _ in results), "\n".join(err for _, _, err in results)
+    return results[0][1].strip().rpartition("\n")[2]
+
+
+@pytest.mark.parametrize(
+    ("world", "seeds"),
+    [
+        (2, [TRAITS.index(trait) for trait in ("buffers", "one_bit", "aliases")]),
+        pytest.param(4, range(32 * SEED, 32 * SEED + 32), marks=pytest.mark.long),
+    ],
+)
+def test_generated_jobs_resume_like_the_undisturbed_run(run, world, seeds):
+    on_ranks(world, f"for seed in {seeds}: compare_with_undisturbed(run / str(seed), seed)", run)
+
+
+def test_four_ranks_use_the_memory_and_disk_of_one(run):
+    script = """
+        def size(folder):
+            files = [os.path.join(at, name) for at, _, names in os.walk(folder) for name in names]
+            sizes = {}
+            for file in files:
+                with contextlib.suppress(FileNotFoundError):
+                    facts = os.lstat(file)
+                    sizes[facts.st_ino] = facts.st_size
+            return sum(sizes.values())
+
+        job, peak = Job(width=400), 0
+        with tierkeep.Checkpointer(run, slots=2) as ckpt:
+            ckpt.restore(job.state)
+            for step in (1, 2):
+                job.train(step)
+                ckpt.save(step, job.state).wait("disk")
+                peak = max(peak, size(ckpt.settings["ram_dir"]))
+                dist.barrier()
+        print([peak, size(run)])
+    """
+    one, four = (json.loads(on_ranks(world, script, run / str(world))) for world in (1, 4))
+    print(f"bytes of memory and disk: {one} on one rank, {four} on four")
+    assert four[0] <= 1.2 * one[0]
+    assert four[1] <= 1.2 * one[1]
+
+
+@pytest.mark.slow
+def test_ranks_that_save_in_turns_store_their_own_copies(run):
+    script = """
+        job = Job()
+        with tierkeep.Checkpointer(run, keep_last=9) as ckpt:
+            ckpt.restore(job.state)
+            for step, order in enumerate([(0, 1), None, (1, 0), (0, 1), (0, 1)], 1):
+                job.train(step)
+                _store_once._WAIT_SECONDS = 0.01 if step in (1, 3, 4) else 10_000
+                for turn in order or [rank]:
+                    if turn == rank:
+                        save = ckpt.save(step, job.state)
+                    dist.barrier()
+                if rank == 0:
+                    ckpt.save(step, job.state)
+                save.wait("disk")
+    """
+    on_ranks(2, script, run)
+    assert [copies(run, step) for step in range(1, 6)] == [2, 1, 2, 2, 2]
+
+
+@pytest.mark.long
+def test_nodes_without_replicas_resume_from_their_own_ram(run):
+    head = """
+        job = Job()
+        ram = f"{os.environ['TIERKEEP_RAM_DIR']}/node-{rank // 2}"
+        ckpt = tierkeep.Checkpointer(run, ram_dir=ram, disk_every=2)
+        found = ckpt.restore(job.state)
+    """
+    killed = """
+        for step, tier in ((2, "disk"), (3, "ram")):
+            job.train(step)
+            ckpt.save(step, job.state).wait(tier)
+        (run.parent / str(rank)).write_text(repr(fingerprint(job.state)))
+    """
+    resumed = """
+        assert (found.step, found.tier) == (3, "ram"), (found.step, found.tier)
+        assert (run.parent / str(rank)).read_text() == repr(fingerprint(job.state))
+    """
+    on_ranks(5, head + killed, run)
+    assert (copies(run, 2), copies(run, 3)) == (3, 0)
+    on_ranks(5, head + resumed, run)
+
+
+@pytest.mark.long
+def test_other_ranks_and_readers_get_the_tensors(run):
+    saved = """
+        job = Job()
+        with tierkeep.Checkpointer(run) as ckpt:
+            ckpt.restore(job.state)
+            job.train(1)
+            ckpt.save(1, job.state)
+        if rank == 0:
+            trees = {name: job.state[name].state_dict() for name in ("model", "optim")}
+            torch.save(trees, run.parent / "expected")
+    """
+    resumed = """
+        expected = fingerprint(torch.load(run.parent / "expected"))
+        for path, origin in ((run, None), (f"{run}-{dist.get_world_size()}", run)):
+            job = Job()
+            with tierkeep.Checkpointer(path, init_from=origin) as ckpt:
+                ckpt.restore(job.state)
+            assert fingerprint(job.net.state_dict()) == expected["model"]
+            assert origin or fingerprint(job.state["optim"].state_dict()) == expected["optim"]
+    """
+    read = """
+        import subprocess, safetensors.torch, tierkeep.fsspec, torch.distributed.checkpoint as dcp
+        expected = fingerprint(torch.load(run.parent / "expected")["model"])
+        for of_rank in (None, 0, 1):
+            assert fingerprint(tierkeep.load(run, rank=of_rank)["model"]) == expected
+        weights = Job().net.state_dict()
+        dcp.load({"model": weights}, storage_reader=tierkeep.torch.StorageReader(run / "step-1"))
+        assert fingerprint(weights) == expected
+        files = tierkeep.fsspec.FileSystem()
+        for file in files.ls(f"{run}/step-1", detail=False):
+            tensors = safetensors.torch.load(files.cat_file(file))
+            assert fingerprint(tensors["model/1.weight"]) == expected["1.weight"]
+        out = run.parent / "export"
+        command = pathlib.Path(sys.executable).with_name("tierkeep")
+        subprocess.run([command, "export", run, "--to", f"{out}/"], check=True)
+        tensors = safetensors.torch.load_file(out / "model.safetensors")
+        assert fingerprint(tensors["1.weight"]) == expected["1.weight"]
+    """
+    on_ranks(2, saved, run)
+    assert copies(run, 1) == 1
+    for world in (1, 2, 3):
+        on_ranks(world, resumed, run)
+    on_ranks(1, read, run)
+
+
+@pytest.mark.long
+@pytest.mark.tmpfs
+def test_tensors_on_devices_are_compared_and_stored_once(run):
+    script = """
+        from repository import TESTS
+        sys.path.append(str(TESTS))
+        from fake_cuda import simulated
+        job = Job()
+        with simulated(2) as cuda:
+            same, own = (torch.zeros(9000, device=rank) for _ in range(2))
+            state = {**job.state, "same": same, "own": own}
+            with tierkeep.Checkpointer(run) as ckpt:
+                ckpt.restore(state)
+                for step in (1, 2):
+                    same.add_(1)
+                    own[77:78].add_(rank * (step - 1))
+                    ckpt.save(step, state).wait("disk")
+            expected = fingerprint([same, own])
+            same.zero_(), own.zero_()
+            with tierkeep.Checkpointer(run) as ckpt:
+                ckpt.restore(state)
+            assert fingerprint([same, own]) == expected and cuda.contexts == {rank}
+    """
+    on_ranks(2, script, run)
+    assert [copies(run, step, name) for step in (1, 2) for name in ("same", "own")] == [1, 1, 1, 2]
+
+
+@pytest.mark.long
+def test_final_save_after_a_stop_does_not_finish_the_job(run):
+    script = """
+        import signal
+        job = Job()
+        with tierkeep.Checkpointer(run) as ckpt:
+            ckpt.restore(job.state)
+            for step in range(1, 1000):
+                job.train(step)
+                ckpt.step(step, job.state)
+                if ckpt.stop_requested():
+                    break
+                if step == 1:
+                    signal.raise_signal(signal.SIGTERM)
+            ckpt.save(5000, job.state)
+        assert tierkeep.latest_step(run) == step and copies(run, step) == 1
+    """
+    on_ranks(2, script, run)
+
+
+@pytest.mark.parametrize("size", [4096, 8191, 1_100_003])
+def test_checksum_changes_with_any_bit_and_with_the_order(size):
+    data = torch.randint(256, (size + 1,), dtype=torch.uint8)[1:]
+    variants = [data, data.roll(4), data.roll(size // 2)]
+    for index in (0, size - 1, *random.sample(range(1, size - 1), 8)):
+        variants.append(data.clone())
+        variants[-1][index] ^= 1 << random.randrange(8)
+    assert len({checksums({"x": variant})["x"] for variant in variants}) == len(variants)
+    assert checksums({"x": data}) == checksums({"x": data.clone()})

@@ -1,0 +1,134 @@
+"""`StoreOnce`: under DDP, each node stores one copy of the tensors that are identical on all ranks.
+
+They are stored like replicated DTensors, so the ranks divide the work, and readers know the format.
+
+# Invariants
+
+- A tensor is marked only if all ranks have reported the checksum that it has now. DDP alone proves
+  nothing: hooks, `no_sync` and per-rank optimizers make replicas differ, at any step.
+- All ranks mark the same tensors in a step. If a rank is late, they mark none.
+- A rank relies only on ranks with the same RAM tier, so a resume needs no other node.
+- A tensor that has differed is compared again only when another one begins to differ. Until then
+  each rank sends one word for each save.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from tierkeep._nodes import Nodes
+from tierkeep._nodes.group import store_of
+from tierkeep._nodes.intersection import intersection
+from tierkeep._settings import _ranks
+from tierkeep._torch import _ddp
+from tierkeep._torch._checksums import checksums
+from tierkeep._torch._expanded import Expanded
+
+logger = logging.getLogger("tierkeep")
+
+#: Well below the 30 s that torchrun leaves for the last save.
+_WAIT_SECONDS = 10.0
+#: After so many late saves in a row, the ranks no longer wait: the script may save them in turns.
+_LATE_SAVES_MAX = 2
+
+
+class StoreOnce:
+    """One rank's part. The methods return what to give to the core in place of `state`."""
+
+    def __init__(self, nodes: Nodes, settings: Mapping[str, Any], allow_pickle: set[str]) -> None:
+        self._nodes = nodes
+        self._settings = settings
+        self._allow_pickle = allow_pickle
+        #: Whether the arguments of the Checkpointer allow it.
+        self.is_allowed = False
+        self._late_saves = 0
+        # The last comparison: its attempt and step, and the checksums that all ranks had.
+        self._compared_at = (-1, -1)
+        self._common: set[str] = set()
+        self._differing: set[str] = set()
+
+    def expected(self, state: Any) -> Any:
+        """Only for reserving memory: assumes that tensors are identical until they differ."""
+        if not self._applies_to(state):
+            return state
+        expanded = Expanded(state, self._allow_pickle)
+        return expanded.marked(expanded.tensors.keys() - self._differing, self._nodes.neighbours)
+
+    def for_save(self, attempt: int, step: int, state: Any) -> Any:
+        """Compares the state with those of the other ranks."""
+        if (attempt, step) <= self._compared_at:  # A single rank may repeat a save, to add a tag.
+            return self.as_last_saved(state)
+        if not self._applies_to(state):
+            self._common = set()
+            return state
+        expanded = Expanded(state, self._allow_pickle)
+        key = f"tierkeep/{self._settings['attempt_id']}/identical-{attempt}-{step}"
+        identical = self._compare(key, expanded.tensors)
+        if identical is None:
+            identical = {}
+            self._note_late(step)
+        else:
+            self._late_saves = 0
+            self._differing = expanded.tensors.keys() - identical.keys()
+        self._common = set(identical.values())
+        self._compared_at = (attempt, step)
+        return expanded.marked(identical, self._nodes.neighbours)
+
+    def as_last_saved(self, state: Any) -> Any:
+        """Marks what the last save has marked, if it is unchanged. Waits for no rank."""
+        if not self._common:
+            return state
+        expanded = Expanded(state, self._allow_pickle)
+        own = _checksums(expanded.tensors, expanded.tensors.keys() - self._differing)
+        unchanged = [name for name, checksum in own.items() if checksum in self._common]
+        return expanded.marked(unchanged, self._nodes.neighbours)
+
+    def _applies_to(self, state: Any) -> bool:
+        size = self._settings["world_size"]
+        return (
+            self.is_allowed
+            and self._late_saves < _LATE_SAVES_MAX
+            and len(self._settings["savers"]) == size
+            and bool(self._nodes.neighbours)
+            and _ddp.is_in(state)
+            and _ranks.distributed() is not None
+            and store_of(self._settings["rank"], size) is not None
+        )
+
+    def _compare(self, key: str, tensors: dict[str, Any]) -> dict[str, str] | None:
+        """The checksums of the tensors that all ranks have. None if a rank is late."""
+        dist = _ranks.distributed()
+        own = _checksums(tensors, tensors.keys() - self._differing)
+        summary = hashlib.sha256(" ".join(sorted(own.values())).encode()).hexdigest()
+        common = intersection(dist, f"{key}/all", [summary], _WAIT_SECONDS)
+        if common is None:
+            return None
+        if summary in common:
+            return own
+        own |= _checksums(tensors, tensors.keys() - own.keys())
+        common = intersection(dist, f"{key}/each", own.values(), _WAIT_SECONDS)
+        if common is None:
+            return None
+        return {name: checksum for name, checksum in own.items() if checksum in common}
+
+    def _note_late(self, step: int) -> None:
+        self._late_saves += 1
+        if self._settings["rank"] == 0:
+            logger.info(
+                "the ranks did not all save step %d within %g s, so each stores its own copy of "
+                "the model%s. To store one copy, save before work that only some ranks do",
+                step,
+                _WAIT_SECONDS,
+                " from now on" if self._late_saves == _LATE_SAVES_MAX else "",
+            )
+
+
+def _checksums(tensors: dict[str, Any], names: Iterable[str]) -> dict[str, str]:
+    try:
+        return checksums({name: tensors[name] for name in names})
+    except RuntimeError as error:  # Such as a device without free memory, which a save can bear.
+        logger.info("could not compare the ranks' tensors, so each stores its own: %s", error)
+        return {}
