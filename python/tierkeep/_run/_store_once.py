@@ -117,12 +117,14 @@ class StoreOnce:
     def _note_late(self, step: int) -> None:
         self._late_saves += 1
         if self._settings["rank"] == 0:
-            logger.info(
+            is_for_good = self._late_saves == _LATE_SAVES_MAX
+            logger.log(
+                logging.WARNING if is_for_good else logging.INFO,
                 "the ranks did not all save step %d within %g s, so each stores its own copy of "
                 "the model%s. To store one copy, save before work that only some ranks do",
                 step,
                 _WAIT_SECONDS,
-                " from now on" if self._late_saves == _LATE_SAVES_MAX else "",
+                " from now on" if is_for_good else "",
             )
 
 

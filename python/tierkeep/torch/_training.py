@@ -27,9 +27,10 @@ def training_state(
     """Returns the state of a training job for a `Checkpointer`: create it once, then restore and
     save it.
 
-        state = tierkeep.torch.training_state(model, optimizer, scheduler=sched, loader=loader)
+        state = tierkeep.torch.training_state(model, optimizer, scheduler=sched)
         with tierkeep.Checkpointer("/ckpt/gpt", every=50) as ckpt:
-            found = ckpt.restore(state)
+            for step, batch in ckpt.loop(state, total, data=loader):
+                train(state, batch)
 
     The keys are `model`, `optim`, `scheduler`, `loader`, and `rng` for the random number generators
     of Python, NumPy, PyTorch and CUDA. The optimizer's state is stored by parameter name
