@@ -1,5 +1,6 @@
 """`ckpt.loop`: its ends, bad input, and data that has changed between two starts."""
 
+import functools
 import logging
 import os
 import signal
@@ -117,6 +118,26 @@ def test_grain_resumes_by_its_state(run, caplog, wrap):
     data = grain.MapDataset.range(9).shuffle(seed=1).to_iter_dataset()
     assert batches(run, 4, wrap(data)) + batches(run, 9, wrap(data)) == list(data)
     assert not warnings(caplog)
+
+
+@pytest.mark.parametrize("is_new_each_time", [False, True])
+def test_persistent_workers_of_a_validation_loader_shift_no_numbers(run, is_new_each_time):
+    def validation():
+        return DataLoader(range(3), 3, shuffle=True, num_workers=1, persistent_workers=True)
+
+    def numbers(steps):
+        torch.manual_seed(0)
+        loader = validation()
+        for step in steps():
+            if step % 2 == 0:
+                loader = validation() if is_new_each_time else loader
+                yield [batch.tolist() for batch in loader], torch.rand(()).item()
+
+    found = []
+    for total in (1, 2, 3, 6):
+        with tierkeep.Checkpointer(run) as ckpt:
+            found += numbers(functools.partial(ckpt.loop, {}, total))
+    assert found == list(numbers(lambda: range(1, 7)))
 
 
 def test_checkpoint_has_only_the_state_for_other_readers(run):

@@ -85,7 +85,7 @@ class Loop:
                 f"the state is a {type(state).__name__}, which has no place for the position in "
                 'the data: pass a dict, as in {"model": model}'
             )
-        self._progress = Progress(state, data, ckpt.rank, ckpt.world_size)
+        self._progress = Progress(state, data, ckpt.rank, ckpt.world_size, driver.changes)
         if self._saves:
             driver.save_beside(self._progress.text, self._progress.objects(), _ADVICE)
 

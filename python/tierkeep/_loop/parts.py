@@ -14,7 +14,8 @@ from tierkeep._rng import is_generator
 from tierkeep._state import _encoded, _tree
 from tierkeep._state._variables import attributes
 
-#: The attributes in which PyTorch, Accelerate and tqdm keep what they wrap.
+#: The attributes in which PyTorch, Accelerate and tqdm keep what they wrap. A `DataLoader` counts
+#: under any name.
 _LINKS = ("batch_sampler", "sampler", "dataset", "base_dataloader", "iterable")
 
 #: Encoded states by name. The name of a generator of the data is its path, and begins with a dot.
@@ -25,12 +26,15 @@ def parts_of(data: Any, *, until: str = "") -> dict[str, Any]:
     """`data` and what it wraps, by path, but nothing below an object with the method `until`."""
     parts: dict[str, Any] = {}
     pending = [("", data)]
+    loader = getattr(sys.modules.get("torch.utils.data"), "DataLoader", ())
     for path, part in pending:
         if part is None or any(part is known for known in parts.values()):
             continue
         parts[path] = part
         if not (until and hasattr(part, until)):
-            pending += [(f"{path}.{name}", attributes(part).get(name)) for name in _LINKS]
+            for name, value in attributes(part).items():
+                if name in _LINKS or issubclass(type(value), loader):
+                    pending.append((f"{path}.{name}", value))
     return parts
 
 

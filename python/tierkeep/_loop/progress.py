@@ -15,10 +15,12 @@ import zlib
 from typing import Any
 
 from tierkeep._loop.data import Data, reader_of
+from tierkeep._loop.other_loaders import OtherLoaders
 from tierkeep._loop.parts import Generators, States, parts_of
 from tierkeep._loop.readers import Position
 from tierkeep._loop.values import decode, encode
 from tierkeep._rng import Rng, for_other_rank, separate
+from tierkeep._run._changes import Changes
 from tierkeep._state import _tree
 from tierkeep._state._script import Record
 
@@ -28,13 +30,14 @@ logger = logging.getLogger("tierkeep")
 class Progress:
     """Create it before the restore."""
 
-    def __init__(self, state: Any, data: Any, rank: int, world_size: int) -> None:
+    def __init__(self, state: Any, data: Any, rank: int, world_size: int, changes: Changes) -> None:
         self._rank = rank
         self._world_size = world_size
         objects = [live for _, live in _tree.leaves(state, tensors=False)]
         self._in_state = set(map(id, objects))
         self._rng = None if any(isinstance(live, Rng) for live in objects) else Rng()
         self._generators = Generators(data)
+        self._others = OtherLoaders(changes, parts_of(data).values())
         self._origins: dict[str, int] = {}
         self.data: Data | None = None
         if data is not None:
@@ -51,7 +54,7 @@ class Progress:
         return [self._rng, *iterables, *self._generators.own().values()]
 
     def text(self) -> str:
-        members: dict[str, Any] = {"step": self.step}
+        members: dict[str, Any] = {"step": self.step, "loaders": self._others.started()}
         if self._rng is not None:
             members["rng"] = encode(self._rng.state_dict())
         if self.data is not None:
@@ -66,6 +69,7 @@ class Progress:
     def load_numbers(self, record: Record | None, seeds: dict[str, int]) -> None:
         """Restores the global generators. `seeds` are their checksums from before the restore."""
         members = _members(record)
+        self._others.earlier = members.get("loaders", [])
         if record is None or self._rng is None or "rng" not in members:
             return
         state = decode(members["rng"])

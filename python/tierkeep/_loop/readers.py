@@ -101,7 +101,7 @@ def warn_of_other_order(at: Position) -> None:
     logger.warning(
         "epoch %d of the data does not begin as it did before the restart, so its remaining "
         "batches may repeat some rows and miss others. Make the order depend only on set_epoch "
-        "and on seeded generators",
+        "and on seeded generators, and shuffle a new list in each epoch",
         at.epoch,
     )
 

@@ -14,6 +14,7 @@ before the loader sees any.
 from __future__ import annotations
 
 import collections
+import contextlib
 import itertools
 import sys
 from collections.abc import Iterator
@@ -21,7 +22,7 @@ from typing import Any
 
 from tierkeep._loop.parts import States, differing, parts_of, set_epoch
 from tierkeep._loop.readers import Position, Reader, warn_of_other_order
-from tierkeep._loop.values import checksum
+from tierkeep._loop.values import checksum, decode, encode
 from tierkeep._loop.workers import WorkerNumbers
 from tierkeep._state._variables import attributes
 from tierkeep._torch import _data_position
@@ -44,7 +45,7 @@ def has_stream(loader: Any) -> bool:
 class _Indices:
     """Stands between the loader's iterator and its sampler."""
 
-    def __init__(self, sampler: Any, workers: int) -> None:
+    def __init__(self, sampler: Any, workers: int, prefetch: int) -> None:
         self._sampler = sampler
         self._workers = max(workers, 1)
         self._iterator: Iterator[Any] = iter(())
@@ -55,6 +56,7 @@ class _Indices:
         self.first: int | None = None
         #: How many batches each worker has got since it started.
         self._sent = [0] * self._workers
+        self._recent: collections.deque[Any] = collections.deque(maxlen=workers * prefetch)
 
     def __len__(self) -> int:
         return len(self._sampler)
@@ -72,15 +74,22 @@ class _Indices:
             self.first = checksum(indices)
         self._sent[self._taken % self._workers] += 1
         self._taken += 1
+        self._recent.append(indices)
         return indices
 
-    def release_after(self, batches: int) -> None:
-        """Drops so many batches, and lets the loader have the rest."""
-        used = map(next, itertools.repeat(self._iterator, batches))
+    def release_after(self, batches: int, ahead: list[Any]) -> None:
+        """Drops so many batches, and lets the loader have the rest, which begins with `ahead`."""
+        used = map(next, itertools.repeat(self._iterator, batches + len(ahead)))
         self.first = checksum(next(used, None))
         collections.deque(used, maxlen=0)
+        self._iterator = itertools.chain(ahead, map(next, itertools.repeat(self._iterator)))
         self._taken = batches
         self.is_held = False
+
+    def ahead_of(self, batches: int) -> list[Any]:
+        """The indices that the workers have got beyond so many batches."""
+        count = self._taken - batches
+        return list(self._recent)[-count:] if 0 < count <= len(self._recent) else []
 
     def delivered(self, batches: int) -> list[int]:
         """How many batches of each worker the script has got, when it has so many of this pass."""
@@ -130,11 +139,16 @@ class BySampler(Reader):
     def details(self, batches: int) -> dict[str, Any]:
         if self._numbers is None or self._indices is None:
             return self._details
-        return {**self._details, "workers": self._numbers.after(self._indices.delivered(batches))}
+        details = dict(self._details)
+        details["workers"] = self._numbers.after(self._indices.delivered(batches))
+        if not self._has_fixed_order():
+            with contextlib.suppress(TypeError):  # Its indices are objects.
+                details["ahead"] = encode(self._indices.ahead_of(batches))
+        return details
 
     def resume(self, at: Position, *, is_own: bool) -> Iterator[Any]:
         loader = self.data
-        self._details = {key: value for key, value in at.details.items() if key != "workers"}
+        self._details = {key: at.details[key] for key in ("counters", "seeds") if key in at.details}
         workers = at.details.get("workers", []) if is_own else []
         reuses_workers = "seeds" in at.details
         if reuses_workers:
@@ -152,7 +166,8 @@ class BySampler(Reader):
             iterator = self._start(workers, is_held=True)
 
         assert self._indices is not None
-        self._indices.release_after(at.batches)
+        ahead = decode(at.details["ahead"]) if is_own and "ahead" in at.details else []
+        self._indices.release_after(at.batches, ahead)
         if is_own and at.details.get("first") not in (None, self._indices.first):
             warn_of_other_order(at)
         self._details["first"] = self._indices.first
@@ -170,7 +185,7 @@ class BySampler(Reader):
         loader = self.data
         members = vars(loader)
         name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-        self._indices = _Indices(members[name], loader.num_workers)
+        self._indices = _Indices(members[name], loader.num_workers, loader.prefetch_factor or 0)
         self._indices.is_held = is_held
         ours: dict[str, Any] = {name: self._indices}
         if loader.num_workers and self._is_ordered:
@@ -192,6 +207,13 @@ class BySampler(Reader):
         assert self._indices is not None
         self._details["first"] = self._indices.first
         return itertools.chain(iter(first), iterator)
+
+    def _has_fixed_order(self) -> bool:
+        """PyTorch's samplers use the global generator only at the first index. Others may draw
+        between two steps, which a resume cannot repeat.
+        """
+        samplers = [part for path, part in parts_of(self.data).items() if path.endswith("sampler")]
+        return all(type(sampler).__module__.startswith("torch.") for sampler in samplers)
 
     def _counters(self) -> dict[str, int]:
         """The integers of the samplers. One without `set_epoch` may count the epochs itself."""

@@ -46,7 +46,7 @@ _UNLESS_HANDLED = frozenset({signal.SIGUSR1, signal.SIGUSR2})
 
 _NEVER = frozenset({signal.SIGKILL, signal.SIGSTOP})
 
-_ADVICE = "Call stop_requested() of any Checkpointer once on the main thread first"
+_ADVICE = "Call loop() or stop_requested() of any Checkpointer once on the main thread first"
 _ADVICE_FOR_RAY = "Under Ray Train, call save() when ray.train.get_preemption_info() is not None"
 
 
@@ -194,7 +194,7 @@ class Listener:
         if unseen and not _stop.has_warned:
             _stop.has_warned = True
             logger.warning(
-                "stop_requested() cannot see %s in the thread %r, because only the main thread "
+                "tierkeep cannot see %s in the thread %r, because only the main thread "
                 "can install signal handlers: the job will not save before such a signal ends "
                 "it. %s",
                 ", ".join(sorted(unseen)),

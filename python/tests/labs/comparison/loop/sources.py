@@ -13,6 +13,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 KINDS = (
     *("shuffle", "shuffle", "generator", "distributed", "weighted", "counting", "unbatched"),
     *("torchdata", "torchdata distributed", "stream", "list", "cursor", "epochs", "endless"),
+    *("drawing", "wrapper"),
 )
 
 
@@ -71,6 +72,24 @@ class Counting(td.Sampler):
         self.passes += 1
         order = np.random.default_rng(self.passes).permutation(self.count)
         return (batch.tolist() for batch in np.array_split(order, 3))
+
+
+class Drawing(Counting):
+    """It draws each batch when it is asked for, from the generator that training uses too."""
+
+    def __iter__(self):
+        return (torch.randint(self.count, (2,)).tolist() for _ in range(self.count))
+
+
+class Wrapper:
+    def __init__(self, loader):
+        self.loader = loader
+
+    def __len__(self):
+        return len(self.loader)
+
+    def __iter__(self):
+        yield from self.loader
 
 
 class Epochs:
@@ -132,6 +151,10 @@ def source_of(seed, rank=0, world=1):
         return Source(loader, stream.set_epoch, warns=True)
     if kind == "counting":
         return Source(td.DataLoader(rows, batch_sampler=Counting(count), **options))
+    if kind == "drawing":
+        return Source(td.DataLoader(rows, batch_sampler=Drawing(count), **options))
+    if kind == "wrapper":
+        return Source(Wrapper(td.DataLoader(rows, shuffle=True, generator=generator, **batching)))
     if kind == "unbatched":
         return Source(td.DataLoader(batches, batch_size=None, shuffle=True, **options))
 
