@@ -69,7 +69,8 @@ class Reader(abc.ABC):
     def begin(self, epoch: int) -> Iterator[Any]:
         """The batches of an epoch. It draws the same random numbers as a plain `for` loop."""
         set_epoch(self.data, epoch)
-        return iter(self.data)
+        iterator: Iterator[Any] = iter(self.data)
+        return iterator
 
     def details(self, batches: int) -> dict[str, Any]:
         """`Position.details` after so many batches."""
@@ -164,7 +165,8 @@ class ByState(Reader):
                 holder.load_state_dict(restored)
         else:
             return _after(self.begin(at.epoch), at.batches)
-        return iter(self.data)
+        iterator: Iterator[Any] = iter(self.data)
+        return iterator
 
 
 def _load(holder: Any, state: Any, *, is_own: bool) -> None:

@@ -178,7 +178,8 @@ class BySampler(Reader):
                 next(iterator._worker_queue_idx_cycle)
             for _ in range(loader.prefetch_factor * loader.num_workers):
                 iterator._try_put_index()
-        return iter(iterator)
+        rest: Iterator[Any] = iterator
+        return rest
 
     def _start(self, workers: list[States], *, is_held: bool) -> Any:
         """A new iterator, with new workers."""
