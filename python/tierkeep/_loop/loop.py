@@ -264,6 +264,7 @@ class Loop:
         number = _stop.first_signal() or signal.SIGTERM  # Or only another rank has got one.
         if self._ckpt.world_size > 1:
             _stop.ignore_repeats()  # torchrun signals all ranks when the first one exits.
+        self._driver.best.may_be_misspelt = False  # The first evaluation may be yet to come.
         is_interactive = number == signal.SIGINT and hasattr(sys, "ps1")
         if is_interactive:
             self._ckpt.wait_all()
