@@ -116,6 +116,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         trainable_only: as in `tierkeep.torch.training_state`. With PEFT, it saves the adapters.
     """
 
+    #: Whether the best checkpoint is kept even if the Trainer does not load it.
+    _best_is_result = False
     #: Whether `newest` considers the Trainer's own checkpoints.
     _uses_output_dir = True
     #: Whether the `train` of a subclass sees the result of `newest`.
@@ -224,7 +226,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         args, self._scheduled, self._lost = trainer.args, None, None
         self.ckpt = ckpt = _best_model.open_run(
             self._open,
-            _trainer_best.metric_of(args),
+            _trainer_best.metric_of(args, self._best_is_result),
             "max" if args.greater_is_better else "min",
         )
         end_with(driver(ckpt).changes, self._cleanup)
@@ -258,7 +260,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
 
     def _resume_from(self, path: str) -> str:
         assert self.ckpt is not None and self._trainer is not None
-        if self._trainer.args.load_best_model_at_end:
+        if self._trainer.args.load_best_model_at_end or self._best_is_result:
             lost = _trainer_best.lost_checkpoint(path) if self.ckpt.rank == 0 else None
             self._lost = _of_first_rank(self.ckpt, lost)
         if self._lost:
@@ -549,7 +551,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         metrics = self._evaluations.metrics(state, self._trainer.args.eval_strategy != "no")
         if may_skip:
             driver(self.ckpt).allow_skip()
-        _trainer_best.save(self._trainer, self._best, self._held.saved, metrics)
+        _trainer_best.save(
+            self._trainer, self._best, self._held.saved, metrics, self._best_is_result
+        )
 
 
 # -- the Trainer ------------------------------------------------------------------------------

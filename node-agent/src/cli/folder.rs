@@ -95,6 +95,9 @@ pub(crate) struct FolderJob {
     /// From the Python package: its interpreter, which can start the job's own agents
     #[arg(long, hide = true)]
     pub(crate) python: Option<PathBuf>,
+    /// From the Python package: the folder of the module that attaches to trainers
+    #[arg(long, hide = true)]
+    pub(crate) startup: Option<PathBuf>,
     /// From the Python package: the scheduler's name for the job
     #[arg(long, hide = true)]
     pub(crate) derived_job: Option<String>,

@@ -1,7 +1,6 @@
 //! The commands, one file each. A command asks the core or an agent, and prints the answer.
 
 pub(crate) mod cluster;
-mod attach;
 mod drain;
 mod gc;
 mod inspect;
@@ -53,7 +52,7 @@ pub(crate) fn run(cli: &Cli, out: &mut dyn Write) -> Result<i32, Failure> {
     match &cli.command {
         Command::Run(args) => match &args.folder {
             Some(path) => folder::run(cli, args, path),
-            None => attach::run(cli, args),
+            None => folder::run_attached(cli, args),
         },
         Command::Put(args) => folder::put(cli, args, out),
         Command::Ls(args) => match &args.dest {

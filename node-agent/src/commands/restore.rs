@@ -20,7 +20,7 @@ use tierkeep::{
 use super::{Context, choose};
 use crate::{
     cli::Restore,
-    exit::{FAILED, Failure, OK, print_line},
+    exit::{FAILED, Failure, NOT_FOUND, OK, USAGE, print_line},
     folder,
     progress::Bar,
     text,
@@ -62,6 +62,9 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
         Reader::join(&readers.collect::<CoreResult<Vec<_>>>()?)?
     };
     context.access().check_target(&reader, &args.to)?;
+    if args.results {
+        return write_results(context, args, reader);
+    }
     let wants_run = args.as_run
         || args.all
         || args.to == args.dest
@@ -123,6 +126,11 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
             );
         }
     }
+    if !wants_run && folder::has_other_files(&reader) {
+        print_line(
+            "note: this is a copy of the run: --results writes the trainer's models and logs",
+        );
+    }
     let resume = target.overview()?.resume;
     let numbers = |ranks: &[Rank]| ranks.iter().map(|r| r.0).collect::<Vec<_>>();
     let data = Data {
@@ -155,6 +163,26 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
     Ok(OK)
 }
 
+fn write_results(
+    context: &mut Context<'_>,
+    args: &Restore,
+    mut reader: Reader,
+) -> Result<i32, Failure> {
+    if args.to.to_str().is_some_and(is_url) {
+        return Err(Failure::own(USAGE, "--results cannot write to a URL", "give --to a folder"));
+    }
+    let (key, _) = choose(&mut reader, &args.which)?;
+    if !folder::restore_other_files(&reader, Some(&key), &args.to)? {
+        let why = format!("the run has no results for {key}");
+        return Err(Failure::own(NOT_FOUND, why, "`tierkeep export` writes the model of a step"));
+    }
+    if context.json {
+        let data = serde_json::json!({"step": key.step.0, "to": args.to.to_string_lossy()});
+        text::json(context.out, &data)?;
+    }
+    Ok(OK)
+}
+
 fn copy(
     context: &Context<'_>,
     from: &Reader,
@@ -165,7 +193,8 @@ fn copy(
     let (ram_dir, options) = (context.ram_dir, context.options);
     let bar = Bar::new("copying", shards.iter().map(|it| it.manifest().payload.length).sum());
     let copied = copy_out(from, key, savers, to, ram_dir, options, &|bytes| bar.add(bytes))?;
-    if to != context.dest && shards.iter().all(folder::has_files) {
+    if to != context.dest && (shards.iter().all(folder::has_files) || folder::has_other_files(from))
+    {
         folder::copy_other_files(from, key, &Reader::open_with(to, ram_dir, options)?)?;
     }
     Ok(copied)

@@ -1,11 +1,19 @@
-//! The training command. It stays in this process group, so it has the terminal and job control as without
-//! tierkeep. Signals that processes send to tierkeep are passed on to it.
+//! Supervises the training command, with and without `--folder`. It stays in this process group, so it has
+//! the terminal and job control as without tierkeep.
+//!
+//! # Invariants
+//!
+//! - Signals that processes send to tierkeep are passed on to the command.
+//! - After a failure or a request to stop, the command has ended only when all its processes have. The job's
+//!   agent is not among them.
+//! - No command starts after a request to stop.
 
 use std::{
+    collections::HashSet,
     ffi::{OsString, c_int, c_void},
     fs, io,
+    ops::ControlFlow,
     os::unix::process::ExitStatusExt,
-    path::Path,
     process::Command,
     sync::{
         Arc, Condvar, Mutex, PoisonError,
@@ -15,12 +23,17 @@ use std::{
 };
 
 use libc::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
+use tierkeep::util::clock::{Clock, Deadline, SystemClock};
 
-use super::messages::Result;
-use crate::exit::{FAILED, Failure};
+use super::messages::{Result, failure, warn};
+use crate::exit::{FAILED, Failure, OK};
 
 /// The variable that the command and its descendants are recognised by.
 const TAG: &str = "_TIERKEEP_START";
+/// How long processes may outlive the command: after a failure, and to save after SIGTERM.
+const GRACE: Duration = Duration::from_secs(30);
+const GRACE_TO_SAVE: Duration = Duration::from_secs(1800);
+const PAUSE: Duration = Duration::from_millis(100);
 
 /// The command's pid, or one of the states below.
 static TARGET: AtomicI32 = AtomicI32::new(EXPENDABLE);
@@ -31,14 +44,18 @@ const EXPENDABLE: i32 = 0;
 const FINISHING: i32 = -1;
 /// The command is being started. A signal waits in [`DEFERRED`].
 const STARTING: i32 = -2;
+/// The command has exited, and its workers may still be saving. A request to stop is only noted.
+const ORPHANED: i32 = -3;
 static DEFERRED: AtomicI32 = AtomicI32::new(0);
-static IS_STOPPING: AtomicBool = AtomicBool::new(false);
+static STOP_SIGNAL: AtomicI32 = AtomicI32::new(0);
 static WAS_TERMINATED: AtomicBool = AtomicBool::new(false);
 
 extern "C" fn on_signal(number: c_int, info: *mut libc::siginfo_t, _: *mut c_void) {
     let is_key = matches!(number, SIGINT | SIGQUIT);
     let stops = is_key || matches!(number, SIGTERM | SIGHUP);
-    IS_STOPPING.fetch_or(stops, SeqCst);
+    if stops {
+        STOP_SIGNAL.store(number, SeqCst);
+    }
     // SAFETY: the kernel passes a valid `info`, and `_exit` may be called in a handler.
     unsafe {
         match TARGET.load(SeqCst) {
@@ -51,6 +68,7 @@ extern "C" fn on_signal(number: c_int, info: *mut libc::siginfo_t, _: *mut c_voi
                     signal(DEFERRED.swap(0, SeqCst));
                 }
             }
+            ORPHANED => {}
             _ if !stops => {}
             FINISHING => TARGET.store(EXPENDABLE, SeqCst),
             _ => libc::_exit(128 + number),
@@ -76,7 +94,12 @@ pub(super) fn handle_signals() {
 
 /// Whether somebody has asked the job to stop.
 pub(super) fn is_stopping() -> bool {
-    IS_STOPPING.load(SeqCst)
+    stop_signal().is_some()
+}
+
+/// The last signal that has asked the job to stop.
+pub(super) fn stop_signal() -> Option<c_int> {
+    Some(STOP_SIGNAL.load(SeqCst)).filter(|number| *number != 0)
 }
 
 /// Whether a SIGTERM for the job has reached the command before its end.
@@ -88,9 +111,13 @@ pub(super) fn was_terminated() -> bool {
 pub(super) fn signal(number: c_int) {
     if let pid @ 1.. = TARGET.load(SeqCst) {
         WAS_TERMINATED.fetch_or(number == SIGTERM && is_stopping(), SeqCst);
-        // SAFETY: `kill` accesses no memory.
-        unsafe { libc::kill(pid, number) };
+        send(pid, number);
     }
+}
+
+fn send(pid: i32, number: c_int) {
+    // SAFETY: `kill` accesses no memory.
+    unsafe { libc::kill(pid, number) };
 }
 
 /// The pids and the environments of the command with `tag`, and of its descendants.
@@ -115,13 +142,75 @@ pub(super) fn world_size(tag: &str) -> u64 {
 
 /// Kills the processes that the command with `tag` has left behind, such as the workers of a killed
 /// launcher. Returns their pids.
-pub(super) fn kill_remains(tag: &str) -> Vec<i32> {
+fn kill_remains(tag: &str) -> Vec<i32> {
     let pids = Vec::from_iter(processes(tag).map(|(pid, _)| pid));
     for pid in &pids {
-        // SAFETY: `kill` accesses no memory.
-        unsafe { libc::kill(*pid, libc::SIGKILL) };
+        send(*pid, libc::SIGKILL);
     }
     pids
+}
+
+/// Workers that have outlived their launcher would write into the steps of the next start.
+pub(super) fn end_remains(tag: &str) -> Result<()> {
+    let (deadline, mut pids) = (Deadline::after(&SystemClock, GRACE), kill_remains(tag));
+    if !pids.is_empty() {
+        warn(format_args!("killed the processes {pids:?}, which the command has left behind"));
+    }
+    while !pids.is_empty() {
+        if deadline.left(&SystemClock).is_none() {
+            return Err(failure(format!("no restart, because the processes {pids:?} do not end")));
+        }
+        SystemClock.pause(PAUSE);
+        pids = kill_remains(tag);
+    }
+    Ok(())
+}
+
+fn parent_of(pid: i32) -> Option<i32> {
+    let status = fs::read(format!("/proc/{pid}/stat")).ok()?;
+    String::from_utf8_lossy(&status).rsplit(')').next()?.split_whitespace().nth(1)?.parse().ok()
+}
+
+/// Shell scripts and many tools die of SIGTERM without passing it on to their workers.
+fn end_orphans(tag: &str) {
+    let began = SystemClock.monotonic();
+    let mut asked = HashSet::new();
+    loop {
+        let pids: HashSet<_> = processes(tag).map(|(pid, _)| pid).collect();
+        let grace = if stop_signal() == Some(SIGTERM) { GRACE_TO_SAVE } else { GRACE };
+        if pids.is_empty() || SystemClock.monotonic() >= began + grace {
+            break;
+        }
+        for &pid in &pids {
+            let is_orphan = parent_of(pid).is_some_and(|parent| !pids.contains(&parent));
+            if is_orphan && asked.insert(pid) {
+                send(pid, SIGTERM);
+                send(pid, libc::SIGCONT);
+            }
+        }
+        SystemClock.pause(PAUSE);
+    }
+    kill_remains(tag);
+    if !asked.is_empty() && !is_stopping() {
+        let pids = Vec::from_iter(asked);
+        warn(format_args!("ended the processes {pids:?}, which the command has left behind"));
+    }
+}
+
+/// Calls `start` with the number of restarts so far. It continues with the exit code to get another one.
+pub(super) fn with_restarts<T>(
+    limit: u32,
+    mut start: impl FnMut(u32) -> Result<ControlFlow<T, i32>>,
+) -> Result<T> {
+    let mut restarts = 0;
+    loop {
+        let code = match start(restarts)? {
+            ControlFlow::Break(outcome) => return Ok(outcome),
+            ControlFlow::Continue(code) => code,
+        };
+        restarts += 1;
+        warn(format_args!("the command ended with code {code}: restart {restarts} of {limit}"));
+    }
 }
 
 /// The exit code of a started command, as a shell reports it.
@@ -130,9 +219,16 @@ pub(super) struct Child(Arc<(Mutex<Option<i32>>, Condvar)>);
 
 impl Child {
     /// `tag` marks the command and all that it starts, for [`kill_remains`].
-    pub(super) fn start(words: &[OsString], resume_from: &Path, tag: &str) -> Result<Self> {
+    pub(super) fn start(
+        words: &[OsString],
+        variables: &[(&str, OsString)],
+        tag: &str,
+    ) -> Result<Self> {
+        if is_stopping() {
+            return Err(failure("a signal has stopped the job before its restart"));
+        }
         let mut command = Command::new(&words[0]);
-        command.args(&words[1..]).env("TIERKEEP_RESUME_FROM", resume_from).env(TAG, tag);
+        command.args(&words[1..]).envs(variables.iter().cloned()).env(TAG, tag);
         TARGET.store(STARTING, SeqCst);
         let process = command.spawn();
         TARGET.store(process.as_ref().map_or(EXPENDABLE, |it| it.id().cast_signed()), SeqCst);
@@ -144,10 +240,15 @@ impl Child {
         signal(DEFERRED.swap(0, SeqCst));
         let child = Self::default();
         let shared = child.0.clone();
+        let tag = tag.to_owned();
         std::thread::spawn(move || {
             let status = process.wait().ok();
-            TARGET.store(FINISHING, SeqCst);
             let code = status.and_then(|it| it.code().or(it.signal().map(|number| 128 + number)));
+            if code != Some(OK) || is_stopping() {
+                TARGET.store(ORPHANED, SeqCst);
+                end_orphans(&tag);
+            }
+            TARGET.store(FINISHING, SeqCst);
             *shared.0.lock().unwrap_or_else(PoisonError::into_inner) = code.or(Some(FAILED));
             shared.1.notify_all();
         });

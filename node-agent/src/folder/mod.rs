@@ -2,6 +2,7 @@
 //!
 //! Each node is one rank of an ordinary run, and its files of a step are its shard. This module decides when
 //! files are a finished step. Commit, replicas, disk, bucket, retention and the resume point are the core's.
+//! Without `--folder` the trainer saves its own steps, and `attach` shares only `child` and `others`.
 //!
 //! # Invariants
 //!
@@ -18,6 +19,8 @@
 //!   (`supervise`).
 
 mod supervise;
+mod attach;
+mod results;
 mod manual;
 mod prepare;
 mod watch;
@@ -42,8 +45,11 @@ mod formats;
 mod messages;
 
 pub(crate) use self::{
+    attach::run_attached,
     manual::{put, restore_files},
-    others::{copy_other_files, record_reset, restore_other_files, verify_other_files},
+    others::{
+        copy_other_files, has_other_files, record_reset, restore_other_files, verify_other_files,
+    },
     rank::configure,
     shard::has_files,
     supervise::run,

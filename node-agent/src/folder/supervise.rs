@@ -2,12 +2,13 @@
 
 use std::{
     ffi::OsString,
+    ops::ControlFlow,
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
     time::Duration,
 };
 
-use tierkeep::util::clock::{Clock, Deadline, SystemClock};
+use tierkeep::util::clock::{Clock, SystemClock};
 
 use super::{
     child::{self, Child},
@@ -16,7 +17,7 @@ use super::{
     layout::Folder,
     listing::{OWN, cpu_time},
     messages::{Result, error, failure, info, warn},
-    others::{STALL, Scope, is_model},
+    others::{Scope, is_model},
     prepare::{record_end, record_success},
     rank::{self, Rank},
     replicator::Replicator,
@@ -115,19 +116,17 @@ fn command(args: &Run, folder: &Path) -> Vec<OsString> {
 
 /// Returns the exit code of the command's last start, and whether its last step was saved.
 fn train(watcher: &mut Watcher<'_>) -> Result<(i32, bool)> {
-    let (args, mut restarts) = (watcher.args, 0);
+    let args = watcher.args;
     if args.replicator {
         Replicator::check_folders(&watcher.rank)?;
     }
-    loop {
+    child::with_restarts(args.restarts, |restarts| {
         let id = watcher.rank.group.new_id()?.to_string();
         let resume_from = watcher.prepare(&id, restarts > 0)?;
         watcher.rank.group.all_succeed(watcher.record_start(&id))?;
-        if child::is_stopping() {
-            return Err(failure("a signal has stopped the job before its restart"));
-        }
         watcher.tag = format!("{id}-{}", watcher.rank.group.rank);
-        let child = Child::start(&command(args, &watcher.folder.path), &resume_from, &watcher.tag)?;
+        let variables = [("TIERKEEP_RESUME_FROM", resume_from.into())];
+        let child = Child::start(&command(args, &watcher.folder.path), &variables, &watcher.tag)?;
         let watch = AssertUnwindSafe(|| watch(watcher, &child, &id, restarts < args.restarts));
         let watched = catch_unwind(watch).unwrap_or_else(|_| Err(failure("tierkeep has a bug")));
         let code = loop {
@@ -147,50 +146,21 @@ fn train(watcher: &mut Watcher<'_>) -> Result<(i32, bool)> {
         let others = watched.and_then(|_| watcher.rank.group.all_succeed(others));
         if is_last {
             let code = if code == OK && is_preempted { preempted() } else { code };
-            return Ok((code, others.is_ok() && !watcher.unsaved.has_last_step()));
+            let is_saved = others.is_ok() && !watcher.unsaved.has_last_step();
+            return Ok(ControlFlow::Break((code, is_saved)));
         }
         watcher.rank.note_failure();
-        watcher.rank.group.all_succeed(end_remains(&watcher.tag))?;
-        restarts += 1;
-        warn(format_args!(
-            "the command ended with code {code}: restart {restarts} of {}",
-            args.restarts
-        ));
-    }
+        watcher.rank.group.all_succeed(child::end_remains(&watcher.tag))?;
+        Ok(ControlFlow::Continue(code))
+    })
 }
 
 /// Takes the snapshot after the command's end. `waits`: also for a tier that is away.
 fn save_others(watcher: &Watcher<'_>, has_succeeded: bool, waits: bool) -> Result<()> {
     let Some((others, scope)) = &watcher.others else { return Ok(()) };
     let attempt = watcher.rank.attempt();
-    let scope = Scope { attempt, has_ended: true, has_succeeded, ..scope.clone() };
-    let mut saved = others.save(scope.clone(), STALL);
-    if saved.is_none() && waits {
-        warn(format_args!(
-            "the command has ended, but the copy of its files makes no progress. tierkeep keeps \
-             trying for {} minutes. To give up, press Ctrl-C twice and keep the folder",
-            rank::CLOSE.as_secs() / 60
-        ));
-        saved = others.save(scope, others.silent_for() + rank::CLOSE);
-    }
-    let saved = saved.unwrap_or_else(|| Err(failure("the run's storage does not answer")));
-    saved.inspect_err(|e| error(format_args!("files beside the steps are NOT saved: {}", e.why())))
-}
-
-/// Workers that have outlived their launcher would write into the steps of the next start.
-fn end_remains(tag: &str) -> Result<()> {
-    let (deadline, mut pids) = (Deadline::after(&SystemClock, GRACE), child::kill_remains(tag));
-    if !pids.is_empty() {
-        warn(format_args!("killed the processes {pids:?}, which the command has left behind"));
-    }
-    while !pids.is_empty() {
-        if deadline.left(&SystemClock).is_none() {
-            return Err(failure(format!("no restart, because the processes {pids:?} do not end")));
-        }
-        SystemClock.pause(PAUSE_MIN);
-        pids = child::kill_remains(tag);
-    }
-    Ok(())
+    let scope = Scope { attempt, has_succeeded, ..scope.clone() };
+    others.save_last(scope, waits.then_some(rank::CLOSE))
 }
 
 /// Saves steps until the commands of all nodes have ended. Returns whether to restart them.

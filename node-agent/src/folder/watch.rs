@@ -470,6 +470,7 @@ impl<'a> Watcher<'a> {
             folder: Arc::new(folder),
             tiers: self.rank.directories(),
             periods: self.period.as_ref().map(|it| it.periods.clone()).unwrap_or_default(),
+            output: None,
             attempt: self.rank.attempt(),
             number,
             step: name.into(),

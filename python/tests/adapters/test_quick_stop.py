@@ -2,8 +2,8 @@
 
 import re
 
+import attaching
 import pytest
-from _tierkeep_launcher import attach
 from processes import ended, start
 
 import tierkeep
@@ -90,7 +90,7 @@ def test_ranks_stop_before_the_next_scheduled_save(
     if minutes:
         variables["TIERKEEP_EVERY_MINUTES"] = minutes
     if is_attached:
-        variables |= attach.environment({"destination": str(run)}, str(tmp_path))
+        variables |= attaching.environment({"destination": str(run)}, str(tmp_path))
     startup = variables.pop("PYTHONPATH", "").partition(":")[0]
     for name, value in variables.items():
         monkeypatch.setenv(name, value)

@@ -11,10 +11,10 @@ import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
+import attaching
 import processes
 import pytest
 import torch
-from _tierkeep_launcher import attach
 
 import tierkeep
 from tierkeep._attach import inputs
@@ -100,7 +100,7 @@ class Result(NamedTuple):
 def start(body: str, run: Path, attached: bool = True, **variables: object) -> Result:
     reports = tempfile.mkdtemp(dir=run.parent)
     if attached:
-        variables |= attach.environment({"destination": str(run)}, reports)
+        variables |= attaching.environment({"destination": str(run)}, reports)
         variables["STARTUP"] = str(variables.pop("PYTHONPATH")).partition(":")[0]
     script = HEAD + TRAINERS.get(body, body) + TAIL
     process = processes.python(script, cwd=run.parent, **{k: str(v) for k, v in variables.items()})

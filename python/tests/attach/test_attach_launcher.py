@@ -45,14 +45,20 @@ def test_command_without_a_trainer_is_reported_while_it_runs(run: Path) -> None:
     assert processes.ended(process)[0] == 143
 
 
-def test_sigterm_reaches_the_worker_of_a_shell_script_and_waits_for_it(run: Path) -> None:
+@pytest.mark.parametrize("has_folder", [False, True])
+def test_sigterm_reaches_the_worker_of_a_shell_script_and_waits_for_it(
+    run: Path, has_folder: bool
+) -> None:
+    saved = run.with_name("saved")
+    flags = ["--restarts=1", *(["--folder", run.with_name("out")] if has_folder else [])]
     worker = "signal.pthread_sigmask(signal.SIG_BLOCK, [15]); print(flush=True); "
-    worker += f"assert signal.sigtimedwait([15], 100); time.sleep(0.2); os.mkdir({str(run)!r})"
-    process = start(run, "--restarts=1", "--", "sh", "-c", '"$@"; :', "", *PYTHON, TRAINS + worker)
+    worker += f"assert signal.sigtimedwait([15], 100); time.sleep(0.2); os.mkdir({str(saved)!r})"
+    process = start(run, *flags, "--", "sh", "-c", '"$@"; :', "", *PYTHON, TRAINS + worker)
     assert process.stdout and process.stdout.readline()
     process.terminate()
-    assert process.wait() == 143 and run.exists()
-    assert processes.ended(process) == (143, "", "")
+    assert process.wait() == 143 and saved.exists()
+    log = processes.ended(process)[2]
+    assert "restart" not in log and (has_folder or not log)
 
 
 def test_own_sitecustomize_works_and_tierkeep_is_not_imported(run: Path) -> None:

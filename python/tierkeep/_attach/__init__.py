@@ -52,6 +52,11 @@ def _plan() -> Any:
     return json.loads(os.environ["_TIERKEEP_ATTACH"])
 
 
+def reports() -> Path:
+    """The folder for reports. It also has the socket for `results`."""
+    return Path(_plan()["reports"])
+
+
 def run() -> str:
     """The run that the command line names."""
     return str(_plan()["options"]["destination"])
@@ -179,7 +184,7 @@ def _log(text: str) -> None:
 
 
 def _report(kind: str, key: str | None = None) -> Path:
-    return Path(_plan()["reports"], f"{kind}-{key or os.getpid()}")
+    return reports() / f"{kind}-{key or os.getpid()}"
 
 
 def _finished() -> Path:

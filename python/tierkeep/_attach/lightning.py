@@ -7,12 +7,13 @@ from typing import Any
 
 from tierkeep import _attach
 from tierkeep._attach import inputs
+from tierkeep._attach.lightning_results import ResultsCallback
 from tierkeep._checkpointer import driver
 from tierkeep._hosts._unfinished import EXIT_CODE
 from tierkeep.lightning import CheckpointCallback
 
 
-class AttachedCallback(CheckpointCallback):
+class AttachedCallback(ResultsCallback):
     """Also checks that the run belongs to this model and data set."""
 
     def __init__(self, model: Any) -> None:

@@ -8,13 +8,14 @@ from typing import Any
 
 from tierkeep import _attach
 from tierkeep._attach import inputs
+from tierkeep._attach.trainer_results import ResultsCallback
 from tierkeep._checkpointer import driver
 from tierkeep._hosts._unfinished import EXIT_CODE
 from tierkeep._state._script import split_record
 from tierkeep.transformers import CheckpointCallback
 
 
-class AttachedCallback(CheckpointCallback):
+class AttachedCallback(ResultsCallback):
     """Also checks that the run belongs to this model and data set."""
 
     _train_gets_path = False  # It is attached to `Trainer.train`, below any subclass.

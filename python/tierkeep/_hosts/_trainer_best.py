@@ -22,6 +22,7 @@ from tierkeep._hosts import _carried_files
 from tierkeep._hosts._accelerate_common import RankState
 from tierkeep._hosts._best_model import BestModels
 from tierkeep._hosts._patches import replaced
+from tierkeep._hosts._trainer_log import plain
 from tierkeep.errors import CheckpointNotFoundError
 
 #: The other files of a checkpoint. A subclass may give the weights any name.
@@ -117,16 +118,43 @@ def _state_in(folder: str) -> Any:
         return json.load(file, parse_constant=str)  # So NaN equals NaN.
 
 
-def metric_of(args: Any) -> str | None:
-    """The metric by which the Trainer chooses a model that the user wants in the end."""
-    is_wanted = args.load_best_model_at_end or args.save_strategy == "best"
+def has_model(folder: Path) -> bool:
+    """Whether `folder` has weights, of which none are known to be truncated."""
+    with contextlib.suppress(OSError, SafetensorError):
+        return _has_weights(folder)
+    return False
+
+
+def is_of_job(folder: str, state: Any) -> bool:
+    """Whether `folder` has a model, and no log that differs from that of `state`."""
+    if not has_model(Path(folder)):
+        return False
+    try:
+        theirs = _state_in(folder)["log_history"][:1]
+    except (OSError, ValueError):
+        return True
+    ours = json.dumps(state.log_history[: len(theirs)], default=plain)
+    return bool(theirs == json.loads(ours, parse_constant=str))
+
+
+def metric_of(args: Any, is_result: bool) -> str | None:
+    """The metric by which the Trainer chooses a model that the user wants in the end.
+
+    `is_result`: any best checkpoint counts, even if the Trainer does not load it.
+    """
+    has_best = args.metric_for_best_model and "no" not in (args.eval_strategy, args.save_strategy)
+    is_wanted = (
+        args.load_best_model_at_end or args.save_strategy == "best" or (is_result and has_best)
+    )
     return full_name(args.metric_for_best_model or "loss") if is_wanted else None
 
 
-def save(trainer: Any, best: BestModels, state: dict[str, Any], metrics: dict[str, Any]) -> None:
+def save(
+    trainer: Any, best: BestModels, state: dict[str, Any], metrics: dict[str, Any], is_result: bool
+) -> None:
     """Saves the current step, and keeps the Trainer's best model."""
     step, path = trainer.state.global_step, trainer.state.best_model_checkpoint
-    paths = {os.path.basename(path): path} if path and metric_of(trainer.args) else {}
+    paths = {os.path.basename(path): path} if path and metric_of(trainer.args, is_result) else {}
     best.save(step, state, metrics, paths, [name for name in paths if name.endswith(f"-{step}")])
 
 

@@ -183,7 +183,8 @@ class JobAgent:
                 return
             python = [sys.executable, "-S", "-c", _PROGRAM, _tierkeep.__file__]
             env = {"TIERKEEP_LOG": "warn", **os.environ, "PYTHONSAFEPATH": "1"}
-            env.pop("_TIERKEEP_ATTACH", None)  # `tierkeep run` ends the processes that have it.
+            env.pop("_TIERKEEP_ATTACH", None)
+            env.pop("_TIERKEEP_START", None)  # `tierkeep run` ends the processes that have it.
             with log.open("ab") as file:
                 parent = subprocess.Popen(
                     [*python, "tierkeep", "agent", "job", self._dir],

@@ -21,6 +21,11 @@ fn stores(run: &Reader, key: &CheckpointKey) -> Result<Vec<(usize, Store)>> {
     if Store::are_elsewhere(run, key)? { Ok(Vec::new()) } else { Store::all(run) }
 }
 
+/// Whether any start has stored such files. A tier that fails has none, so that steps can be rescued.
+pub(crate) fn has_other_files(run: &Reader) -> bool {
+    Store::all(run).is_ok_and(|stores| !stores.is_empty())
+}
+
 /// Adds the files that `folder` lacks. False if the run has none.
 pub(crate) fn restore_other_files(
     run: &Reader,

@@ -11,6 +11,8 @@
 //! - Every entry of the folder belongs to a step, is in the snapshot, or is logged as left out (`select`).
 
 mod commands;
+mod put_back;
+mod output;
 mod periods;
 mod restore;
 mod snapshot;
@@ -30,11 +32,13 @@ use std::{
 use tierkeep::util::clock::{Clock, SystemClock};
 
 pub(crate) use self::{
-    commands::{copy_other_files, restore_other_files, verify_other_files},
+    commands::{copy_other_files, has_other_files, restore_other_files, verify_other_files},
     store::record_reset,
 };
 pub(super) use self::{
-    periods::CurrentPeriod,
+    output::Output,
+    periods::{CurrentPeriod, Periods},
+    put_back::put_back,
     restore::restore,
     select::{Scope, is_model},
     store::Store,
@@ -42,7 +46,7 @@ pub(super) use self::{
 use self::{select::LeftOut, snapshot::Recorder};
 use super::{
     listing::cpu_time,
-    messages::{Result, failure, info, warn},
+    messages::{Result, error, failure, info, warn},
 };
 
 /// Files often follow a step at once, so the pause between snapshots doubles from the first to the second.
@@ -67,6 +71,24 @@ impl Others {
         let (recorder, shared) = (Recorder::new(store.clone(), start, &scope), store.clone());
         std::thread::spawn(move || serve(&shared, recorder, scope, &queue));
         Self { requests, store }
+    }
+
+    /// Takes the snapshot after the command's end, and logs a failure. `patience`: for a tier that is away.
+    pub(super) fn save_last(&self, scope: Scope, patience: Option<Duration>) -> Result<()> {
+        let scope = Scope { has_ended: true, ..scope };
+        let mut saved = self.save(scope.clone(), STALL);
+        if let (None, Some(patience)) = (&saved, patience) {
+            warn(format_args!(
+                "the command has ended, but the copy of its files makes no progress. tierkeep keeps \
+                 trying for {} minutes. To give up, press Ctrl-C twice and keep the folder",
+                patience.as_secs() / 60
+            ));
+            saved = self.save(scope, self.silent_for() + patience);
+        }
+        let saved = saved.unwrap_or_else(|| Err(failure("the run's storage does not answer")));
+        saved.inspect_err(|e| {
+            error(format_args!("files beside the steps are NOT saved: {}", e.why()))
+        })
     }
 
     /// For how long the tier has not answered.

@@ -18,7 +18,10 @@ use std::{
 
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
 use serde::{Deserialize, Serialize};
-use tierkeep::util::files::write_note;
+use tierkeep::util::{
+    clock::{Clock, SystemClock},
+    files::write_note,
+};
 
 use crate::folder::{
     listing::{OWN, birth_ns, modified_ns},
@@ -38,6 +41,20 @@ pub(in crate::folder) struct Periods {
 }
 
 impl Periods {
+    /// Only the current start, which has begun `elapsed` ago.
+    pub(in crate::folder) fn of_last(elapsed: Duration, folder: &Path) -> Self {
+        const SECOND: i64 = 1_000_000_000;
+        let before = folder.metadata().ok().map(|it| modified_ns(&it));
+        let touched = touch(folder).ok();
+        let own_time = SystemClock.unix_ms().cast_signed() * 1_000_000;
+        let now = touched.filter(|_| touched != before).unwrap_or(own_time);
+        let mut since = now - i64::try_from(elapsed.as_nanos()).unwrap_or(0);
+        if touched.is_some_and(|time| time % SECOND == 0) {
+            since -= since % SECOND; // The file system has only whole seconds.
+        }
+        Self { ended: Vec::new(), running_since: Some(since) }
+    }
+
     /// Whether a start of the command has created or written this entry.
     pub(super) fn has_written(&self, entry: &Metadata) -> bool {
         let changed = changed_ns(entry);

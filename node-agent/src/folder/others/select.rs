@@ -17,6 +17,7 @@ use std::{
 use tierkeep::util::glob;
 
 use super::{
+    output::Output,
     periods::Periods,
     store::{Snapshot, StoredFile},
 };
@@ -68,6 +69,8 @@ pub(in crate::folder) struct Scope {
     /// Directories of tierkeep, which may be inside the folder.
     pub(in crate::folder) tiers: [PathBuf; 2],
     pub(in crate::folder) periods: Periods,
+    /// Only for an attached trainer.
+    pub(in crate::folder) output: Option<Output>,
     pub(in crate::folder) attempt: u32,
     /// The number and the name of the newest step. 0 and empty if there is none.
     pub(in crate::folder) number: u64,
@@ -85,6 +88,7 @@ pub(in crate::folder) struct Scope {
 pub(super) enum LeftOut {
     Step,
     Input,
+    Foreign,
     Private,
     Temporary,
     Truncated,
@@ -109,6 +113,7 @@ impl fmt::Display for LeftOut {
         f.write_str(match self {
             Self::Step => "other steps; `tierkeep ls` shows those that the run keeps",
             Self::Input => "not written by the command",
+            Self::Foreign => "outside the trainer's own folders",
             Self::Private => "hidden, or named like a secret",
             Self::Temporary => "temporary",
             Self::Truncated => "truncated",
@@ -254,12 +259,13 @@ impl<'a> Selection<'a> {
             let step = self.step_around(&name);
             let is_best_step =
                 step.is_some_and(|step| is_best && step == top || self.scope.best.contains(step));
-            if is_best_step || is_output && (self.has_succeeded || is_model(&name)) {
+            let is_kept = self.scope.output.as_ref().is_some_and(|output| output.keeps(&name));
+            if is_best_step || is_kept || is_output && (self.has_succeeded || is_model(&name)) {
                 unit.results.insert(name.clone());
                 unit.entries.insert(name, entry);
             } else if is_output || step.is_some() {
                 unit.add_limited(name, entry);
-            } else if self.is_part_of_model(&name) {
+            } else if self.scope.output.is_none() && self.is_part_of_model(&name) {
                 self.older_models.push(name.clone());
                 unit.add_limited(name, entry);
             } else {
@@ -331,7 +337,12 @@ impl<'a> Selection<'a> {
     }
 
     fn exclusion(&self, name: &str, entry: &Entry, modified_ns: i64) -> Option<LeftOut> {
-        if self.is_step(name, entry, modified_ns) {
+        let output = self.scope.output.as_ref();
+        if output.is_some_and(|output| output.is_foreign(name)) {
+            Some(LeftOut::Foreign)
+        } else if output.is_some_and(|output| output.is_checkpoint(name))
+            || self.is_step(name, entry, modified_ns)
+        {
             Some(LeftOut::Step)
         } else if matches(BYTECODE, name) || matches(TEMPORARY, name) && !self.scope.has_succeeded {
             Some(LeftOut::Temporary)

@@ -107,13 +107,18 @@ impl Store {
     }
 
     fn in_last_tier(handle: &Checkpointer, node: usize) -> Result<Self> {
-        let config = handle.config();
-        let none = Self::new(Reader::of(Vec::new()), None, node);
-        let socket = config.agent.as_ref().map(|socket| socket.to_string_lossy());
-        let has_agent = socket.is_some_and(|socket| !socket.contains(AGENT_DIR_PREFIX));
-        if has_agent && let Some(tier) = handle.agent_files()? {
+        if has_installed_agent(handle.config())
+            && let Some(tier) = handle.agent_files()?
+        {
             return Ok(Self::new(Reader::of(vec![tier]), Some(0), node));
         }
+        Self::without_agent(handle.config(), node)
+    }
+
+    /// In the run's last tier, if this process has access to it.
+    pub(in crate::folder) fn without_agent(config: &Config, node: usize) -> Result<Self> {
+        let none = Self::new(Reader::of(Vec::new()), None, node);
+        let has_agent = has_installed_agent(config);
         if has_agent && !may_have_access(config) {
             return Ok(none);
         }
@@ -150,7 +155,7 @@ impl Store {
         }
     }
 
-    pub(super) fn exists(&self) -> bool {
+    pub(in crate::folder) fn exists(&self) -> bool {
         self.tier.is_some()
     }
 
@@ -343,7 +348,11 @@ impl Store {
     }
 }
 
-/// Only for an agent that is too old to store files. A search for absent credentials would delay the start.
+fn has_installed_agent(config: &Config) -> bool {
+    config.agent.as_ref().is_some_and(|socket| !socket.to_string_lossy().contains(AGENT_DIR_PREFIX))
+}
+
+/// Only beside an agent that does not store the files. A search for absent credentials would delay the start.
 fn may_have_access(config: &Config) -> bool {
     let Some(bucket) = &config.bucket else { return config.home().join("_locks").exists() };
     let prefix = match bucket.url.split_once("://") {

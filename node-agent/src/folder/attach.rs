@@ -1,0 +1,193 @@
+//! `tierkeep run` without `--folder`: the Python package attaches its callback to the command's trainer.
+//!
+//! `python/tierkeep/_attach` is the part inside the training processes, and lists their reports.
+//!
+//! # Invariants
+//!
+//! - The exit code is 0 only if a trainer has finished with the callback, none has trained without, and
+//!   the copy of the results has not failed.
+//! - This process is no rank, and knows no other node.
+
+use std::{
+    collections::BTreeMap,
+    ffi::OsString,
+    fs::{self, DirBuilder, File},
+    io::{BufRead, BufReader},
+    ops::ControlFlow,
+    os::{
+        fd::AsRawFd,
+        unix::{fs::DirBuilderExt, net::UnixListener},
+    },
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use serde_json::json;
+use tierkeep::{
+    Config,
+    ids::Id,
+    util::clock::{Clock, SystemClock},
+};
+
+use super::{
+    child::{self, Child},
+    messages::{At, Result, error, warn},
+    rank,
+    results::Results,
+};
+use crate::{
+    cli::{Cli, Run},
+    exit::{FAILED, Failure, OK, USAGE},
+};
+
+/// How long a command may load its model and data without a warning, in units of `--warn-after`.
+const LOADING: u32 = 15;
+const PAUSE: Duration = Duration::from_millis(50);
+const ADVICE: &str = "tierkeep attaches to Trainer.train of Transformers, Trainer.fit of Lightning, and the \
+    checkpoint managers of torchtitan and Orbax, in processes on this node that inherit PYTHONPATH. For \
+    any other command, pass --folder with the folder of its checkpoints";
+
+pub(crate) fn run_attached(cli: &Cli, args: &Run) -> Result<i32> {
+    let job = &args.job;
+    if job.nodes.is_some() || job.node_rank.is_some() || job.coordinator.is_some() {
+        let why = "--nodes, --node-rank and --coordinator need --folder";
+        return Err(Failure::own(USAGE, why, "leave them out: the trainer knows its ranks"));
+    }
+    let config = rank::configure(cli, job)?;
+    let hint = "use the command from `pip install tierkeep`, or pass --folder";
+    let why = "run without --folder needs the `tierkeep` command of the Python package";
+    let startup = job.startup.as_ref().ok_or_else(|| Failure::own(USAGE, why, hint))?;
+    child::handle_signals();
+    child::with_restarts(args.restarts, |restarts| {
+        let tag = Id::random()?.to_string();
+        let reports = Reports::create(&tag)?;
+        let mut results = Results::new(&config);
+        let variables = variables(cli, args, &config, startup, &reports.dir);
+        let child = Child::start(&args.command, &variables, &tag)?;
+        let code = watch(args, &child, &reports, &mut results);
+        let is_finished = code == OK && reports.has("finished");
+        let is_stored = results.close(is_finished).is_ok();
+        if let Some(signal) = child::stop_signal().filter(|_| !is_finished) {
+            return Ok(ControlFlow::Break(128 + signal));
+        }
+        if code != OK && restarts < args.restarts {
+            child::end_remains(&tag)?;
+            return Ok(ControlFlow::Continue(code));
+        }
+        if let Some(objection) = objection(&reports, is_stored).filter(|_| code == OK) {
+            error(objection);
+            return Ok(ControlFlow::Break(FAILED));
+        }
+        Ok(ControlFlow::Break(code))
+    })
+}
+
+/// The variables that attach the callback. The tool may change its directory, so paths are absolute.
+fn variables(
+    cli: &Cli,
+    args: &Run,
+    config: &Config,
+    startup: &Path,
+    reports: &Path,
+) -> Vec<(&'static str, OsString)> {
+    let text = |path: &Path| path.to_string_lossy().into_owned();
+    let url = config.bucket.as_ref().map(|bucket| bucket.url.clone());
+    let storage_options = BTreeMap::from_iter(cli.options.iter().cloned());
+    let mut options = json!({
+        "destination": url.unwrap_or_else(|| text(&config.destination)),
+        "storage_options": Some(storage_options).filter(|all| !all.is_empty()),
+    });
+    if let Some(disk) = args.job.disk.as_ref().and(config.destination.parent()) {
+        options["disk"] = text(disk).into();
+    }
+    if cli.ram_dir.is_some() {
+        options["ram_dir"] = text(&config.ram_root).into();
+    }
+    let plan = json!({"options": options, "reports": text(reports)});
+    let mut path = OsString::from(startup);
+    if let Some(rest) = std::env::var_os("PYTHONPATH").filter(|rest| !rest.is_empty()) {
+        path.push(":");
+        path.push(rest);
+    }
+    let mut variables = vec![("_TIERKEEP_ATTACH", plan.to_string().into()), ("PYTHONPATH", path)];
+    if args.job.accept_older {
+        variables.push(("TIERKEEP_ACCEPT_OLDER", "1".into()));
+    }
+    variables
+}
+
+/// Answers the trainer until the command has ended. Returns its exit code.
+fn watch(args: &Run, child: &Child, reports: &Reports, results: &mut Results) -> i32 {
+    let started = SystemClock.monotonic();
+    let mut is_loading = true;
+    loop {
+        if let Some(code) = child.wait(PAUSE) {
+            return code;
+        }
+        // The trainer waits until its connection is closed.
+        if let Ok((connection, _)) = reports.listener.accept()
+            && let Some(Ok(line)) = BufReader::new(&connection).lines().next()
+        {
+            results.receive(&line);
+        }
+        if is_loading && (SystemClock.monotonic() - started) / LOADING >= args.warn_after {
+            is_loading = false;
+            if !["attached", "unprotected", "finished"].iter().any(|kind| reports.has(kind)) {
+                warn(format_args!("no trainer has started yet, so nothing is saved. {ADVICE}"));
+            }
+        }
+    }
+}
+
+/// Why a command that has exited with 0 is no success.
+fn objection(reports: &Reports, is_stored: bool) -> Option<String> {
+    if !reports.has("attached") {
+        Some(format!("nothing was saved, because the callback was never attached. {ADVICE}"))
+    } else if reports.has("unprotected") {
+        Some(format!("a process has trained without checkpoints. {ADVICE}"))
+    } else if !reports.has("finished") {
+        Some("training has not finished: start the same command again to resume".into())
+    } else if !is_stored {
+        let advice = "keep the output folder, or start the same command again";
+        Some(format!("training has finished, but its results are not in the run: {advice}"))
+    } else {
+        None
+    }
+}
+
+/// The temporary folder in which the processes of one start leave their reports.
+struct Reports {
+    dir: PathBuf,
+    listener: UnixListener,
+}
+
+impl Reports {
+    fn create(tag: &str) -> Result<Self> {
+        let create = |parent: &Path| {
+            let dir = std::path::absolute(parent.join(format!("tierkeep-run-{tag}")))?;
+            DirBuilder::new().mode(0o700).create(&dir)?;
+            // The folder's own path may be too long for a socket.
+            let open = File::open(&dir)?;
+            let listener = UnixListener::bind(format!("/proc/self/fd/{}/socket", open.as_raw_fd()));
+            let listener = listener.inspect_err(|_| drop(fs::remove_dir(&dir)))?;
+            listener.set_nonblocking(true).map(|()| Self { dir, listener })
+        };
+        let usual = std::env::temp_dir();
+        let mut created = create(&usual);
+        for parent in ["/tmp", "/var/tmp", "/dev/shm", "."] {
+            created = created.or_else(|first| create(Path::new(parent)).map_err(|_| first));
+        }
+        created.at("create a folder in", &usual)
+    }
+
+    fn has(&self, kind: &str) -> bool {
+        let mut entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        entries.any(|entry| entry.file_name().to_string_lossy().starts_with(kind))
+    }
+}
+
+impl Drop for Reports {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.dir);
+    }
+}

@@ -1,0 +1,39 @@
+//! What an attached trainer reports about its output folder.
+
+use serde::Deserialize;
+use tierkeep::util::glob;
+
+use crate::folder::listing::is_below;
+
+/// All names and patterns are relative to the folder.
+#[derive(Clone, Deserialize)]
+pub(in crate::folder) struct Output {
+    /// Patterns for the trainer's own checkpoints. The run has steps in their place.
+    checkpoints: Vec<String>,
+    /// The checkpoints that are results, whichever start has written them: the best and the last.
+    kept: Vec<String>,
+    /// Patterns for entries that other programs may write while the command runs.
+    shared: Vec<String>,
+    /// The trainer's directories among those.
+    own: Vec<String>,
+}
+
+pub(super) fn matches_any(patterns: &[String], name: &str) -> bool {
+    patterns.iter().any(|pattern| glob::matches(pattern, name))
+}
+
+impl Output {
+    pub(super) fn keeps(&self, name: &str) -> bool {
+        self.kept.iter().any(|kept| is_below(name, kept))
+    }
+
+    pub(super) fn is_checkpoint(&self, name: &str) -> bool {
+        matches_any(&self.checkpoints, name) && !self.keeps(name)
+    }
+
+    pub(super) fn is_foreign(&self, name: &str) -> bool {
+        let mut own = self.own.iter().chain(&self.kept);
+        matches_any(&self.shared, name)
+            && !own.any(|own| is_below(name, own) || is_below(own, name))
+    }
+}

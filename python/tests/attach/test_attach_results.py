@@ -1,0 +1,191 @@
+"""The output folder of an attached trainer, under the real `tierkeep run`."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import processes
+import pytest
+from agents import COMMAND
+from comparison.starts import STAND_IN
+
+HEAD = """
+import json, os, pathlib, sys, torch
+from sys import modules
+get = os.environ.get
+if get("STARTUP"):
+    sys.path.insert(0, get("STARTUP"))
+    modules.pop("sitecustomize", None)
+    import sitecustomize
+torch.manual_seed(0)
+rows, out = torch.randn(8, 4), pathlib.Path(get("OUT", "out"))
+
+def after(step):
+    if step == 1:
+        out.mkdir(exist_ok=True)
+        (out / "sample.json").write_text("1")
+        (out / "hub.key").write_text("secret")
+    if step == 5 and get("SIGNAL"):
+        os.kill(os.getpid(), int(get("SIGNAL")))
+"""
+#: Like ms-swift, it has no final `save_model`. Its first evaluation is the best.
+TRAINER = """
+from transformers import Trainer, TrainerCallback, TrainingArguments
+
+class Net(torch.nn.Linear):
+    def forward(self, x, labels):
+        return {"loss": super().forward(x).square().mean()}
+
+class Watch(TrainerCallback):
+    def on_step_end(self, args, state, control, **more):
+        after(state.global_step)
+
+class Batches:
+    def __iter__(self):
+        return iter(torch.utils.data.DataLoader(data, 1))
+
+options = dict(
+    max_steps=8, eval_strategy="steps", eval_steps=2, save_steps=2, learning_rate=0.01,
+    metric_for_best_model="loss", greater_is_better=True, report_to="none",
+)
+args = TrainingArguments(str(out), **options | json.loads(get("ARGS", "{}")))
+data = [{"x": row, "labels": 0} for row in rows]
+trainer = Trainer(Net(4, 1), args, train_dataset=data, eval_dataset=data, callbacks=[Watch()])
+if get("STREAMS"):
+    trainer.get_train_dataloader = Batches
+trainer.train()
+"""
+LIGHTNING = """
+import lightning
+from lightning.pytorch import callbacks, loggers
+
+class Net(lightning.LightningModule):
+    def training_step(self, x):
+        after(self.global_step)
+        self.log(f"column{self.global_step}", 1.0)
+        return self.layer(x).square().mean()
+
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters(), 0.1)
+
+(net := Net()).layer = torch.nn.Linear(4, 1)
+writer = callbacks.ModelCheckpoint(out, "{step}", save_top_k=-1)
+logger = loggers.CSVLogger("logs")
+trainer = lightning.Trainer(max_steps=8, callbacks=[writer], logger=logger, log_every_n_steps=1)
+trainer.fit(net, torch.utils.data.DataLoader(rows, 8))
+trainer.save_checkpoint(out / "final.ckpt")
+pathlib.Path("notes.txt").write_text("the user edits the project meanwhile")
+"""
+
+
+def start(run: Path, script: str, code: int = 0, **variables: str) -> str:
+    """The script is forked with its trainer imported, and gets the environment of a stand-in."""
+    pipe = subprocess.PIPE
+    command = [COMMAND, "run", run, "--", sys.executable, "-IS", "-c", STAND_IN]
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as launcher:
+        given = json.loads(launcher.stdout.readline())
+        variables["STARTUP"] = given["PYTHONPATH"].partition(os.pathsep)[0]
+        variables["_TIERKEEP_ATTACH"] = given["_TIERKEEP_ATTACH"]
+        job = processes.python(HEAD + script, cwd=run.parent, **variables)
+        log = job.communicate()[1]
+        log += launcher.communicate(f"{job.returncode}\n")[1]
+    assert launcher.returncode == code, log
+    return log
+
+
+def stored(run: Path) -> Path:
+    shutil.rmtree(to := run.with_name("results"), ignore_errors=True)
+    subprocess.run([COMMAND, "restore", run, "--results", "--to", to], check=True)
+    return to
+
+
+def models(folder: Path) -> dict[str, bytes]:
+    files = folder.rglob("model.safetensors")
+    return {str(file.parent.relative_to(folder)): file.read_bytes() for file in files}
+
+
+def undisturbed(run: Path, *steps: int) -> dict[str, bytes]:
+    assert processes.ended(processes.python(HEAD + TRAINER, cwd=run.parent, OUT="plain"))[0] == 0
+    found = models(run.with_name("plain"))
+    return {f"checkpoint-{step}": found[f"checkpoint-{step}"] for step in steps}
+
+
+@pytest.mark.parametrize("is_wiped", [True, pytest.param(False, marks=pytest.mark.long)])
+def test_best_and_last_model_reach_each_new_folder(run: Path, is_wiped: bool) -> None:
+    expected = undisturbed(run, 2, 8)
+    run.with_name("v0").mkdir()
+    for name in ("data.jsonl", "base.pt"):
+        (run.with_name("v0") / name).write_text("not the command's")
+    start(run, TRAINER, 143, SIGNAL="15", OUT="v0")
+    assert os.listdir(stored(run)) == ["sample.json"]
+    if is_wiped:
+        shutil.rmtree(run.with_name("v0"))
+    for name in ("v1", "v2"):
+        start(run, TRAINER, OUT=name)
+        assert models(run.with_name(name)).items() >= expected.items()
+        assert models(results := stored(run)) == expected
+        assert sorted(os.listdir(results)) == [*expected, "sample.json"]
+        assert (results / "checkpoint-8/optimizer.pt").exists()
+
+
+def test_job_without_checkpoints_or_a_data_loader_ends_with_a_model(run: Path) -> None:
+    start(run, TRAINER, ARGS='{"save_strategy": "no"}', STREAMS="1")
+    assert list(models(stored(run))) == ["checkpoint-8"]
+
+
+def test_results_that_cannot_be_stored_fail_the_command(run: Path) -> None:
+    run.with_name("out").mkdir()
+    with (run.with_name("out") / "final.pt").open("wb"):  # Its writer outlives the command.
+        log = start(run, TRAINER + "torch.save(rows, out / 'final.pt')", 1)
+    assert "final.pt: still being written" in log and "results are not in the run" in log
+
+
+@pytest.mark.long
+def test_only_the_best_checkpoint_stays_with_a_limit_of_one(run: Path) -> None:
+    start(run, TRAINER, 143, SIGNAL="15", ARGS='{"save_total_limit": 1}')
+    shutil.rmtree(run.with_name("out"))
+    start(run, TRAINER, ARGS='{"save_total_limit": 1}')
+    assert models(stored(run)) == undisturbed(run, 2)
+
+
+@pytest.mark.long
+def test_tool_builds_its_model_from_the_last_checkpoint(run: Path) -> None:
+    merges = """
+if not (out / "model.safetensors").exists():
+    (last,) = out.glob("checkpoint-*/model.safetensors")
+    (out / "model.safetensors").write_bytes(last.read_bytes())
+"""
+    found = []
+    for steps in (8, 12):
+        start(run, TRAINER + merges, ARGS=json.dumps({"save_strategy": "no", "max_steps": steps}))
+        found.append(models(stored(run)))
+        shutil.rmtree(run.with_name("out"))
+    assert found[0] == {".": undisturbed(run, 8)["checkpoint-8"]}
+    assert list(found[1]) == ["."] and found[1] != found[0]
+
+
+@pytest.mark.long
+def test_finished_job_that_fails_later_keeps_its_results(run: Path) -> None:
+    start(run, TRAINER)
+    expected = sorted(stored(run).rglob("*"))
+    shutil.rmtree(run.with_name("out"))
+    start(run, TRAINER + "sys.exit(3)", 3)
+    subprocess.run([COMMAND, "restore", run, "--to", run.with_name("copy")], check=True)
+    assert sorted(stored(run.with_name("copy")).rglob("*")) == expected
+
+
+@pytest.mark.long
+def test_lightning_stores_only_its_own_folders_of_a_project(run: Path) -> None:
+    start(run, LIGHTNING, 143, SIGNAL="15")
+    for name in ("out", "logs"):
+        shutil.rmtree(run.with_name(name))
+    assert "notes.txt" in start(run, LIGHTNING)
+    results = stored(run)
+    assert sorted(os.listdir(results)) == ["logs", "out"]
+    assert sorted(os.listdir(results / "out")) == ["final.ckpt", "sample.json", "step=8.ckpt"]
+    assert len(list(results.rglob("metrics.csv*"))) == 2

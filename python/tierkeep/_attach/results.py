@@ -1,0 +1,68 @@
+"""Names the trainer's output folder to `tierkeep run`, which restores and stores its files.
+
+Only the first rank calls this. `node-agent/src/folder/results.rs` reads the messages.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import socket
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from tierkeep import _attach
+from tierkeep._checkpointer import Checkpointer, driver
+from tierkeep._settings import _address
+
+
+class Output(NamedTuple):
+    """Names and patterns in the folder, as in `node-agent/src/folder/others/output.rs`."""
+
+    checkpoints: Sequence[str]
+    kept: Sequence[str] = ()
+    shared: Sequence[str] = ()
+    own: Sequence[str] = ()
+
+
+def begin(
+    ckpt: Checkpointer, step: int, folder: Path, output: Output, outdated: Sequence[str] = ()
+) -> None:
+    """Returns when `folder` has the files of earlier starts, except for the `outdated` patterns."""
+    _send(
+        "begin",
+        folder=str(folder),
+        step=step,
+        attempt=driver(ckpt).attempt or 0,
+        destination=ckpt.settings["destination"],
+        agent=ckpt.settings["agent"],
+        output=output._asdict(),
+        outdated=outdated,
+    )
+
+
+def end(step: int, output: Output) -> None:
+    """Reports what to store if the command succeeds."""
+    _send("end", step=step, output=output._asdict())
+
+
+def names_in(folder: Path, paths: Iterable[str | Path | None]) -> list[str]:
+    """The relative names of those `paths` that are inside `folder`, which has no links."""
+    real = (Path(path).resolve() for path in paths if path)
+    return [str(path.relative_to(folder)) for path in real if path.is_relative_to(folder)]
+
+
+def _send(kind: str, **fields: Any) -> None:
+    if _address.redirect is not None:  # A rehearsal must not change the real run.
+        return
+    # The launcher may be on another node.
+    with contextlib.suppress(FileNotFoundError, ConnectionError), contextlib.ExitStack() as stack:
+        reports = os.open(_attach.reports(), os.O_RDONLY)
+        stack.callback(os.close, reports)
+        connection = stack.enter_context(socket.socket(socket.AF_UNIX))
+        connection.settimeout(None)
+        connection.connect(f"/proc/self/fd/{reports}/socket")
+        connection.sendall(f"{json.dumps({kind: fields}, default=os.fspath)}\n".encode())
+        connection.recv(1)

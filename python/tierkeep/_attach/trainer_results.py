@@ -1,0 +1,159 @@
+"""The results of the Trainer under `tierkeep run`.
+
+Some tools never call `save_model`: their result is the best or the last checkpoint, or they build
+their model from it.
+
+# Invariants
+
+- When training has finished, `output_dir` has the best checkpoint's model. It has the last step's
+  too, unless the Trainer's arguments ask only for the best.
+- A model that only tierkeep has asked for replaces no other, and goes if the tool writes one.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+
+from tierkeep._attach import results
+from tierkeep._hosts import _trainer_best
+from tierkeep._hosts._extra_checkpoint import folder_of
+from tierkeep._rng import Rng
+from tierkeep.errors import CheckpointNotFoundError
+from tierkeep.transformers import CheckpointCallback, _of_first_rank
+
+logger = logging.getLogger("tierkeep")
+
+_CHECKPOINTS = ("checkpoint-[0-9]*", "tmp-checkpoint-*")
+_WEIGHTS = ("model*.safetensors", "pytorch_model*.bin", "adapter_model.*")
+#: What an earlier end has left. axolotl builds no new model if it finds an index.
+_OUTDATED = (*_CHECKPOINTS, *_WEIGHTS, "model*.index.json", "pytorch_model*.index.json")
+
+
+class ResultsCallback(CheckpointCallback):
+    """Reports `output_dir`, and writes the models that it lacks in the end."""
+
+    _best_is_result = True
+    #: The step of the newest checkpoint that the Trainer has written in this start.
+    _written_step: int | None = None
+    _has_steps_left = True
+
+    def _is_finished(self, path: str, max_steps: int) -> bool:
+        self._has_steps_left = not super()._is_finished(path, max_steps)
+        return not self._has_steps_left
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **more: Any) -> None:
+        super().on_train_begin(args, state, control, **more)
+        assert self.ckpt is not None
+        self._folder = Path(args.output_dir).resolve()
+        if self.ckpt.rank == 0:
+            output = results.Output(_CHECKPOINTS)
+            outdated = _OUTDATED if self._has_steps_left else ()
+            results.begin(self.ckpt, state.global_step, self._folder, output, outdated)
+
+    def on_save(self, args: Any, state: Any, control: Any, **more: Any) -> None:
+        super().on_save(args, state, control, **more)
+        self._written_step = state.global_step
+
+    def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **more: Any) -> None:
+        """After its last log, the Trainer fails if its best checkpoint does not exist."""
+        super().on_log(args, state, control, logs, **more)
+        is_last = any("total_flos" in row for row in state.log_history[-1:])
+        if is_last and self._lost and self.ckpt is not None and not args.load_best_model_at_end:
+            if _of_first_rank(self.ckpt, self._lost == state.best_model_checkpoint):
+                state.best_model_checkpoint = self._put_best_back(self._lost)
+            self._lost = None
+
+    def _put_best_back(self, lost: str) -> str | None:
+        assert self._trainer is not None and self._held is not None
+        trainer = self._trainer
+        if self._is_cut_short():
+            return None
+        folder = os.path.join(trainer.args.output_dir, os.path.basename(lost))
+        if _of_first_rank(self._held.ckpt, _trainer_best.is_of_job(folder, trainer.state)):
+            return folder
+        trainer.state.best_model_checkpoint = lost
+        try:
+            _trainer_best.load_from_run(trainer, self._held, lambda: None, is_own=True)
+        except CheckpointNotFoundError:
+            if trainer.is_world_process_zero():
+                logger.warning("the best checkpoint %s is gone, and the run lacks its step", lost)
+            return None
+        os.makedirs(folder, exist_ok=True)  # With a sharded state dict, `save_model` does nothing.
+        return folder
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **more: Any) -> None:
+        ckpt = self.ckpt
+        assert ckpt is not None
+        super().on_train_end(args, state, control, **more)
+        if self._is_cut_short():
+            return
+        missing = _of_first_rank(ckpt, self._missing_last(args, state) if ckpt.rank == 0 else None)
+        if missing:
+            _write_model(self._trainer, missing)
+        if ckpt.rank > 0:
+            return
+        if missing:
+            atexit.register(_remove_if_spare, Path(missing), _models_in(self._folder), os.getpid())
+        best = state.best_model_checkpoint
+        if best and os.path.isdir(best) and not results.names_in(self._folder, [best]):
+            # An earlier start had another output folder.
+            earlier = best
+            best = self._folder / os.path.basename(earlier)
+            if not best.exists() or _trainer_best.is_of_job(str(best), state):
+                shutil.copytree(earlier, best, dirs_exist_ok=True)
+        last = missing or folder_of(self._folder, state.global_step)
+        kept = results.names_in(self._folder, [best, last])
+        results.end(state.global_step, results.Output(_CHECKPOINTS, kept))
+
+    def _missing_last(self, args: Any, state: Any) -> str | None:
+        """The folder for the model of the last step, if that must still be written."""
+        keeps_only_best = args.save_strategy == "best" or args.save_total_limit == 1
+        if state.best_model_checkpoint and (args.load_best_model_at_end or keeps_only_best):
+            return None
+        if self._written_step == state.global_step:
+            return None
+        folder = folder_of(self._folder, state.global_step)
+        if not _trainer_best.has_model(folder):
+            return str(folder)
+        if not self._has_steps_left and _trainer_best.is_of_job(str(folder), state):
+            return None
+        return str(self._folder / f"tierkeep-model-{state.global_step}")
+
+
+def _write_model(trainer: Any, folder: str) -> None:
+    """All ranks call this. The folder gets no `trainer_state.json`, so no job resumes from it."""
+    numbers = Rng().state_dict()
+    trainer.accelerator.wait_for_everyone()
+    try:
+        trainer.save_model(folder, _internal_call=True)
+        plugin = trainer.accelerator.state.fsdp_plugin if trainer.is_fsdp_enabled else None
+        if plugin is not None and "FULL_STATE_DICT" not in str(plugin.state_dict_type):
+            trainer._save_optimizer_and_scheduler(folder)  # noqa: SLF001  # It writes the shards.
+    except Exception as error:  # The script has not asked for it, and may save in its own way.
+        shutil.rmtree(folder, ignore_errors=True)
+        logger.warning(
+            "could not write the last model to %s (%r). If the command writes none, get it with "
+            "`tierkeep export`",
+            *(folder, error),
+        )
+    trainer.accelerator.wait_for_everyone()
+    Rng().load_state_dict(numbers)
+
+
+def _models_in(folder: Path) -> set[tuple[Path, int]]:
+    """The weights in `folder` and one level below it, with their times."""
+    patterns = (*_WEIGHTS, *(f"*/{name}" for name in _WEIGHTS))
+    paths = (path for pattern in patterns for path in folder.glob(pattern))
+    files = (path for path in paths if not (path.is_symlink() or path.parent.is_symlink()))
+    return {(path, path.stat().st_mtime_ns) for path in files}
+
+
+def _remove_if_spare(written: Path, before: set[tuple[Path, int]], pid: int) -> None:
+    folders = {path.parent for path, _ in _models_in(written.parent) - before}
+    if os.getpid() == pid and folders and written not in folders:
+        shutil.rmtree(written, ignore_errors=True)
