@@ -13,7 +13,10 @@ use std::{
 
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use serde::{Deserialize, Serialize};
-use tierkeep::tier::Access;
+use tierkeep::{
+    tier::Access,
+    util::clock::{Clock, SystemClock},
+};
 
 use super::{
     formats,
@@ -24,6 +27,8 @@ use super::{
 pub(super) const OWN: &str = ".tierkeep";
 /// Two writes within one tick of the kernel's clock give a file the same time.
 pub(super) const CLOCK_TICK_MS: u64 = 20;
+/// The same on a file system with whole seconds, such as Lustre, with a margin for other hosts' clocks.
+const COARSE_TICK_MS: u64 = 1100;
 /// Inside a step's folder, the formats of files with these endings are checked.
 const CHECKED: [&str; 6] = [".pt", ".pth", ".ckpt", ".npz", ".safetensors", "/trainer_state.json"];
 
@@ -153,6 +158,19 @@ pub(super) fn count_files(listing: &Listing) -> usize {
 
 pub(super) fn last_modified_ns(listing: &Listing) -> i64 {
     listing.values().filter_map(Entry::modified_ns).max().unwrap_or(0)
+}
+
+/// Waits until another write would give each of these files another time. Call this between listing and
+/// reading them, so that an unchanged size and time mean unchanged content from then on.
+pub(super) fn wait_for_next_tick<'a>(entries: impl IntoIterator<Item = &'a Entry>) {
+    let now_ms = SystemClock.unix_ms();
+    let mut wait_ms = 0;
+    for time_ns in entries.into_iter().filter_map(Entry::modified_ns) {
+        let tick_ms = if time_ns % 1_000_000_000 == 0 { COARSE_TICK_MS } else { CLOCK_TICK_MS };
+        let age_ms = now_ms.saturating_sub(time_ns.unsigned_abs() / 1_000_000);
+        wait_ms = wait_ms.max(tick_ms.saturating_sub(age_ms));
+    }
+    SystemClock.pause(Duration::from_millis(wait_ms));
 }
 
 /// Whether a file at or below `path` was last modified at `time_ns` or earlier. Stops at the first one.

@@ -24,7 +24,7 @@ use super::{
     agents::{Planner, choose_folder},
     group::Group,
     launcher::Position,
-    listing::{CLOCK_TICK_MS, Entry, Listing, last_modified_ns, leaves_step, list},
+    listing::{Entry, Listing, leaves_step, list, wait_for_next_tick},
     messages::{Result, error, failure, info, warn},
     metrics,
     others::Store,
@@ -257,9 +257,7 @@ impl Rank {
             );
         }
         self.planner.iter_mut().for_each(|planner| planner.send("saving"));
-        let modified_ms = last_modified_ns(&index.entries).unsigned_abs() / 1_000_000;
-        let age_ms = SystemClock.unix_ms().saturating_sub(modified_ms);
-        SystemClock.pause(Duration::from_millis(CLOCK_TICK_MS.saturating_sub(age_ms)));
+        wait_for_next_tick(index.entries.values());
         let vote = |group: &Group, own: Result<bool>| -> Result<bool> {
             Ok(!group.gather(group.all_succeed(own)?)?.contains(&false))
         };

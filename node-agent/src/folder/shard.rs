@@ -112,6 +112,16 @@ pub(super) fn in_parallel(
     count: usize,
     work: impl Fn(usize, &mut Vec<u8>) -> Result<()> + Sync,
 ) -> Result<()> {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    in_threads(cores.min(THREADS_MAX), count, work)
+}
+
+/// The same for work that mostly waits, so that the number of cores does not matter.
+pub(super) fn in_threads(
+    threads: usize,
+    count: usize,
+    work: impl Fn(usize, &mut Vec<u8>) -> Result<()> + Sync,
+) -> Result<()> {
     let next = AtomicUsize::new(0);
     let run = || {
         let mut buffer = Vec::new();
@@ -120,7 +130,6 @@ pub(super) fn in_parallel(
             .try_for_each(|number| work(number, &mut buffer))
             .inspect_err(|_| next.store(count, Ordering::Relaxed))
     };
-    let threads = std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
     std::thread::scope(|scope| {
         let others: Vec<_> = (1..threads.min(count)).map(|_| scope.spawn(run)).collect();
         run()?;

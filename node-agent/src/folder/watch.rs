@@ -18,7 +18,7 @@ use super::{
     layout::{Candidate, Folder, is_best, is_last, rank_files},
     listing::{
         CLOCK_TICK_MS, FirstUse, Listing, check_closed, check_formats, cpu_time, has_file_from,
-        is_users, last_modified_ns, list, parent, straddling,
+        is_users, last_modified_ns, list, parent, straddling, wait_for_next_tick,
     },
     messages::{Result, error, failure, info, warn},
     metrics::best_steps,
@@ -370,6 +370,7 @@ impl<'a> Watcher<'a> {
         }
         let (index, folder) = (self.index(name)?, self.folder.path.clone());
         let marker = sighting.markers[self.rank.group.rank];
+        wait_for_next_tick(index.entries.values());
         check_closed(&folder.join(name))?;
         // A file that was closed after the listing would later look rewritten.
         if list(&folder, name)? != index.entries
@@ -481,6 +482,18 @@ impl<'a> Watcher<'a> {
         })
     }
 
+    /// Whether the step of `scope` names a best step that no earlier snapshot has. A job that resumed without
+    /// that would end with another model.
+    fn has_new_best(&self, scope: &Scope) -> bool {
+        let Some((_, last)) = &self.others else { return false };
+        let is_rewritten = |best: &str| {
+            list(&self.folder.path, best)
+                .is_ok_and(|it| last_modified_ns(&it) >= last.step_modified_ns)
+        };
+        let mut older = scope.best.iter().filter(|best| **best != scope.step);
+        older.any(|best| !last.best.contains(best) || is_rewritten(best))
+    }
+
     fn save(&mut self, sighting: &Sighting, phase: Phase) -> Result<bool> {
         let (Sighting { step, markers, .. }, name) = (sighting, &sighting.step.name);
         if self.is_unread {
@@ -515,9 +528,16 @@ impl<'a> Watcher<'a> {
         let files_to_save = if writes { &index } else { &nothing };
         let scope = self.scope(number, name, &index.entries)?;
         let others = self.others.as_ref().map(|(others, _)| (others.clone(), scope.clone()));
-        // The thread logs a failure, and the step is worth saving without the other files.
+        let needs_others = self.has_new_best(&scope);
         let save_others = move |attempt| {
-            let _ = others.map(|(others, scope)| others.save(Scope { attempt, ..scope }, STALL));
+            let Some((others, scope)) = others else { return };
+            let scope = Scope { attempt, ..scope };
+            if needs_others {
+                // The thread logs a failure, and the step is worth saving without the other files.
+                let _ = others.save(scope, STALL);
+            } else {
+                others.save_without_delay(scope);
+            }
         };
         let backup = match &self.replicator {
             Some(replicator) => replicator.choose(number, &self.rank.group)?,

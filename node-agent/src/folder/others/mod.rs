@@ -5,8 +5,8 @@
 //!
 //! # Invariants
 //!
-//! - A step is published after a snapshot for it, unless the tier fails or stalls. A start restores the last
-//!   snapshot that was taken before the next step.
+//! - A step is published after a snapshot for it, unless the tier fails or stalls, or the snapshot is large
+//!   and has no new best step. A start restores the last snapshot that was taken before the next step.
 //! - No snapshot is taken before that restore. If the restore fails, no deletion is recorded.
 //! - Every entry of the folder belongs to a step, is in the snapshot, or is logged as left out (`select`).
 
@@ -16,6 +16,7 @@ mod restore;
 mod snapshot;
 mod select;
 mod store;
+mod traffic;
 mod wipe;
 
 use std::{
@@ -72,6 +73,17 @@ impl Others {
     /// For how long the tier has not answered.
     pub(super) fn silent_for(&self) -> Duration {
         self.store.silent_for()
+    }
+
+    /// Like [`save`](Self::save), but leaves a large snapshot to the background. The thread logs a failure.
+    pub(super) fn save_without_delay(&self, scope: Scope) {
+        let (reply, answer) = mpsc::channel();
+        let _ = self.requests.send((scope, reply));
+        while let Err(RecvTimeoutError::Timeout) = answer.recv_timeout(Duration::from_millis(20)) {
+            if self.store.traffic.is_bulk() || self.silent_for() >= STALL {
+                return;
+            }
+        }
     }
 
     /// Takes a snapshot, and uses `scope` for later ones. `None`: it has made no progress for `patience`.

@@ -9,10 +9,15 @@
 use std::{
     fs::File,
     os::unix::fs::{FileExt, OpenOptionsExt, symlink},
-    path::Path,
+    path::{Path, PathBuf},
+    sync::{
+        OnceLock,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
 use super::{
+    listed,
     select::is_model,
     snapshot::{earlier_log, is_truncated},
     store::{CHUNK_BYTES, Store, StoredFile},
@@ -20,9 +25,9 @@ use super::{
 use crate::{
     folder::{
         listing::{Entry, Permissions, check_closed, is_below, parent},
-        messages::{At, Result, failure, info},
+        messages::{At, Result, failure, info, warn},
         metrics::best_steps,
-        shard::in_parallel,
+        shard::in_threads,
         unpack::{create_dirs, move_aside, rename, set_attributes, staged},
     },
     text,
@@ -44,6 +49,15 @@ pub(in crate::folder) fn restore(
     let is_behind = step.is_some_and(|(_, name)| !folder.join(name).exists());
     let is_intact = is_current && step.is_some() && !is_behind;
     let best = step.map(|(_, name)| best_steps(folder, name)).unwrap_or_default();
+    let unsent = snapshot.uploading.iter().filter(|name| !folder.join(name).exists());
+    let unsent = Vec::from_iter(unsent.map(String::as_str));
+    if !unsent.is_empty() {
+        warn(format_args!(
+            "the last start ended during an upload, so these are missing or in an earlier version: \
+             {}. If you still have that start's folder, copy them from there",
+            listed(unsent)
+        ));
+    }
     let mut wanted = Vec::new();
     for (name, file) in &snapshot.files {
         let saved_ns = file.entry.modified_ns().filter(|time| *time >= snapshot.since_ns);
@@ -99,29 +113,27 @@ pub(super) fn write_all(
     folder: &Path,
     files: &[(String, &StoredFile, Option<&str>)],
 ) -> Result<()> {
-    let mut failures = Vec::new();
-    for (name, file, replaces) in files {
-        let written = match file.entry {
-            Entry::Dir => {
-                create_dirs(folder, name).map(|()| file.access.restrict(&folder.join(name)))
-            }
-            _ => staged(folder, |staging| {
-                let path = staging.join("file");
-                create_dirs(folder, parent(name))?;
-                write(store, file, &path)?;
-                let is_file = matches!(file.entry, Entry::File { .. });
-                if is_file && Permissions::of(folder).access(name, &file.entry) > file.access {
-                    file.access.restrict(&path); // Its directory was private, and this one is not.
-                }
-                replaces.iter().try_for_each(|why| move_aside(folder, name, why))?;
-                rename(&path, &folder.join(name))
-            }),
-        };
-        failures.extend(written.err().map(|e| format!("{name}: {}", e.why())));
-        if !store.silent_for().is_zero() {
-            break;
-        }
+    if files.is_empty() {
+        return Ok(());
     }
+    let mut failures = Vec::new();
+    staged(folder, |staging| {
+        let mut downloads = Vec::new();
+        for (number, (_, file, _)) in files.iter().enumerate() {
+            downloads.push(Download::new(file, staging.join(number.to_string())));
+        }
+        let fetched = fetch_all(store, &downloads);
+        for ((name, _, replaces), download) in files.iter().zip(&downloads) {
+            if let Some(why) = download.error.get() {
+                failures.push(format!("{name}: {why}"));
+            } else if download.parts_left.load(Ordering::Acquire) == 0
+                && let Err(e) = download.place(folder, name, *replaces)
+            {
+                failures.push(format!("{name}: {}", e.why()));
+            }
+        }
+        if failures.is_empty() { fetched } else { Ok(()) }
+    })?;
     if let Some(first) = failures.first() {
         return Err(failure(format!("{first} ({} in all)", text::count(failures.len(), "file"))));
     }
@@ -132,17 +144,72 @@ pub(super) fn write_all(
     Ok(())
 }
 
-fn write(store: &Store, stored: &StoredFile, path: &Path) -> Result<()> {
-    if let Entry::Link(target) = &stored.entry {
-        return symlink(target, path).at("create", path);
+/// Fetches the chunks of all files in parallel. Stops early only if the tier is down.
+fn fetch_all(store: &Store, downloads: &[Download<'_>]) -> Result<()> {
+    let mut parts = Vec::new();
+    for download in downloads {
+        let count = download.parts_left.load(Ordering::Acquire);
+        parts.extend((0..count).map(|part| (download, part)));
     }
-    let file = File::options().write(true).create_new(true).mode(0o600).open(path);
-    let file = file.at("create", path)?;
-    in_parallel(stored.chunks.len(), |number, _| {
-        let bytes = store.chunk(&stored.chunks[number])?;
-        file.write_all_at(&bytes, number as u64 * CHUNK_BYTES).at("write", path)
-    })?;
-    set_attributes(&file, &stored.entry);
-    // The next start trusts a file by its size and time.
-    file.sync_all().at("write", path)
+    in_threads(store.parallel_requests(), parts.len(), |number, _| {
+        let (download, part) = parts[number];
+        if download.error.get().is_none()
+            && let Err(e) = download.fetch(store, part)
+        {
+            download.error.get_or_init(|| e.why());
+            if store.traffic.is_down() {
+                return Err(e);
+            }
+        }
+        Ok(())
+    })
+}
+
+/// An entry on its way through the staging directory.
+struct Download<'a> {
+    stored: &'a StoredFile,
+    path: PathBuf,
+    parts_left: AtomicUsize,
+    error: OnceLock<String>,
+}
+
+impl<'a> Download<'a> {
+    fn new(stored: &'a StoredFile, path: PathBuf) -> Self {
+        let parts = match stored.entry {
+            Entry::File { .. } => stored.chunks.len().max(1), // An empty file must be created too.
+            Entry::Dir | Entry::Link(_) => 0,
+        };
+        Self { stored, path, parts_left: parts.into(), error: OnceLock::new() }
+    }
+
+    fn fetch(&self, store: &Store, part: usize) -> Result<()> {
+        let Self { stored, path, .. } = self;
+        let bytes = stored.chunks.get(part).map_or(Ok(Vec::new()), |hash| store.chunk(hash))?;
+        let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(path);
+        let file = file.at("create", path)?;
+        file.write_all_at(&bytes, part as u64 * CHUNK_BYTES).at("write", path)?;
+        if self.parts_left.fetch_sub(1, Ordering::AcqRel) == 1 {
+            set_attributes(&file, &stored.entry);
+            // The next start trusts a file by its size and time.
+            file.sync_all().at("write", path)?;
+        }
+        Ok(())
+    }
+
+    fn place(&self, folder: &Path, name: &str, replaces: Option<&str>) -> Result<()> {
+        let StoredFile { entry, access, .. } = self.stored;
+        if *entry == Entry::Dir {
+            return create_dirs(folder, name).map(|()| access.restrict(&folder.join(name)));
+        }
+        create_dirs(folder, parent(name))?;
+        if let Entry::Link(target) = entry {
+            symlink(target, &self.path).at("create", &self.path)?;
+        } else if Permissions::of(folder).access(name, entry) > *access {
+            access.restrict(&self.path); // Its directory was private, and this one is not.
+        }
+        if let Some(why) = replaces {
+            move_aside(folder, name, why)?;
+        }
+        rename(&self.path, &folder.join(name))
+    }
 }

@@ -19,6 +19,7 @@ use tierkeep::util::glob;
 use super::{
     periods::Periods,
     store::{Snapshot, StoredFile},
+    traffic::Traffic,
 };
 use crate::{
     folder::{
@@ -32,6 +33,8 @@ use crate::{
 /// The limit for all other files together, unless two steps are larger.
 const BYTES_MAX: u64 = 1 << 30;
 const FILES_MAX: usize = 10_000;
+/// Files of this average size may be models of an unknown format. Only the limit on bytes applies to them.
+const LARGE_FILE_BYTES: u64 = 1 << 20;
 
 const MODELS: &str = "*.safetensors *.pt *.pth *.pth.tar *.ckpt *model*.bin *.distcp *.gguf *.onnx \
                       *.msgpack *.keras *.nemo";
@@ -49,7 +52,19 @@ const TEMPORARY: &str = "tmp tmp[-_.]* *[-_.]tmp *.orbax-checkpoint-tmp* *.lock 
 const BYTECODE: &str = "__pycache__";
 
 fn matches(patterns: &str, name: &str) -> bool {
-    patterns.split(' ').any(|pattern| glob::matches(pattern, base_name(name)))
+    let name = base_name(name);
+    // A walk tests every file, and the last character rules out most patterns.
+    let may_match = |pattern: &&str| {
+        pattern.ends_with(['*', '?', ']']) || pattern.as_bytes().last() == name.as_bytes().last()
+    };
+    patterns.split(' ').filter(may_match).any(|pattern| glob::matches(pattern, name))
+}
+
+/// Needs no system call on most file systems.
+fn may_have_model(entry: &fs::DirEntry) -> bool {
+    let name = entry.file_name();
+    let name = name.to_string_lossy();
+    is_model(&name) || matches(METADATA, &name) || !entry.file_type().is_ok_and(|it| it.is_file())
 }
 
 pub(in crate::folder) fn is_model(name: &str) -> bool {
@@ -126,6 +141,7 @@ impl fmt::Display for LeftOut {
 pub(super) struct Selection<'a> {
     scope: &'a Scope,
     last: &'a Snapshot,
+    traffic: &'a Traffic,
     stored_versions: HashSet<(u64, i64)>,
     /// When tierkeep first started a command in this folder.
     since_ns: i64,
@@ -147,6 +163,8 @@ struct Unit {
     /// The size of the others.
     bytes: u64,
     files: usize,
+    /// It has too many files, so the rest of the walk looks only for results.
+    is_crowded: bool,
 }
 
 impl Unit {
@@ -163,10 +181,16 @@ fn version(entry: &Entry) -> Option<(u64, i64)> {
 }
 
 impl<'a> Selection<'a> {
-    pub(super) fn of(scope: &'a Scope, last: &'a Snapshot, began_ns: i64) -> Self {
+    pub(super) fn of(
+        scope: &'a Scope,
+        last: &'a Snapshot,
+        began_ns: i64,
+        traffic: &'a Traffic,
+    ) -> Self {
         let mut all = Self {
             scope,
             last,
+            traffic,
             stored_versions: last.files.values().filter_map(|it| version(&it.entry)).collect(),
             since_ns: created_ns(&scope.folder.path.join(OWN)).unwrap_or(i64::MAX).min(began_ns),
             has_succeeded: scope.has_succeeded || last.has_succeeded,
@@ -198,9 +222,11 @@ impl<'a> Selection<'a> {
         let mut bytes = 0;
         let mut files = 0;
         for mut unit in found {
-            if bytes + unit.bytes <= limit && files + unit.files <= FILES_MAX {
+            let has_large_files = unit.bytes >= unit.files as u64 * LARGE_FILE_BYTES;
+            let counted = if has_large_files { 0 } else { unit.files };
+            if !unit.is_crowded && bytes + unit.bytes <= limit && files + counted <= FILES_MAX {
                 bytes += unit.bytes;
-                files += unit.files;
+                files += counted;
             } else {
                 unit.entries
                     .retain(|name, entry| unit.results.contains(name) && *entry != Entry::Dir);
@@ -229,10 +255,9 @@ impl<'a> Selection<'a> {
         let mut inputs = Listing::new();
         let mut names = vec![top.to_owned()];
         while let Some(name) = names.pop() {
-            // A step waits for this walk, and a data set may have millions of files.
-            if unit.files + inputs.len() > FILES_MAX && !self.has_succeeded {
-                unit.files += inputs.len();
-                return unit;
+            unit.is_crowded |= unit.files + inputs.len() > FILES_MAX && !self.has_succeeded;
+            if unit.is_crowded {
+                self.traffic.set_bulk(true); // A data set may have millions of files.
             }
             let path = folder.path.join(&name);
             let is_own = name.starts_with(OWN) || folder.has_handshake && is_handshake_file(&name);
@@ -247,16 +272,27 @@ impl<'a> Selection<'a> {
                 continue;
             }
             if entry == Entry::Dir {
-                names.extend(self.children(&name));
+                let wants_all = self.has_succeeded
+                    || self.step_around(&name).is_some()
+                    || name.split('/').any(is_model);
+                let mut seen = if unit.is_crowded { FILES_MAX } else { 0 };
+                names.extend(self.children_if(&name, |child| {
+                    seen += 1;
+                    let is_wanted = wants_all || seen <= FILES_MAX || may_have_model(child);
+                    unit.is_crowded |= !is_wanted;
+                    is_wanted
+                }));
             }
             let is_output = periods.has_written(&metadata) || self.is_stored(&name, &entry);
             // A start restores its step before the command runs, and that step may stay the best.
             let step = self.step_around(&name);
             let is_best_step =
                 step.is_some_and(|step| is_best && step == top || self.scope.best.contains(step));
-            if is_best_step || is_output && (self.has_succeeded || is_model(&name)) {
+            if is_best_step || is_output && (self.has_succeeded || self.is_part_of_model(&name)) {
                 unit.results.insert(name.clone());
                 unit.entries.insert(name, entry);
+            } else if unit.is_crowded {
+                continue;
             } else if is_output || step.is_some() {
                 unit.add_limited(name, entry);
             } else if self.is_part_of_model(&name) {
@@ -266,7 +302,9 @@ impl<'a> Selection<'a> {
                 inputs.insert(name, entry);
             }
         }
-        self.leave_out(inputs, &mut unit);
+        if !unit.is_crowded {
+            self.leave_out(inputs, &mut unit);
+        }
         unit
     }
 
@@ -341,10 +379,18 @@ impl<'a> Selection<'a> {
     }
 
     fn children(&mut self, dir: &str) -> Vec<String> {
+        self.children_if(dir, |_| true)
+    }
+
+    fn children_if(
+        &mut self,
+        dir: &str,
+        is_wanted: impl FnMut(&fs::DirEntry) -> bool,
+    ) -> Vec<String> {
         let entries = fs::read_dir(self.scope.folder.path.join(dir));
         let entries = entries.and_then(Iterator::collect::<io::Result<Vec<_>>>);
         let mut names = Vec::new();
-        for entry in self.checked(dir, entries).unwrap_or_default() {
+        for entry in self.checked(dir, entries).into_iter().flatten().filter(is_wanted) {
             match PathBuf::from(dir).join(entry.file_name()).into_os_string().into_string() {
                 Ok(name) => names.push(name),
                 Err(name) => self.left.push((format!("{name:?}"), LeftOut::Unreadable)),

@@ -24,18 +24,23 @@ use tierkeep::{
 use super::{
     listed,
     select::{LeftOut, Scope, Selection, is_log, is_model},
-    store::{CHUNK_BYTES, Snapshot, Store, StoredFile, hash},
+    store::{CHUNK_BYTES, References, Snapshot, Store, StoredFile, hash},
     wipe::TopLevel,
 };
 use crate::folder::{
     formats::is_complete,
-    listing::{CLOCK_TICK_MS, Entry, Listing, Permissions, is_below, open_files},
+    listing::{
+        CLOCK_TICK_MS, Entry, Listing, Permissions, is_below, open_files, wait_for_next_tick,
+    },
     messages::{Result, info},
-    shard::{in_parallel, read_at},
+    shard::{in_threads, read_at},
 };
 
 /// Between two steps, old snapshots are deleted after this many new ones.
 const UNCOLLECTED_MAX: usize = 8;
+/// A step waits only for an upload that takes a few round trips.
+const QUICK_BYTES_MAX: u64 = 16 << 20;
+const QUICK_FILES_MAX: usize = 128;
 
 type Files = BTreeMap<String, StoredFile>;
 type Left = Vec<(String, LeftOut)>;
@@ -47,6 +52,7 @@ pub(super) struct Recorder {
     /// The last snapshot and its step, once the store has answered.
     last: Option<(Snapshot, u64)>,
     uncollected: usize,
+    references: References,
     top_level: TopLevel,
     /// The stored files that a wipe has taken from the folder.
     lost: Files,
@@ -69,18 +75,26 @@ impl Recorder {
     pub(super) fn new(store: Arc<Store>, start: Option<String>, scope: &Scope) -> Self {
         let began_ns = (SystemClock.unix_ms() - CLOCK_TICK_MS).cast_signed() * 1_000_000;
         let (top_level, lost) = (TopLevel::of(&scope.folder.path), Files::new());
-        Self { store, start, began_ns, last: None, uncollected: 0, top_level, lost }
+        let references = References::default();
+        Self { store, start, began_ns, last: None, uncollected: 0, references, top_level, lost }
     }
 
     /// Returns what is left out.
     pub(super) fn take(&mut self, scope: &Scope) -> Result<Left> {
+        let left = self.record(scope);
+        self.store.traffic.set_bulk(false);
+        left
+    }
+
+    fn record(&mut self, scope: &Scope) -> Result<Left> {
         let first = Snapshot { since_ns: self.began_ns, ..Snapshot::default() };
-        let (last, last_step) = match self.last.take() {
+        let (mut last, last_step) = match self.last.take() {
             Some(last) => last,
             None => match self.store.snapshot(scope.number) {
                 Ok(stored) => (stored.unwrap_or(first), scope.number),
                 Err(e) => {
-                    let Selection { units, left, .. } = Selection::of(scope, &first, self.began_ns);
+                    let Selection { units, left, .. } =
+                        Selection::of(scope, &first, self.began_ns, &self.store.traffic);
                     return if units.is_empty() { Ok(left) } else { Err(e) };
                 }
             },
@@ -89,15 +103,15 @@ impl Recorder {
             start: self.start.clone(),
             since_ns: last.since_ns,
             has_succeeded: last.has_succeeded || scope.has_succeeded,
-            files: Files::new(),
+            ..Snapshot::default()
         };
         let Selection { units, mut left, older_models, .. } =
-            Selection::of(scope, &last, self.began_ns);
+            Selection::of(scope, &last, self.began_ns, &self.store.traffic);
         if !self.store.exists() {
             left.extend(units.into_iter().map(|(name, _)| (name, LeftOut::NoTier)));
             return Ok(left);
         }
-        next.files = self.store_units(scope, &units, &last.files, &mut left)?;
+        next.files = self.store_units(scope, &units, &mut last, &mut left)?;
         self.note_losses(&scope.folder.path, &last.files, &next.files);
         let is_wiped = match &*scope.step {
             "" => next.files.is_empty(),
@@ -128,7 +142,8 @@ impl Recorder {
         }
         // An unchanged snapshot serves later steps too, but not earlier ones.
         let is_new = next != last || scope.number < last_step;
-        if is_new && !(next.files.is_empty() && last.files.is_empty()) {
+        let is_empty = next.files.is_empty() && last.files.is_empty() && last.uploading.is_empty();
+        if is_new && !is_empty {
             self.store.publish(scope.attempt, scope.number, &next)?;
             self.uncollected += 1;
             let added = older_models.iter().filter(|name| next.files.contains_key(*name));
@@ -140,7 +155,7 @@ impl Recorder {
         let is_due = scope.has_ended || scope.number != last_step;
         if self.uncollected > if is_due { 0 } else { UNCOLLECTED_MAX } {
             self.uncollected = 0;
-            if let Err(e) = self.store.collect(scope.attempt) {
+            if let Err(e) = self.store.collect(scope.attempt, &mut self.references) {
                 tracing::warn!("could not delete old versions of the folder's files: {}", e.why());
             }
         }
@@ -170,7 +185,7 @@ impl Recorder {
         &self,
         scope: &Scope,
         units: &[(String, Listing)],
-        old: &Files,
+        last: &mut Snapshot,
         left: &mut Left,
     ) -> Result<Files> {
         let (folder, mut files, mut changed) = (&scope.folder.path, Files::new(), Vec::new());
@@ -184,7 +199,7 @@ impl Recorder {
         let mut permissions = Permissions::of(folder);
         for (name, entry) in units.iter().flat_map(|(_, unit)| unit) {
             let access = permissions.access(name, entry);
-            match old.get(name) {
+            match last.files.get(name) {
                 Some(old) if old.entry == *entry && old.access == access => {
                     files.insert(name.clone(), old.clone());
                 }
@@ -200,8 +215,9 @@ impl Recorder {
                 _ => changed.push((name, entry, access)),
             }
         }
+        self.announce(scope, &changed, last)?;
         for ((name, entry, access), chunks) in
-            changed.iter().zip(self.upload(folder, &changed, old)?)
+            changed.iter().zip(self.upload(folder, &changed, &last.files)?)
         {
             let now = Entry::at(&folder.join(name));
             let has_grown = now.as_ref().is_some_and(|now| now.bytes() > entry.bytes());
@@ -231,6 +247,30 @@ impl Recorder {
         Ok(files)
     }
 
+    /// Lets steps pass a large upload. First records its models, so that a start can report their loss.
+    fn announce(
+        &self,
+        scope: &Scope,
+        files: &[(&String, &Entry, Access)],
+        last: &mut Snapshot,
+    ) -> Result<()> {
+        let mut bytes = 0;
+        for (name, entry, _) in files {
+            let stored_log = last.files.get(*name).filter(|_| is_log(name));
+            bytes += entry.bytes().saturating_sub(stored_log.map_or(0, |it| it.entry.bytes()));
+        }
+        if scope.has_ended || bytes <= QUICK_BYTES_MAX && files.len() <= QUICK_FILES_MAX {
+            return Ok(());
+        }
+        let models = Vec::from_iter(files.iter().map(|it| it.0).filter(|it| is_model(it)).cloned());
+        if !models.is_empty() && models != last.uploading {
+            last.uploading = models;
+            self.store.publish(scope.attempt, scope.number, last)?;
+        }
+        self.store.traffic.set_bulk(true);
+        Ok(())
+    }
+
     /// The chunks of each file, or `None` if it could not be read.
     fn upload(
         &self,
@@ -242,14 +282,15 @@ impl Recorder {
         let parts = files.iter().flat_map(|file| offsets(file.1).map(move |at| (file, at)));
         let parts = Vec::from_iter(parts.map(|(file, at)| (file, at, OnceLock::new())));
         if !parts.is_empty() {
-            SystemClock.pause(Duration::from_millis(CLOCK_TICK_MS));
+            SystemClock.pause(Duration::from_millis(CLOCK_TICK_MS)); // Whatever the server's clock shows.
+            wait_for_next_tick(files.iter().map(|file| file.1));
         }
         // After a failed restore, stored chunks may be damaged. The tier then compares them.
         let trusted = old.values().filter(|_| self.start.is_some());
         // A chunk is sent again for a file with other readers, so that the tier can restrict it.
         let sent = trusted.flat_map(|it| it.chunks.iter().map(|hash| (hash.clone(), it.access)));
         let sent = Mutex::new(sent.collect::<HashSet<_>>());
-        in_parallel(parts.len(), |number, buffer| {
+        in_threads(self.store.parallel_requests(), parts.len(), |number, buffer| {
             let ((name, entry, access), at, result) = &parts[number];
             *buffer = vec![0; (entry.bytes() - at).min(CHUNK_BYTES) as usize];
             if read_at(&folder.join(name), *at, buffer).is_err() {

@@ -10,7 +10,7 @@
 //!   that was saved with the bucket, nor for a later one.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     path::Path,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
@@ -23,15 +23,19 @@ use tierkeep::{
     format::paths::{ATTEMPTS, CheckpointKey, FILES, RESET, parse_step_dir},
     restore::reader::Reader,
     tier::{Access, SlicePayload, Tier, TierKind, disk::DiskTier, label, read_record},
-    util::clock::{Clock, SystemClock},
 };
 
+use super::traffic::Traffic;
 use crate::folder::{
     listing::{Entry, is_users},
     messages::{Result, failure, warn},
 };
 
 pub(super) const CHUNK_BYTES: u64 = 4 << 20;
+/// As many as a step has. Each holds a chunk in memory.
+const BUCKET_REQUESTS: usize = 32;
+/// To a disk or an agent.
+const LOCAL_REQUESTS: usize = 8;
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct StoredFile {
@@ -51,6 +55,16 @@ pub(super) struct Snapshot {
     /// The command has succeeded, in this start or an earlier one.
     pub(super) has_succeeded: bool,
     pub(super) files: BTreeMap<String, StoredFile>,
+    /// Newer versions of these models were being uploaded, and steps did not wait for them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) uploading: Vec<String>,
+}
+
+/// How often some snapshots refer to each chunk, so that a collection reads only those that come or go.
+#[derive(Default)]
+pub(super) struct References {
+    snapshots: BTreeSet<String>,
+    counts: HashMap<String, i64>,
 }
 
 /// The name of a snapshot. Later ones sort last.
@@ -90,8 +104,8 @@ pub(in crate::folder) struct Store {
     on_disk: Option<Box<Store>>,
     /// The job's checkpoint and attempt, until the snapshots that are outdated for it have been dropped.
     resumed: Mutex<Option<(CheckpointKey, u32)>>,
-    /// Since when requests have had no answer.
-    silent_since: Mutex<Option<Duration>>,
+    is_through_agent: bool,
+    pub(super) traffic: Traffic,
 }
 
 impl Store {
@@ -112,7 +126,8 @@ impl Store {
         let socket = config.agent.as_ref().map(|socket| socket.to_string_lossy());
         let has_agent = socket.is_some_and(|socket| !socket.contains(AGENT_DIR_PREFIX));
         if has_agent && let Some(tier) = handle.agent_files()? {
-            return Ok(Self::new(Reader::of(vec![tier]), Some(0), node));
+            let store = Self::new(Reader::of(vec![tier]), Some(0), node);
+            return Ok(Self { is_through_agent: true, ..store });
         }
         if has_agent && !may_have_access(config) {
             return Ok(none);
@@ -146,7 +161,8 @@ impl Store {
             dir: format!("{FILES}/{node}"),
             on_disk: None,
             resumed: Mutex::default(),
-            silent_since: Mutex::default(),
+            is_through_agent: false,
+            traffic: Traffic::default(),
         }
     }
 
@@ -154,20 +170,29 @@ impl Store {
         self.tier.is_some()
     }
 
-    fn request<T>(&self, call: impl FnOnce(&dyn Tier) -> tierkeep::Result<T>) -> Result<T> {
-        let tier = self.tier.ok_or_else(|| failure("the run has no tier for other files"))?;
-        let since = || self.silent_since.lock().unwrap_or_else(PoisonError::into_inner);
-        since().get_or_insert(SystemClock.monotonic());
-        let answer = call(self.run.tiers()[tier]);
-        if !answer.as_ref().is_err_and(|e| e.kind() == ErrorKind::Unavailable) {
-            *since() = None;
+    /// How many chunks to transfer at a time.
+    pub(super) fn parallel_requests(&self) -> usize {
+        let is_bucket = self.tier().is_ok_and(|tier| tier.kind() == TierKind::Object);
+        if !is_bucket || self.is_through_agent {
+            return LOCAL_REQUESTS;
         }
-        Ok(answer?)
+        // Opening the bucket has reported an invalid value.
+        let setting = std::env::var("TIERKEEP_OBJECT_REQUESTS_MAX").unwrap_or_default();
+        setting.trim().parse().unwrap_or(BUCKET_REQUESTS)
+    }
+
+    fn tier(&self) -> Result<&dyn Tier> {
+        let tier = self.tier.ok_or_else(|| failure("the run has no tier for other files"))?;
+        Ok(self.run.tiers()[tier])
+    }
+
+    fn request<T>(&self, call: impl FnOnce(&dyn Tier) -> tierkeep::Result<T>) -> Result<T> {
+        let tier = self.tier()?;
+        Ok(self.traffic.track(0, || call(tier))?)
     }
 
     pub(super) fn silent_for(&self) -> Duration {
-        let since = *self.silent_since.lock().unwrap_or_else(PoisonError::into_inner);
-        since.map_or(Duration::ZERO, |since| SystemClock.monotonic().saturating_sub(since))
+        self.traffic.silent_for()
     }
 
     fn list(&self, dir: &str) -> Result<impl Iterator<Item = String> + use<>> {
@@ -201,7 +226,9 @@ impl Store {
 
     pub(super) fn put_chunk(&self, hash: &str, bytes: &[u8], access: Access) -> Result<()> {
         let name = format!("{}/chunks/{hash}", self.dir);
-        self.request(|tier| tier.put(&name, &access.payload(&SlicePayload(bytes))).map(drop))
+        let tier = self.tier()?;
+        let put = || tier.put(&name, &access.payload(&SlicePayload(bytes))).map(drop);
+        Ok(self.traffic.track(bytes.len() as u64, put)?)
     }
 
     /// The snapshot that goes with `step`.
@@ -316,8 +343,21 @@ impl Store {
         self.request(|tier| tier.create(&name, &bytes).map(drop))
     }
 
+    /// The references of `snapshots`, given those of an `earlier` set.
+    fn references(&self, snapshots: BTreeSet<String>, earlier: References) -> Result<References> {
+        let mut counts = earlier.counts;
+        for name in snapshots.symmetric_difference(&earlier.snapshots) {
+            let change = if snapshots.contains(name) { 1 } else { -1 };
+            for hash in decode(&self.read(name)??)?.files.into_values().flat_map(|it| it.chunks) {
+                *counts.entry(hash).or_default() += change;
+            }
+        }
+        counts.retain(|_, count| *count > 0);
+        Ok(References { snapshots, counts })
+    }
+
     /// Deletes the snapshots that no step needs, and the chunks that no snapshot needs.
-    pub(super) fn collect(&self, attempt: u32) -> Result<()> {
+    pub(super) fn collect(&self, attempt: u32, references: &mut References) -> Result<()> {
         let (names, chunks) = (self.names()?, format!("{}/chunks", self.dir));
         let mut unused: HashSet<_> = self.list(&chunks)?.collect();
         let mut steps = BTreeSet::from_iter(self.list("")?.filter_map(|it| parse_step_dir(&it)));
@@ -328,10 +368,9 @@ impl Store {
         steps.extend(later.map(|name| tierkeep::ids::Step(name.step)));
         let kept: BTreeSet<_> =
             steps.iter().filter_map(|step| names.iter().rfind(|it| it.step <= step.0)).collect();
-        for name in &kept {
-            let files = decode(&self.read(&name.file)??)?.files;
-            files.values().flat_map(|file| &file.chunks).for_each(|it| _ = unused.remove(it));
-        }
+        let kept_files = kept.iter().map(|name| name.file.clone()).collect();
+        *references = self.references(kept_files, std::mem::take(references))?;
+        unused.retain(|hash| !references.counts.contains_key(hash));
         let number = |name: String| name.get(..8)?.parse::<u32>().ok();
         if self.list(ATTEMPTS)?.filter_map(number).any(|other| other > attempt) {
             return Ok(());
