@@ -12,7 +12,7 @@ pub(crate) struct Run {
     /// the Transformers Trainer, Lightning, torchtitan or Orbax (MaxText) in the command
     #[arg(long, value_name = "DIR")]
     pub(crate) folder: Option<PathBuf>,
-    /// The name of a step's folder or file, as in 'step-{step}' or ckpt.pt; `*` and `?` are wildcards
+    /// A step's path in --folder, as in 'step-{step}' or weights/last.pt; `*` and `?` are wildcards
     /// [default: the names that known trainers use]
     #[arg(long, value_name = "PATTERN", requires = "folder")]
     pub(crate) steps: Option<String>,

@@ -156,8 +156,9 @@ impl Observed<'_> {
         };
         // Files that came before the old marker must come before the new one. The rest must be rewritten.
         let old_marked = Some(old_marked.unwrap_or(i64::MAX)).filter(|old| *old != marked)?;
+        let step = old.keys().next()?;
         let (name, _) = old.iter().find(|(name, before)| {
-            let file = name.split_once('/').map(|(_, file)| file);
+            let file = name.strip_prefix(step).and_then(|rest| rest.strip_prefix('/'));
             let is_due =
                 time(before) > old_marked || facts.done.iter().any(|it| Some(&**it) == file);
             self.entries.get(*name).filter(|_| !self.borrowed.contains_key(*name)).is_some_and(

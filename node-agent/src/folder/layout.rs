@@ -15,7 +15,7 @@ use tierkeep::util::{glob, parse};
 use super::{
     finished::RankFiles,
     formats::{dcp_files, pickled_number},
-    listing::{Listing, OWN, base_name, digest, is_contained, modified_ns},
+    listing::{Listing, OWN, base_name, digest, is_contained, is_users, modified_ns, parent},
     messages::{At, Result, info},
 };
 use crate::{
@@ -24,6 +24,7 @@ use crate::{
 };
 
 const STEP: &str = "{step}";
+const WILDCARDS: [char; 3] = ['*', '?', '['];
 pub(super) const ORBAX: &str = "_CHECKPOINT_METADATA";
 const ACCELERATE: &str = "random_states_0.pkl";
 const TRACKER: &str = "latest_checkpointed_iteration.txt";
@@ -114,7 +115,7 @@ fn digits<'a>(pattern: &str, name: &'a str) -> Option<&'a str> {
 fn expand(dir: &Path, pattern: &str) -> Vec<String> {
     let (first, rest) = pattern.split_once('/').unwrap_or((pattern, ""));
     let mut names = vec![first.to_owned()];
-    if first.contains('*') {
+    if first.contains(WILDCARDS) {
         let entries = fs::read_dir(dir).into_iter().flatten().flatten();
         names = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
         names.retain(|name| !name.starts_with('.') && glob::matches(first, name));
@@ -218,7 +219,9 @@ pub(super) struct Folder {
     pub(super) path: PathBuf,
     layouts: Vec<Layout>,
     /// Where steps may be, besides directly in the folder.
-    nested: &'static [&'static str],
+    nested: Vec<String>,
+    /// The directory in the pattern of `--steps`, or empty.
+    given_dir: String,
     /// The versions of nested steps that belong to other experiments, or to earlier starts.
     foreign: HashSet<u64>,
     /// The user has described the steps.
@@ -228,6 +231,8 @@ pub(super) struct Folder {
     /// Whether each name of the last scan is that of a step, because matching is most of a scan's work.
     names: HashMap<String, bool>,
     events: Option<OwnedFd>,
+    /// For each watch, what precedes the names in its directory.
+    watched: HashMap<i32, String>,
     /// Entries that were renamed into place, and not written to since.
     renamed: HashSet<String>,
     /// The old names of renamed entries, which no scan may have seen.
@@ -238,29 +243,29 @@ pub(super) struct Folder {
 
 impl Folder {
     pub(super) fn new(path: PathBuf) -> Self {
-        Self { path, layouts: known_layouts(), nested: &NESTED, ..Self::default() }
+        Self {
+            path,
+            layouts: known_layouts(),
+            nested: NESTED.map(String::from).into(),
+            ..Self::default()
+        }
     }
 
     pub(super) fn with_same_layouts(&self) -> Self {
-        let (path, layouts) = (self.path.clone(), self.layouts.clone());
-        let Self { nested, is_described, has_handshake, .. } = *self;
-        Self { path, layouts, nested, is_described, has_handshake, ..Self::default() }
+        Self {
+            path: self.path.clone(),
+            layouts: self.layouts.clone(),
+            nested: self.nested.clone(),
+            given_dir: self.given_dir.clone(),
+            is_described: self.is_described,
+            has_handshake: self.has_handshake,
+            ..Self::default()
+        }
     }
 
     /// Checks the flags, and creates the folder.
     pub(super) fn described_by(args: &Run, given: &Path) -> Result<Self> {
-        let beside = args.done.iter().filter(|name| name.contains(STEP));
-        let mut beside = args.steps.iter().chain(&args.latest).chain(beside);
-        let wrong = beside.find(|name| name.contains('/') || !is_contained(name)).or_else(|| {
-            let has_braces = |name: &str| name.replacen(STEP, "", 1).contains(['{', '}']);
-            let is_wrong = |name: &&String| !is_contained(name) || name.contains('*');
-            args.done.iter().find(is_wrong).or(args.steps.as_ref().filter(|name| has_braces(name)))
-        });
-        if let Some(name) = wrong {
-            let hint = "--steps and --latest name entries directly in --folder, with at most one \
-                        {step}; --done is a path inside a step, without wildcards";
-            return Err(Failure::own(USAGE, format!("{name:?} is not a valid name"), hint));
-        }
+        check_names(args)?;
         if given.to_string_lossy().contains("://") {
             let hint = "let the trainer write to a directory, and give the bucket as RUN";
             return Err(Failure::own(USAGE, "--folder cannot be a URL", hint));
@@ -274,19 +279,25 @@ impl Folder {
         rustix::fs::access(path, rustix::fs::Access::WRITE_OK).at("write", path)?;
         let mut folder = Self::new(path.canonicalize().at("open", path)?);
         folder.has_handshake = args.replicator;
-        if let Some(pattern) = &args.steps {
+        if let Some(steps) = &args.steps {
+            let pattern = base_name(steps);
             let known = folder.find(&pattern.replace(STEP, "1")).map(|(it, _)| it.markers.clone());
             let usual = ["trainer_state.json", ".metadata", ORBAX];
             let usual = usual.map(|name| Marker::Files(vec![name.into()]));
             let mut markers = known.unwrap_or(usual.into());
             markers.push(Marker::Itself);
-            folder.layouts = vec![Layout { patterns: vec![pattern.clone()], markers }];
-            (folder.is_described, folder.nested) = (true, &[]);
+            folder.layouts = vec![Layout { patterns: vec![pattern.into()], markers }];
+            folder.is_described = true;
+            folder.nested.clear();
         }
         let done = (!args.done.is_empty()).then(|| Marker::Files(args.done.clone()));
         if let Some(marker) = done.or(args.latest.clone().map(Marker::Latest)) {
             folder.layouts.iter_mut().for_each(|layout| layout.markers = vec![marker.clone()]);
-            folder.nested = &[];
+            folder.nested.clear();
+        }
+        if let Some(steps) = args.steps.as_ref().filter(|steps| steps.contains('/')) {
+            folder.given_dir = parent(steps).into();
+            folder.nested = vec![steps.replace(STEP, "*")];
         }
         folder.events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
         Ok(folder)
@@ -294,8 +305,9 @@ impl Folder {
 
     fn find<'a>(&self, name: &'a str) -> Option<(&Layout, &'a str)> {
         let depth = |path: &str| path.matches('/').count();
-        let fits = |pattern: &&str| depth(pattern) == depth(name) && glob::matches(pattern, name);
-        let name = (depth(name) == 0 || self.nested.iter().any(fits)).then(|| base_name(name))?;
+        let fits = |pattern: &String| depth(pattern) == depth(name) && glob::matches(pattern, name);
+        let is_direct = depth(name) == 0 && self.given_dir.is_empty();
+        let name = (is_direct || self.nested.iter().any(fits)).then(|| base_name(name))?;
         self.layouts.iter().find_map(|layout| {
             Some((layout, layout.patterns.iter().find_map(|pattern| digits(pattern, name))?))
         })
@@ -313,6 +325,9 @@ impl Folder {
 
     /// Nested steps from before `since_ns`, except `newest`, no longer count until they are rewritten.
     pub(super) fn ignore_nested(&mut self, since_ns: i64, newest: Option<&str>) {
+        if !self.given_dir.is_empty() && !self.given_dir.contains(WILDCARDS) {
+            return; // The user has named the one directory of this run.
+        }
         let old = self.nested_steps();
         let old = old.filter(|(name, it)| Some(&**name) != newest && modified_ns(it) < since_ns);
         self.foreign = old.map(|(_, it)| version_of(&it)).collect();
@@ -326,7 +341,9 @@ impl Folder {
     pub(super) fn keep_layout_of(&mut self, name: &str) {
         if let Some((layout, _)) = self.find(name) {
             self.layouts = vec![layout.clone()];
-            self.nested = if name.contains('/') { self.nested } else { &[] };
+            if !name.contains('/') {
+                self.nested.clear();
+            }
             self.names.clear();
         }
     }
@@ -385,11 +402,20 @@ impl Folder {
         let Some(events) = &self.events else { return };
         // Repeated, because the folder may be a new one. Without a watch, no rename counts as a marker.
         let flags = WatchFlags::MOVE | WatchFlags::MODIFY | WatchFlags::CREATE | WatchFlags::DELETE;
-        let _ = inotify::add_watch(events, &self.path, flags);
+        let prefixes = match &*self.given_dir {
+            "" => vec![String::new()],
+            dirs => expand(&self.path, dirs).into_iter().map(|dir| dir + "/").collect(),
+        };
+        for prefix in prefixes {
+            if let Ok(watch) = inotify::add_watch(events, self.path.join(&prefix), flags) {
+                self.watched.insert(watch, prefix);
+            }
+        }
         let mut buffer = [MaybeUninit::uninit(); 1024];
         let mut reader = inotify::Reader::new(events, &mut buffer);
         while let Ok(event) = reader.next() {
-            match event.file_name().map(|name| name.to_string_lossy().into_owned()) {
+            let prefix = self.watched.get(&event.wd()).map_or("", String::as_str);
+            match event.file_name().map(|name| format!("{prefix}{}", name.to_string_lossy())) {
                 Some(name) if event.events().contains(ReadFlags::MOVED_TO) => {
                     self.renamed.insert(name);
                 }
@@ -522,7 +548,8 @@ impl Folder {
         };
         let pointer = |file: &String| {
             let is_marker = is_marker(file);
-            let is_pointer = file != name && (is_marker || is_usual_pointer(file));
+            let is_pointer =
+                file != name && !file.contains('/') && (is_marker || is_usual_pointer(file));
             let found = is_pointer.then(|| Pointer::read(&self.path.join(file)))??;
             let old = found.target();
             let new = match (self.find(old), old.parse::<u64>(), digits.parse::<u64>()) {
@@ -536,6 +563,34 @@ impl Folder {
         };
         self.names.keys().filter_map(|file| Some((file.clone(), pointer(file)?))).collect()
     }
+}
+
+/// Checks `--steps`, `--done` and `--latest`.
+fn check_names(args: &Run) -> Result<()> {
+    let invalid = |name: &str, hint: &str| {
+        Err(Failure::own(USAGE, format!("{name:?} is not a valid name"), hint))
+    };
+    if let Some(steps) = &args.steps {
+        let rest = [parent(steps), &base_name(steps).replacen(STEP, "", 1)].concat();
+        if !is_users(steps) || rest.contains(['{', '}']) {
+            return invalid(
+                steps,
+                "--steps is a path below --folder, with at most one {step}, in its last part",
+            );
+        }
+    }
+    if let Some(name) = args.done.iter().find(|name| !is_contained(name) || name.contains('*')) {
+        return invalid(name, "--done is a path inside a step, without wildcards");
+    }
+    for beside in args.done.iter().filter(|name| name.contains(STEP)).chain(&args.latest) {
+        let mut names = args.steps.iter().chain([beside]);
+        if let Some(name) = names.find(|name| name.contains('/') || !is_contained(name)) {
+            let hint = "with --latest, or {step} in --done, that file and the steps must be directly \
+                        in --folder: give their directory as --folder";
+            return invalid(name, hint);
+        }
+    }
+    Ok(())
 }
 
 fn is_usual_pointer(name: &str) -> bool {
