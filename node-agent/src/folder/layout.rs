@@ -226,6 +226,8 @@ pub(super) struct Folder {
     foreign: HashSet<u64>,
     /// The user has described the steps.
     is_described: bool,
+    /// No flag names the marker, so a step without one may be complete.
+    may_lack_markers: bool,
     /// It also has the files of Orbax's handshake.
     pub(super) has_handshake: bool,
     /// Whether each name of the last scan is that of a step, because matching is most of a scan's work.
@@ -258,6 +260,7 @@ impl Folder {
             nested: self.nested.clone(),
             given_dir: self.given_dir.clone(),
             is_described: self.is_described,
+            may_lack_markers: self.may_lack_markers,
             has_handshake: self.has_handshake,
             ..Self::default()
         }
@@ -279,6 +282,7 @@ impl Folder {
         rustix::fs::access(path, rustix::fs::Access::WRITE_OK).at("write", path)?;
         let mut folder = Self::new(path.canonicalize().at("open", path)?);
         folder.has_handshake = args.replicator;
+        folder.may_lack_markers = args.done.is_empty() && args.latest.is_none() && !args.replicator;
         if let Some(steps) = &args.steps {
             let pattern = base_name(steps);
             let known = folder.find(&pattern.replace(STEP, "1")).map(|(it, _)| it.markers.clone());
@@ -323,13 +327,13 @@ impl Folder {
         names.filter_map(|name| self.path.join(&name).symlink_metadata().ok().map(|it| (name, it)))
     }
 
-    /// Nested steps from before `since_ns`, except `newest`, no longer count until they are rewritten.
-    pub(super) fn ignore_nested(&mut self, since_ns: i64, newest: Option<&str>) {
+    /// Nested steps from before `since_ns`, except the run's own, no longer count until they are rewritten.
+    pub(super) fn ignore_nested(&mut self, since_ns: i64, is_own: impl Fn(&str) -> bool) {
         if !self.given_dir.is_empty() && !self.given_dir.contains(WILDCARDS) {
             return; // The user has named the one directory of this run.
         }
         let old = self.nested_steps();
-        let old = old.filter(|(name, it)| Some(&**name) != newest && modified_ns(it) < since_ns);
+        let old = old.filter(|(name, it)| !is_own(name) && modified_ns(it) < since_ns);
         self.foreign = old.map(|(_, it)| version_of(&it)).collect();
     }
 
@@ -503,6 +507,32 @@ impl Folder {
         let marked_ns = marker.and(marked.get());
         let name = name.into();
         Some(Candidate { name, number, marker, modified_ns, is_file, is_link, marked_ns })
+    }
+
+    /// Whether `name` is a folder that is named like a step, and nothing shows that it will get a marker.
+    pub(super) fn is_unmarked(&self, name: &str) -> bool {
+        let Some((layout, _)) = self.find(name).filter(|_| self.may_lack_markers) else {
+            return false;
+        };
+        let is_in_use = |marker: &Marker| match marker {
+            Marker::Latest(file) => Pointer::read(&self.path.join(file)).is_some(),
+            Marker::Files(_) | Marker::Itself => false,
+        };
+        let awaits_marker = layout.markers.iter().any(is_in_use)
+            || [INCOMPLETE, ORBAX].iter().any(|file| self.path.join(name).join(file).exists());
+        !awaits_marker
+            && self
+                .candidate(name)
+                .is_some_and(|it| it.marker.is_none() && !it.is_file && !it.is_link)
+    }
+
+    /// All such folders, oldest first.
+    pub(super) fn unmarked(&self) -> Vec<String> {
+        let mut names = expand(&self.path, "*");
+        names.extend(self.nested_steps().map(|(name, _)| name));
+        names.retain(|name| self.is_unmarked(name));
+        names.sort_by_cached_key(|name| (self.number_in(name), name.clone()));
+        names
     }
 
     /// Why the step `name` does not count as marked.

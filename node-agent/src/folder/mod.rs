@@ -20,6 +20,7 @@
 mod supervise;
 mod manual;
 mod prepare;
+mod unmarked;
 mod watch;
 mod replicator;
 mod unsaved;

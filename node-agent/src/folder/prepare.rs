@@ -32,8 +32,9 @@ use super::{
     layout::{Candidate, Folder, INCOMPLETE, Pointer, rank_files},
     listing::{Entry, Listing, OWN, check_formats, count_files, last_modified_ns, list},
     messages::{At, Result, error, failure, info, warn},
-    others::{self, CurrentPeriod, Others},
+    others::{self, CurrentPeriod, Others, Unmarked},
     shard::FileShard,
+    unmarked::Accepted,
     unpack::{Merged, move_aside},
     watch::{Newest, Sighting, Watcher},
 };
@@ -101,10 +102,11 @@ impl Watcher<'_> {
         self.folder.outdated.clear();
         self.others = None;
         let (mut damaged, mut has_all_files) = (None, true);
+        let mut accepted = Accepted::default();
         loop {
             let found = self.rank.resume()?;
             let key = found.as_ref().map(|shard| shard.key.clone());
-            let done = self.prepare_from(found, is_restart, &mut has_all_files);
+            let done = self.prepare_from(found, is_restart, &mut has_all_files, &mut accepted);
             let is_damaged = match &done {
                 Err(Failure::Core { error, .. }) => error.kind() == ErrorKind::Corrupt,
                 _ => false,
@@ -128,7 +130,7 @@ impl Watcher<'_> {
         let newest = self.newest.as_ref().map(|it| (it.number, &*it.name));
         let entries = newest.and_then(|(_, name)| list(&self.folder.path, name).ok());
         let (number, name) = newest.unwrap_or_default();
-        self.folder.ignore_nested(i64::MAX, Some(name));
+        self.folder.ignore_nested(i64::MAX, |it| it == name);
         let scope = self.scope(number, name, &entries.unwrap_or_default())?;
         // Lightning also names files in the directories of earlier starts.
         let is_lost = |best: &&String| {
@@ -167,7 +169,8 @@ impl Watcher<'_> {
                  below {number} is saved: check --steps, and the PATH of `tierkeep put`"
             ));
         }
-        Ok(self.newest.as_ref().map(|it| self.folder.path.join(&it.name)).unwrap_or_default())
+        let name = self.newest.as_ref().map(|it| &it.name).or(accepted.resume_from.as_ref());
+        Ok(name.map(|name| self.folder.path.join(name)).unwrap_or_default())
     }
 
     /// Returns false if the run has got a newer checkpoint, whose parts the nodes must now exchange.
@@ -176,6 +179,7 @@ impl Watcher<'_> {
         found: Option<ShardReader>,
         is_restart: bool,
         has_all_files: &mut bool,
+        accepted: &mut Accepted,
     ) -> Result<bool> {
         let group = self.rank.group.clone();
         let number = found.as_ref().map(|shard| shard.step().0);
@@ -199,8 +203,16 @@ impl Watcher<'_> {
         self.world_size =
             self.note(WORLD_SIZE).filter(|_| is_same_run).and_then(|it| it.parse().ok());
         let since_ns = unfinished.as_ref().filter(|_| is_same_run).and_then(Entry::modified_ns);
+        let mut copies = Unmarked::default();
+        let mut restored = Ok(());
+        if self.newest.is_none() && self.rank.owns_folder() {
+            self.rank.store.resume_from(None, self.rank.attempt());
+            restored =
+                others::restore_unmarked(&self.rank.store, &self.folder.path).map(|it| copies = it);
+        }
         let newest = self.newest.as_ref().map(|it| &*it.name);
-        self.folder.ignore_nested(since_ns.unwrap_or(i64::MAX), newest);
+        let is_own = |name: &str| Some(name) == newest || copies.names.contains(name);
+        self.folder.ignore_nested(since_ns.unwrap_or(i64::MAX), is_own);
         let mut newer = self.survey(0)?;
         let has_numbers = newer.iter().any(|it| it.step.number.is_some());
         newer.retain(|it| match it.step.number {
@@ -228,22 +240,32 @@ impl Watcher<'_> {
             return Ok(false);
         }
         if self.newest.is_none() {
-            let is_ours = is_restart || starts.iter().any(Option::is_some);
-            self.check_understood(&newer, is_ours)?;
+            let has_copies = group.gather(!copies.names.is_empty())?.contains(&true);
+            let is_ours = is_restart || has_copies || starts.iter().any(Option::is_some);
+            let may_lack_files = group.gather(restored.is_err())?.contains(&true);
+            *accepted = self.accept_unmarked(&newer, &copies, is_ours || may_lack_files)?;
+            if accepted.names.is_empty() {
+                self.check_understood(&newer, is_ours)?;
+            }
         }
-        let steps = self.survey(0)?;
+        let mut steps = self.survey(0)?;
+        steps.retain(|it| !accepted.names.contains(&it.step.name));
         let is_done_known = merged.as_ref().is_none_or(|Merged { index, .. }| {
             let has = |file: &String| index.entries.contains_key(&format!("{}/{file}", index.name));
             self.args.done.iter().all(|file| has(file) || file.contains('{'))
         });
         let merged = merged.filter(|_| !is_adopted);
-        let mut write = || {
+        let write = || {
             self.clear(&steps, is_done_known)?;
             let step = self.newest.as_ref().map(|it| (it.number, &*it.name));
             let start = starts[group.rank].as_deref();
             let store = &self.rank.store;
             store.resume_from(key.as_ref(), self.rank.attempt());
-            if let Err(e) = others::restore(store, &self.folder.path, step, start) {
+            // One damaged file costs no other, but a tier that is away is not asked twice.
+            if !store.is_down() || restored.is_ok() {
+                restored = others::restore(store, &self.folder.path, step, start).and(restored);
+            }
+            if let Err(e) = restored {
                 *has_all_files = false;
                 error(format_args!(
                     "files beside the steps are NOT restored: {}. The next start tries again",

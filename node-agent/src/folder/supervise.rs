@@ -215,6 +215,7 @@ fn watch(watcher: &mut Watcher<'_>, child: &Child, id: &str, may_restart: bool) 
             while watcher.save_next(phase, is_stopping)? {
                 has_saved = true;
             }
+            watcher.excuse_unmarked(phase)?;
             if !has_failed {
                 watcher.check_last_step(has_saved)?;
             }

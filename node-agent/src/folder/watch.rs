@@ -356,10 +356,20 @@ impl<'a> Watcher<'a> {
                 }
             } else if !self.unsaved.pending.contains_key(name) && !self.baselines.contains_key(name)
             {
-                self.unsaved.note(name).why = self.folder.missing_marker(name) + " (see --done)";
+                self.note_missing_marker(name);
             }
         }
         Ok(false)
+    }
+
+    fn note_missing_marker(&mut self, name: &str) {
+        let is_copied = self.newest.is_none() && self.folder.is_unmarked(name);
+        let outcome = if is_copied { ", so at most its files are copied" } else { "" };
+        let why = format!("{} (see --done){outcome}", self.folder.missing_marker(name));
+        let is_repeated = is_copied && self.unsaved.pending.values().any(|it| it.why == why);
+        let pending = self.unsaved.note(name);
+        pending.why = why;
+        pending.is_reported = is_repeated;
     }
 
     fn examine(&mut self, sighting: &Sighting, phase: Phase) -> Result<(Index, Part)> {

@@ -335,12 +335,13 @@ def test_a_run_does_not_take_the_steps_of_another_run_in_its_folder(run, out, tm
 
 def test_only_a_first_step_that_was_begun_under_tierkeep_is_moved_aside(run, out):
     write(out, step(1))
-    assert "none is known to be" in tierkeep("run", run, "--folder", out, "--", "true", code=1)
+    words = ("run", run, "--folder", out, "--done=END", "--", "true")
+    assert "none is known to be" in tierkeep(*words, code=1)
     shutil.rmtree(out)
-    (job,) = start(run, [out])
+    (job,) = start(run, [out], "--done=END")
     write(out, step(1))
     end(job, code=1)
-    (job,) = start(run, [out], "--restarts=1")
+    (job,) = start(run, [out], "--done=END", "--restarts=1")
     assert aside(out) == step(1)
     write(out, step(1) | step(2))
     job.exit(9)
@@ -540,7 +541,7 @@ def test_what_cannot_work_is_refused_before_the_command_starts(run, out, tmp_pat
     assert "fixed number" in refusal(run, code=2, command=["sh", "-c", "N=2; torchrun --nnodes $N"])
     assert "could not start" in refusal(run, code=127, command=[tmp_path / "missing"])
     write(out, step(1) | step(2))
-    assert "none is known to be finished" in refusal(run, code=1)
+    assert "none is known to be finished" in refusal(run, "--done=END", code=1)
     with Checkpointer(tmp_path / "tensors") as ckpt:
         ckpt.save(1, {"w": np.ones(1)})
     assert "saved by a Checkpointer" in refusal(tmp_path / "tensors", code=1)

@@ -1,9 +1,10 @@
 """Steps in a subdirectory, and steps in a layout that tierkeep does not know."""
 
+import os
 import shutil
 
 import pytest
-from folder_jobs import end, read, saved_steps, start, step, tierkeep, write
+from folder_jobs import aside, end, read, saved_steps, start, step, tierkeep, write
 
 pytestmark = pytest.mark.slow
 
@@ -49,3 +50,76 @@ def test_a_given_directory_has_its_step_adopted_and_its_renames_seen(run, out):
 def test_a_path_that_cannot_work_is_refused(run, out, flags):
     words = ("run", run, "--folder", out, "--steps", *flags.split(), "--", "true")
     assert "not a valid name" in tierkeep(*words, code=2)
+
+
+def litgpt(number):
+    return {f"step-{number}/lit_model.pth": str(number), f"step-{number}/style.yaml": "a: 1"}
+
+
+def write_long_ago(out, files):
+    write(out.parent / "new", files)
+    for name in files:
+        os.utime(out.parent / "new" / name, (1, 1))
+    for folder in (out.parent / "new").iterdir():
+        folder.rename(out / folder.name)
+
+
+@pytest.mark.parametrize(
+    ("half", "is_lost"),
+    [({"step-3/lit_model.pth": "3"}, True), (litgpt(3) | {"step-3/lit_model.pth": ""}, False)],
+    ids=["a file is missing", "a file is truncated"],
+)
+def test_unmarked_steps_are_copied_and_a_half_written_one_is_not_resumed(run, out, half, is_lost):
+    files = litgpt(1) | litgpt(2) | {"log": "l", "last_checkpoint": "step-2"}
+    (job,) = start(run, [out])
+    write(out, files | half)
+    end(job, code=1)
+    if is_lost:
+        shutil.rmtree(out)
+    (job,) = start(run, [out], resumes="step-2")
+    assert "step-2 is left to the command, but may be incomplete" in job.log
+    assert (read(out), aside(out)) == (files, half)
+    write(out, litgpt(3))
+    end(job)
+    assert "error" not in job.log
+    shutil.rmtree(out)
+    end(*start(run, [out], "--done=style.yaml", resumes="step-3"))
+    assert read(out).keys() == (files | litgpt(3)).keys() and saved_steps(run) == [3]
+
+
+def test_a_deleted_unmarked_step_stays_in_the_run_until_the_next_looks_complete(run, out):
+    (job,) = start(run, [out])
+    write_long_ago(out, litgpt(1))
+    end(job, code=1)
+    for files in ({"step-2/lit_model.pth": "half"}, litgpt(2)):
+        shutil.rmtree(out)
+        (job,) = start(run, [out], resumes="step-1")
+        assert read(out) == litgpt(1)
+        (out / "step-1").rename(out / ".deleted")
+        write(out, files)
+        end(job, code=1)
+    shutil.rmtree(out)
+    end(*start(run, [out], resumes="step-2"))
+    assert read(out) == litgpt(2)
+
+
+def test_an_existing_job_with_unmarked_steps_is_accepted_and_copied(run, out):
+    write(out, litgpt(1))
+    for _ in range(2):
+        end(*start(run, [out], resumes="step-1"))
+        assert read(out) == litgpt(1)
+        shutil.rmtree(out)
+
+
+def test_the_half_written_first_step_of_a_known_trainer_is_not_resumed(run, out):
+    (job,) = start(run, [out])
+    write_long_ago(out, {"checkpoint-9/model.bin": "w", "checkpoint-9/training_args.bin": "a"})
+    end(job, code=1)
+    shutil.rmtree(out)
+    (job,) = start(run, [out])
+    assert read(out) == {}
+    write(out, files := {"checkpoint-5/trainer_state.json": "{}"})
+    end(job)
+    shutil.rmtree(out)
+    end(*start(run, [out], resumes="checkpoint-5"))
+    assert read(out) == files

@@ -14,6 +14,7 @@ mod commands;
 mod periods;
 mod restore;
 mod snapshot;
+mod unmarked;
 mod select;
 mod store;
 mod traffic;
@@ -36,9 +37,10 @@ pub(crate) use self::{
 };
 pub(super) use self::{
     periods::CurrentPeriod,
-    restore::restore,
+    restore::{restore, restore_unmarked},
     select::{Scope, is_model},
-    store::Store,
+    store::{Store, Unmarked},
+    unmarked::UnmarkedStep,
 };
 use self::{select::LeftOut, snapshot::Recorder};
 use super::{

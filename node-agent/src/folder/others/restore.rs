@@ -20,7 +20,8 @@ use super::{
     listed,
     select::is_model,
     snapshot::{earlier_log, is_truncated},
-    store::{CHUNK_BYTES, Store, StoredFile},
+    store::{CHUNK_BYTES, Store, StoredFile, Unmarked},
+    unmarked::UnmarkedStep,
 };
 use crate::{
     folder::{
@@ -40,9 +41,12 @@ pub(in crate::folder) fn restore(
     step: Option<(u64, &str)>,
     last_start: Option<&str>,
 ) -> Result<()> {
-    let Some(snapshot) = store.snapshot(step.map_or(0, |step| step.0))? else { return Ok(()) };
+    let Some(mut snapshot) = store.snapshot(step.map_or(0, |step| step.0))? else { return Ok(()) };
+    snapshot.files.retain(|name, _| !snapshot.unmarked.has(name));
+    let has_step =
+        step.is_some() || snapshot.unmarked.names.iter().any(|it| folder.join(it).exists());
     // Some trainers refuse a folder that has logs and no step.
-    if step.is_none() && !snapshot.has_succeeded && snapshot.files.iter().all(is_trivial) {
+    if !has_step && !snapshot.has_succeeded && snapshot.files.iter().all(is_trivial) {
         return Ok(());
     }
     let is_current = last_start.is_some() && snapshot.start.as_deref() == last_start;
@@ -102,6 +106,21 @@ pub(in crate::folder) fn restore(
     write_all(store, folder, &wanted)
 }
 
+/// Puts the copies back, in a run without a step. The caller must check them before the command starts.
+pub(in crate::folder) fn restore_unmarked(store: &Store, folder: &Path) -> Result<Unmarked> {
+    let snapshot = store.snapshot(0)?.unwrap_or_default();
+    let mut wanted = Vec::new();
+    for step in &snapshot.unmarked.names {
+        if UnmarkedStep::list(folder, step)?.is_in(&snapshot) {
+            let files = snapshot.files.iter().filter(|(name, _)| is_below(name, step));
+            let missing = files.filter(|(name, _)| Entry::at(&folder.join(name)).is_none());
+            wanted.extend(missing.map(|(name, file)| (name.clone(), file, None)));
+        }
+    }
+    write_all(store, folder, &wanted)?;
+    Ok(snapshot.unmarked)
+}
+
 /// Whether this is certainly no state to resume from.
 fn is_trivial((name, file): (&String, &StoredFile)) -> bool {
     !is_model(name) && (file.entry.bytes() < 64 << 10 || super::select::is_log(name))
@@ -157,7 +176,7 @@ fn fetch_all(store: &Store, downloads: &[Download<'_>]) -> Result<()> {
             && let Err(e) = download.fetch(store, part)
         {
             download.error.get_or_init(|| e.why());
-            if store.traffic.is_down() {
+            if store.is_down() {
                 return Err(e);
             }
         }

@@ -51,7 +51,7 @@ const TEMPORARY: &str = "tmp tmp[-_.]* *[-_.]tmp *.orbax-checkpoint-tmp* *.lock 
 /// The command writes this, but it has the constants of the project's source files.
 const BYTECODE: &str = "__pycache__";
 
-fn matches(patterns: &str, name: &str) -> bool {
+pub(super) fn matches(patterns: &str, name: &str) -> bool {
     let name = base_name(name);
     // A walk tests every file, and the last character rules out most patterns.
     let may_match = |pattern: &&str| {
@@ -69,6 +69,14 @@ fn may_have_model(entry: &fs::DirEntry) -> bool {
 
 pub(in crate::folder) fn is_model(name: &str) -> bool {
     matches(MODELS, name)
+}
+
+fn is_private(name: &str) -> bool {
+    matches(PRIVATE, name) && !matches(HIDDEN_RESULTS, name)
+}
+
+pub(super) fn is_excluded_by_name(name: &str) -> bool {
+    is_private(name) || matches(BYTECODE, name) || matches(TEMPORARY, name)
 }
 
 /// Whether any beginning of this file is useful.
@@ -142,6 +150,8 @@ pub(super) struct Selection<'a> {
     scope: &'a Scope,
     last: &'a Snapshot,
     traffic: &'a Traffic,
+    /// The unmarked steps to copy.
+    copies: &'a BTreeSet<String>,
     stored_versions: HashSet<(u64, i64)>,
     /// When tierkeep first started a command in this folder.
     since_ns: i64,
@@ -184,6 +194,7 @@ impl<'a> Selection<'a> {
     pub(super) fn of(
         scope: &'a Scope,
         last: &'a Snapshot,
+        copies: &'a BTreeSet<String>,
         began_ns: i64,
         traffic: &'a Traffic,
     ) -> Self {
@@ -191,6 +202,7 @@ impl<'a> Selection<'a> {
             scope,
             last,
             traffic,
+            copies,
             stored_versions: last.files.values().filter_map(|it| version(&it.entry)).collect(),
             since_ns: created_ns(&scope.folder.path.join(OWN)).unwrap_or(i64::MAX).min(began_ns),
             has_succeeded: scope.has_succeeded || last.has_succeeded,
@@ -261,7 +273,8 @@ impl<'a> Selection<'a> {
             }
             let path = folder.path.join(&name);
             let is_own = name.starts_with(OWN) || folder.has_handshake && is_handshake_file(&name);
-            if is_own || tiers.contains(&path) || folder.is_pointer(&name) {
+            let goes_with_step = self.copies.is_empty() && folder.is_pointer(&name);
+            if is_own || tiers.contains(&path) || goes_with_step {
                 continue;
             }
             let found = path.symlink_metadata().and_then(|it| Ok((Entry::of(&path, &it)?, it)));
@@ -288,7 +301,11 @@ impl<'a> Selection<'a> {
             let step = self.step_around(&name);
             let is_best_step =
                 step.is_some_and(|step| is_best && step == top || self.scope.best.contains(step));
-            if is_best_step || is_output && (self.has_succeeded || self.is_part_of_model(&name)) {
+            let is_copy = step.is_some_and(|step| self.copies.contains(step));
+            if is_best_step
+                || is_copy
+                || is_output && (self.has_succeeded || self.is_part_of_model(&name))
+            {
                 unit.results.insert(name.clone());
                 unit.entries.insert(name, entry);
             } else if unit.is_crowded {
@@ -351,12 +368,15 @@ impl<'a> Selection<'a> {
     /// Whether `name` is one of the run's steps, or may become one.
     fn is_step(&self, name: &str, entry: &Entry, modified_ns: i64) -> bool {
         let Scope { folder, step, number, step_modified_ns, .. } = self.scope;
-        if !folder.is_named_like_step(name) || layout::is_best(name) {
+        if !folder.is_named_like_step(name) || layout::is_best(name) || self.copies.contains(name) {
             return false;
         }
         let Some(found) = folder.candidate(name) else {
             return *entry == Entry::Dir && !step.is_empty();
         };
+        if self.last.unmarked.names.contains(name) {
+            return true;
+        }
         if parent(name) == parent(step) {
             // Lightning scripts write their final model with the number of the last step.
             return !(self.has_succeeded
@@ -374,7 +394,7 @@ impl<'a> Selection<'a> {
         } else if matches(BYTECODE, name) || matches(TEMPORARY, name) && !self.scope.has_succeeded {
             Some(LeftOut::Temporary)
         } else {
-            (matches(PRIVATE, name) && !matches(HIDDEN_RESULTS, name)).then_some(LeftOut::Private)
+            is_private(name).then_some(LeftOut::Private)
         }
     }
 

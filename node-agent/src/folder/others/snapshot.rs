@@ -25,6 +25,7 @@ use super::{
     listed,
     select::{LeftOut, Scope, Selection, is_log, is_model},
     store::{CHUNK_BYTES, References, Snapshot, Store, StoredFile, hash},
+    unmarked::Copies,
     wipe::TopLevel,
 };
 use crate::folder::{
@@ -93,8 +94,14 @@ impl Recorder {
             None => match self.store.snapshot(scope.number) {
                 Ok(stored) => (stored.unwrap_or(first), scope.number),
                 Err(e) => {
-                    let Selection { units, left, .. } =
-                        Selection::of(scope, &first, self.began_ns, &self.store.traffic);
+                    let copies = Copies::choose(scope, &first);
+                    let Selection { units, left, .. } = Selection::of(
+                        scope,
+                        &first,
+                        &copies.names,
+                        self.began_ns,
+                        &self.store.traffic,
+                    );
                     return if units.is_empty() { Ok(left) } else { Err(e) };
                 }
             },
@@ -105,19 +112,22 @@ impl Recorder {
             has_succeeded: last.has_succeeded || scope.has_succeeded,
             ..Snapshot::default()
         };
+        let copies = Copies::choose(scope, &last);
         let Selection { units, mut left, older_models, .. } =
-            Selection::of(scope, &last, self.began_ns, &self.store.traffic);
+            Selection::of(scope, &last, &copies.names, self.began_ns, &self.store.traffic);
         if !self.store.exists() {
             left.extend(units.into_iter().map(|(name, _)| (name, LeftOut::NoTier)));
             return Ok(left);
         }
         next.files = self.store_units(scope, &units, &mut last, &mut left)?;
         self.note_losses(&scope.folder.path, &last.files, &next.files);
+        self.lost.retain(|name, _| !last.unmarked.has(name));
         let is_wiped = match &*scope.step {
             "" => next.files.is_empty(),
             step => !scope.folder.path.join(step).exists(),
         };
-        for (name, old) in &last.files {
+        copies.record(scope, &last, &mut next);
+        for (name, old) in last.files.iter().filter(|(name, _)| !last.unmarked.has(name)) {
             let is_held = |(top, why): &(String, LeftOut)| match why {
                 LeftOut::Step | LeftOut::Private | LeftOut::Temporary => false,
                 LeftOut::Limit(_) if !is_model(name) => name == top && old.entry != Entry::Dir,

@@ -27,7 +27,7 @@ use tierkeep::{
 
 use super::traffic::Traffic;
 use crate::folder::{
-    listing::{Entry, is_users},
+    listing::{Entry, is_below, is_users},
     messages::{Result, failure, warn},
 };
 
@@ -58,6 +58,26 @@ pub(super) struct Snapshot {
     /// Newer versions of these models were being uploaded, and steps did not wait for them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) uploading: Vec<String>,
+    #[serde(default, skip_serializing_if = "Unmarked::is_empty")]
+    pub(super) unmarked: Unmarked,
+}
+
+/// The folders in a snapshot that are named like steps, and have no marker.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(in crate::folder) struct Unmarked {
+    pub(in crate::folder) names: BTreeSet<String>,
+    /// The number of files in the last one that looked complete, or 0.
+    pub(in crate::folder) files: usize,
+}
+
+impl Unmarked {
+    fn is_empty(&self) -> bool {
+        self.names.is_empty()
+    }
+
+    pub(super) fn has(&self, file: &str) -> bool {
+        self.names.iter().any(|name| is_below(file, name))
+    }
 }
 
 /// How often some snapshots refer to each chunk, so that a collection reads only those that come or go.
@@ -166,7 +186,7 @@ impl Store {
         }
     }
 
-    pub(super) fn exists(&self) -> bool {
+    pub(in crate::folder) fn exists(&self) -> bool {
         self.tier.is_some()
     }
 
@@ -189,6 +209,10 @@ impl Store {
     fn request<T>(&self, call: impl FnOnce(&dyn Tier) -> tierkeep::Result<T>) -> Result<T> {
         let tier = self.tier()?;
         Ok(self.traffic.track(0, || call(tier))?)
+    }
+
+    pub(in crate::folder) fn is_down(&self) -> bool {
+        self.traffic.is_down()
     }
 
     pub(super) fn silent_for(&self) -> Duration {
@@ -399,7 +423,7 @@ fn decode(bytes: &[u8]) -> Result<Snapshot> {
     let snapshot: Snapshot = serde_json::from_slice(bytes).map_err(|e| {
         failure(format!("unknown list of files ({e}): written by a newer tierkeep?"))
     })?;
-    match snapshot.files.keys().find(|name| !is_users(name)) {
+    match snapshot.files.keys().chain(&snapshot.unmarked.names).find(|name| !is_users(name)) {
         Some(name) => Err(failure(format!("the stored file {name:?} leaves its folder"))),
         None => Ok(snapshot),
     }

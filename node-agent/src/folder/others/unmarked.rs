@@ -1,0 +1,142 @@
+//! Copies of folders that are named like steps and have no marker, for as long as the run has no step.
+//!
+//! # Invariants
+//!
+//! - They never become checkpoints, because nothing proves that they are complete.
+//! - A copy that looks complete stays until its folder is gone and a later such copy is stored.
+//! - A restore adds no file to another version of a folder.
+
+use std::{collections::BTreeSet, path::Path};
+
+use tierkeep::util::clock::{Clock, SystemClock};
+
+use super::{
+    select::{Scope, is_excluded_by_name, is_model, matches},
+    store::Snapshot,
+};
+use crate::folder::{
+    finished::missing_rank_files,
+    layout::rank_files,
+    listing::{Entry, Listing, check_closed, check_formats, is_below, last_modified_ns, list},
+    messages::{Result, failure},
+};
+
+/// A folder is not copied during its save. The first step of a known trainer would be uploaded twice.
+const QUIET_NS: i64 = 3_000_000_000;
+/// Trainers that write one of these files write a marker later.
+const BEFORE_MARKER: &str = "training_args.bin optimizer.bin rng_state*.pth random_states_*.pkl \
+                             *_states.pt model_optim_rng.pt *_world_size_* *.distcp";
+
+/// The files of an unmarked folder that a copy of it has.
+pub(in crate::folder) struct UnmarkedStep(Listing);
+
+impl UnmarkedStep {
+    pub(in crate::folder) fn list(folder: &Path, name: &str) -> Result<Self> {
+        let mut files = list(folder, name)?;
+        files.retain(|file, entry| {
+            *entry != Entry::Dir && !file.split('/').any(is_excluded_by_name)
+        });
+        Ok(Self(files))
+    }
+
+    /// Fails if the files show that the folder is half-written.
+    pub(in crate::folder) fn check(&self, folder: &Path) -> Result<()> {
+        if self.0.is_empty() {
+            return Err(failure("it has no files"));
+        }
+        check_formats(folder, &self.0)?;
+        missing_rank_files(&[&rank_files(folder, &self.0, true)])
+            .map_or(Ok(()), |why| Err(failure(why)))
+    }
+
+    pub(in crate::folder) fn files(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(in crate::folder) fn has_model(&self) -> bool {
+        self.0.keys().any(|name| is_model(name))
+    }
+
+    /// Whether a known trainer's step begins like this.
+    pub(in crate::folder) fn may_await_marker(&self) -> bool {
+        self.0.keys().any(|name| matches(BEFORE_MARKER, name))
+            || self.0.keys().all(|name| matches("*.json *.md", name))
+    }
+
+    pub(super) fn is_in(&self, snapshot: &Snapshot) -> bool {
+        self.0
+            .iter()
+            .all(|(name, entry)| snapshot.files.get(name).is_some_and(|it| it.entry == *entry))
+    }
+}
+
+/// The unmarked folders that one snapshot copies.
+#[derive(Default)]
+pub(super) struct Copies {
+    pub(super) names: BTreeSet<String>,
+    /// The newest one that looks complete.
+    complete: Option<(String, UnmarkedStep)>,
+}
+
+impl Copies {
+    pub(super) fn choose(scope: &Scope, last: &Snapshot) -> Self {
+        let mut copies = Self::default();
+        if !scope.step.is_empty() {
+            return copies;
+        }
+        let folder = &scope.folder.path;
+        let now_ns = SystemClock.unix_ms().cast_signed() * 1_000_000;
+        let mut files_before = None;
+        for name in scope.folder.unmarked() {
+            let Ok(step) = UnmarkedStep::list(folder, &name) else { continue };
+            let path = folder.join(&name);
+            let is_written = |file: &String| {
+                folder.join(file).symlink_metadata().is_ok_and(|it| scope.periods.has_written(&it))
+            };
+            let is_output = last.unmarked.names.contains(&name) || step.0.keys().any(is_written);
+            // An older one in a subdirectory may be of another experiment.
+            let is_wanted = is_output || step.has_model() && !name.contains('/');
+            let is_quiet = now_ns - last_modified_ns(&step.0) >= QUIET_NS;
+            let is_stored = step.files() > 0 && step.is_in(last);
+            let is_at_rest = || scope.has_ended || is_quiet && check_closed(&path).is_ok();
+            if !(is_wanted && (is_stored || is_at_rest() && step.check(folder).is_ok())) {
+                continue;
+            }
+            let has_usual_files = match files_before.replace(step.files()) {
+                Some(before) => step.files() >= before,
+                None => is_quiet && step.files() >= last.unmarked.files && !step.may_await_marker(),
+            };
+            copies.names.insert(name.clone());
+            if scope.has_succeeded || has_usual_files || step.files() == last.unmarked.files {
+                copies.complete = Some((name, step));
+            }
+        }
+        copies
+    }
+
+    /// Completes `next`, which has the files that were just stored, with the copies of `last` that stay.
+    pub(super) fn record(self, scope: &Scope, last: &Snapshot, next: &mut Snapshot) {
+        if !scope.step.is_empty() {
+            return;
+        }
+        let complete = self.complete.filter(|(_, step)| step.is_in(next));
+        next.unmarked.files =
+            complete.as_ref().map_or(last.unmarked.files, |(_, step)| step.files());
+        next.unmarked.names = self.names;
+        for name in &last.unmarked.names {
+            let is_later =
+                |other: &str| scope.folder.number_in(other) >= scope.folder.number_in(name);
+            let files = last.files.iter().filter(|(file, _)| is_below(file, name));
+            let count = files.clone().filter(|(_, stored)| stored.entry != Entry::Dir).count();
+            let looked_complete = (1..=count).contains(&last.unmarked.files);
+            let is_replaced = complete.as_ref().is_some_and(|(other, _)| is_later(other));
+            // Without `start`, the restore has failed.
+            let is_gone = next.start.is_some() && !scope.folder.path.join(name).exists();
+            let stays = !is_gone || looked_complete && !is_replaced;
+            if stays && !next.files.keys().any(|file| is_below(file, name)) {
+                next.files.extend(files.map(|(file, stored)| (file.clone(), stored.clone())));
+                next.unmarked.names.insert(name.clone());
+            }
+        }
+    }
+}
