@@ -90,6 +90,8 @@ class LatencyProxy:
         self.upstream, self.seconds, self.rate = upstream, seconds, rate
         self.listener = socket.create_server(("127.0.0.1", 0), backlog=256)
         self.port = self.listener.getsockname()[1]
+        #: When each answer began.
+        self.requests: list[float] = []
         threading.Thread(target=self._accept, daemon=True).start()
 
     def _accept(self) -> None:
@@ -111,6 +113,7 @@ class LatencyProxy:
                     asked.set()
                 elif asked.is_set():
                     asked.clear()
+                    self.requests.append(time.monotonic())
                     time.sleep(self.seconds)
                 now = time.monotonic()
                 due = max(due, now) + len(data) / self.rate
