@@ -179,6 +179,8 @@ class RankState:
             skipped.append(_LOOSE)  # Earlier releases did not save them.
         schedulers = [getattr(part, "scheduler", part) for part in self.saved.values()]
         exclude = (*_patterns(exclude), *(skipped if found else ()))
+        if self._engines:
+            exclude = (*exclude, *driver(self.ckpt).kept_options(found, self.rest))
         loads = [one.plan(self.ckpt, found, Exclude(exclude), schedulers) for one in self._engines]
         request = Request(False, flag(strict), None, exclude, rename, flag(cast), _patterns(grow))
         shared = (lambda own: (self.first(own), self.big)) if self._apart else None
