@@ -78,6 +78,8 @@ def fill(
         plan.load_objects(threads)  # An object may refuse, so all load before any weights change.
     reads = [plan.fill(threads) for plan, _ in plans]
     state = [make() for _, make in plans][-1]
+    for plan, _ in plans[:-1]:  # Under DDP, a rank has its own scheduler for a shared optimizer.
+        plans[-1][0].optimizers.put_rates_of(plan.optimizers)
     if script is not None:
         script.restored(state, record)
     for plan, _ in plans:
