@@ -37,6 +37,9 @@ pub(crate) struct Run {
     #[arg(long, requires = "folder")]
     #[arg(conflicts_with_all = ["done", "latest", "one_marker", "one_writer", "own_files"])]
     pub(crate) replicator: bool,
+    /// Go back to this step once, or start over with 0. Later starts resume as usual, until LABEL changes
+    #[arg(long, value_name = "STEP[:LABEL]", conflicts_with = "folder")]
+    pub(crate) rollback_to: Option<String>,
     /// Restart a failed command up to this many times
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) restarts: u32,

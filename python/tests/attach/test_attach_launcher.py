@@ -72,3 +72,10 @@ def test_environment_without_tierkeep_uses_that_of_the_launcher(run: Path) -> No
     venv.create(other := run.with_name("other"), symlinks=True)
     process = start(run, "--", other / "bin/python", "-c", TRAINS + "pass")
     assert processes.ended(process) == (0, "", "")
+
+
+def test_rollback_request_reaches_the_trainer(run: Path) -> None:
+    process = start(
+        run, "--rollback-to=5:b", "--", *PYTHON, TRAINS + "print(_attach.rollback_to())"
+    )
+    assert processes.ended(process) == (0, "5:b\n", "")
