@@ -189,3 +189,35 @@ def test_lightning_stores_only_its_own_folders_of_a_project(run: Path) -> None:
     assert sorted(os.listdir(results)) == ["logs", "out"]
     assert sorted(os.listdir(results / "out")) == ["final.ckpt", "sample.json", "step=8.ckpt"]
     assert len(list(results.rglob("metrics.csv*"))) == 2
+
+
+@pytest.mark.long
+def test_two_ranks_get_their_models_from_a_bucket(run: Path, ram: Path) -> None:
+    def train(signal: str) -> int:
+        pipe = subprocess.PIPE
+        command = [COMMAND, "run", run.as_uri(), "--", sys.executable, "-IS", "-c", STAND_IN]
+        with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as launcher:
+            given = json.loads(launcher.stdout.readline())
+            variables = {
+                "STARTUP": given["PYTHONPATH"].partition(os.pathsep)[0],
+                "_TIERKEEP_ATTACH": given["_TIERKEEP_ATTACH"],
+                "SIGNAL": signal,
+                "OUT": str(out),
+                "ARGS": '{"use_cpu": true, "ddp_backend": "gloo"}',
+            }
+            setup = f"import os; os.environ.update({variables}, LOCAL_RANK=os.environ['RANK'])"
+            ranks = [processes.ended(one) for one in processes.start(2, setup + HEAD + TRAINER)]
+            print(*(log for _, _, log in ranks))
+            launcher.communicate(f"{max(abs(code) for code, _, _ in ranks)}\n")
+        return launcher.returncode
+
+    out = run.with_name("out")
+    assert train("15") == 143
+    best = models(out)["checkpoint-2"]
+    for _ in range(2):
+        for folder in (out, *ram.glob("*/")):
+            shutil.rmtree(folder)
+        assert train("") == 0
+        assert models(out)["checkpoint-2"] == best
+        assert models(stored(run)).keys() == {"checkpoint-2", "checkpoint-8"}
+        shutil.rmtree(run / "_files")  # As if the machine was lost before the copy.
