@@ -221,3 +221,15 @@ def test_two_ranks_get_their_models_from_a_bucket(run: Path, ram: Path) -> None:
         assert models(out)["checkpoint-2"] == best
         assert models(stored(run)).keys() == {"checkpoint-2", "checkpoint-8"}
         shutil.rmtree(run / "_files")  # As if the machine was lost before the copy.
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_installed", [True, False])
+def test_results_are_stored_beside_an_agent(
+    run: Path, is_installed: bool, request: pytest.FixtureRequest
+) -> None:
+    agent = str(request.getfixturevalue("agent").socket) if is_installed else "job"
+    start(run, TRAINER, 137, SIGNAL="9", TIERKEEP_AGENT=agent)
+    shutil.rmtree(run.with_name("out"))
+    assert "resuming from step" in start(run, TRAINER, TIERKEEP_AGENT=agent)
+    assert models(stored(run)) == undisturbed(run, 2, 8)
