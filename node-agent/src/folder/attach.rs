@@ -173,7 +173,10 @@ impl Reports {
             let listener = listener.inspect_err(|_| drop(fs::remove_dir(&dir)))?;
             listener.set_nonblocking(true).map(|()| Self { dir, listener })
         };
-        let usual = std::env::temp_dir();
+        // A rehearsal kills this process, and then deletes only its own folder.
+        let of_rehearsal =
+            std::env::var_os("_TIERKEEP_REHEARSAL").and(std::env::var_os("TIERKEEP_STATE_DIR"));
+        let usual = of_rehearsal.map_or_else(std::env::temp_dir, PathBuf::from);
         let mut created = create(&usual);
         for parent in ["/tmp", "/var/tmp", "/dev/shm", "."] {
             created = created.or_else(|first| create(Path::new(parent)).map_err(|_| first));

@@ -26,7 +26,7 @@ _OUTPUT_LINES = 30
 #: These start the script without our environment, or out of reach. It would save to the real run.
 _REMOTE = ("docker", "podman", "kubectl", "ssh", "sudo", "su", "sbatch", "qsub", "bsub", "ray")
 #: The temporary folders of tierkeep, multiprocessing and torchrun, which a killed script leaves.
-_TEMPORARY = re.compile(r"(tierkeep-(run-)?|pymp-|torchelastic_)\w{8}")
+_TEMPORARY = re.compile(r"(tierkeep-|pymp-|torchelastic_)\w{8}")
 _UNPROTECTED = (
     "existing files are protected from Python, torch and safetensors, but not from shell commands, "
     'other native code (HDF5, SQLite, Arrow) or mode "r+" above 1 GiB. New files, uploads and '
