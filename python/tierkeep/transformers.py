@@ -54,6 +54,7 @@ from tierkeep._hosts import (
     _trainer_best,
     _trainer_files,
     _trainer_loop,
+    _trainer_rollback,
     _unfinished,
 )
 from tierkeep._hosts._accelerate_common import Order, RankState, State
@@ -65,7 +66,7 @@ from tierkeep._hosts._trainer_stop import Ending
 from tierkeep._notes import add_note
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
-from tierkeep._run import _stop
+from tierkeep._run import _rollback, _stop
 from tierkeep._settings import _ranks
 from tierkeep._settings._broadcast import broadcast
 from tierkeep._settings._checks import flag
@@ -116,10 +117,14 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         trainable_only: as in `tierkeep.torch.training_state`. With PEFT, it saves the adapters.
     """
 
+    #: Whether the best checkpoint is kept even if the Trainer does not load it.
+    _best_is_result = False
     #: Whether `newest` considers the Trainer's own checkpoints.
     _uses_output_dir = True
     #: Whether the `train` of a subclass sees the result of `newest`.
     _train_gets_path = True
+    #: A checkpoint of the Trainer that `rollback_to` may use, beside those in `output_dir`.
+    _named: str | None = None
 
     def __init__(
         self,
@@ -177,6 +182,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         step: int | None = None,
         attempt: int | None = None,
         rollback: bool = False,
+        rollback_to: int | str | None = None,
         accept_older: bool | None = None,
         strict: Strict = True,
         exclude: Iterable[str] | None = None,
@@ -189,7 +195,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
 
         It considers the Trainer's own checkpoints in `output_dir` too, if they are complete and
         continue this run. The other arguments are those of `Checkpointer.restore`, and apply only
-        to the run's checkpoints.
+        to the run's checkpoints. `rollback_to` also takes a step that only the Trainer has kept.
 
         Raises:
             InvalidError: the Trainer uses FSDP1 or `auto_find_batch_size`, which are not supported.
@@ -224,24 +230,40 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         args, self._scheduled, self._lost = trainer.args, None, None
         self.ckpt = ckpt = _best_model.open_run(
             self._open,
-            _trainer_best.metric_of(args),
+            _trainer_best.metric_of(args, self._best_is_result),
             "max" if args.greater_is_better else "min",
         )
         end_with(driver(ckpt).changes, self._cleanup)
         follows_trainer = not _best_model.is_chosen_by_user(self._open)
         self._evaluations = _trainer_best.Evaluations(ckpt.settings["metric"], follows_trainer)
+        own = OwnCheckpoints(args.output_dir, self._open["destination"])
+        native = None
+        if (request := _rollback.parse(rollback_to)) is not None:
+            native = _trainer_rollback.folder_for(ckpt, own, request.step, self._named)
+            request = request._replace(is_native=native is not None)
         # This node's directory may lack checkpoints, so use the common decision of all ranks.
         with _advice_for_newest():
             self._found = found = driver(ckpt).find(
-                step, attempt, rollback=flag(rollback), accept_older=flag(accept_older)
+                step,
+                attempt,
+                rollback=flag(rollback),
+                accept_older=flag(accept_older),
+                rollback_to=request,
             )
         only: State = {"trainer": {"state": {}}}
         if found is not None:
             driver(ckpt).fill_part(found, only, ["trainer/state/*"])
         fields = only["trainer"]["state"]
         fields["log_history"] = rows_of(fields.get("log_history", []))
-        own, theirs = OwnCheckpoints(args.output_dir, self._open["destination"]), None
-        if ckpt.rank == 0 and (flag(rollback) or flag(self._open.get("fresh"))):
+        theirs = None
+        if request is not None and driver(ckpt).goes_back:
+            if ckpt.rank == 0:
+                own.abandon_after(request.step)
+            if native and _step_of(found) < request.step:
+                _trainer_rollback.keep_new_settings(trainer, self._cleanup)
+                self._subclass.was_written(request.step)
+                return self._resume_from(native)
+        elif ckpt.rank == 0 and (flag(rollback) or flag(self._open.get("fresh"))):
             own.abandon_after(_step_of(found))
         elif ckpt.rank == 0 and self._uses_output_dir and step is None:
             theirs = own.newest(_step_of(found), fields["log_history"])
@@ -258,7 +280,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
 
     def _resume_from(self, path: str) -> str:
         assert self.ckpt is not None and self._trainer is not None
-        if self._trainer.args.load_best_model_at_end:
+        if self._trainer.args.load_best_model_at_end or self._best_is_result:
             lost = _trainer_best.lost_checkpoint(path) if self.ckpt.rank == 0 else None
             self._lost = _of_first_rank(self.ckpt, lost)
         if self._lost:
@@ -549,7 +571,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         metrics = self._evaluations.metrics(state, self._trainer.args.eval_strategy != "no")
         if may_skip:
             driver(self.ckpt).allow_skip()
-        _trainer_best.save(self._trainer, self._best, self._held.saved, metrics)
+        _trainer_best.save(
+            self._trainer, self._best, self._held.saved, metrics, self._best_is_result
+        )
 
 
 # -- the Trainer ------------------------------------------------------------------------------

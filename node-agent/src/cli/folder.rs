@@ -12,7 +12,7 @@ pub(crate) struct Run {
     /// the Transformers Trainer, Lightning, torchtitan or Orbax (MaxText) in the command
     #[arg(long, value_name = "DIR")]
     pub(crate) folder: Option<PathBuf>,
-    /// The name of a step's folder or file, as in 'step-{step}' or ckpt.pt; `*` and `?` are wildcards
+    /// A step's path in --folder, as in 'step-{step}' or weights/last.pt; `*` and `?` are wildcards
     /// [default: the names that known trainers use]
     #[arg(long, value_name = "PATTERN", requires = "folder")]
     pub(crate) steps: Option<String>,
@@ -37,6 +37,9 @@ pub(crate) struct Run {
     #[arg(long, requires = "folder")]
     #[arg(conflicts_with_all = ["done", "latest", "one_marker", "one_writer", "own_files"])]
     pub(crate) replicator: bool,
+    /// Go back to this step once, or start over with 0. Later starts resume as usual, until LABEL changes
+    #[arg(long, value_name = "STEP[:LABEL]", conflicts_with = "folder")]
+    pub(crate) rollback_to: Option<String>,
     /// Restart a failed command up to this many times
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) restarts: u32,
@@ -95,6 +98,9 @@ pub(crate) struct FolderJob {
     /// From the Python package: its interpreter, which can start the job's own agents
     #[arg(long, hide = true)]
     pub(crate) python: Option<PathBuf>,
+    /// From the Python package: the folder of the module that attaches to trainers
+    #[arg(long, hide = true)]
+    pub(crate) startup: Option<PathBuf>,
     /// From the Python package: the scheduler's name for the job
     #[arg(long, hide = true)]
     pub(crate) derived_job: Option<String>,

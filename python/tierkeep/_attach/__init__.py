@@ -52,6 +52,11 @@ def _plan() -> Any:
     return json.loads(os.environ["_TIERKEEP_ATTACH"])
 
 
+def reports() -> Path:
+    """The folder for reports. It also has the socket for `results`."""
+    return Path(_plan()["reports"])
+
+
 def run() -> str:
     """The run that the command line names."""
     return str(_plan()["options"]["destination"])
@@ -60,6 +65,17 @@ def run() -> str:
 def places() -> dict[str, Any]:
     """The arguments of a Checkpointer that the command line gives."""
     return dict(_plan()["options"])
+
+
+def rollback_to() -> str | None:
+    """The value of `--rollback-to`."""
+    return _plan().get("rollback_to") if is_launched() else None
+
+
+def refuse_rollback(why: str) -> None:
+    """Raises if the command line has `--rollback-to`, which this job would ignore."""
+    if rollback_to() is not None:
+        raise InvalidError(f"--rollback-to does not apply to {why}")
 
 
 def default_every(given: Mapping[str, Any]) -> str | None:
@@ -179,7 +195,7 @@ def _log(text: str) -> None:
 
 
 def _report(kind: str, key: str | None = None) -> Path:
-    return Path(_plan()["reports"], f"{kind}-{key or os.getpid()}")
+    return reports() / f"{kind}-{key or os.getpid()}"
 
 
 def _finished() -> Path:

@@ -5,17 +5,21 @@
 //!
 //! # Invariants
 //!
-//! - A step is published after a snapshot for it, unless the tier fails or stalls. A start restores the last
-//!   snapshot that was taken before the next step.
+//! - A step is published after a snapshot for it, unless the tier fails or stalls, or the snapshot is large
+//!   and has no new best step. A start restores the last snapshot that was taken before the next step.
 //! - No snapshot is taken before that restore. If the restore fails, no deletion is recorded.
 //! - Every entry of the folder belongs to a step, is in the snapshot, or is logged as left out (`select`).
 
 mod commands;
+mod put_back;
+mod output;
 mod periods;
 mod restore;
 mod snapshot;
+mod unmarked;
 mod select;
 mod store;
+mod traffic;
 mod wipe;
 
 use std::{
@@ -30,19 +34,22 @@ use std::{
 use tierkeep::util::clock::{Clock, SystemClock};
 
 pub(crate) use self::{
-    commands::{copy_other_files, restore_other_files, verify_other_files},
+    commands::{copy_other_files, has_other_files, restore_other_files, verify_other_files},
     store::record_reset,
 };
 pub(super) use self::{
-    periods::CurrentPeriod,
-    restore::restore,
+    output::Output,
+    periods::{CurrentPeriod, Periods},
+    put_back::put_back,
+    restore::{restore, restore_unmarked},
     select::{Scope, is_model},
-    store::Store,
+    store::{Store, Unmarked},
+    unmarked::UnmarkedStep,
 };
 use self::{select::LeftOut, snapshot::Recorder};
 use super::{
     listing::cpu_time,
-    messages::{Result, failure, info, warn},
+    messages::{Result, error, failure, info, warn},
 };
 
 /// Files often follow a step at once, so the pause between snapshots doubles from the first to the second.
@@ -69,9 +76,38 @@ impl Others {
         Self { requests, store }
     }
 
+    /// Takes the snapshot after the command's end, and logs a failure. `patience`: for a tier that is away.
+    pub(super) fn save_last(&self, scope: Scope, patience: Option<Duration>) -> Result<()> {
+        let scope = Scope { has_ended: true, ..scope };
+        let mut saved = self.save(scope.clone(), STALL);
+        if let (None, Some(patience)) = (&saved, patience) {
+            warn(format_args!(
+                "the command has ended, but the copy of its files makes no progress. tierkeep keeps \
+                 trying for {} minutes. To give up, press Ctrl-C twice and keep the folder",
+                patience.as_secs() / 60
+            ));
+            saved = self.save(scope, self.silent_for() + patience);
+        }
+        let saved = saved.unwrap_or_else(|| Err(failure("the run's storage does not answer")));
+        saved.inspect_err(|e| {
+            error(format_args!("files beside the steps are NOT saved: {}", e.why()))
+        })
+    }
+
     /// For how long the tier has not answered.
     pub(super) fn silent_for(&self) -> Duration {
         self.store.silent_for()
+    }
+
+    /// Like [`save`](Self::save), but leaves a large snapshot to the background. The thread logs a failure.
+    pub(super) fn save_without_delay(&self, scope: Scope) {
+        let (reply, answer) = mpsc::channel();
+        let _ = self.requests.send((scope, reply));
+        while let Err(RecvTimeoutError::Timeout) = answer.recv_timeout(Duration::from_millis(20)) {
+            if self.store.traffic.is_bulk() || self.silent_for() >= STALL {
+                return;
+            }
+        }
     }
 
     /// Takes a snapshot, and uses `scope` for later ones. `None`: it has made no progress for `patience`.

@@ -17,8 +17,10 @@ use std::{
 use tierkeep::util::glob;
 
 use super::{
+    output::Output,
     periods::Periods,
     store::{Snapshot, StoredFile},
+    traffic::Traffic,
 };
 use crate::{
     folder::{
@@ -32,6 +34,8 @@ use crate::{
 /// The limit for all other files together, unless two steps are larger.
 const BYTES_MAX: u64 = 1 << 30;
 const FILES_MAX: usize = 10_000;
+/// Files of this average size may be models of an unknown format. Only the limit on bytes applies to them.
+const LARGE_FILE_BYTES: u64 = 1 << 20;
 
 const MODELS: &str = "*.safetensors *.pt *.pth *.pth.tar *.ckpt *model*.bin *.distcp *.gguf *.onnx \
                       *.msgpack *.keras *.nemo";
@@ -48,12 +52,32 @@ const TEMPORARY: &str = "tmp tmp[-_.]* *[-_.]tmp *.orbax-checkpoint-tmp* *.lock 
 /// The command writes this, but it has the constants of the project's source files.
 const BYTECODE: &str = "__pycache__";
 
-fn matches(patterns: &str, name: &str) -> bool {
-    patterns.split(' ').any(|pattern| glob::matches(pattern, base_name(name)))
+pub(super) fn matches(patterns: &str, name: &str) -> bool {
+    let name = base_name(name);
+    // A walk tests every file, and the last character rules out most patterns.
+    let may_match = |pattern: &&str| {
+        pattern.ends_with(['*', '?', ']']) || pattern.as_bytes().last() == name.as_bytes().last()
+    };
+    patterns.split(' ').filter(may_match).any(|pattern| glob::matches(pattern, name))
+}
+
+/// Needs no system call on most file systems.
+fn may_have_model(entry: &fs::DirEntry) -> bool {
+    let name = entry.file_name();
+    let name = name.to_string_lossy();
+    is_model(&name) || matches(METADATA, &name) || !entry.file_type().is_ok_and(|it| it.is_file())
 }
 
 pub(in crate::folder) fn is_model(name: &str) -> bool {
     matches(MODELS, name)
+}
+
+fn is_private(name: &str) -> bool {
+    matches(PRIVATE, name) && !matches(HIDDEN_RESULTS, name)
+}
+
+pub(super) fn is_excluded_by_name(name: &str) -> bool {
+    is_private(name) || matches(BYTECODE, name) || matches(TEMPORARY, name)
 }
 
 /// Whether any beginning of this file is useful.
@@ -68,6 +92,8 @@ pub(in crate::folder) struct Scope {
     /// Directories of tierkeep, which may be inside the folder.
     pub(in crate::folder) tiers: [PathBuf; 2],
     pub(in crate::folder) periods: Periods,
+    /// Only for an attached trainer.
+    pub(in crate::folder) output: Option<Output>,
     pub(in crate::folder) attempt: u32,
     /// The number and the name of the newest step. 0 and empty if there is none.
     pub(in crate::folder) number: u64,
@@ -85,6 +111,7 @@ pub(in crate::folder) struct Scope {
 pub(super) enum LeftOut {
     Step,
     Input,
+    Foreign,
     Private,
     Temporary,
     Truncated,
@@ -109,6 +136,7 @@ impl fmt::Display for LeftOut {
         f.write_str(match self {
             Self::Step => "other steps; `tierkeep ls` shows those that the run keeps",
             Self::Input => "not written by the command",
+            Self::Foreign => "outside the trainer's own folders",
             Self::Private => "hidden, or named like a secret",
             Self::Temporary => "temporary",
             Self::Truncated => "truncated",
@@ -126,6 +154,9 @@ impl fmt::Display for LeftOut {
 pub(super) struct Selection<'a> {
     scope: &'a Scope,
     last: &'a Snapshot,
+    traffic: &'a Traffic,
+    /// The unmarked steps to copy.
+    copies: &'a BTreeSet<String>,
     stored_versions: HashSet<(u64, i64)>,
     /// When tierkeep first started a command in this folder.
     since_ns: i64,
@@ -147,6 +178,8 @@ struct Unit {
     /// The size of the others.
     bytes: u64,
     files: usize,
+    /// It has too many files, so the rest of the walk looks only for results.
+    is_crowded: bool,
 }
 
 impl Unit {
@@ -163,10 +196,18 @@ fn version(entry: &Entry) -> Option<(u64, i64)> {
 }
 
 impl<'a> Selection<'a> {
-    pub(super) fn of(scope: &'a Scope, last: &'a Snapshot, began_ns: i64) -> Self {
+    pub(super) fn of(
+        scope: &'a Scope,
+        last: &'a Snapshot,
+        copies: &'a BTreeSet<String>,
+        began_ns: i64,
+        traffic: &'a Traffic,
+    ) -> Self {
         let mut all = Self {
             scope,
             last,
+            traffic,
+            copies,
             stored_versions: last.files.values().filter_map(|it| version(&it.entry)).collect(),
             since_ns: created_ns(&scope.folder.path.join(OWN)).unwrap_or(i64::MAX).min(began_ns),
             has_succeeded: scope.has_succeeded || last.has_succeeded,
@@ -198,9 +239,11 @@ impl<'a> Selection<'a> {
         let mut bytes = 0;
         let mut files = 0;
         for mut unit in found {
-            if bytes + unit.bytes <= limit && files + unit.files <= FILES_MAX {
+            let has_large_files = unit.bytes >= unit.files as u64 * LARGE_FILE_BYTES;
+            let counted = if has_large_files { 0 } else { unit.files };
+            if !unit.is_crowded && bytes + unit.bytes <= limit && files + counted <= FILES_MAX {
                 bytes += unit.bytes;
-                files += unit.files;
+                files += counted;
             } else {
                 unit.entries
                     .retain(|name, entry| unit.results.contains(name) && *entry != Entry::Dir);
@@ -229,14 +272,14 @@ impl<'a> Selection<'a> {
         let mut inputs = Listing::new();
         let mut names = vec![top.to_owned()];
         while let Some(name) = names.pop() {
-            // A step waits for this walk, and a data set may have millions of files.
-            if unit.files + inputs.len() > FILES_MAX && !self.has_succeeded {
-                unit.files += inputs.len();
-                return unit;
+            unit.is_crowded |= unit.files + inputs.len() > FILES_MAX && !self.has_succeeded;
+            if unit.is_crowded {
+                self.traffic.set_bulk(true); // A data set may have millions of files.
             }
             let path = folder.path.join(&name);
             let is_own = name.starts_with(OWN) || folder.has_handshake && is_handshake_file(&name);
-            if is_own || tiers.contains(&path) || folder.is_pointer(&name) {
+            let goes_with_step = self.copies.is_empty() && folder.is_pointer(&name);
+            if is_own || tiers.contains(&path) || goes_with_step {
                 continue;
             }
             let found = path.symlink_metadata().and_then(|it| Ok((Entry::of(&path, &it)?, it)));
@@ -247,26 +290,45 @@ impl<'a> Selection<'a> {
                 continue;
             }
             if entry == Entry::Dir {
-                names.extend(self.children(&name));
+                let wants_all = self.has_succeeded
+                    || self.step_around(&name).is_some()
+                    || name.split('/').any(is_model);
+                let mut seen = if unit.is_crowded { FILES_MAX } else { 0 };
+                names.extend(self.children_if(&name, |child| {
+                    seen += 1;
+                    let is_wanted = wants_all || seen <= FILES_MAX || may_have_model(child);
+                    unit.is_crowded |= !is_wanted;
+                    is_wanted
+                }));
             }
             let is_output = periods.has_written(&metadata) || self.is_stored(&name, &entry);
             // A start restores its step before the command runs, and that step may stay the best.
             let step = self.step_around(&name);
             let is_best_step =
                 step.is_some_and(|step| is_best && step == top || self.scope.best.contains(step));
-            if is_best_step || is_output && (self.has_succeeded || is_model(&name)) {
+            let is_copy = step.is_some_and(|step| self.copies.contains(step));
+            let is_kept = self.scope.output.as_ref().is_some_and(|output| output.keeps(&name));
+            if is_best_step
+                || is_copy
+                || is_kept
+                || is_output && (self.has_succeeded || self.is_part_of_model(&name))
+            {
                 unit.results.insert(name.clone());
                 unit.entries.insert(name, entry);
+            } else if unit.is_crowded {
+                continue;
             } else if is_output || step.is_some() {
                 unit.add_limited(name, entry);
-            } else if self.is_part_of_model(&name) {
+            } else if self.scope.output.is_none() && self.is_part_of_model(&name) {
                 self.older_models.push(name.clone());
                 unit.add_limited(name, entry);
             } else {
                 inputs.insert(name, entry);
             }
         }
-        self.leave_out(inputs, &mut unit);
+        if !unit.is_crowded {
+            self.leave_out(inputs, &mut unit);
+        }
         unit
     }
 
@@ -313,12 +375,15 @@ impl<'a> Selection<'a> {
     /// Whether `name` is one of the run's steps, or may become one.
     fn is_step(&self, name: &str, entry: &Entry, modified_ns: i64) -> bool {
         let Scope { folder, step, number, step_modified_ns, .. } = self.scope;
-        if !folder.is_named_like_step(name) || layout::is_best(name) {
+        if !folder.is_named_like_step(name) || layout::is_best(name) || self.copies.contains(name) {
             return false;
         }
         let Some(found) = folder.candidate(name) else {
             return *entry == Entry::Dir && !step.is_empty();
         };
+        if self.last.unmarked.names.contains(name) {
+            return true;
+        }
         if parent(name) == parent(step) {
             // Lightning scripts write their final model with the number of the last step.
             return !(self.has_succeeded
@@ -331,20 +396,33 @@ impl<'a> Selection<'a> {
     }
 
     fn exclusion(&self, name: &str, entry: &Entry, modified_ns: i64) -> Option<LeftOut> {
-        if self.is_step(name, entry, modified_ns) {
+        let output = self.scope.output.as_ref();
+        if output.is_some_and(|output| output.is_foreign(name)) {
+            Some(LeftOut::Foreign)
+        } else if output.is_some_and(|output| output.is_checkpoint(name))
+            || self.is_step(name, entry, modified_ns)
+        {
             Some(LeftOut::Step)
         } else if matches(BYTECODE, name) || matches(TEMPORARY, name) && !self.scope.has_succeeded {
             Some(LeftOut::Temporary)
         } else {
-            (matches(PRIVATE, name) && !matches(HIDDEN_RESULTS, name)).then_some(LeftOut::Private)
+            is_private(name).then_some(LeftOut::Private)
         }
     }
 
     fn children(&mut self, dir: &str) -> Vec<String> {
+        self.children_if(dir, |_| true)
+    }
+
+    fn children_if(
+        &mut self,
+        dir: &str,
+        is_wanted: impl FnMut(&fs::DirEntry) -> bool,
+    ) -> Vec<String> {
         let entries = fs::read_dir(self.scope.folder.path.join(dir));
         let entries = entries.and_then(Iterator::collect::<io::Result<Vec<_>>>);
         let mut names = Vec::new();
-        for entry in self.checked(dir, entries).unwrap_or_default() {
+        for entry in self.checked(dir, entries).into_iter().flatten().filter(is_wanted) {
             match PathBuf::from(dir).join(entry.file_name()).into_os_string().into_string() {
                 Ok(name) => names.push(name),
                 Err(name) => self.left.push((format!("{name:?}"), LeftOut::Unreadable)),
