@@ -22,7 +22,7 @@ from tierkeep._restore._differences import Strict
 from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._rename import Rename
 from tierkeep._restore._request import Request
-from tierkeep._run import _atexit
+from tierkeep._run import _atexit, _rollback
 from tierkeep._run._driver import Driver
 from tierkeep._run._optimizer_guard import FENCE_SECONDS
 from tierkeep._run._restorer import Restorer
@@ -33,6 +33,7 @@ from tierkeep._settings import _agent, _ranks
 from tierkeep._settings._address import absolute, places
 from tierkeep._settings._checks import at_least_one, count, counts, flag, names, one_of, seconds
 from tierkeep._settings._core import core_settings
+from tierkeep._state._script import has_room_for_record
 from tierkeep._tierkeep import Save
 from tierkeep.errors import CorruptError, InvalidError, TierkeepError
 
@@ -134,7 +135,8 @@ class Checkpointer:
         busy: what a save does while every slot is in use: `"wait"`, or `"skip"` the step, unless it
             is a multiple of `keep_every`. If rank 0 waits, all ranks do. Default: wait, but `step`
             skips while a node or a tier does not answer.
-        fresh: start over at step 0, and abandon the checkpoints that are there.
+        fresh: start over at step 0, and abandon the checkpoints that are there, at every start.
+            `restore(rollback_to=0)` does so once.
         init_from: what `restore` loads at step 0 if this run has no checkpoint yet: another run's
             newest checkpoint (in a bucket too, with the same `storage_options`), `hf://org/model`,
             a model's folder, a safetensors or `torch.save` file, or a step of DCP or Orbax. After
@@ -366,6 +368,7 @@ class Checkpointer:
         step: int | None = None,
         attempt: int | None = None,
         rollback: bool = False,
+        rollback_to: int | str | None = None,
         read_only: bool = False,
         accept_older: bool | None = None,
         strict: Strict = True,
@@ -395,7 +398,10 @@ class Checkpointer:
             step: restore this step instead of the newest. An older step also needs `rollback=True`
                 or `read_only=True`.
             attempt: the number of the attempt that saved the step, if several did.
-            rollback: abandon the checkpoints that are newer than `step`.
+            rollback: abandon the checkpoints that are newer than `step`, at every call.
+            rollback_to: go back to this step once, and keep the settings of torch optimizers that
+                the script has changed, such as the learning rate. 0 starts over. Later starts
+                resume as usual. To go back to the same step again, add a new label: `"500:again"`.
             read_only: take no lock and write nothing. This is safe while the job is training.
             accept_older: if a node or a tier with a newer step is away, False raises. The default
                 falls back with a warning, and True does so however old the step is.
@@ -431,9 +437,19 @@ class Checkpointer:
         rollback, read_only, accept_older = map(flag, (rollback, read_only, accept_older))
         request = Request(read_only, flag(strict), include, exclude, rename, flag(cast), grow)
         self._restorer.check(state, request)
+        if rollback_to is not None and not has_room_for_record(state):
+            raise InvalidError(
+                f"the state is a {type(state).__name__}, which has no place to record rollback_to: "
+                'pass a dict, as in {"model": model}'
+            )
         self._restorer.script.look(state)
         found = self._restorer.find(
-            step, attempt, rollback=rollback, read_only=read_only, accept_older=accept_older
+            step,
+            attempt,
+            rollback=rollback,
+            read_only=read_only,
+            accept_older=accept_older,
+            rollback_to=_rollback.parse(rollback_to),
         )
         try:
             return self._restorer.restore(found, state, request)

@@ -53,6 +53,7 @@ from tierkeep._hosts._carried_files import FILES
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
 from tierkeep._rng import Rng
+from tierkeep._run import _rollback
 from tierkeep._settings._address import keeping
 from tierkeep._settings._checks import flag
 from tierkeep._tierkeep import Save
@@ -121,6 +122,7 @@ class Keeper:
         step: int | None = None,
         attempt: int | None = None,
         rollback: bool = False,
+        rollback_to: int | str | None = None,
         accept_older: bool | None = None,
         strict: Strict = True,
         exclude: Iterable[str] | None = None,
@@ -139,7 +141,11 @@ class Keeper:
             _drop_unseeded_order(loader)
         held = self._all()
         found = driver(self.ckpt).find(
-            step, attempt, rollback=flag(rollback), accept_older=flag(accept_older)
+            step,
+            attempt,
+            rollback=flag(rollback),
+            accept_older=flag(accept_older),
+            rollback_to=_rollback.parse(rollback_to),
         )
         restored = held.fill(found, exclude, strict=strict, rename=rename, cast=cast, grow=grow)
         if found is not None:

@@ -54,6 +54,7 @@ from tierkeep._hosts import (
     _trainer_best,
     _trainer_files,
     _trainer_loop,
+    _trainer_rollback,
     _unfinished,
 )
 from tierkeep._hosts._accelerate_common import Order, RankState, State
@@ -65,7 +66,7 @@ from tierkeep._hosts._trainer_stop import Ending
 from tierkeep._notes import add_note
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
-from tierkeep._run import _stop
+from tierkeep._run import _rollback, _stop
 from tierkeep._settings import _ranks
 from tierkeep._settings._broadcast import broadcast
 from tierkeep._settings._checks import flag
@@ -120,6 +121,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     _uses_output_dir = True
     #: Whether the `train` of a subclass sees the result of `newest`.
     _train_gets_path = True
+    #: A checkpoint of the Trainer that `rollback_to` may use, beside those in `output_dir`.
+    _named: str | None = None
 
     def __init__(
         self,
@@ -177,6 +180,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         step: int | None = None,
         attempt: int | None = None,
         rollback: bool = False,
+        rollback_to: int | str | None = None,
         accept_older: bool | None = None,
         strict: Strict = True,
         exclude: Iterable[str] | None = None,
@@ -189,7 +193,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
 
         It considers the Trainer's own checkpoints in `output_dir` too, if they are complete and
         continue this run. The other arguments are those of `Checkpointer.restore`, and apply only
-        to the run's checkpoints.
+        to the run's checkpoints. `rollback_to` also takes a step that only the Trainer has kept.
 
         Raises:
             InvalidError: the Trainer uses FSDP1 or `auto_find_batch_size`, which are not supported.
@@ -230,18 +234,34 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         end_with(driver(ckpt).changes, self._cleanup)
         follows_trainer = not _best_model.is_chosen_by_user(self._open)
         self._evaluations = _trainer_best.Evaluations(ckpt.settings["metric"], follows_trainer)
+        own = OwnCheckpoints(args.output_dir, self._open["destination"])
+        native = None
+        if (request := _rollback.parse(rollback_to)) is not None:
+            native = _trainer_rollback.folder_for(ckpt, own, request.step, self._named)
+            request = request._replace(is_native=native is not None)
         # This node's directory may lack checkpoints, so use the common decision of all ranks.
         with _advice_for_newest():
             self._found = found = driver(ckpt).find(
-                step, attempt, rollback=flag(rollback), accept_older=flag(accept_older)
+                step,
+                attempt,
+                rollback=flag(rollback),
+                accept_older=flag(accept_older),
+                rollback_to=request,
             )
         only: State = {"trainer": {"state": {}}}
         if found is not None:
             driver(ckpt).fill_part(found, only, ["trainer/state/*"])
         fields = only["trainer"]["state"]
         fields["log_history"] = rows_of(fields.get("log_history", []))
-        own, theirs = OwnCheckpoints(args.output_dir, self._open["destination"]), None
-        if ckpt.rank == 0 and (flag(rollback) or flag(self._open.get("fresh"))):
+        theirs = None
+        if request is not None and driver(ckpt).goes_back:
+            if ckpt.rank == 0:
+                own.abandon_after(request.step)
+            if native and _step_of(found) < request.step:
+                _trainer_rollback.keep_new_settings(trainer, self._cleanup)
+                self._subclass.was_written(request.step)
+                return self._resume_from(native)
+        elif ckpt.rank == 0 and (flag(rollback) or flag(self._open.get("fresh"))):
             own.abandon_after(_step_of(found))
         elif ckpt.rank == 0 and self._uses_output_dir and step is None:
             theirs = own.newest(_step_of(found), fields["log_history"])

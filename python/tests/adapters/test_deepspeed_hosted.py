@@ -165,11 +165,12 @@ def test_own_checkpoints_and_a_lost_best_model(root: Path) -> None:
 @pytest.mark.parametrize("host", ["trainer", "accelerate"])
 def test_changed_job_gets_advice_that_works(root: Path, host: str) -> None:
     job = {"name": "run", "host": host, "stage": 2, "stop": 3}
-    first, old_rate, new_rate, refused, changed, one_saver, initialised = train(
+    first, old_rate, new_rate, gone_back, refused, changed, one_saver, initialised = train(
         root,
         job,
         {**job, "lr": 0.02},
         {**job, "lr": 0.02, "restore": {"exclude": ["optimizer/param_groups/*/lr"]}},
+        {**job, "lr": 0.02, "restore": {"rollback_to": 2}},
         {**job, "stage": 3},
         {**job, "stage": 3, "stop": 0, "restore": {"exclude": ["optimizer"]}},
         {**job, "name": "one", "options": {"ranks": [0]}},
@@ -185,6 +186,7 @@ def test_changed_job_gets_advice_that_works(root: Path, host: str) -> None:
     assert "optimizer/param_groups/0/lr" in old_rate["warnings"][0]
     assert old_rate["steps"] == first["steps"][2:]
     assert new_rate["steps"] == [(3, 2 * first["steps"][2][1])]
+    assert gone_back["steps"] == new_rate["steps"], gone_back.get("error")
     assert "ZeRO 2, and the job has ZeRO 3. exclude=['optimizer']" in refused["error"]
     assert changed["steps"][0][0] == 3
     assert "leave out ranks=" in one_saver["error"]

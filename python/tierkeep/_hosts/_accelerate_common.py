@@ -179,6 +179,9 @@ class RankState:
             skipped.append(_LOOSE)  # Earlier releases did not save them.
         schedulers = [getattr(part, "scheduler", part) for part in self.saved.values()]
         exclude = (*_patterns(exclude), *(skipped if found else ()))
+        if self._engines:
+            settings = {key: self.rest[key] for key in self.rest if key not in skipped}
+            exclude = (*exclude, *driver(self.ckpt).kept_options(found, settings))
         loads = [one.plan(self.ckpt, found, Exclude(exclude), schedulers) for one in self._engines]
         request = Request(False, flag(strict), None, exclude, rename, flag(cast), _patterns(grow))
         shared = (lambda own: (self.first(own), self.big)) if self._apart else None

@@ -49,6 +49,13 @@ class OwnCheckpoints:
             )
         return path
 
+    def at(self, step: int, named: str | None) -> str | None:
+        """A complete one of `step`: the `named` one, or the one that this run has written."""
+        if named and _is_complete(named) and step_of(named) == step:
+            return named
+        path = os.path.join(self._output_dir, f"{PREFIX_CHECKPOINT_DIR}-{step}")
+        return path if _is_complete(path) and _owner(path) == self._run else None
+
     def was_written(self, step: int) -> None:
         """Called after the Trainer has saved `step`."""
         _mark(os.path.join(self._output_dir, f"{PREFIX_CHECKPOINT_DIR}-{step}"), self._run)
@@ -77,6 +84,13 @@ class OwnCheckpoints:
             if numbered and int(numbered[1]) > step and _is_complete(path):
                 found[int(numbered[1])] = path
         return [found[number] for number in sorted(found, reverse=True)]
+
+
+def step_of(path: str) -> int | None:
+    """The step of the Trainer's checkpoint at `path`, if it can be read."""
+    with contextlib.suppress(OSError, ValueError, KeyError):
+        return int(json.loads(Path(path, TRAINER_STATE_NAME).read_bytes())["global_step"])
+    return None
 
 
 def _is_complete(path: str) -> bool:

@@ -86,6 +86,10 @@ class Optimizers:
             self._regrouped[id(optimizer)] = optimizer  # It has groups of other ranks now.
         return _rates.with_live_groups(saved, now) if id(optimizer) in self._regrouped else saved
 
+    def put_rates_of(self, other: Optimizers) -> None:
+        """Gives the schedulers of this part the rates that another part has kept."""
+        _rates.put(other._rates, self._schedulers)
+
     def finish(self) -> None:
         """Called after all objects have loaded."""
         restored = [rate for one in self._regrouped.values() for rate in _rates.current(one)]

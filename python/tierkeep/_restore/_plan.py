@@ -84,6 +84,7 @@ class Plan:
             options.include, exclude, job, differences, builder, copies, self.loads
         )
         self._objects = Objects(self.context)
+        self.optimizers = self._objects.optimizers
         self.context.match = Containers(self.context, self._objects, lambda k: self.is_new(k)).match
 
     def check(self) -> None:
@@ -115,7 +116,7 @@ class Plan:
         """Puts the plain values back and loads the remaining objects. Returns the state."""
         state = make()
         self.loads.run_late()
-        self._objects.optimizers.finish()
+        self.optimizers.finish()
         for rest in self.context.last:
             rest()
         for paths in self.record.aliases if self.record else ():

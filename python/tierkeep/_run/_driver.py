@@ -11,7 +11,6 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from tierkeep._facts import Restored
-from tierkeep._nodes.group import Group
 from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._request import Request
 from tierkeep._run._restorer import Part, Restorer, fill
@@ -19,8 +18,6 @@ from tierkeep._run._saver import Saver
 from tierkeep._run._session import Session
 from tierkeep._tierkeep import Found, Reader
 from tierkeep.errors import InvalidError
-
-_DECIDE_SECONDS = 1800.0
 
 
 class Driver:
@@ -54,6 +51,10 @@ class Driver:
         self.best = saver.best
         #: For patches that end with the Checkpointer.
         self.changes = session.changes
+        #: One answer from the reports of all ranks.
+        self.decide = session.decide
+        #: The paths that `fill` excludes by itself, for an adapter that loads an optimizer.
+        self.kept_options = restorer.kept_options
         #: Closes after an exception.
         self.abort = saver.abort
         #: After `wants`: whether the job stops after this step, which the adapter then saves.
@@ -109,14 +110,6 @@ class Driver:
         part = Part(found, state, self._restorer.restore_options(request))
         fill([part], session.run, session.settings["threads"])
 
-    def decide(self, report: Callable[[], Any], judge: Callable[[list[Any]], Any]) -> Any:
-        """All ranks get what `judge` makes of their reports, which are JSON. Without a process
-        group, each rank judges its own.
-        """
-        session = self._session
-        group = Group.find(session.rank, session.world_size, session.shared_id)
-        return group.decide(report, judge, _DECIDE_SECONDS) if group else judge([report()])
-
     def wait_for_copy(self) -> None:
         """Waits for the background copy, as a guarded optimizer does before its step."""
         self._saver.guarded.wait()
@@ -158,6 +151,11 @@ class Driver:
     def has_begun(self) -> bool:
         """Whether `find` or a save has begun an attempt."""
         return self._restorer.has_begun
+
+    @property
+    def goes_back(self) -> bool:
+        """Whether the last `find` has carried out its `rollback_to`."""
+        return self._restorer.goes_back
 
     @property
     def newest_step(self) -> int:

@@ -28,7 +28,7 @@ from tierkeep._restore import _direct
 from tierkeep._restore._plan import RestoreOptions, planned
 from tierkeep._restore._request import Request
 from tierkeep._restore._upload import Row
-from tierkeep._run import _early
+from tierkeep._run import _early, _rollback
 from tierkeep._run._beginning import begins_new, warn_of_newer, warn_of_other_tools
 from tierkeep._run._optimizer_guard import FENCE_SECONDS
 from tierkeep._run._rank_check import RankCheck
@@ -78,6 +78,8 @@ def fill(
         plan.load_objects(threads)  # An object may refuse, so all load before any weights change.
     reads = [plan.fill(threads) for plan, _ in plans]
     state = [make() for _, make in plans][-1]
+    for plan, _ in plans[:-1]:  # Under DDP, a rank has its own scheduler for a shared optimizer.
+        plans[-1][0].optimizers.put_rates_of(plan.optimizers)
     if script is not None:
         script.restored(state, record)
     for plan, _ in plans:
@@ -118,6 +120,8 @@ class Restorer:
         self._session, self._saves, self.init_from = session, saves, init_from
         self._fresh = self._was_fresh = fresh
         self.has_begun = False
+        #: Whether the last `find` has carried out its `rollback_to`.
+        self.goes_back = False
         # Whether `check_begun` has looked for checkpoints of this run.
         self._looked = False
         # Whether loading `resume_from` has begun and not succeeded.
@@ -198,6 +202,10 @@ class Restorer:
         else:
             options = self.restore_options(request)
             if not request.read_only:
+                assert options.exclude is not None
+                options.exclude.add(self.kept_options(found))
+                if shared:
+                    options.exclude.add(self.kept_options(*shared))
                 self.failed_step = found.step
                 if session.rank == 0:
                     warn_of_newer(session.run, found.step)
@@ -231,6 +239,12 @@ class Restorer:
             if restored and restored.state is not state and _early.is_abstract(state):
                 _early.prepare(session, restored.state)
         return restored
+
+    def kept_options(self, found: Found | None, state: Any = None) -> list[str]:
+        """The paths of the optimizers' new settings, which a start keeps if it goes back."""
+        if found is None or not self.goes_back:
+            return []
+        return self.script.edited_options(found.tree, state)
 
     def prepare(self, state: Any, strict: bool = True) -> None:
         """Reserves memory for the first save of `state`, and raises what that save would raise."""
@@ -300,10 +314,17 @@ class Restorer:
         read_only: bool = False,
         accept_older: bool | None = None,
         fresh: bool = False,
+        rollback_to: _rollback.Rollback | None = None,
     ) -> Found | None:
         """Chooses a checkpoint. Unless `read_only`, begins an attempt that resumes from it."""
         count("step", step)
         count("attempt", attempt)
+        is_named = step is not None or attempt is not None
+        if rollback_to is not None and (is_named or rollback or read_only or self._was_fresh):
+            raise InvalidError(
+                "rollback_to chooses the step that training resumes from: leave out step, "
+                "attempt, rollback, read_only and fresh"
+            )
         if read_only:
             if step is None and attempt is None and not self._has_checkpoint():
                 return None
@@ -312,7 +333,7 @@ class Restorer:
             raise InvalidError("rollback=True needs the step to go back to: add step=")
         how = "rollback" if rollback else "newest"
         if fresh or self._fresh:
-            if step is not None or attempt is not None:
+            if is_named:
                 raise InvalidError(
                     "fresh=True starts at step 0: leave out step= and attempt=, or fresh=True"
                 )
@@ -321,7 +342,25 @@ class Restorer:
         found = self._session.begin(how, step, attempt, accept_older)
         if found is None and how == "newest" and self._session.rank == 0:
             self._session.check_own_folder()
+        self.goes_back = False
+        if rollback_to is not None:
+            found = self._go_back_once(rollback_to, found, accept_older)
         self._resume_from(found)
+        return found
+
+    def _go_back_once(
+        self, request: _rollback.Rollback, newest: Found | None, accept_older: bool | None
+    ) -> Found | None:
+        done = _rollback.carried_out(newest, self._session)
+        found = newest
+        if str(request) not in done:
+            self.failed_step = request.step
+            found = _rollback.carry_out(request, newest, self._session, accept_older)
+            self.failed_step = None
+            self.goes_back = True
+        elif self._session.rank == 0:
+            _rollback.log_repeat(request, done)
+        self.script.record_rollbacks([*done, str(request)])
         return found
 
     def replace(self, step: int) -> None:

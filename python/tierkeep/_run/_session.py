@@ -33,6 +33,7 @@ from tierkeep._cuda import Stager
 from tierkeep._events import Callback, EventDispatcher
 from tierkeep._facts import StepInfo
 from tierkeep._nodes import Nodes
+from tierkeep._nodes.group import Group
 from tierkeep._run._changes import Changes
 from tierkeep._run._store_once import StoreOnce
 from tierkeep._settings import _numa
@@ -47,6 +48,7 @@ logger = logging.getLogger("tierkeep")
 _ON_DISK = "_memory"
 
 _ABORT_SECONDS = 5.0
+_DECIDE_SECONDS = 1800.0
 
 #: `close` logs its wait for the bucket after so long without progress.
 _QUIET_SECONDS = 15.0
@@ -233,6 +235,13 @@ class Session:
         self._has_begun, self._begun_with = True, (how, step, attempt, accept_older)
         self.handle.note_process_age(_process_age())
         return found
+
+    def decide(self, report: Callable[[], Any], judge: Callable[[list[Any]], Any]) -> Any:
+        """All ranks get what `judge` makes of their reports, which are JSON. Without a process
+        group, each rank judges its own.
+        """
+        group = Group.find(self.rank, self.world_size, self.shared_id)
+        return group.decide(report, judge, _DECIDE_SECONDS) if group else judge([report()])
 
     @property
     def _on_disk(self) -> str:

@@ -79,6 +79,8 @@ class Record(NamedTuple):
     inputs: Inputs | None = None
     #: The JSON of `_loop/progress.py`.
     loop: str | None = None
+    #: The requests that the run has carried out (`_run/_rollback.py`).
+    rollbacks: list[str] | None = None
 
 
 class _Stored(NamedTuple):
@@ -169,7 +171,7 @@ def _decoded(fields: dict[str, Any]) -> Record | None:
             json.loads(fields.get("requires_grad", "[]")),
             json.loads(fields.get("aliases", "[]")),
             *(members.get(name) for name in ("rank", "seeds", "forms", "sources", "inputs")),
-        )._replace(loop=fields.get("loop"))
+        )._replace(loop=fields.get("loop"), rollbacks=members.get("rollbacks"))
     except (TypeError, ValueError, AttributeError):
         return None
 
@@ -190,6 +192,7 @@ class Script:
         self._stored: _Stored | _WithModels | None = None
         self._has_begun = False
         self._inputs: Inputs = {}
+        self._rollbacks: list[str] = []
         #: Those of the restored checkpoint.
         self.saved_inputs: Inputs | None = None
         self.saved_record: Record | None = None
@@ -199,6 +202,11 @@ class Script:
     def record_inputs(self, inputs: Inputs) -> None:
         """Adds `inputs` to all later saves."""
         self._inputs, self._stored = inputs, None
+
+    def record_rollbacks(self, requests: list[str]) -> None:
+        """Adds `requests` to those in all later saves."""
+        self._rollbacks = sorted({*self._rollbacks, *requests})
+        self._stored = None
 
     def look(self, state: Any) -> None:
         """Notes the script's settings before its first restore, because later the state has
@@ -229,7 +237,7 @@ class Script:
         if self._models.update(state):
             self._stored = None
         has_content = self.loop or self._inputs or self._params.names or self._models.records()
-        if self._before is None and not has_content:
+        if self._before is None and not has_content and not self._rollbacks:
             return state
         if self._stored is None:
             members = {
@@ -241,6 +249,7 @@ class Script:
                 "forms": self._forms,
                 "sources": self._models.sources(),
                 **({"inputs": self._inputs} if self._inputs else {}),
+                **({"rollbacks": self._rollbacks} if self._rollbacks else {}),
             }
             text, models = json.dumps(members), self._models.records()
             described = json.dumps(models, separators=(",", ":"))
@@ -249,6 +258,14 @@ class Script:
             return _with_record(state, self._stored)
         described = getattr(self._stored, "models", "[]")
         return _with_record(state, _WithLoop(self._stored.text, described, self.loop()))
+
+    def edited_options(self, tree: Any, state: Any = None) -> list[str]:
+        """The paths for `exclude` that keep the optimizers' settings, as far as the script has
+        changed them since it saved `tree`. By default, `state` is that of `look`.
+        """
+        if self._has_begun:
+            return []  # The state may have values from training.
+        return _edited_options(self._values if state is None else plain_values(state), tree)
 
     def is_new(self, keys: Keys, record: Record | None) -> bool:
         """Whether the script has added the plain value at `keys` since the run began. Called for
@@ -270,6 +287,8 @@ class Script:
         """
         self.saved_inputs = record.inputs if record else None
         self.saved_record = record
+        if record is not None and record.rollbacks:
+            self.record_rollbacks(record.rollbacks)
         if record is not None and record.sources:
             self._models.find(state)
             self._models.restore_sources(record.sources)
@@ -295,6 +314,18 @@ class Script:
                 changed.append((path, ours, now))
         if changed and self._rank == 0:
             _log_changes(changed)
+
+
+def _edited_options(values: Values, tree: Any) -> list[str]:
+    record = split_record(tree)[1]
+    began = record.values if record else {}
+    paths = []
+    for path, ours in values.items():
+        # Training does not change an initial rate, so it needs no record.
+        is_edited = not _same(began[path], ours) if path in began else path.endswith("/initial_lr")
+        if is_edited and "/param_groups/" in path:
+            paths.append(path.replace("/initial_lr", "/lr"))
+    return paths
 
 
 def _log_changes(changed: list[tuple[str, Any, Any]]) -> None:

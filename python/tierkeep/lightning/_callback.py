@@ -20,7 +20,7 @@ from tierkeep._hosts._patches import replaced, wrapped
 from tierkeep._hosts._stop_rules import ATTRIBUTE, StopRules, log_no_step_left
 from tierkeep._notes import add_note
 from tierkeep._rng import Rng
-from tierkeep._run import _stop
+from tierkeep._run import _rollback, _stop
 from tierkeep._settings import _ignored
 from tierkeep._torch import _rates
 from tierkeep._versions.lightning import check_trainer
@@ -33,6 +33,7 @@ logger = logging.getLogger("tierkeep")
 
 _OF_RESTORE = (
     "step", "attempt", "rollback", "accept_older", "strict", "exclude", "rename", "cast", "grow",
+    "rollback_to",
 )  # fmt: skip
 
 
@@ -80,7 +81,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             which it requeues a Slurm job, unless `stop_signals` names it.
         trainable_only: as in `tierkeep.torch.training_state`.
         options: passed to `tierkeep.Checkpointer`, or to its `restore`: `strict`, `exclude`,
-            `rename`, `cast`, `grow`, `step`, `attempt`, `rollback` and `accept_older`.
+            `rename`, `cast`, `grow`, `step`, `attempt`, `rollback`, `rollback_to`, `accept_older`.
 
     Raises (at `fit`):
         InvalidError: the strategy is not supported (FSDPStrategy, DeepSpeedStrategy, XLA).
@@ -168,7 +169,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._seen, self._is_due, self.restored = trainer.global_step, False, None
         was_ahead, self._is_ahead = self._is_ahead, False
         if not was_ahead and self._seen > 0 and self._seen >= (ckpt.latest_step() or 0):
-            driver(ckpt).find()  # A second `fit`, further than the run.
+            # A second `fit`, further than the run.
+            driver(ckpt).find(rollback_to=_rollback.parse(self._how.get("rollback_to")))
         else:
             old, new = dict(vars(pl_module)), vars(pl_module)
             self.restored = self._restore(trainer, ckpt)
@@ -181,7 +183,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             ):
                 logger.warning(
                     "fit(ckpt_path=...) is ignored, because %s has a checkpoint: training resumes "
-                    "from step %d",
+                    "from step %d. To go back to a step of the run, pass rollback_to='STEP'",
                     self._destination,
                     self.restored.step,
                 )
@@ -222,7 +224,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             self._rng = Rng().state_dict()
             Rng().load_state_dict(numbers)
             schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
-            for optimizer in trainer.optimizers if how.get("exclude") else ():
+            may_have_new_rate = how.get("exclude") or driver(ckpt).goes_back
+            for optimizer in trainer.optimizers if may_have_new_rate else ():
                 _rates.put(_rates.current(optimizer), schedulers)
         return restored
 

@@ -1,0 +1,92 @@
+"""`rollback_to`: a request to go back that takes effect once, however often the job restarts.
+
+# Invariants
+
+- Each checkpoint lists the requests that the run has carried out (`Record.rollbacks`). So the list
+  is in every tier that has a step to lose.
+- A request is pending while the newest checkpoint does not list it. That checkpoint comes from the
+  resume decision of all ranks, never from what one node can see.
+- Repeating a pending request loses no checkpoint: the run has none from after the rollback.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import re
+from typing import NamedTuple
+
+from tierkeep._run._session import Session
+from tierkeep._state._script import split_record
+from tierkeep._tierkeep import Found
+from tierkeep.errors import InvalidError
+
+logger = logging.getLogger("tierkeep")
+
+
+class Rollback(NamedTuple):
+    """One request. The label distinguishes it from earlier ones with the same step."""
+
+    step: int
+    label: str
+    #: The run lacks the step, and the trainer loads it from a checkpoint of its own.
+    is_native: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.step}:{self.label}" if self.label else str(self.step)
+
+
+def parse(given: int | str | None) -> Rollback | None:
+    """Checks the argument `rollback_to`."""
+    if given is None:
+        return None
+    parts = re.fullmatch(r"([0-9]{1,18})(?::(.+))?", str(given))
+    if parts is None:
+        raise InvalidError(
+            f"rollback_to = {given!r}: must be a step, or a step and a label, as in '500:again'"
+        )
+    return Rollback(int(parts[1]), parts[2] or "")
+
+
+def carried_out(newest: Found | None, session: Session) -> list[str]:
+    """The requests that are no longer pending. All ranks call this."""
+    record = split_record(newest.tree)[1] if newest else None
+    listed = record.rollbacks if record else None
+    # This also keeps the first rank from going back while others still look for `newest`. Without
+    # a process group, such a rank follows the rollback instead, and finds nothing to abandon.
+    return session.decide(lambda: listed, lambda lists: lists[0]) or []
+
+
+def log_repeat(request: Rollback, done: list[str]) -> None:
+    """A restart cannot be told from a user who wants to go back a second time."""
+    others = (f"{request.step}:{number}" for number in itertools.count(2))
+    logger.warning(
+        "this run has already gone back to step %d, so it resumes from its newest step. To go "
+        "back again, pass rollback_to=%r",
+        request.step,
+        next(one for one in others if one not in done),
+    )
+
+
+def carry_out(
+    request: Rollback, newest: Found | None, session: Session, accept_older: bool | None
+) -> Found | None:
+    """Abandons the steps after the requested one. Returns the checkpoint to resume from."""
+    warn = logger.warning if session.rank == 0 else logger.debug
+    reached = newest.step if newest else 0
+    starts_over = request.step == 0 and newest is not None
+    if reached <= request.step and not starts_over:
+        # Not an error: the step may have been lost with a node since the rollback.
+        if reached < request.step and not request.is_native:
+            warn(
+                "the run cannot go back to step %d, because it is at step %d: it continues there",
+                *(request.step, reached),
+            )
+        return newest
+    if starts_over:
+        return session.begin("fresh", None, None, accept_older)
+    # After "replace", the old steps count until the run has a new one.
+    how = "replace" if request.is_native else "rollback"
+    found = session.begin(how, request.step, None, accept_older)
+    warn("the run goes back from step %d to step %d", reached, request.step)
+    return found
