@@ -40,6 +40,10 @@ pub(crate) struct Run {
     /// Restart a failed command up to this many times
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) restarts: u32,
+    /// Go back to this step once, and apply a changed learning rate; 0 starts over. Restarts resume as
+    /// usual. To go back again, add a new label, as in 500:again. For the Trainer and Lightning
+    #[arg(long, value_name = "STEP", value_parser = rollback)]
+    pub(crate) rollback_to: Option<String>,
     /// Warn about a step that is still unfinished after this time
     #[arg(long, value_name = "TIME", default_value = "1min", value_parser = super::time)]
     pub(crate) warn_after: Duration,
@@ -101,4 +105,13 @@ pub(crate) struct FolderJob {
     /// From the Python package: the scheduler's name for the job
     #[arg(long, hide = true)]
     pub(crate) derived_job: Option<String>,
+}
+
+/// Checks `STEP` or `STEP:LABEL`, before the command spends minutes on loading its model.
+fn rollback(text: &str) -> Result<String, &'static str> {
+    let step = text.split_once(':').map_or(text, |(step, _)| step);
+    if step.parse::<u64>().is_err() || step.starts_with('+') || text.ends_with(':') {
+        return Err("must be a step, or a step and a label, as in 500:again");
+    }
+    Ok(text.into())
 }

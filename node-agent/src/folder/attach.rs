@@ -103,7 +103,8 @@ fn variables(
     if cli.ram_dir.is_some() {
         options["ram_dir"] = text(&config.ram_root).into();
     }
-    let plan = json!({"options": options, "reports": text(reports)});
+    let plan =
+        json!({"options": options, "reports": text(reports), "rollback_to": args.rollback_to});
     let mut path = OsString::from(startup);
     if let Some(rest) = std::env::var_os("PYTHONPATH").filter(|rest| !rest.is_empty()) {
         path.push(":");

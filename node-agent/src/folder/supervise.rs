@@ -42,6 +42,11 @@ const FIRST_STEP: u32 = 30;
 pub(crate) fn run(cli: &Cli, args: &Run, folder: &Path) -> Result<i32> {
     child::handle_signals();
     let position = launcher::position(&args.job, &args.command)?;
+    if args.rollback_to.is_some() {
+        let hint = "copy the step with `tierkeep restore RUN --step N --to NEW --all`, and start the job \
+                    with NEW and an empty folder";
+        return Err(Failure::own(USAGE, "--rollback-to does not work with --folder", hint));
+    }
     let config = rank::configure(cli, &args.job)?;
     let folder = Folder::described_by(args, folder)?;
     if folder.path.starts_with(rank::real_home(&config)) {

@@ -20,9 +20,14 @@ import tierkeep
 from tierkeep._attach import inputs
 
 HEAD = """
-import os, sys, torch
+import json, os, signal, sys, torch
 from sys import modules
 get = os.environ.get
+rate = float(get("RATE", 0.1))
+signal.signal(signal.SIGINT, signal.default_int_handler)  # Background jobs ignore it.
+if get("BACK"):
+    plan = json.loads(get("_TIERKEEP_ATTACH")) | {"rollback_to": get("BACK")}
+    os.environ["_TIERKEEP_ATTACH"] = json.dumps(plan)
 if get("STARTUP"):
     sys.path.insert(0, get("STARTUP"))
     modules.pop("sitecustomize", None)
@@ -52,7 +57,8 @@ def train():
     global trainer
     (net := Net()).layers = layers
     args = TrainingArguments(
-        "out", max_steps=8, per_device_train_batch_size=8, learning_rate=0.1, report_to="none"
+        "out", max_steps=8, per_device_train_batch_size=8, learning_rate=rate, report_to="none",
+        save_steps=int(get("SAVE", 500)),
     )
     trainer, path = Trainer(net, args, train_dataset=[{"x": row} for row in rows]), get("FROM")
     if get("OWN"):
@@ -68,7 +74,7 @@ class Net(lightning.LightningModule):
         return loss(x, self.global_step)
 
     def configure_optimizers(self):
-        return torch.optim.AdamW(self.parameters(), 0.1)
+        return torch.optim.AdamW(self.parameters(), rate)
 
 def train():
     (net := Net()).layers, callbacks = layers, []
@@ -122,19 +128,47 @@ def test_stopped_and_finished_jobs_resume(trainer: str, run: Path) -> None:
         assert result.log.count(f"resuming from step {step}, saving to {run}") == 1
 
 
-def test_a_changed_string_among_the_hyperparameters_is_not_shown(run, monkeypatch, caplog):
-    import torch
+@each_trainer
+def test_edit_is_named_and_fails_a_finished_job(trainer: str, run: Path) -> None:
+    stopped = start(trainer, run, SIGNAL=int(signal.SIGINT))
+    assert (stopped.code, stopped.weights, tierkeep.latest_step(run)) == (130, "", 5), stopped.log
+    resumed = start(trainer, run, RATE=0.2)
+    assert resumed.code == 0 and "(0.1 -> 0.2)" in resumed.log, resumed.log
+    assert "--rollback-to STEP" in resumed.log and "restore(" not in resumed.log
+    finished = start(trainer, run, RATE=0.3)
+    assert (finished.code, finished.weights) == (1, "") and "(0.2 -> 0.3)" in finished.log
+    assert start(trainer, run, RATE=0.3, TIERKEEP_CHECK_STATE=0).weights == resumed.weights
 
-    from tierkeep._attach import inputs
 
-    def described(login):
-        model = torch.nn.Identity()
-        model.hparams = {"login": login}
-        return inputs.of_model(model)
+@pytest.mark.long
+@each_trainer
+def test_job_goes_back_once_with_the_new_rate(trainer: str, run: Path) -> None:
+    first = start(trainer, run, TIERKEEP_EVERY=2, TIERKEEP_KEEP_EVERY=2)
+    saved = tierkeep.load(run, step=2)["model"]
+    killed = start(trainer, run, BACK=2, RATE=0, SIGNAL=int(signal.SIGKILL), TIERKEEP_EVERY=8)
+    assert killed.code == -signal.SIGKILL, killed.log
+    for step in (2, 8):
+        result = start(trainer, run, BACK=2, RATE=0)
+        assert f"resuming from step {step}" in result.log and "put back" not in result.log
+        assert result.weights.strip() == str([one.tolist() for one in saved.values()]), result.log
+    assert "`tierkeep run --rollback-to 2:2`" in result.log
+    again = start(trainer, run, BACK=0, FROM="out/checkpoint-8")
+    assert "starting at step 0" in again.log and again.weights == first.weights, again.log
 
-    monkeypatch.setattr("tierkeep._attach.run", lambda: str(run))
-    inputs.check(described("hf_first"), described("hf_second"))
-    assert "login has changed" in caplog.text and "hf_" not in caplog.text
+
+@pytest.mark.long
+def test_job_goes_back_to_a_step_that_only_the_trainer_has(run: Path) -> None:
+    from safetensors.torch import load_file
+
+    common = {"SAVE": 3, "TIERKEEP_EVERY": 4}
+    start("transformers", run, **common)
+    named = start("transformers", run, FROM="out/checkpoint-3", **common)
+    assert "checkpoint-3 is not used" in named.log and "--rollback-to 3`" in named.log, named.log
+    saved = load_file(run.parent / "out/checkpoint-3/model.safetensors")
+    for step in (3, 8):
+        result = start("transformers", run, BACK=3, RATE=0, FROM="out/checkpoint-8", **common)
+        assert result.code == 0 and f"resuming from step {step}" in result.log, result.log
+        torch.testing.assert_close(dict(tierkeep.load(run)["model"]), saved, rtol=0, atol=0)
 
 
 @each_trainer

@@ -38,6 +38,17 @@ def test_exit_code(run: Path, command: tuple[str, ...], code: int, message: str)
     assert found == code and message in log and bool(log) == bool(code), log
 
 
+def test_rollback_reaches_the_trainer_or_is_refused(run: Path) -> None:
+    command = ("--", *PYTHON, TRAINS + "print(_attach.rollback_to())")
+    assert processes.ended(start(run, "--rollback-to=5:b", *command))[:2] == (0, "5:b\n")
+    for flags, advice in (
+        (["--rollback-to=last"], "must be a step"),
+        (["--rollback-to=5", "--folder", run.with_name("out")], "--to NEW"),
+    ):
+        code, out, log = processes.ended(start(run, *flags, *command))
+        assert code and not out and advice in log, log
+
+
 def test_command_without_a_trainer_is_reported_while_it_runs(run: Path) -> None:
     process = start(run, "--warn-after=0s", "--", "sleep", 100)
     assert process.stderr and "--folder" in process.stderr.readline()

@@ -67,6 +67,17 @@ def places() -> dict[str, Any]:
     return dict(_plan()["options"])
 
 
+def rollback_to() -> str | None:
+    """The value of `--rollback-to`."""
+    return _plan().get("rollback_to") if is_launched() else None
+
+
+def refuse_rollback(why: str) -> None:
+    """Raises if the command line has `--rollback-to`, which this job would ignore."""
+    if rollback_to() is not None:
+        raise InvalidError(f"--rollback-to does not apply to {why}")
+
+
 def default_every(given: Mapping[str, Any]) -> str | None:
     """`"auto"`, unless the user has chosen a schedule."""
     has_schedule = any(setting(name, given.get(name), "") for name in _SCHEDULES)

@@ -19,7 +19,6 @@ from torch.utils.data import ConcatDataset, Subset, TensorDataset
 from tierkeep import _attach
 from tierkeep._settings._checks import switch
 from tierkeep._state._script import Inputs
-from tierkeep._tierkeep import is_url
 from tierkeep.errors import MismatchError
 
 logger = logging.getLogger("tierkeep")
@@ -62,12 +61,11 @@ def _adapters(model: Any) -> list[str]:
 
 
 def _settings(model: Any) -> Inputs:
-    """The numbers and names in its config and in Lightning's hyperparameters, without paths."""
+    """The numbers and names in its config, without paths."""
     configs = (getattr(module, "config", None) for module in model.modules())
     config = next((vars(one) for one in configs if hasattr(one, "name_or_path")), {})
-    hparams = getattr(model, "hparams", None)
     found = {}
-    for name, value in {**config, **(hparams if isinstance(hparams, Mapping) else {})}.items():
+    for name, value in config.items():
         text = value.__name__ if isinstance(value, type) else value
         is_plain = text.isidentifier() if isinstance(text, str) else isinstance(text, int | float)
         if is_plain and not str(name).startswith("_"):
@@ -97,10 +95,9 @@ def check(saved: Inputs | None, live: Inputs) -> None:
                 change = f"the {kind} has changed: {_attach.run()} has another string"
             change += ". It resumes anyway: give a new experiment a run path of its own"
         elif switch("TIERKEEP_CHECK_STATE", default=True):
-            command = "reset" if is_url(_attach.run()) else "rm"
             raise MismatchError(
                 f"{change}. Give a new experiment a run path of its own, or start this run over "
-                f"with `tierkeep {command} {_attach.run()}`. To resume anyway, as "
+                "with `tierkeep run --rollback-to 0`. To resume anyway, as "
                 "after a shuffle without a seed, set TIERKEEP_CHECK_STATE=0"
             )
         logger.warning("%s", change)

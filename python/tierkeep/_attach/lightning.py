@@ -2,23 +2,47 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import os
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from tierkeep import _attach
-from tierkeep._attach import inputs
+from tierkeep._attach import arguments, inputs, remedies
 from tierkeep._attach.lightning_results import ResultsCallback
 from tierkeep._checkpointer import driver
 from tierkeep._hosts._unfinished import EXIT_CODE
+from tierkeep._run import _stop
+from tierkeep._state._script import Inputs
 from tierkeep.lightning import CheckpointCallback
+
+_LIMITS = ("max_steps", "max_epochs")
+#: The Trainer's arguments that change the weights.
+_OF_TRAINER = (
+    *(*_LIMITS, "min_steps", "min_epochs", "limit_train_batches", "overfit_batches", "precision"),
+    *("accumulate_grad_batches", "gradient_clip_val", "gradient_clip_algorithm"),
+)
+_OF_OPTIMIZER = ("lr", "weight_decay", "momentum", "betas", "eps")
+
+#: Whether the Tuner has run, which may choose another rate or batch size at each start.
+_is_tuned = False
 
 
 class AttachedCallback(ResultsCallback):
-    """Also checks that the run belongs to this model and data set."""
+    """Also checks that the run belongs to this model, data set and training arguments."""
 
-    def __init__(self, model: Any) -> None:
-        super().__init__(**_attach.options(model), stop_on_sigterm=True)
+    def __init__(self, trainer: Any, model: Any) -> None:
+        super().__init__(
+            **_attach.options(model), stop_on_sigterm=True, rollback_to=_attach.rollback_to()
+        )
         self._inputs = inputs.of_model(model)
+        # A second `fit` may have other arguments, but each start begins with the first.
+        self._arguments = arguments.of_values(
+            {name: getattr(trainer, name) for name in _OF_TRAINER}
+        )
+        self._arguments.update(_hyperparameters(model, "model."))
+        self.is_first_fit = True
+        self._pid = os.getpid()
+        self.exit_code = EXIT_CODE
         self._is_checked = False
 
     def _named_signals(self) -> frozenset[int]:
@@ -26,21 +50,32 @@ class AttachedCallback(ResultsCallback):
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         _attach.begin()  # With `ddp_spawn`, this is another process.
+        remedies.reword_log()
+        is_spawned = os.getpid() != self._pid
+        self._arguments.update(
+            arguments.of_hardware(trainer.world_size, trainer.strategy.root_device)
+        )
+        if self.is_first_fit:
+            self._arguments.update(_hyperparameters(trainer.datamodule, "data."))
+            self._arguments.update(_of_optimizers(trainer))
         super().on_fit_start(trainer, pl_module)
+        if self.checkpointer is not None and not is_spawned:
+            self._wrapped.enter_context(driver(self.checkpointer).stopping_at_ctrl_c())
         self._is_checked = False
         if trainer.is_global_zero and self.checkpointer is not None:
             origin = f"step {trainer.global_step}" if trainer.global_step else trainer.ckpt_path
             _attach.announce(type(pl_module).__name__, origin)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
-        self._check(trainer)
+        self._check(trainer, is_finished=self._has_no_steps)
         super().on_train_start(trainer, pl_module)
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
-        self._check(trainer)  # A finished job has no `on_train_start`.
+        self.exit_code = _stop.trainer_exit_code()
+        self._check(trainer, is_finished=True)  # A finished job has no `on_train_start`.
         super().on_fit_end(trainer, pl_module)
 
-    def _check(self, trainer: Any) -> None:
+    def _check(self, trainer: Any, is_finished: bool) -> None:
         """Lightning creates the loaders only after the restore, and they may depend on it."""
         if self._is_checked or self.checkpointer is None:
             return
@@ -51,28 +86,61 @@ class AttachedCallback(ResultsCallback):
             self._inputs.setdefault("data set", inputs.of_data(data))
         script = driver(self.checkpointer).script
         inputs.check(script.saved_inputs, self._inputs)
-        script.record_inputs(self._inputs)
+        if self.is_first_fit:
+            # The first rank decides, because an argument may depend on the rank.
+            changed = driver(self.checkpointer).decide(
+                lambda: None, lambda _: arguments.changes(script.saved_inputs, self._arguments)
+            )
+            has_later_fit = self._is_ahead and changed.keys().isdisjoint(_LIMITS)
+            arguments.report(
+                changed,
+                trainer.global_step,
+                is_finished=is_finished and not has_later_fit,
+                logs=trainer.is_global_zero,
+            )
+        script.record_inputs(self._inputs | self._arguments)
         self._is_checked = True
+
+
+def _hyperparameters(owner: Any, prefix: str) -> Inputs:
+    given = getattr(owner, "hparams_initial" if _is_tuned else "hparams", None)
+    return arguments.of_values(given, prefix) if isinstance(given, Mapping) else {}
+
+
+def _of_optimizers(trainer: Any) -> Inputs:
+    """LightningCLI and many scripts keep these settings outside the hyperparameters."""
+    if _is_tuned or any(hasattr(one, "_early_exit") for one in trainer.callbacks):
+        return {}
+    found = {}
+    for index, optimizer in enumerate(trainer.optimizers):
+        given = getattr(optimizer, "defaults", {})
+        values = {name: given[name] for name in _OF_OPTIMIZER if name in given}
+        found.update(arguments.of_values(values, f"optimizer{index or ''}."))
+    return found
 
 
 def train(original: Callable[..., Any], trainer: Any, model: Any, *args: Any, **kwargs: Any) -> Any:
     """Calls `original` with the callback. After a signal it exits, because the script would take
     the model for finished.
     """
+    global _is_tuned
     keeper = next((one for one in trainer.callbacks if isinstance(one, CheckpointCallback)), None)
     if any(getattr(one, "_early_exit", False) for one in trainer.callbacks):
         _attach.begin()  # The Tuner tries some steps, and undoes them.
+        _is_tuned = True
         return original(trainer, model, *args, **kwargs)
     if keeper is not None and not isinstance(keeper, AttachedCallback):
+        _attach.refuse_rollback("the script's own callback: pass rollback_to= to that")
         if trainer.is_global_zero:
             _attach.announce_own(keeper._destination)  # noqa: SLF001
         with _attach.training():
             return original(trainer, model, *args, **kwargs)
     _attach.claim(trainer, continues=trainer.lightning_module is model)
     if keeper is None:
-        trainer.callbacks.append(keeper := AttachedCallback(model))
-    with _attach.training():
+        trainer.callbacks.append(keeper := AttachedCallback(trainer, model))
+    with _attach.training(), remedies.rewording_errors():
         result = original(trainer, model, *args, **kwargs)
+        keeper.is_first_fit = False
         if keeper.stopped:
-            raise SystemExit(EXIT_CODE)
+            raise SystemExit(keeper.exit_code)
     return result

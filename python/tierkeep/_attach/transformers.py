@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+import contextlib
+import logging
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from tierkeep import _attach
-from tierkeep._attach import inputs
+from tierkeep._attach import arguments, inputs, remedies
 from tierkeep._attach.trainer_results import ResultsCallback
 from tierkeep._checkpointer import driver
+from tierkeep._hosts._trainer_own import step_of
 from tierkeep._hosts._unfinished import EXIT_CODE
+from tierkeep._run import _stop
 from tierkeep._state._script import split_record
 from tierkeep.transformers import CheckpointCallback
 
+logger = logging.getLogger("tierkeep")
+
 
 class AttachedCallback(ResultsCallback):
-    """Also checks that the run belongs to this model and data set."""
+    """Also checks that the run belongs to this model, data set and training arguments."""
 
     _train_gets_path = False  # It is attached to `Trainer.train`, below any subclass.
 
@@ -24,31 +31,85 @@ class AttachedCallback(ResultsCallback):
         super().__init__(**_attach.options(trainer.model))
         self._inputs = inputs.of_model(trainer.model)
         self._inputs["data set"] = inputs.of_data(trainer.train_dataset)
+        self._arguments = arguments.of_trainer(trainer.args)
+        for name, config in (getattr(trainer.model, "peft_config", None) or {}).items():
+            dropout = {"lora_dropout": getattr(config, "lora_dropout", None)}
+            self._arguments.update(arguments.of_values(dropout, f"{name}."))
+        self._changed: dict[str, str] = {}
+        #: Ends with `train`, also after an exception.
+        self.while_training = contextlib.ExitStack()
+        self.exit_code = EXIT_CODE
 
     def resume_path(self, trainer: Any, requested: Any) -> Any:
         """What replaces the script's `resume_from_checkpoint`."""
         # Unless the script resumes from them, those checkpoints may be another experiment's.
         self._uses_output_dir = bool(requested)
-        path = self.newest(trainer)
+        named = self._named = None if _wants_newest(trainer, requested) else os.fspath(requested)
+        path = self.newest(trainer, rollback_to=_attach.rollback_to())
         assert self.ckpt is not None
+        run = driver(self.ckpt)
         record = split_record(self._found.tree)[1] if self._found else None
-        inputs.check(record.inputs if record else None, self._inputs)
-        driver(self.ckpt).script.record_inputs(self._inputs)
-        step = path and f"step {path.rpartition('-')[2]}"
-        if self._found is None and not _wants_newest(trainer, requested):
-            path = step = requested
+        saved = record.inputs if record else None
+        inputs.check(saved, self._inputs)
+        # The first rank decides, because an argument may depend on the rank.
+        self._changed = run.decide(
+            lambda: None, lambda _: arguments.changes(saved, self._arguments)
+        )
+        run.script.record_inputs(self._inputs | self._arguments)
+        origin = path and f"step {step_of(path)}"
+        if named is not None:
+            # Tools name the last folder in `output_dir` by themselves.
+            is_abandoned = run.goes_back and (path is not None or _is_own(trainer, named))
+            if self._found is None and not is_abandoned:
+                path = requested
+                origin = named
+            elif trainer.is_world_process_zero():
+                _log_overruled(named, path)
         if trainer.is_world_process_zero():
-            _attach.announce(type(trainer).__name__, step)
+            _attach.announce(type(trainer).__name__, origin)
         return path
+
+    def _is_finished(self, path: str, max_steps: int) -> bool:
+        is_finished = super()._is_finished(path, max_steps)
+        if self.ckpt is not None and self._found is not None:
+            logs = self.ckpt.rank == 0
+            arguments.report(self._changed, self._found.step, is_finished=is_finished, logs=logs)
+        return is_finished
+
+    def on_train_begin(self, *args: Any, **more: Any) -> None:
+        super().on_train_begin(*args, **more)
+        assert self.ckpt is not None
+        self.while_training.enter_context(driver(self.ckpt).stopping_at_ctrl_c())
+
+    def on_train_end(self, *args: Any, **more: Any) -> None:
+        self.exit_code = _stop.trainer_exit_code()
+        super().on_train_end(*args, **more)
+
+
+def _log_overruled(named: str, path: str | None) -> None:
+    step = step_of(named)
+    resumed = step_of(path) if path else 0
+    if step == resumed:
+        return
+    advice = "To train from it, use another run path"
+    if step is not None and step < (resumed or 0):
+        advice = f"To go back to it, use `tierkeep run --rollback-to {step}`"
+    logger.warning(
+        "resume_from_checkpoint=%s is not used, because the run continues from step %s. %s",
+        *(named, resumed, advice),
+    )
+
+
+def _is_own(trainer: Any, path: str) -> bool:
+    folder = Path(path).resolve()
+    return folder.is_dir() and folder.parent == Path(trainer.args.output_dir).resolve()
 
 
 def _wants_newest(trainer: Any, requested: Any) -> bool:
     """Tools pass the last folder in `output_dir`, even if a kill has left it half-written."""
     if not requested or requested is True:
         return True
-    folder = Path(requested).resolve()
-    is_own = folder.is_dir() and folder.parent == Path(trainer.args.output_dir).resolve()
-    return is_own and not (folder / "trainer_state.json").exists()
+    return _is_own(trainer, requested) and not Path(requested, "trainer_state.json").exists()
 
 
 def train(
@@ -64,15 +125,17 @@ def train(
     callbacks = trainer.callback_handler.callbacks
     keeper = next((one for one in callbacks if isinstance(one, CheckpointCallback)), None)
     if keeper is not None and not isinstance(keeper, AttachedCallback):
+        _attach.refuse_rollback("the script's own callback: pass rollback_to= to its newest()")
         if trainer.is_world_process_zero():
             _attach.announce_own(keeper._open["destination"])  # noqa: SLF001
         with _attach.training():
             return original(trainer, resume_from_checkpoint, *args, **kwargs)
     _attach.claim(trainer, continues=False)
     keeper = keeper or AttachedCallback(trainer)
-    with _attach.training():
+    remedies.reword_log()
+    with _attach.training(), remedies.rewording_errors(), keeper.while_training:
         path = keeper.resume_path(trainer, resume_from_checkpoint)
         result = original(trainer, path, *args, **kwargs)
         if keeper.stopped:
-            raise SystemExit(EXIT_CODE)
+            raise SystemExit(keeper.exit_code)
     return result

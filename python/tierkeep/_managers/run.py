@@ -87,6 +87,11 @@ class Run:
     """One opening of the run. All ranks create it together."""
 
     def __init__(self, asked: plan.Plan, first: Manager) -> None:
+        _attach.refuse_rollback(
+            f"{first.name}, which would resume from its own newer steps. Copy the step with "
+            f"`tierkeep restore {asked.destination} --step N --to NEW --all`, move the newer steps "
+            f"out of {first.folder}, and start the job with NEW"
+        )
         self._plan = asked
         self.ckpt = Checkpointer(**_options(asked, first))
         self._driver = driver(self.ckpt)

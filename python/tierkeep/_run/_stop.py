@@ -148,7 +148,7 @@ class _Handler:
             return False
         if _stop.first_ctrl_c:
             is_soon = time.monotonic() - _stop.first_ctrl_c <= _ONE_REQUEST_SECONDS
-            return is_soon and self.has_other_ranks
+            return is_soon and (self.has_other_ranks or _stop.ignores_repeats)
         _stop.first_ctrl_c = time.monotonic()
         with contextlib.suppress(OSError):  # Not `logging`, whose stream this may have interrupted.
             os.write(2, b"tierkeep: saving a last step. Press Ctrl-C again to interrupt now\n")
@@ -297,6 +297,11 @@ def is_requested() -> bool:
 def first_signal() -> int | None:
     """The signal that has asked this process to stop. Any other counts more than a Ctrl-C."""
     return _stop.first_signal if _stop.requested else None
+
+
+def trainer_exit_code() -> int:
+    """The exit code of a trainer that has stopped. Ask before `close`, which forgets a Ctrl-C."""
+    return 128 + (signal.SIGINT if first_signal() == signal.SIGINT else signal.SIGTERM)
 
 
 def exit_for(number: int) -> NoReturn:
