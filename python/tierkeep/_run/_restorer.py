@@ -39,7 +39,7 @@ from tierkeep._state import _tree
 from tierkeep._state._left_out import LeftOut
 from tierkeep._state._missing import MissingState
 from tierkeep._state._paths import Exclude, Include
-from tierkeep._state._script import Script, edited_options
+from tierkeep._state._script import Script
 from tierkeep._tierkeep import Found
 from tierkeep._torch import _fsdp1, _loader_start
 from tierkeep.errors import InvalidError, TierkeepError
@@ -203,7 +203,7 @@ class Restorer:
             options = self.restore_options(request)
             if not request.read_only:
                 assert options.exclude is not None
-                options.exclude.add(self.kept_options(found, state))
+                options.exclude.add(self.kept_options(found))
                 if shared:
                     options.exclude.add(self.kept_options(*shared))
                 self.failed_step = found.step
@@ -240,11 +240,11 @@ class Restorer:
                 _early.prepare(session, restored.state)
         return restored
 
-    def kept_options(self, found: Found | None, state: Any) -> list[str]:
+    def kept_options(self, found: Found | None, state: Any = None) -> list[str]:
         """The paths of the optimizers' new settings, which a start keeps if it goes back."""
-        if found is None or not self.goes_back or self.script.has_begun:
+        if found is None or not self.goes_back:
             return []
-        return edited_options(state, found.tree)
+        return self.script.edited_options(found.tree, state)
 
     def prepare(self, state: Any, strict: bool = True) -> None:
         """Reserves memory for the first save of `state`, and raises what that save would raise."""

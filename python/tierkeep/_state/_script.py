@@ -259,10 +259,13 @@ class Script:
         described = getattr(self._stored, "models", "[]")
         return _with_record(state, _WithLoop(self._stored.text, described, self.loop()))
 
-    @property
-    def has_begun(self) -> bool:
-        """Whether the state may have values from training, and not only the script's."""
-        return self._has_begun
+    def edited_options(self, tree: Any, state: Any = None) -> list[str]:
+        """The paths for `exclude` that keep the optimizers' settings, as far as the script has
+        changed them since it saved `tree`. By default, `state` is that of `look`.
+        """
+        if self._has_begun:
+            return []  # The state may have values from training.
+        return _edited_options(self._values if state is None else plain_values(state), tree)
 
     def is_new(self, keys: Keys, record: Record | None) -> bool:
         """Whether the script has added the plain value at `keys` since the run began. Called for
@@ -313,14 +316,11 @@ class Script:
             _log_changes(changed)
 
 
-def edited_options(state: Any, tree: Any) -> list[str]:
-    """The paths for `exclude` that keep the optimizers' settings, as far as the script has changed
-    them since it saved `tree`.
-    """
+def _edited_options(values: Values, tree: Any) -> list[str]:
     record = split_record(tree)[1]
     began = record.values if record else {}
     paths = []
-    for path, ours in plain_values(state).items():
+    for path, ours in values.items():
         # Training does not change an initial rate, so it needs no record.
         is_edited = not _same(began[path], ours) if path in began else path.endswith("/initial_lr")
         if is_edited and "/param_groups/" in path:
