@@ -115,7 +115,7 @@ def test_the_limit_on_files_drops_no_model(run, out, tmp_path):
 
 
 @pytest.mark.parametrize("coarse", ["state.json", "best.pt"])
-def test_a_rewrite_is_noticed_if_file_times_are_whole_seconds(run, out, tmp_path, coarse):
+def test_a_rewrite_is_noticed_if_file_times_are_full_seconds(run, out, tmp_path, coarse):
     def save(text):
         for name in ("best.pt", "state.json"):
             with (out / name).open("wb", buffering=0) as file:

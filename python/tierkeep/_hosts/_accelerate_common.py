@@ -263,7 +263,7 @@ class Order:
     @property
     def sampler(self) -> Any:
         """The sampler inside Accelerate's wrappers. None for a loader that is a plain iterable."""
-        batches = getattr(self._loader, "batch_sampler", None)
+        batches: Any = getattr(self._loader, "batch_sampler", None)
         if isinstance(getattr(self._loader, "sampler", None), torch.utils.data.BatchSampler):
             batches = self._loader.sampler
         while hasattr(batches, "batch_sampler"):
