@@ -98,6 +98,21 @@ def test_ranks_that_save_in_turns_store_their_own_copies(run):
     assert [copies(run, step) for step in range(1, 6)] == [2, 1, 2, 2, 2]
 
 
+@pytest.mark.slow
+def test_loop_stores_one_copy_after_rank_0_has_evaluated_alone(run):
+    script = """
+        import time
+        job = Job()
+        _store_once._WAIT_SECONDS = 0.01 if rank else 100
+        with tierkeep.Checkpointer(run) as ckpt:
+            for step in ckpt.loop(job.state, 1):
+                job.train(step)
+                time.sleep(0 if rank else 1)
+    """
+    on_ranks(2, script, run)
+    assert copies(run, 1) == 1
+
+
 @pytest.mark.long
 def test_nodes_without_replicas_resume_from_their_own_ram(run):
     head = """

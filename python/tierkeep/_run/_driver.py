@@ -124,7 +124,7 @@ class Driver:
 
     def save_beside(self, text: Callable[[], str], objects: list[Any], advice: str) -> None:
         """For a loop: until `close`, each save has `text()`, which covers `objects`. `advice` is
-        for the warning about steps that were not saved.
+        for the warning about steps that were not saved. All ranks save the same steps.
         """
         script = weakref.ref(self.script)
 
@@ -136,6 +136,7 @@ class Driver:
         self.script.loop = text
         self._restorer.missing.beside = objects
         self._saver.advice = advice
+        self._session.store_once.expects_rank_0 = True
         self.changes.make(release, lambda: release)
 
     def reader(self) -> Reader:

@@ -31,6 +31,8 @@ logger = logging.getLogger("tierkeep")
 
 #: Well below the 30 s that torchrun leaves for the last save.
 _WAIT_SECONDS = 10.0
+#: For a rank 0 that is sure to come. The others would wait for it in their next step anyway.
+_EVALUATION_SECONDS = 1800.0
 #: After so many late saves in a row, the ranks no longer wait: the script may save them in turns.
 _LATE_SAVES_MAX = 2
 
@@ -44,6 +46,8 @@ class StoreOnce:
         self._allow_pickle = allow_pickle
         #: Whether the arguments of the Checkpointer allow it.
         self.is_allowed = False
+        #: Whether rank 0 saves each step that another rank saves, and waits for none before that.
+        self.expects_rank_0 = False
         self._late_saves = 0
         # The last comparison: its attempt and step, and the checksums that all ranks had.
         self._compared_at = (-1, -1)
@@ -101,15 +105,17 @@ class StoreOnce:
     def _compare(self, key: str, tensors: dict[str, Any]) -> dict[str, str] | None:
         """The checksums of the tensors that all ranks have. None if a rank is late."""
         dist = _ranks.distributed()
+        waits_for_evaluation = self.expects_rank_0 and self._settings["rank"] != 0
+        seconds = _EVALUATION_SECONDS if waits_for_evaluation else _WAIT_SECONDS
         own = _checksums(tensors, tensors.keys() - self._differing)
         summary = hashlib.sha256(" ".join(sorted(own.values())).encode()).hexdigest()
-        common = intersection(dist, f"{key}/all", [summary], _WAIT_SECONDS)
+        common = intersection(dist, f"{key}/all", [summary], seconds)
         if common is None:
             return None
         if summary in common:
             return own
         own |= _checksums(tensors, tensors.keys() - own.keys())
-        common = intersection(dist, f"{key}/each", own.values(), _WAIT_SECONDS)
+        common = intersection(dist, f"{key}/each", own.values(), seconds)
         if common is None:
             return None
         return {name: checksum for name, checksum in own.items() if checksum in common}
