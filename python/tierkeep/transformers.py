@@ -125,6 +125,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     _train_gets_path = True
     #: A checkpoint of the Trainer that `rollback_to` may use, beside those in `output_dir`.
     _named: str | None = None
+    _rollback_to: str | None = None
 
     def __init__(
         self,
@@ -236,9 +237,11 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         end_with(driver(ckpt).changes, self._cleanup)
         follows_trainer = not _best_model.is_chosen_by_user(self._open)
         self._evaluations = _trainer_best.Evaluations(ckpt.settings["metric"], follows_trainer)
-        own = OwnCheckpoints(args.output_dir, self._open["destination"])
+        request = _rollback.parse(rollback_to)
+        self._rollback_to = None if request is None else str(request)
+        own = OwnCheckpoints(args.output_dir, self._open["destination"], self._rollback_to)
         native = None
-        if (request := _rollback.parse(rollback_to)) is not None:
+        if request is not None:
             native = _trainer_rollback.folder_for(ckpt, own, request.step, self._named)
             request = request._replace(is_native=native is not None)
         # This node's directory may lack checkpoints, so use the common decision of all ranks.
@@ -253,13 +256,18 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         only: State = {"trainer": {"state": {}}}
         if found is not None:
             driver(ckpt).fill_part(found, only, ["trainer/state/*"])
+            # No restore reads these if the Trainer loads a checkpoint of its own.
+            driver(ckpt).script.record_rollbacks(_rollback.listed_in(found))
         fields = only["trainer"]["state"]
         fields["log_history"] = rows_of(fields.get("log_history", []))
         theirs = None
         if request is not None and driver(ckpt).goes_back:
             if ckpt.rank == 0:
                 own.abandon_after(request.step)
-            if native and _step_of(found) < request.step:
+                if self._uses_output_dir:
+                    theirs = own.since_rollback(_step_of(found), fields["log_history"])
+            theirs = _of_first_rank(ckpt, theirs)
+            if native and not theirs and _step_of(found) < request.step:
                 _trainer_rollback.keep_new_settings(trainer, self._cleanup)
                 self._subclass.was_written(request.step)
                 return self._resume_from(native)
@@ -444,9 +452,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             if self._subclass.have_failed:
                 self._scheduled = state.global_step
         if state.is_world_process_zero:
-            OwnCheckpoints(args.output_dir, self._open["destination"]).was_written(
-                state.global_step
-            )
+            OwnCheckpoints(
+                args.output_dir, self._open["destination"], self._rollback_to
+            ).was_written(state.global_step)
 
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any

@@ -30,7 +30,7 @@ use tierkeep::{
 };
 
 use super::{
-    child::{self, Child},
+    child::{self, Child, Orphans},
     messages::{At, Result, error, warn},
     rank,
     results::Results,
@@ -63,7 +63,7 @@ pub(crate) fn run_attached(cli: &Cli, args: &Run) -> Result<i32> {
         let reports = Reports::create(&tag)?;
         let mut results = Results::new(&config);
         let variables = variables(cli, args, &config, startup, &reports.dir);
-        let child = Child::start(&args.command, &variables, &tag)?;
+        let child = Child::start(&args.command, &variables, &tag, Orphans::AfterFailureOrStop)?;
         let code = watch(args, &child, &reports, &mut results);
         let is_finished = code == OK && reports.has("finished");
         let is_stored = results.close(is_finished).is_ok();

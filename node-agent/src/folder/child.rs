@@ -4,7 +4,7 @@
 //! # Invariants
 //!
 //! - Signals that processes send to tierkeep are passed on to the command.
-//! - After a failure or a request to stop, the command has ended only when all its processes have. The job's
+//! - In the cases that [`Orphans`] names, the command has ended only when all its processes have. The job's
 //!   agent is not among them.
 //! - No command starts after a request to stop.
 
@@ -213,6 +213,14 @@ pub(super) fn with_restarts<T>(
     }
 }
 
+/// When the processes that outlive the command are ended.
+#[derive(Clone, Copy)]
+pub(super) enum Orphans {
+    AfterFailureOrStop,
+    /// A command that exits by itself may leave an upload or its own successor on purpose.
+    AfterFatalSignal,
+}
+
 /// The exit code of a started command, as a shell reports it.
 #[derive(Clone, Default)]
 pub(super) struct Child(Arc<(Mutex<Option<i32>>, Condvar)>);
@@ -223,6 +231,7 @@ impl Child {
         words: &[OsString],
         variables: &[(&str, OsString)],
         tag: &str,
+        orphans: Orphans,
     ) -> Result<Self> {
         if is_stopping() {
             return Err(failure("a signal has stopped the job before its restart"));
@@ -244,7 +253,11 @@ impl Child {
         std::thread::spawn(move || {
             let status = process.wait().ok();
             let code = status.and_then(|it| it.code().or(it.signal().map(|number| 128 + number)));
-            if code != Some(OK) || is_stopping() {
+            let ends_orphans = match orphans {
+                Orphans::AfterFailureOrStop => code != Some(OK) || is_stopping(),
+                Orphans::AfterFatalSignal => status.is_some_and(|it| it.signal().is_some()),
+            };
+            if ends_orphans {
                 TARGET.store(ORPHANED, SeqCst);
                 end_orphans(&tag);
             }

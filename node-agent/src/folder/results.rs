@@ -5,9 +5,17 @@
 //! - Names are relative to the folder, which may be another one at each start.
 //! - Only a start that has succeeded stores a snapshot for its last step. All others are for the step after
 //!   the resumed one, so a finished job that is started again and killed keeps its results.
+//! - Beside an installed agent, a job needs no access to its run, so the lack of it is only a warning. The
+//!   agent takes files only from a rank with an attempt, and a new attempt would stop the job's copies.
 //! - tierkeep leaves no note in the folder, because tools refuse or publish a folder with other files.
 
-use std::{collections::BTreeSet, fs, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use serde::Deserialize;
 use tierkeep::{
@@ -18,7 +26,7 @@ use tierkeep::{
 use super::{
     layout::Folder,
     messages::{At, Result, error, failure, warn},
-    others::{Others, Output, Periods, Scope, Store, put_back},
+    others::{Others, Output, Periods, Scope, Store, has_installed_agent, put_back},
     rank::{CLOSE, real_home},
 };
 
@@ -41,6 +49,7 @@ struct Begin {
     output: Output,
     /// Patterns for stored files that further training makes obsolete.
     outdated: Vec<String>,
+    is_finished: bool,
 }
 
 #[derive(Deserialize)]
@@ -55,13 +64,21 @@ pub(super) struct Results {
     started: Duration,
     /// `None`: no trainer on this node has named a folder, or this process cannot reach the run.
     copy: Result<Option<(Others, Scope)>>,
+    /// The store beside an installed agent, if it has not accepted a write at the start.
+    unwritable: Option<Arc<Store>>,
     end: Option<End>,
 }
 
 impl Results {
     /// Call this before the command starts.
     pub(super) fn new(config: &Config) -> Self {
-        Self { config: config.clone(), started: SystemClock.monotonic(), copy: Ok(None), end: None }
+        Self {
+            config: config.clone(),
+            started: SystemClock.monotonic(),
+            copy: Ok(None),
+            unwritable: None,
+            end: None,
+        }
     }
 
     pub(super) fn receive(&mut self, line: &str) {
@@ -83,11 +100,7 @@ impl Results {
         self.config.agent = begin.agent;
         let store = Arc::new(Store::without_agent(&self.config, 0)?);
         if !store.exists() {
-            warn(format_args!(
-                "{} is NOT stored, because only the agent has access to the run: keep that folder, get \
-                 the model with `tierkeep export`, or pass --folder",
-                begin.folder.display()
-            ));
+            warn_of_no_access(&begin.folder);
             return Ok(None);
         }
         if fs::create_dir_all(&begin.folder).is_err() {
@@ -98,10 +111,14 @@ impl Results {
         let periods = Periods::of_last(SystemClock.monotonic() - self.started, &folder.path);
         let mut start = Some(begin.attempt.to_string());
         if begin.step > 0
-            && let Err(e) = put_back(&store, &folder.path, begin.step, &begin.outdated)
+            && let Err(e) =
+                put_back(&store, &folder.path, begin.step, &begin.outdated, begin.is_finished)
         {
             warn(format_args!("the files of earlier starts are NOT restored: {}", e.why()));
             start = None;
+        }
+        if has_installed_agent(&self.config) && !store.accepts_writes() {
+            self.unwritable = Some(store.clone());
         }
         let scope = Scope {
             folder: Arc::new(folder),
@@ -129,10 +146,22 @@ impl Results {
         let copy = std::mem::replace(&mut self.copy, Ok(None));
         let copy = copy.inspect_err(|e| error(format_args!("results are NOT saved: {}", e.why())));
         let Some((others, mut scope)) = copy? else { return Ok(()) };
+        if self.unwritable.take().is_some_and(|store| !store.accepts_writes()) {
+            warn_of_no_access(&scope.folder.path);
+            return Ok(());
+        }
         if let Some(end) = end {
             scope.number = end.step;
             scope.output = Some(end.output);
         }
         others.save_last(Scope { has_succeeded, ..scope }, has_succeeded.then_some(CLOSE))
     }
+}
+
+fn warn_of_no_access(folder: &Path) {
+    warn(format_args!(
+        "{} is NOT stored, because only the agent can write to the run: keep that folder, get the \
+         model with `tierkeep export`, or pass --folder",
+        folder.display()
+    ));
 }

@@ -11,7 +11,7 @@ use std::{
 use tierkeep::util::clock::{Clock, SystemClock};
 
 use super::{
-    child::{self, Child},
+    child::{self, Child, Orphans},
     finished::Phase,
     launcher,
     layout::Folder,
@@ -131,7 +131,8 @@ fn train(watcher: &mut Watcher<'_>) -> Result<(i32, bool)> {
         watcher.rank.group.all_succeed(watcher.record_start(&id))?;
         watcher.tag = format!("{id}-{}", watcher.rank.group.rank);
         let variables = [("TIERKEEP_RESUME_FROM", resume_from.into())];
-        let child = Child::start(&command(args, &watcher.folder.path), &variables, &watcher.tag)?;
+        let words = command(args, &watcher.folder.path);
+        let child = Child::start(&words, &variables, &watcher.tag, Orphans::AfterFatalSignal)?;
         let watch = AssertUnwindSafe(|| watch(watcher, &child, &id, restarts < args.restarts));
         let watched = catch_unwind(watch).unwrap_or_else(|_| Err(failure("tierkeep has a bug")));
         let code = loop {

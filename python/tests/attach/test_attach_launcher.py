@@ -83,3 +83,13 @@ def test_environment_without_tierkeep_uses_that_of_the_launcher(run: Path) -> No
     venv.create(other := run.with_name("other"), symlinks=True)
     process = start(run, "--", other / "bin/python", "-c", TRAINS + "pass")
     assert processes.ended(process) == (0, "", "")
+
+
+def test_folder_command_that_exits_by_itself_keeps_its_background_process(run: Path) -> None:
+    script = "exec 3<&0; sh -c 'echo; exec >&2; read word; echo $word' <&3 & "
+    script = f"({script}) | read started; exit 3"
+    command = [COMMAND, "run", run, "--folder", run.with_name("out"), "--", "sh", "-c", script]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stderr=pipe, text=True) as process:
+        assert process.wait() == 3
+        assert "uploaded" in process.communicate("uploaded\n")[1]

@@ -83,10 +83,10 @@ pathlib.Path("notes.txt").write_text("the user edits the project meanwhile")
 """
 
 
-def start(run: Path, script: str, code: int = 0, **variables: str) -> str:
+def start(run: Path, script: str, code: int = 0, *flags: str, **variables: str) -> str:
     """The script is forked with its trainer imported, and gets the environment of a stand-in."""
     pipe = subprocess.PIPE
-    command = [COMMAND, "run", run, "--", sys.executable, "-IS", "-c", STAND_IN]
+    command = [COMMAND, "run", run, *flags, "--", sys.executable, "-IS", "-c", STAND_IN]
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as launcher:
         given = json.loads(launcher.stdout.readline())
         variables["STARTUP"] = given["PYTHONPATH"].partition(os.pathsep)[0]
@@ -135,7 +135,8 @@ def test_best_and_last_model_reach_each_new_folder(run: Path, is_wiped: bool) ->
 
 def test_job_without_checkpoints_or_a_data_loader_ends_with_a_model(run: Path) -> None:
     start(run, TRAINER, ARGS='{"save_strategy": "no"}', STREAMS="1")
-    assert list(models(stored(run))) == ["checkpoint-8"]
+    assert list(models(stored(run))) == ["tierkeep-model-8"]
+    assert not list(run.with_name("out").glob("checkpoint-*"))  # A tool would resume from it.
 
 
 def test_results_that_cannot_be_stored_fail_the_command(run: Path) -> None:
@@ -233,3 +234,50 @@ def test_results_are_stored_beside_an_agent(
     shutil.rmtree(run.with_name("out"))
     assert "resuming from step" in start(run, TRAINER, TIERKEEP_AGENT=agent)
     assert models(stored(run)) == undisturbed(run, 2, 8)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_agent", [True, False])
+def test_job_needs_write_access_only_without_an_installed_agent(
+    run: Path, has_agent: bool, request: pytest.FixtureRequest
+) -> None:
+    if has_agent:
+        request.getfixturevalue("agent")
+    start(run, TRAINER, 143, SIGNAL="15")
+    shutil.rmtree(run / "_files/0")
+    (run / "_files/0").mkdir()
+    (run / "_files/0/chunks").touch()  # Permissions would not stop root.
+    log = start(run, TRAINER, 0 if has_agent else 1)
+    assert ("only the agent can write" in log) == has_agent
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_early", [True, False])
+def test_files_of_the_tool_stay_in_the_folder_of_the_last_step(run: Path, is_early: bool) -> None:
+    writes = "os.makedirs('out/checkpoint-8', exist_ok=True); open('out/checkpoint-8/a.txt', 'w')\n"
+    script = writes + TRAINER if is_early else TRAINER + writes
+    start(run, script + "trainer.save_model()", ARGS='{"save_strategy": "no"}')
+    assert (run.with_name("out") / "checkpoint-8/a.txt").exists()
+
+
+@pytest.mark.long
+def test_finished_job_keeps_the_model_from_after_its_rollback(run: Path) -> None:
+    found = []
+    for rate, flags in ((0.1, []), (0.01, ["--rollback-to=0"]), (0.01, ["--rollback-to=0"])):
+        args = json.dumps({"save_strategy": "no", "learning_rate": rate})
+        start(run, TRAINER, 0, *flags, ARGS=args)
+        found.append(list(models(stored(run)).values()))
+    assert found[0] != found[1] == found[2]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("steps", "flags"), [(8, ["--rollback-to=0"]), (12, [])])
+def test_model_of_an_earlier_end_does_not_come_back(
+    run: Path, steps: int, flags: list[str]
+) -> None:
+    script = "def after(step): pass" + TRAINER
+    start(run, script + "trainer.save_model()")
+    args = json.dumps({"max_steps": steps, "learning_rate": 0.1})
+    for end, code in (("sys.exit(3)", 3), ("assert not list(out.glob('model*'))", 0)):
+        shutil.rmtree(run.with_name("out"))
+        start(run, script + end, code, *flags, ARGS=args)

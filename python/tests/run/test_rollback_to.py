@@ -130,3 +130,23 @@ def test_all_ranks_of_a_trainer_get_the_new_rate(run: Path) -> None:
         for rank in processes.start(2, TRAINER, run, to, rate):
             _, out, log = processes.ended(rank)
             assert f"result: {to or None} {rate}" in out, log
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("lost", ["last step", "run"])
+def test_progress_in_the_checkpoints_of_a_trainer_is_not_abandoned(run: Path, lost: str) -> None:
+    def resumed(to: str, steps: int) -> str:
+        script = TRAINER.replace("max_steps=6", f"max_steps={steps}").replace('"gloo"', "None")
+        code, out, log = processes.ended(processes.start(1, script, run, to, 0.5)[0])
+        assert code == 0, log
+        return out.split()[-2]
+
+    assert resumed("0", 3) == "None"
+    if lost == "run":
+        shutil.rmtree(run)
+        assert resumed("0", 6) == "3"
+    else:
+        (last,) = run.glob("*3")
+        shutil.rmtree(last)
+        assert resumed("", 6) == "3"
+    assert resumed("0", 9) == "6"

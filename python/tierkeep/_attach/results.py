@@ -28,7 +28,13 @@ class Output(NamedTuple):
 
 
 def begin(
-    ckpt: Checkpointer, step: int, folder: Path, output: Output, outdated: Sequence[str] = ()
+    ckpt: Checkpointer,
+    step: int,
+    folder: Path,
+    output: Output,
+    outdated: Sequence[str] = (),
+    *,
+    is_finished: bool = False,
 ) -> None:
     """Returns when `folder` has the files of earlier starts, except for the `outdated` patterns."""
     _send(
@@ -40,6 +46,7 @@ def begin(
         agent=ckpt.settings["agent"],
         output=output._asdict(),
         outdated=outdated,
+        is_finished=is_finished,
     )
 
 

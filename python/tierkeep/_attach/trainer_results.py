@@ -8,6 +8,8 @@ their model from it.
 - When training has finished, `output_dir` has the best checkpoint's model. It has the last step's
   too, unless the Trainer's arguments ask only for the best.
 - A model that only tierkeep has asked for replaces no other, and goes if the tool writes one.
+  Otherwise it loses the name of a checkpoint at exit, because tools would try to resume from it.
+- A folder that the tool has created, changed or linked to is neither deleted nor renamed.
 """
 
 from __future__ import annotations
@@ -22,13 +24,14 @@ from typing import Any
 from tierkeep._attach import results
 from tierkeep._hosts import _trainer_best
 from tierkeep._hosts._extra_checkpoint import folder_of
+from tierkeep._hosts._trainer_own import is_abandoned
 from tierkeep._rng import Rng
 from tierkeep.errors import CheckpointNotFoundError
 from tierkeep.transformers import CheckpointCallback, _of_first_rank
 
 logger = logging.getLogger("tierkeep")
 
-_CHECKPOINTS = ("checkpoint-[0-9]*", "tmp-checkpoint-*")
+_CHECKPOINTS = ("checkpoint-[0-9]*", "tmp-checkpoint-*", "tierkeep-model-*")
 _WEIGHTS = ("model*.safetensors", "pytorch_model*.bin", "adapter_model.*")
 #: What an earlier end has left. axolotl builds no new model if it finds an index.
 _OUTDATED = (*_CHECKPOINTS, *_WEIGHTS, "model*.index.json", "pytorch_model*.index.json")
@@ -52,8 +55,9 @@ class ResultsCallback(CheckpointCallback):
         self._folder = Path(args.output_dir).resolve()
         if self.ckpt.rank == 0:
             output = results.Output(_CHECKPOINTS)
-            outdated = _OUTDATED if self._has_steps_left else ()
-            results.begin(self.ckpt, state.global_step, self._folder, output, outdated)
+            step = state.global_step
+            is_finished = not self._has_steps_left
+            results.begin(self.ckpt, step, self._folder, output, _OUTDATED, is_finished=is_finished)
 
     def on_save(self, args: Any, state: Any, control: Any, **more: Any) -> None:
         super().on_save(args, state, control, **more)
@@ -93,12 +97,18 @@ class ResultsCallback(CheckpointCallback):
         if self._is_cut_short():
             return
         missing = _of_first_rank(ckpt, self._missing_last(args, state) if ckpt.rank == 0 else None)
+        aside = self._aside(state)
+        is_ours = bool(missing) and (missing == str(aside) or not os.path.lexists(missing))
         if missing:
-            _write_model(self._trainer, missing)
+            _write_model(self._trainer, missing, is_ours)
         if ckpt.rank > 0:
             return
-        if missing:
-            atexit.register(_remove_if_spare, Path(missing), _models_in(self._folder), os.getpid())
+        last = Path(missing or folder_of(self._folder, state.global_step))
+        final = last
+        if is_ours and last.exists():
+            final = last if self._replaces_checkpoint(args) else aside
+            before = _models_in(self._folder)
+            atexit.register(_tidy_up, last, final, _entries_in(last), before, os.getpid())
         best = state.best_model_checkpoint
         if best and os.path.isdir(best) and not results.names_in(self._folder, [best]):
             # An earlier start had another output folder.
@@ -106,8 +116,7 @@ class ResultsCallback(CheckpointCallback):
             best = self._folder / os.path.basename(earlier)
             if not best.exists() or _trainer_best.is_of_job(str(best), state):
                 shutil.copytree(earlier, best, dirs_exist_ok=True)
-        last = missing or folder_of(self._folder, state.global_step)
-        kept = results.names_in(self._folder, [best, last])
+        kept = results.names_in(self._folder, [best, last, final])
         results.end(state.global_step, results.Output(_CHECKPOINTS, kept))
 
     def _missing_last(self, args: Any, state: Any) -> str | None:
@@ -118,14 +127,24 @@ class ResultsCallback(CheckpointCallback):
         if self._written_step == state.global_step:
             return None
         folder = folder_of(self._folder, state.global_step)
-        if not _trainer_best.has_model(folder):
+        if not os.path.lexists(folder):
             return str(folder)
-        if not self._has_steps_left and _trainer_best.is_of_job(str(folder), state):
-            return None
-        return str(self._folder / f"tierkeep-model-{state.global_step}")
+        if self._replaces_checkpoint(args) and not is_abandoned(str(folder)):
+            if not _trainer_best.has_model(folder):
+                return str(folder)
+            if _trainer_best.is_of_job(str(folder), state):
+                return None
+        return str(self._aside(state))
+
+    def _replaces_checkpoint(self, args: Any) -> bool:
+        """Whether the Trainer's checkpoint of the last step was due in an earlier start."""
+        return not self._has_steps_left and bool(args.save_strategy != "no")
+
+    def _aside(self, state: Any) -> Path:
+        return self._folder / f"tierkeep-model-{state.global_step}"
 
 
-def _write_model(trainer: Any, folder: str) -> None:
+def _write_model(trainer: Any, folder: str, is_ours: bool) -> None:
     """All ranks call this. The folder gets no `trainer_state.json`, so no job resumes from it."""
     numbers = Rng().state_dict()
     trainer.accelerator.wait_for_everyone()
@@ -135,7 +154,8 @@ def _write_model(trainer: Any, folder: str) -> None:
         if plugin is not None and "FULL_STATE_DICT" not in str(plugin.state_dict_type):
             trainer._save_optimizer_and_scheduler(folder)  # noqa: SLF001  # It writes the shards.
     except Exception as error:  # The script has not asked for it, and may save in its own way.
-        shutil.rmtree(folder, ignore_errors=True)
+        if is_ours:
+            shutil.rmtree(folder, ignore_errors=True)
         logger.warning(
             "could not write the last model to %s (%r). If the command writes none, get it with "
             "`tierkeep export`",
@@ -153,7 +173,28 @@ def _models_in(folder: Path) -> set[tuple[Path, int]]:
     return {(path, path.stat().st_mtime_ns) for path in files}
 
 
-def _remove_if_spare(written: Path, before: set[tuple[Path, int]], pid: int) -> None:
-    folders = {path.parent for path, _ in _models_in(written.parent) - before}
-    if os.getpid() == pid and folders and written not in folders:
+def _entries_in(folder: Path) -> set[tuple[Path, int]]:
+    return {(path, path.lstat().st_mtime_ns) for path in folder.rglob("*")}
+
+
+def _tidy_up(
+    written: Path,
+    final: Path,
+    entries: set[tuple[Path, int]],
+    models: set[tuple[Path, int]],
+    pid: int,
+) -> None:
+    """Deletes the `written` model if the tool has added to `models`, or else renames it."""
+    if os.getpid() != pid:
+        return
+    if final != written:
+        shutil.rmtree(final, ignore_errors=True)  # It is from an earlier start.
+    folder = written.parent
+    links = (path for path in (*folder.glob("*"), *folder.glob("*/*")) if path.is_symlink())
+    is_linked = any(link.resolve().is_relative_to(written) for link in links)
+    if is_linked or _entries_in(written) != entries:
+        return
+    if _models_in(folder) - models:
         shutil.rmtree(written, ignore_errors=True)
+    else:
+        shutil.move(written, final)

@@ -51,7 +51,7 @@ _PART_WRITERS = tuple(f"_save_{part}" for part in _PARTS)
 
 #: The Trainer's other files, and those of DeepSpeed and FSDP.
 _NEVER_STORED = (
-    r"trainer_state\.json|training_args\.bin|\.tierkeep-run",
+    r"trainer_state\.json|training_args\.bin|\.tierkeep-(run|rollback)",
     r"global_step\d+/.*|latest|zero_to_fp32\.py",
     r"(pytorch_model_fsdp|optimizer)(_\d+/.*|(_rank\d+)?\.bin)",
 )

@@ -25,6 +25,8 @@ from tierkeep._settings._address import run_key
 logger = logging.getLogger("tierkeep")
 
 _MARK, _ABANDONED = ".tierkeep-run", "abandoned"
+#: A second mark, for the `rollback_to` that was in effect. The run may lose its own record of that.
+_ROLLBACK_MARK = ".tierkeep-rollback"
 
 Log = list[dict[str, Any]]
 
@@ -32,7 +34,10 @@ Log = list[dict[str, Any]]
 class OwnCheckpoints:
     """The folders in `output_dir`, for the run at `destination`. Only the first rank uses this."""
 
-    def __init__(self, output_dir: str, destination: str | os.PathLike[str]) -> None:
+    def __init__(
+        self, output_dir: str, destination: str | os.PathLike[str], rollback: str | None = None
+    ) -> None:
+        self._rollback = _hash(os.fsencode(rollback)) if rollback else None
         self._output_dir = output_dir
         self._run = _hash(os.fsencode(run_key(os.fspath(destination)).rstrip("/")))
 
@@ -58,12 +63,27 @@ class OwnCheckpoints:
 
     def was_written(self, step: int) -> None:
         """Called after the Trainer has saved `step`."""
-        _mark(os.path.join(self._output_dir, f"{PREFIX_CHECKPOINT_DIR}-{step}"), self._run)
+        path = os.path.join(self._output_dir, f"{PREFIX_CHECKPOINT_DIR}-{step}")
+        _mark(path, self._run)
+        if self._rollback:
+            _mark(path, self._rollback, _ROLLBACK_MARK)
+
+    def since_rollback(self, step: int, log: Log) -> str | None:
+        """Like `newest`, for a run that has lost its steps from after the rollback."""
+        extra = _extra_checkpoint.find(self._output_dir)
+        for path in filter(self._follows_rollback, self._after(step)):
+            if Path(path) != extra and self._continues(path, step, log):
+                return path
+        return None
+
+    def _follows_rollback(self, path: str) -> bool:
+        """Whether it was written after an earlier start had carried out the same request."""
+        return self._rollback is not None and _owner(path, _ROLLBACK_MARK) == self._rollback
 
     def abandon_after(self, step: int) -> None:
         """Called when the run starts over or goes back."""
         for path in self._after(step):
-            if _owner(path) in (None, self._run):
+            if _owner(path) in (None, self._run) and not self._follows_rollback(path):
                 _mark(path, _ABANDONED)
 
     def _continues(self, path: str, step: int, log: Log) -> bool:
@@ -93,6 +113,11 @@ def step_of(path: str) -> int | None:
     return None
 
 
+def is_abandoned(path: str) -> bool:
+    """Whether the run has gone back behind this checkpoint."""
+    return _owner(path) == _ABANDONED
+
+
 def _is_complete(path: str) -> bool:
     """The state is written last. `save_only_model` leaves out the scheduler and the RNG state."""
     files = os.listdir(path) if os.path.isfile(os.path.join(path, TRAINER_STATE_NAME)) else []
@@ -106,16 +131,14 @@ def _losses(log: Log) -> list[tuple[Any, ...]]:
     ]
 
 
-def _mark(path: str, owner: str) -> None:
+def _mark(path: str, owner: str, name: str = _MARK) -> None:
     with contextlib.suppress(OSError):  # A subclass may have moved the folder.
-        Path(path, _MARK).write_text(
-            f"{_hash(Path(path, TRAINER_STATE_NAME).read_bytes())} {owner}"
-        )
+        Path(path, name).write_text(f"{_hash(Path(path, TRAINER_STATE_NAME).read_bytes())} {owner}")
 
 
-def _owner(path: str) -> str | None:
+def _owner(path: str, name: str = _MARK) -> str | None:
     with contextlib.suppress(OSError, ValueError):
-        state, owner = Path(path, _MARK).read_text().split()
+        state, owner = Path(path, name).read_text().split()
         if state == _hash(Path(path, TRAINER_STATE_NAME).read_bytes()):
             return owner
     return None

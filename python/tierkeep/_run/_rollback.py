@@ -48,10 +48,15 @@ def parse(given: int | str | None) -> Rollback | None:
     return Rollback(int(parts[1]), parts[2] or "")
 
 
+def listed_in(found: Found) -> list[str]:
+    """The requests that the run had carried out when it saved `found`."""
+    record = split_record(found.tree)[1]
+    return record.rollbacks if record and record.rollbacks else []
+
+
 def carried_out(newest: Found | None, session: Session) -> list[str]:
     """The requests that are no longer pending. All ranks call this."""
-    record = split_record(newest.tree)[1] if newest else None
-    listed = record.rollbacks if record else None
+    listed = listed_in(newest) if newest else []
     # This also keeps the first rank from going back while others still look for `newest`. Without
     # a process group, such a rank follows the rollback instead, and finds nothing to abandon.
     return session.decide(lambda: listed, lambda lists: lists[0]) or []

@@ -43,7 +43,8 @@ pub(super) use self::{
     put_back::put_back,
     restore::{restore, restore_unmarked},
     select::{Scope, is_model},
-    store::{Store, Unmarked},
+    store::{Store, Unmarked, has_installed_agent},
+    traffic::STALL,
     unmarked::UnmarkedStep,
 };
 use self::{select::LeftOut, snapshot::Recorder};
@@ -54,8 +55,6 @@ use super::{
 
 /// Files often follow a step at once, so the pause between snapshots doubles from the first to the second.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
-/// How long a step waits for a snapshot that makes no progress.
-pub(super) const STALL: Duration = Duration::from_secs(10);
 const NAMES_IN_A_LINE: usize = 20;
 
 type Request = (Scope, mpsc::Sender<Result<()>>);

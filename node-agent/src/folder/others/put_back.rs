@@ -1,13 +1,10 @@
 //! Restores the output folder of an attached trainer, which is already running.
 
-use std::{
-    path::Path,
-    sync::{Arc, mpsc},
-};
+use std::{path::Path, sync::Arc};
 
 use super::{
-    STALL, output::matches_any, restore::write_all, select::is_log, snapshot::earlier_log,
-    store::Store,
+    output::matches_any, restore::write_all, select::is_log, snapshot::earlier_log, store::Store,
+    traffic::unless_stalled,
 };
 use crate::folder::{
     listing::{Entry, base_name},
@@ -18,19 +15,21 @@ use crate::folder::{
 const OF_ONE_START: &str = "metrics.csv";
 
 /// Writes the files that go with `step`, unless `folder` has them or they match one of `outdated`.
+/// If the job `is_finished`, and its end was stored, nothing is outdated.
 pub(in crate::folder) fn put_back(
     store: &Arc<Store>,
     folder: &Path,
     step: u64,
     outdated: &[String],
+    is_finished: bool,
 ) -> Result<()> {
     // A job may resume from its nodes while the bucket is down.
-    let (reply, answer) = mpsc::channel();
     let shared = store.clone();
-    std::thread::spawn(move || reply.send(shared.snapshot(step)).is_ok());
-    let answer =
-        answer.recv_timeout(STALL).map_err(|_| failure("the run's storage does not answer"))?;
+    let answer = unless_stalled(move || shared.snapshot(step));
+    let answer = answer.ok_or_else(|| failure("the run's storage does not answer"))?;
     let files = answer?.unwrap_or_default().files;
+    let is_final = is_finished && store.step_of_snapshot(step)? == Some(step);
+    let outdated = if is_final { &[] } else { outdated };
     let mut wanted = Vec::new();
     for (name, file) in files.iter().filter(|(name, _)| !matches_any(outdated, name)) {
         // Tools fail if a link or a directory that they create exists already.

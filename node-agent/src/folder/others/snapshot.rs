@@ -89,6 +89,7 @@ impl Recorder {
 
     fn record(&mut self, scope: &Scope) -> Result<Left> {
         let first = Snapshot { since_ns: self.began_ns, ..Snapshot::default() };
+        let is_first = self.last.is_none();
         let (mut last, last_step) = match self.last.take() {
             Some(last) => last,
             None => match self.store.snapshot(scope.number) {
@@ -153,7 +154,11 @@ impl Recorder {
         // An unchanged snapshot serves later steps too, but not earlier ones.
         let is_new = next != last || scope.number < last_step;
         let is_empty = next.files.is_empty() && last.files.is_empty() && last.uploading.is_empty();
-        if is_new && !is_empty {
+        // After a rollback, even an empty snapshot must replace the results of the abandoned steps.
+        let has_gone_back = is_first
+            && scope.output.is_some()
+            && self.store.step_of_snapshot(u64::MAX)? > Some(scope.number);
+        if is_new && !is_empty || has_gone_back {
             self.store.publish(scope.attempt, scope.number, &next)?;
             self.uncollected += 1;
             let added = older_models.iter().filter(|name| next.files.contains_key(*name));

@@ -25,7 +25,7 @@ use tierkeep::{
     tier::{Access, SlicePayload, Tier, TierKind, disk::DiskTier, label, read_record},
 };
 
-use super::traffic::Traffic;
+use super::traffic::{Traffic, unless_stalled};
 use crate::folder::{
     listing::{Entry, is_below, is_users},
     messages::{Result, failure, warn},
@@ -163,7 +163,9 @@ impl Store {
         };
         let last = run.tiers().len() - 1;
         let is_refused = |e: tierkeep::Error| e.kind() != ErrorKind::Unavailable;
-        let is_refused = has_agent && run.tiers()[last].list(FILES).is_err_and(is_refused);
+        let shared = run.clone();
+        let ask = move || shared.tiers()[last].list(FILES).is_err_and(is_refused);
+        let is_refused = has_agent && unless_stalled(ask) == Some(true);
         Ok(if is_refused { none } else { Self::new(run, Some(last), node) })
     }
 
@@ -193,6 +195,16 @@ impl Store {
 
     pub(in crate::folder) fn exists(&self) -> bool {
         self.tier.is_some()
+    }
+
+    /// Tries with a chunk that no snapshot needs, and that the next collection deletes.
+    pub(in crate::folder) fn accepts_writes(self: &Arc<Self>) -> bool {
+        let store = self.clone();
+        let write = move || -> Result<()> {
+            let bytes = tierkeep::ids::Id::random()?.to_string().into_bytes();
+            store.put_chunk(&hash(&bytes), &bytes, Access::default())
+        };
+        matches!(unless_stalled(write), Some(Ok(())))
     }
 
     /// How many chunks to transfer at a time.
@@ -275,6 +287,11 @@ impl Store {
             }
         }
         self.find(step)?.map(|(_, bytes)| decode(&bytes)).transpose()
+    }
+
+    /// The step for which the snapshot that goes with `step` was taken.
+    pub(super) fn step_of_snapshot(&self, step: u64) -> Result<Option<u64>> {
+        Ok(self.names()?.iter().rfind(|name| name.step <= step).map(|name| name.step))
     }
 
     /// Adds the files that a later start has stored on `disk`, because it had no bucket.
@@ -411,7 +428,7 @@ impl Store {
     }
 }
 
-fn has_installed_agent(config: &Config) -> bool {
+pub(in crate::folder) fn has_installed_agent(config: &Config) -> bool {
     config.agent.as_ref().is_some_and(|socket| !socket.to_string_lossy().contains(AGENT_DIR_PREFIX))
 }
 

@@ -1,7 +1,7 @@
 //! What the requests for other files are doing, for threads that decide whether to wait for them.
 
 use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard, PoisonError, mpsc},
     time::Duration,
 };
 
@@ -12,6 +12,17 @@ use tierkeep::{
 
 /// Parallel uploads share a slow link and end together. Until they would at this rate, no answer is due.
 const SLOW_BYTES_PER_SECOND: u64 = 2 << 20;
+/// How long a step waits for a snapshot that makes no progress.
+pub(in crate::folder) const STALL: Duration = Duration::from_secs(10);
+
+/// `None` if `request` takes longer than [`STALL`]. It then continues in the background.
+pub(super) fn unless_stalled<T: Send + 'static>(
+    request: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    let (reply, answer) = mpsc::channel();
+    std::thread::spawn(move || reply.send(request()).is_ok());
+    answer.recv_timeout(STALL).ok()
+}
 
 #[derive(Default)]
 pub(super) struct Traffic(Mutex<State>);
