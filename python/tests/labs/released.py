@@ -15,6 +15,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import attaching
 import pytest
 from lab_release import ROOT, extract
 
@@ -33,6 +34,10 @@ DIFFERENCES = {
     "test_patch_that_keeps_a_method_in_an_attribute": "it calls the private _overrides.extends",
     "test_checkpoint_without_the_running_loss": "it replaces the private running_loss",
     "test_hash_of_earlier_releases_with_that_original": "it calls the private _trained._sha256",
+    "test_docstring_example_resumes": "it runs the docstring, which now shows loop",
+    "test_only_a_first_step_that_was_begun": "steps without a marker are no longer refused",
+    "test_what_cannot_work_is_refused_before": "steps without a marker are no longer refused",
+    "test_retention_matches_the_torchtitan": "its double of the manager is in no imported module",
     "test_start_in_an_outage_uploads_old_kept_steps_behind_many_that_the_bucket_has[False-too": (
         "no count drops a kept step"
     ),
@@ -58,6 +63,11 @@ OF_TRAINERS = {
 }  # fmt: skip
 
 
+def pytest_configure() -> None:
+    """The release's tests take the variables of `tierkeep run` from a private module."""
+    sys.modules["_tierkeep_launcher.attach"] = attaching
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
     for test, reason in DIFFERENCES.items():
         if item.name.startswith(test):
@@ -79,7 +89,7 @@ def main(commit: str, *arguments: str) -> int:
     extract(commit, source)
     tests = source / "python" / "tests"
     labs = tests / "labs" if (tests / "labs").is_dir() else tests  # Older releases have no folders.
-    for name in ("released.py", "lab_release.py"):
+    for name in ("released.py", "lab_release.py", "attaching.py"):
         shutil.copy(Path(__file__).with_name(name), labs)
     has_files = any(word.partition("::")[0].endswith(".py") for word in arguments)
     command = [sys.executable, "-m", "pytest", "-p", "released", "-m", "not system and not long"]

@@ -34,25 +34,31 @@ LOOP = """
     optimizer = torch.optim.AdamW(model.parameters())
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda k: 1 / (k + 1))
     total = 5
+    loader = torch.utils.data.DataLoader(torch.randn(6, 4), 2, shuffle=True)
 
     class Checkpointer(real.Checkpointer):
         def __init__(self, destination, *, every):
             super().__init__(path, every=1)
 
-        def step(self, step, state):
-            save = super().step(step, state)
+        def restore(self, state):
+            global found
+            found = super().restore(state)
+            return found
+
+        def save(self, step, state, **more):
+            save = super().save(step, state, **more)
             if kill:
                 os.kill(os.getpid(), signal.SIGKILL)
             return save
 
-    def train(state):
-        loss = state["model"](torch.randn(3, 4)).square().mean()
+    def train(state, batch):
+        loss = state["model"](batch).square().mean()
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
         scheduler.step()
 
-    tierkeep = types.SimpleNamespace(Checkpointer=Checkpointer, Rng=real.Rng)
+    tierkeep = types.SimpleNamespace(Checkpointer=Checkpointer)
     lines = real.Checkpointer.__doc__.split("\\n\\n")[1]
     first = lines.splitlines()[0]
     indent = len(first) - len(first.lstrip())
