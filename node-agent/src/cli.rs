@@ -402,7 +402,7 @@ pub(crate) struct Restore {
     /// Copy a checkpoint of `tierkeep run` as a run, instead of writing the trainer's files
     #[arg(long)]
     pub(crate) as_run: bool,
-    /// Write only the results of `tierkeep run`, such as its final model, its best one and its logs
+    /// Write the results of `tierkeep run`, such as its final model, its best one and its logs
     #[arg(long, conflicts_with_all = ["as_run", "all"])]
     pub(crate) results: bool,
     /// Copy the whole run: also the earlier steps, such as the best and the pinned ones. Implies --as-run

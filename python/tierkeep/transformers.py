@@ -263,6 +263,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         theirs = None
         if request is not None and driver(ckpt).goes_back:
             if ckpt.rank == 0:
+                own.move_aside_after(request.step)
                 own.abandon_after(request.step)
                 if self._uses_output_dir:
                     theirs = own.since_rollback(_step_of(found), fields["log_history"])

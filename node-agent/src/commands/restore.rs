@@ -62,14 +62,15 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
         Reader::join(&readers.collect::<CoreResult<Vec<_>>>()?)?
     };
     context.access().check_target(&reader, &args.to)?;
-    if args.results {
-        return write_results(context, args, reader);
-    }
     let wants_run = args.as_run
         || args.all
         || args.to == args.dest
         || args.to.to_str().is_some_and(is_url)
         || args.to.join(ATTEMPTS).is_dir();
+    if args.results && wants_run {
+        let why = "--results cannot write to a URL or into a run";
+        return Err(Failure::own(USAGE, why, "give --to another folder"));
+    }
     let mut tries = 0;
     let (key, copied) = loop {
         let chosen = choose(&mut reader, &args.which);
@@ -101,6 +102,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
                     Err(e) => Err(e),
                 }
             }
+            Ok(_) if args.results => return write_results(context, args, &reader, &key),
             Ok(shards) => copy(context, &reader, (&key, &savers), &shards, &args.to),
             Err(e) => Err(e.into()),
         };
@@ -166,13 +168,10 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
 fn write_results(
     context: &mut Context<'_>,
     args: &Restore,
-    mut reader: Reader,
+    reader: &Reader,
+    key: &CheckpointKey,
 ) -> Result<i32, Failure> {
-    if args.to.to_str().is_some_and(is_url) {
-        return Err(Failure::own(USAGE, "--results cannot write to a URL", "give --to a folder"));
-    }
-    let (key, _) = choose(&mut reader, &args.which)?;
-    if !folder::restore_other_files(&reader, Some(&key), &args.to)? {
+    if !folder::restore_other_files(reader, Some(key), &args.to)? {
         let why = format!("the run has no results for {key}");
         return Err(Failure::own(NOT_FOUND, why, "`tierkeep export` writes the model of a step"));
     }

@@ -169,6 +169,8 @@ def test_job_goes_back_to_a_step_that_only_the_trainer_has(run: Path) -> None:
         result = start("transformers", run, BACK=3, RATE=0, FROM="out/checkpoint-8", **common)
         assert result.code == 0 and f"resuming from step {step}" in result.log, result.log
         torch.testing.assert_close(dict(tierkeep.load(run)["model"]), saved, rtol=0, atol=0)
+    moved = sorted(path.name for path in run.parent.glob("out/abandoned-*"))
+    assert moved == ["abandoned-checkpoint-6", "abandoned-checkpoint-8"]
 
 
 @each_trainer

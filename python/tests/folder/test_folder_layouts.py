@@ -33,7 +33,7 @@ def test_steps_takes_a_path_and_each_start_may_have_a_new_folder(run, tmp_path, 
         expected = dict.fromkeys([resumes + file, "train/results.csv", "last.pt"], f"v{number}")
         write(out, expected)
         end(job)
-    tierkeep("restore", run, "--to", tmp_path / "copy")
+    tierkeep("restore", run, "--results", "--to", tmp_path / "copy")
     assert saved_steps(run) == [1, 2] and read(tmp_path / "copy").items() >= expected.items()
 
 

@@ -31,7 +31,12 @@ from tierkeep.transformers import CheckpointCallback, _of_first_rank
 
 logger = logging.getLogger("tierkeep")
 
-_CHECKPOINTS = ("checkpoint-[0-9]*", "tmp-checkpoint-*", "tierkeep-model-*")
+_CHECKPOINTS = (
+    "checkpoint-[0-9]*",
+    "tmp-checkpoint-*",
+    "abandoned-checkpoint-*",
+    "tierkeep-model-*",
+)
 _WEIGHTS = ("model*.safetensors", "pytorch_model*.bin", "adapter_model.*")
 #: What an earlier end has left. axolotl builds no new model if it finds an index.
 _OUTDATED = (*_CHECKPOINTS, *_WEIGHTS, "model*.index.json", "pytorch_model*.index.json")

@@ -101,15 +101,15 @@ def _log_overruled(named: str, path: str | None) -> None:
 
 
 def _is_own(trainer: Any, path: str) -> bool:
-    folder = Path(path).resolve()
-    return folder.is_dir() and folder.parent == Path(trainer.args.output_dir).resolve()
+    return Path(path).resolve().parent == Path(trainer.args.output_dir).resolve()
 
 
 def _wants_newest(trainer: Any, requested: Any) -> bool:
     """Tools pass the last folder in `output_dir`, even if a kill has left it half-written."""
     if not requested or requested is True:
         return True
-    return _is_own(trainer, requested) and not Path(requested, "trainer_state.json").exists()
+    is_incomplete = os.path.isdir(requested) and not Path(requested, "trainer_state.json").exists()
+    return is_incomplete and _is_own(trainer, requested)
 
 
 def train(

@@ -86,6 +86,19 @@ class OwnCheckpoints:
             if _owner(path) in (None, self._run) and not self._follows_rollback(path):
                 _mark(path, _ABANDONED)
 
+    def move_aside_after(self, step: int) -> None:
+        """Renames this run's later checkpoints. Tools take the highest number for their result,
+        and `save_total_limit` would delete the new checkpoints first.
+        """
+        for path in self._after(step):
+            if _owner(path) != self._run or self._follows_rollback(path):
+                continue
+            aside = Path(self._output_dir, f"{_ABANDONED}-{os.path.basename(path)}")
+            while os.path.lexists(aside):
+                aside = aside.with_name(f"{aside.name}+")
+            with contextlib.suppress(OSError):  # It then only gets its mark.
+                os.rename(path, aside)
+
     def _continues(self, path: str, step: int, log: Log) -> bool:
         try:
             theirs = json.loads(Path(path, TRAINER_STATE_NAME).read_bytes()).get("log_history", [])

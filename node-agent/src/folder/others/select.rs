@@ -277,7 +277,10 @@ impl<'a> Selection<'a> {
                 self.traffic.set_bulk(true); // A data set may have millions of files.
             }
             let path = folder.path.join(&name);
-            let is_own = name.starts_with(OWN) || folder.has_handshake && is_handshake_file(&name);
+            let is_mark = base_name(&name).starts_with(".tierkeep-");
+            let is_own = is_mark
+                || name.starts_with(OWN)
+                || folder.has_handshake && is_handshake_file(&name);
             let goes_with_step = self.copies.is_empty() && folder.is_pointer(&name);
             if is_own || tiers.contains(&path) || goes_with_step {
                 continue;
