@@ -64,7 +64,7 @@ nav:
       - Pretraining: docs/guides/pretraining.md
       - Fine-tuning commands: docs/guides/run.md
       - Checkpoint folders: docs/guides/folder.md
-      - Your own loop: guides/loop.md
+      - Your own loop: docs/guides/loop.md
       - PyTorch: docs/guides/pytorch.md
       - JAX: docs/guides/jax.md
       - Transformers and TRL: docs/guides/transformers.md
