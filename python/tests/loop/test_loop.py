@@ -110,6 +110,20 @@ def test_order_that_cannot_be_repeated_gets_a_warning(run, caplog):
     assert "does not begin as it did" in text
 
 
+def test_sampler_that_reshuffles_with_the_numbers_of_the_training_gets_a_warning(run, caplog):
+    class Buckets:
+        def __iter__(self):
+            for _ in range(2):
+                yield from torch.randperm(30).view(3, 10).tolist()
+
+    for total in (5, 6):
+        with tierkeep.Checkpointer(run) as ckpt:
+            for _ in ckpt.loop({}, total, data=DataLoader(range(30), batch_sampler=Buckets())):
+                torch.rand(3)
+    (text,) = warnings(caplog)
+    assert "generator of its own" in text
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("wrap", [iter, lambda data: data])
 def test_grain_resumes_by_its_state(run, caplog, wrap):

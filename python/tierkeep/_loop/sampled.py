@@ -16,17 +16,20 @@ from __future__ import annotations
 import collections
 import contextlib
 import itertools
+import logging
 import sys
 from collections.abc import Iterator
 from typing import Any
 
-from tierkeep._loop.parts import States, differing, parts_of, set_epoch
+from tierkeep._loop.parts import Generators, States, differing, parts_of, set_epoch
 from tierkeep._loop.readers import Position, Reader, warn_of_other_order
 from tierkeep._loop.values import checksum, decode, encode
 from tierkeep._loop.workers import WorkerNumbers
 from tierkeep._state._variables import attributes
 from tierkeep._torch import _data_position
 from tierkeep._versions import module_if_has, require_names
+
+logger = logging.getLogger("tierkeep")
 
 
 def is_plain_loader(data: Any) -> bool:
@@ -54,6 +57,8 @@ class _Indices:
         #: How many batches this pass has taken from the sampler, and the checksum of the first.
         self._taken = 0
         self.first: int | None = None
+        #: The newest indices. None after a resume, if the sampler has drawn them anew.
+        self.last: Any = None
         #: How many batches each worker has got since it started.
         self._sent = [0] * self._workers
         self._recent: collections.deque[Any] = collections.deque(maxlen=workers * prefetch)
@@ -75,13 +80,18 @@ class _Indices:
         self._sent[self._taken % self._workers] += 1
         self._taken += 1
         self._recent.append(indices)
+        self.last = indices
         return indices
 
     def release_after(self, batches: int, ahead: list[Any]) -> None:
         """Drops so many batches, and lets the loader have the rest, which begins with `ahead`."""
-        used = map(next, itertools.repeat(self._iterator, batches + len(ahead)))
+        count = batches + len(ahead)
+        used = map(next, itertools.repeat(self._iterator, count))
         self.first = checksum(next(used, None))
-        collections.deque(used, maxlen=0)
+        collections.deque(itertools.islice(used, max(count - 2, 0)), maxlen=0)
+        before = Generators(None).states()
+        last = next(used, None)
+        self.last = last if Generators(None).states() == before else None
         self._iterator = itertools.chain(ahead, map(next, itertools.repeat(self._iterator)))
         self._taken = batches
         self.is_held = False
@@ -137,13 +147,14 @@ class BySampler(Reader):
         return self._noting_first(iterator)
 
     def details(self, batches: int) -> dict[str, Any]:
-        if self._numbers is None or self._indices is None:
-            return self._details
+        assert self._indices is not None
         details = dict(self._details)
-        details["workers"] = self._numbers.after(self._indices.delivered(batches))
-        if not self._has_fixed_order():
+        if self._numbers is not None:
+            details["workers"] = self._numbers.after(self._indices.delivered(batches))
+        if self._is_ordered and not self._has_fixed_order():
             with contextlib.suppress(TypeError):  # Its indices are objects.
                 details["ahead"] = encode(self._indices.ahead_of(batches))
+                details["last"] = checksum(self._indices.last)
         return details
 
     def resume(self, at: Position, *, is_own: bool) -> Iterator[Any]:
@@ -168,8 +179,16 @@ class BySampler(Reader):
         assert self._indices is not None
         ahead = decode(at.details["ahead"]) if is_own and "ahead" in at.details else []
         self._indices.release_after(at.batches, ahead)
+        last = self._indices.last
+        has_diverged = last is not None and at.details.get("last") not in (None, checksum(last))
         if is_own and at.details.get("first") not in (None, self._indices.first):
             warn_of_other_order(at)
+        elif is_own and has_diverged:
+            logger.warning(
+                "the sampler has shuffled within epoch %d, and now gives another order: the epoch "
+                "may repeat some rows and miss others. Give the sampler a generator of its own",
+                at.epoch,
+            )
         self._details["first"] = self._indices.first
         iterator._num_yielded = at.batches
         if loader.num_workers:
