@@ -63,7 +63,7 @@ def carried_out(newest: Found | None, session: Session) -> list[str]:
 
 
 def log_repeat(request: Rollback, done: list[str]) -> None:
-    """A restart cannot be told from a user who wants to go back a second time."""
+    """A restart looks the same as a request to go back a second time."""
     others = (f"{request.step}:{number}" for number in itertools.count(2))
     logger.warning(
         "this run has already gone back to step %d, so it resumes from its newest step. To go "
