@@ -45,8 +45,6 @@ use std::{
 };
 
 use crc32fast::Hasher;
-#[doc(hidden)]
-pub use tierkeep_kernels::fused::force_kernel;
 use tierkeep_kernels::{BLOCK_BYTES, fused};
 
 pub(crate) use self::fill::restore_mapped;
@@ -74,6 +72,14 @@ const THREAD_BYTES_MIN: usize = 4 << 20;
 /// H100, 16 cores), and the device's DMA writes 54 GB/s. With eight ranks on a node, this limit takes at
 /// most half of the usual number of cores, and only while all ranks wait.
 const THREADS_MAX: usize = 8;
+
+/// For benchmarks: see [`fused::force_kernel`].
+// Not a re-export, because `make semver` does not follow those into other crates.
+#[doc(hidden)]
+#[must_use]
+pub fn force_kernel(name: &str) -> bool {
+    fused::force_kernel(name)
+}
 
 /// The result of a capture.
 #[derive(Debug, Default)]
