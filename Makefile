@@ -27,6 +27,8 @@
 #+                 the Python tests on the newest Python and libraries; needs micromamba or conda
 #+   make test-ordinary
 #+                 `make demo test` in a fresh copy, under the limits of a small container; needs root
+#+   make test-delays
+#+                 the quick Python tests while background threads pause at random, to find races
 #+   make test-arm the core's tests for arm64; on other machines under qemu, which needs root and micromamba or conda
 #+   make lab      start a cluster of agents on this machine to play with, in network namespaces
 #+   make kube     start Kubernetes with real kubelets, the chart and a job on this machine; needs root
@@ -226,7 +228,7 @@ PYTHON_PATHS := python examples charts scripts docs/site $(wildcard benches)
 	test test-rust test-python test-system is-root system-tools system-rust system-python \
 	test-long long-rust long-python test-newest test-packages test-arm arm-tools \
 	test-oldest test-between quick-oldest quick-between install-oldest install-between \
-	semver test-released sim test-upgrade test-hosts test-tools test-pretraining \
+	semver test-released test-delays sim test-upgrade test-hosts test-tools test-pretraining \
 	zoo compare compare-loop compare-managers gameday soak fuzz sanitize \
 	lab lab-tools test-machines machine-tools kube kube-tools faketime slurm browser chart-tools prometheus \
 	bench-package bench bench-lost-time bench-managers bench-nodes bench-object bench-compress clean
@@ -417,6 +419,10 @@ test-rust: can-build $(SETUP)
 
 test-python: $(SETUP) develop
 	$(call python-tests,default,--numprocesses 3 --dist loadfile)
+
+test-delays: $(SETUP) develop
+	$(CC) -O -shared -fPIC -o build/delays.so scripts/delays.c
+	LD_PRELOAD=$(abspath build/delays.so) $(call python-tests,default,--numprocesses 3 --dist loadfile)
 
 # -- make test-slow --------------------------------------------------------------------------------------
 

@@ -29,6 +29,7 @@ from agents import Agent
 from hub import Hub
 from seeds import SEED
 from shared_memory import RAM_PARENT, reserved
+from threads import is_preparing_slots
 
 from tierkeep._run import _stop
 
@@ -135,19 +136,10 @@ def _new_ram(monkeypatch: pytest.MonkeyPatch, parent: str) -> Iterator[Path]:
     monkeypatch.setenv("TIERKEEP_RAM_DIR", str(path))
     yield path
     end = time.monotonic() + 5
-    while _prepares() and time.monotonic() < end:
+    while is_preparing_slots() and time.monotonic() < end:
         time.sleep(0.01)
     shutil.rmtree(path, ignore_errors=True)
     path.with_name(f"{path.name}.log").unlink(missing_ok=True)  # An agent's, where a test had one.
-
-
-def _prepares() -> bool:
-    """Whether slots are still being made behind, by a Checkpointer that was closed early."""
-    for path in Path("/proc/self/task").glob("*/comm"):
-        with contextlib.suppress(OSError):  # It has ended meanwhile.
-            if path.read_text().startswith("tierkeep-prepar"):
-                return True
-    return False
 
 
 @pytest.fixture

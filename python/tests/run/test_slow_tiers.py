@@ -22,11 +22,16 @@ SHARD = 1 << 20
 CRAWL = 2000
 
 JOB = f"""
-import json, sys, numpy as np, tierkeep
+import glob, json, os, sys, time, numpy as np, tierkeep
+from threads import is_preparing_slots
 steps, level, options = json.loads(sys.argv[2])
 state = {{"w": np.zeros({SHARD}, np.uint8)}}
 ckpt = tierkeep.Checkpointer(sys.argv[1], **options)
 ckpt.restore(state)
+# A save overwrites an old step rather than wait for a slot that is being prepared.
+free_slots = os.environ["TIERKEEP_RAM_DIR"] + "/run-*/_slots/rank-*"
+while len(glob.glob(free_slots)) < options.get("slots", 0) or is_preparing_slots():
+    time.sleep(0.01)
 for step in steps:
     state["w"][:] = step
     ckpt.save(step, state).wait(level)

@@ -1,10 +1,12 @@
-"""For tests that act while another thread waits."""
+"""For tests that act while another thread waits or works."""
 
 from __future__ import annotations
 
+import contextlib
 import sys
 import threading
 import time
+from pathlib import Path
 
 
 def until_blocked(thread: threading.Thread, unless: threading.Event | None = None) -> bool:
@@ -21,3 +23,12 @@ def until_blocked(thread: threading.Thread, unless: threading.Event | None = Non
         samples = samples + 1 if place == last else 0
         last = place
     return True
+
+
+def is_preparing_slots() -> bool:
+    """Whether a background thread of this process is creating slots."""
+    for path in Path("/proc/self/task").glob("*/comm"):
+        with contextlib.suppress(OSError):  # It has ended meanwhile.
+            if path.read_text().startswith("tierkeep-prepar"):
+                return True
+    return False
