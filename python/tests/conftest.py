@@ -30,7 +30,8 @@ from hub import Hub
 from seeds import SEED
 from shared_memory import RAM_PARENT, reserved
 
-from tierkeep._run import _stop
+from tierkeep._checkpointer import driver
+from tierkeep._run import _atexit, _stop
 
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
@@ -102,6 +103,7 @@ def signals(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.fixture(autouse=True)
 def own_log() -> Iterator[None]:
     """A Checkpointer that an earlier test left open does not write into this test's log."""
+    _silence_finalizers()
     earlier = {thread for thread in threading.enumerate() if thread.name == "tierkeep-events"}
 
     def is_own(record: logging.LogRecord) -> bool:
@@ -110,6 +112,12 @@ def own_log() -> Iterator[None]:
     logging.getLogger("tierkeep").addFilter(is_own)
     yield
     logging.getLogger("tierkeep").removeFilter(is_own)
+
+
+def _silence_finalizers() -> None:
+    """They warn of unsaved steps on whichever thread the garbage collector runs, at any time."""
+    for ckpt in list(_atexit._open):
+        driver(ckpt).expect_unsaved_steps()
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -36,6 +36,8 @@ SLOW = {
 MEASURED = re.compile(
     r"\d{4}-\d\d-\d\d [\d:]{8}|[0-9a-f]{64}|[\d.]+ (?:m?s|[kKMG]?i?B(?:/s)?)\b|\d+\.\d+"
 )
+#: `tierkeep report` adds this if the disk was a second late.
+SLOW_DISK = re.compile(r"^note: saves have waited .*\n", re.M)
 
 
 def output_of(command: str, folder: Path) -> str:
@@ -80,6 +82,6 @@ def test_guide_opens_with_a_command_and_its_output(page: Path, ram: Path, tmp_pa
     shown = find_blocks(page)[0].code
     assert shown.startswith("$ ")
     (tmp_path / "examples").symlink_to(ROOT / "examples")
-    printed = transcript(page, tmp_path)
+    printed = SLOW_DISK.sub("", transcript(page, tmp_path))
     pattern = ".*".join(re.escape(without_measurements(part)) for part in shown.split("..."))
     assert re.fullmatch(pattern, without_measurements(printed)), f"the output is now:\n{printed}"

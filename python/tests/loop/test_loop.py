@@ -237,7 +237,8 @@ def test_stop_of_a_loop_in_a_thread_ends_the_process(run):
         loop = tierkeep.Checkpointer(sys.argv[1], every=10**6).loop({}, 10**6)
         thread = threading.Thread(target=train)
         thread.start()
-        thread.join()
+        while thread.is_alive():  # Python misses a signal that comes just before a wait begins.
+            thread.join(0.1)
     """
     assert processes.ended(processes.python(script, run))[0] == 143
     assert tierkeep.latest_step(run) >= 3

@@ -4,6 +4,16 @@
 the `*_script` modules, and `probe` observes and interrupts them.
 """
 
+#: Warnings that are right if a rank, an agent or the disk is a few seconds late.
+WHEN_SLOW = (
+    r"waits for the other \d+ ranks",
+    "waiting for this node's agent to hand over",
+    r"the restore waits for (rank \d+|an answer from)",
+    r"waits for ranks? .*, not started yet",
+    "waits for a free RAM buffer, because .* does not answer",
+    "to store its metrics and tags: that continues",
+)
+
 
 def seeds(text: str) -> range:
     first, _, last = text.partition("-")

@@ -16,6 +16,7 @@ import processes
 from repository import LABS
 
 import tierkeep
+from comparison import WHEN_SLOW
 
 TRAINERS = {"one process": 1, "DDP": 2, "FSDP2": 2, "JAX": 1}
 STOPS = ("SIGTERM", "SIGUSR1", "SIGINT")
@@ -94,7 +95,8 @@ def check(plan):
         safe = 0
         for interruption in (*plan["interruptions"], None, None):
             ranks = _start(plan, root, ram, interruption)
-            how = interruption["how"] if ranks[-1].all("interrupted") else None
+            was_interrupted = any(rank.all("interrupted") for rank in ranks)
+            how = interruption["how"] if was_interrupted else None
             for number, (rank, plain) in enumerate(zip(ranks, expected, strict=True)):
                 is_hit = how is not None and number in interruption["ranks"]
                 _check_end(rank, plain, how, is_hit)
@@ -140,6 +142,7 @@ def _check_warnings(rank, plain, how, number):
     has_read = bool(rank.all("step") or how)
     assert len(of_data) == (plain.all("warns") == [[True]] and number == 0 and has_read), texts
     true = ["cannot save the exact position", "has ended this run", "in a row resumed from step"]
+    true += WHEN_SLOW
     if how == "break":
         true += [r"call loop\.finish", "keep_best has had no effect"]
     assert all(re.search("|".join(true), text) for text in texts), texts

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 
 from nodes_job import PLACES
 
+from comparison import WHEN_SLOW
 from comparison.managers.loop import WIDTH, End, updated
 from comparison.managers.plan import Plan, Start
 from comparison.managers.starts import Cluster, Job, Rank
@@ -24,7 +25,6 @@ _CODES = {End.FINISH: 0, End.SIGTERM: 143}
 
 #: Warnings that are right.
 _ALWAYS = ["runs an agent on each node"]
-_WHEN_SLOW = [r"waits for the other \d+ ranks", "waiting for this node's agent to hand over"]
 _AFTER_LOSS = [
     r"(starts at step 0|resumes from .*)\. Missing: ",
     "a job without a name saved on other nodes",
@@ -139,7 +139,7 @@ def check(plan: Plan, cluster: Cluster) -> None:
     logger.info("%s", plan._replace(starts=len(plan.starts)))
     job = Job(plan, cluster)
     history = History(plan)
-    expected_warnings = [*_ALWAYS, *_WHEN_SLOW]
+    expected_warnings = [*_ALWAYS, *WHEN_SLOW]
     for index, start in enumerate(plan.starts):
         logger.info("seed %d: %s", plan.seed, start)
         if start.nodes != plan.starts[0].nodes:
