@@ -114,7 +114,8 @@ def drain_of_aks(node: Doomed) -> None:
     taint = {"key": "remediator.kubernetes.azure.com/unschedulable", "effect": "NoSchedule"}
     node.api.spec(unschedulable=True, taints=[taint])
     node.ends(node.trainer)
-    until("it is in the bucket", lambda: tierkeep.latest_step(node.bucket) == node.last)
+    step = node.place / f"bucket/run/{node.last:020}"  # `latest_step` would also look in RAM.
+    until("it is in the bucket", lambda: any(step.glob("*/CHECKPOINT.json")))
     node.agent.kill()
     node.agent.wait()
 

@@ -85,7 +85,10 @@ def test_files_that_follow_the_marker_are_waited_for(run, out):
 
 
 @pytest.mark.parametrize(("flags", "saved"), [((), 3), (["--done=.metadata"], 2)])
-def test_fewer_files_count_once_the_next_step_or_done_confirms_them(run, out, flags, saved):
+def test_fewer_files_count_once_the_next_step_or_done_confirms_them(
+    run, out, monkeypatch, flags, saved
+):
+    monkeypatch.setenv("TIERKEEP_KEEP_EVERY", "1")  # Or a slow disk skips step 1.
     write(out, {"step-1/a": "a", "step-1/b": "b", "step-1/.metadata": "m"})
     (job,) = start(run, [out], *flags, resumes="step-1")
     write(out, {"step-2/a": "a", "step-2/.metadata": "m"})

@@ -55,6 +55,7 @@ def test_a_step_in_ram_survives_a_kill_of_all_processes_and_the_loss_of_a_node(l
     a, b = nodes = lab.nodes[:2]
     job = started(nodes)
     job.save(1, "peer")
+    os.kill(*agents(a), signal.SIGSTOP)  # Or it writes the step to disk if its trainer dies first.
     b.cut()
     for node in nodes:
         node.kill_all()

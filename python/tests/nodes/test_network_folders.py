@@ -43,8 +43,8 @@ def test_job_saves_stops_and_resumes_on_a_caching_network_file_system(lab, ranks
     assert job.each("ckpt.settings['agent']") == [None] * 4
     for step in range(1, 10):
         job.save(step, "ram" if step % 2 else "disk")
+    job.kill()  # Or retention may delete a directory during the search.
     assert not list((lab.root / "server").rglob("free-*")), "no file is kept for reuse"
-    job.kill()
     job = Job([b, a, b, a])
     assert job.restore(lab.run, ranks=ranks) == 9
     assert job.each("ckpt.stop_requested()") == [False] * 4

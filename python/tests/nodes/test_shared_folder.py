@@ -4,6 +4,7 @@ a folder, and four with their own disks. The second also with JAX.
 
 from __future__ import annotations
 
+import glob
 import os
 import re
 import signal
@@ -13,7 +14,7 @@ from pathlib import Path
 
 import pytest
 from lab import Node
-from nodes_job import assert_nothing_is_left, cluster
+from nodes_job import assert_nothing_is_left, cluster, until
 from repository import ROOT
 
 pytestmark = [pytest.mark.heartbeats, pytest.mark.system]
@@ -110,6 +111,8 @@ def train(
             lines[-1] += [line.rstrip()] * ("step" in line)
         assert line == "paused\n" if pause_at else job.wait() == 0, lines
     if pause_at:
+        if env["PAUSE_LEVEL"] == "ram":  # No save has waited for the disk.
+            until(lambda: glob.glob(f"{folder}/ckpt/gpt/0*/*/CHECKPOINT.json"), "a step is on disk")
         for pid in [pid for node in nodes for pid in node.pids()]:
             os.kill(pid, signal.SIGSTOP)  # Or an agent would notice the others' end.
         for node in nodes:

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 import torch
-from threads import until_blocked
+from threads import until_blocked, until_missing
 
 import tierkeep
 from tierkeep import errors
@@ -510,6 +510,7 @@ def test_the_gil_is_free_while_a_save_is_waited_for(run: Path) -> None:
         lead.restore(STATE)
         late.restore(STATE)
         save = lead.save(1, STATE)
+        until_missing(save, "rank 1")
         with pytest.raises(tierkeep.DeadlineError, match=r"step 1 in the ram tier.*rank 1"):
             save.wait("ram", 0.2)
         done = threading.Event()

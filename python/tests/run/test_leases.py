@@ -44,8 +44,11 @@ class Trainer(subprocess.Popen[str]):
     log = ""
 
     def ask(self, expression: str) -> str:
-        assert self.stdout is not None
         print(expression, file=self.stdin, flush=True)
+        return self.answer()
+
+    def answer(self) -> str:
+        assert self.stdout is not None
         while (line := self.stdout.readline()).startswith("log: "):
             self.log += line
         return line.strip()
@@ -147,7 +150,7 @@ def test_replacement_logs_its_wait_and_resumes_from_the_last_step(run, start, sc
     print("restore()", file=new.stdin, flush=True)
     assert "60 s for it to end" in new.stdout.readline()
     assert old.ask("save(2, 'ram'), ckpt.close()") == "(2, None)"
-    assert new.stdout.readline() == "2\n"
+    assert new.answer() == "2"  # It may log a wait for each of the old job's locks.
 
 
 @pytest.mark.long

@@ -63,6 +63,7 @@ def train(group: Path | str, run: Path, ranks: int = 1, **how: object) -> tuple[
     codes, steps, logs = zip(*start(group, run, ranks, **how), strict=True)
     assert set(codes) == {0} and len(set(steps)) == 1, (codes, logs)
     lines = list(itertools.chain(*map(str.splitlines, logs)))
+    lines = [line for line in lines if "training has lost" not in line]  # True on a busy disk.
     assert all(WARNING in line for line in lines), lines
     return int(steps[0]), len(lines)
 

@@ -14,6 +14,7 @@ import pytest
 import torch
 from processes import ended, python, start
 from seeds import SEED
+from threads import until_missing
 
 import tierkeep
 
@@ -124,6 +125,7 @@ STOPPED = """
             if ckpt.stop_requested():
                 last = ckpt.save(step + 1, state)
                 break
+        input()  # Until all signals are sent: one after the close would end the process.
     print(json.dumps({"begin": begin, "end": step + 1, "disk": last.progress().disk}))
 """
 
@@ -137,6 +139,8 @@ def stopped(run: Path, every: int, asked: list[int], delays: list[float]) -> tup
     for rank_number, delay in zip(asked, delays, strict=True):
         time.sleep(delay)
         ranks[rank_number].send_signal(signal.SIGTERM)
+    for rank in ranks:
+        print(file=rank.stdin, flush=True)
     results = [ended(rank) for rank in ranks]
     assert [code for code, *_ in results] == [0] * 3, results
     ends = [json.loads(out) for _, out, _ in results]
@@ -251,8 +255,9 @@ def test_wait_on_a_non_saving_rank_names_the_ranks_that_have_not_saved(run: Path
     save = other.save(1, {"anything": object()})
     assert save.staged() is save
     lead.save(1, state)
+    until_missing(save, "rank 1")
     with pytest.raises(tierkeep.DeadlineError, match=r"step 1 in the ram tier.*missing rank 1"):
-        save.wait("ram", 2)
+        save.wait("ram", 0.2)
     assert not save.progress().done
     second.save(1, state)
     save.wait("ram", 30).wait("ram", 30, "shard")

@@ -138,6 +138,7 @@ def test_ls_shows_why_each_step_is_kept(run):
     assert "keep_last, pin" in subprocess.check_output([COMMAND, "ls", run], text=True)
 
 
+@pytest.mark.usefixtures("two_slots")  # With a third, step 130 may overtake step 100.
 def test_last_step_reaches_disk_on_close_if_buffers_are_files_instead_of_dev_shm(run):
     (run / "_memory").mkdir(parents=True)  # As a start with too small a /dev/shm leaves it.
     with tierkeep.Checkpointer(run, every=10, disk_every=100) as ckpt:

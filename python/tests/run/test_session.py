@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
+import signal
 import subprocess
 import sys
 import textwrap
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +17,7 @@ from agents import Agent
 from processes import Process, python
 
 import tierkeep
+from tierkeep._nodes.group import until
 
 STATE = {"x": torch.ones(100)}
 
@@ -39,6 +43,23 @@ def first_line(process: Process) -> str:
     return process.stdout.readline() or process.stderr.read()
 
 
+@contextlib.contextmanager
+def frozen(process: Process) -> Iterator[None]:
+    def has_stopped() -> bool:
+        threads = Path(f"/proc/{process.pid}/task").iterdir()
+        try:
+            return all("(stopped)" in (thread / "status").read_text() for thread in threads)
+        except OSError:  # A thread has just ended.
+            return False
+
+    process.send_signal(signal.SIGSTOP)
+    try:
+        assert until(has_stopped, 60)
+        yield
+    finally:
+        process.send_signal(signal.SIGCONT)
+
+
 def files(place: Path) -> dict[str, int]:
     """What lies there, and when it was changed."""
     return {str(path): path.lstat().st_mtime_ns for path in place.rglob("*")}
@@ -61,13 +82,14 @@ def test_read_only_use_creates_no_files(run: Path, ram: Path) -> None:
 def test_read_only_use_works_during_a_live_job_and_writes_nothing(run: Path, ram: Path) -> None:
     trains = job(run)
     assert first_line(trains) == "saved 1\n"
-    before = files(run) | files(ram)
-    looks = tierkeep.Checkpointer(run, timeouts_s={"lock_wait_s": 0.1})
-    live = {"x": torch.zeros(100)}
-    found = looks.restore(live, read_only=True)
-    assert found is not None and found.step == 1 and live["x"].sum() == 100
-    assert looks.latest_step() == 1
-    assert files(run) | files(ram) == before
+    with frozen(trains):  # It writes its timeline and renews its lease in the background.
+        before = files(run) | files(ram)
+        looks = tierkeep.Checkpointer(run, timeouts_s={"lock_wait_s": 0.1})
+        live = {"x": torch.zeros(100)}
+        found = looks.restore(live, read_only=True)
+        assert found is not None and found.step == 1 and live["x"].sum() == 100
+        assert looks.latest_step() == 1
+        assert files(run) | files(ram) == before
     with pytest.raises(tierkeep.FencedError, match=str(trains.pid)):
         looks.restore(live)
     trains.communicate("\n", 30)

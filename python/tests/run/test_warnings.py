@@ -63,8 +63,9 @@ def test_close_warns_of_a_skipped_last_step(run, caplog):
     for ckpt in (first, second):
         ckpt.restore(STATE)
     for ckpt in (first, second):  # Rank 0 is ahead, so both of its slots are in use at step 3.
-        saves = [ckpt.step(step, STATE) for step in (1, 2, 3)]
-        assert saves[-1].progress().skipped
+        for step in (1, 2):  # With a metric, a save waits for a slot that is being prepared.
+            ckpt.step(step, STATE, metrics={"loss": 1.0})
+        assert ckpt.step(3, STATE).progress().skipped
     with ThreadPoolExecutor() as pool:
         list(pool.map(tierkeep.Checkpointer.close, (first, second)))
     assert caplog.text.count("reached step 3, but the next start begins at step 2") == 1

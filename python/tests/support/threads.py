@@ -6,6 +6,10 @@ import sys
 import threading
 import time
 
+import pytest
+
+import tierkeep
+
 
 def until_blocked(thread: threading.Thread, unless: threading.Event | None = None) -> bool:
     """Returns True once `thread` stays at one instruction while this thread runs.
@@ -21,3 +25,14 @@ def until_blocked(thread: threading.Thread, unless: threading.Event | None = Non
         samples = samples + 1 if place == last else 0
         last = place
     return True
+
+
+def until_missing(save: tierkeep.Save, ranks: str) -> None:
+    """Returns once the background thread has found that `save` waits for `ranks`."""
+    end = time.monotonic() + 60
+    while True:
+        with pytest.raises(tierkeep.DeadlineError) as caught:
+            save.wait("ram", 0.02)
+        if f"missing {ranks}" in str(caught.value):
+            return
+        assert time.monotonic() < end, caught.value
