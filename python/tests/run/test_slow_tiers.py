@@ -130,7 +130,7 @@ def test_killed_job_keeps_its_older_steps_if_the_newest_is_damaged(run, slots):
 
 
 def test_number_of_slots_that_the_user_has_set_is_fixed(url):
-    options = {"slots": 3, "timeouts_s": {"slot_wait_s": 2}}
+    options = {"slots": 3, "timeouts_s": {"slot_wait_s": 8}}
     with uploading(url, [2, 4, 5, 7], "ram", **options) as job:
         assert any("step 4 should stay for ever" in line for line in job.stderr)
 

@@ -8,6 +8,10 @@ import threading
 import time
 from pathlib import Path
 
+import pytest
+
+import tierkeep
+
 
 def until_blocked(thread: threading.Thread, unless: threading.Event | None = None) -> bool:
     """Returns True once `thread` stays at one instruction while this thread runs.
@@ -32,3 +36,14 @@ def is_preparing_slots() -> bool:
             if path.read_text().startswith("tierkeep-prepar"):
                 return True
     return False
+
+
+def until_missing(save: tierkeep.Save, ranks: str) -> None:
+    """Returns once the background thread has found that `save` waits for `ranks`."""
+    end = time.monotonic() + 60
+    while True:
+        with pytest.raises(tierkeep.DeadlineError) as caught:
+            save.wait("ram", 0.02)
+        if f"missing {ranks}" in str(caught.value):
+            return
+        assert time.monotonic() < end, caught.value
