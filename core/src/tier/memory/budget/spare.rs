@@ -41,7 +41,7 @@ impl Signal {
 
     fn lifetime(self) -> Duration {
         match self {
-            Self::InUse => Duration::from_secs(2),
+            Self::InUse => Duration::from_secs(5),
             // A new job takes its slots and replicas one after the other.
             Self::Wanted => Duration::from_secs(60),
         }
