@@ -17,6 +17,7 @@ import orbax.checkpoint as ocp
 import pytest
 from agents import COMMAND
 from orbax.checkpoint import v1
+from versions import needs
 
 import tierkeep
 import tierkeep.orbax
@@ -26,6 +27,7 @@ from tierkeep._managers import run as attached
 pytestmark = pytest.mark.slow
 
 args = ocp.args
+needs_v1 = needs("orbax-checkpoint", "0.12", "the v1 API")
 
 
 @pytest.fixture
@@ -86,7 +88,8 @@ def abstract(dtype="f4", **changes):
         lambda x: ocp.utils.to_shape_dtype_struct(x) if isinstance(x, jax.Array) and x.ndim else x,
         tree(0),
     )
-    like["params"]["w"] = like["params"]["w"].update(dtype=dtype)
+    weights = like["params"]["w"]
+    like["params"]["w"] = jax.ShapeDtypeStruct(weights.shape, dtype, sharding=weights.sharding)
     return like | changes
 
 
@@ -163,7 +166,10 @@ def save_new(manager, step):
 
 @pytest.mark.parametrize(
     ("make", "save", "restores"),
-    [(old, save_old, old_restores), (lambda *a: new(*a, partial=True), save_new, new_restores)],
+    [
+        (old, save_old, old_restores),
+        pytest.param(lambda *a: new(*a, partial=True), save_new, new_restores, marks=needs_v1),
+    ],
     ids=["v0", "v1"],
 )
 def test_restores_return_what_orbax_returns(start, folder, tmp_path, caplog, make, save, restores):
@@ -240,6 +246,7 @@ def test_script_that_does_not_resume_leaves_the_run_alone(start, folder, run, ca
     assert tierkeep.load(run)["default"]["w"][0] == 3
 
 
+@needs_v1
 @pytest.mark.parametrize("last", [4, 5])
 def test_interrupted_native_save_of_the_last_step_is_repeated(start, folder, last):
     def load(manager):
