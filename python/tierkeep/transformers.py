@@ -256,8 +256,6 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         only: State = {"trainer": {"state": {}}}
         if found is not None:
             driver(ckpt).fill_part(found, only, ["trainer/state/*"])
-            # No restore reads these if the Trainer loads a checkpoint of its own.
-            driver(ckpt).script.record_rollbacks(_rollback.listed_in(found))
         fields = only["trainer"]["state"]
         fields["log_history"] = rows_of(fields.get("log_history", []))
         theirs = None

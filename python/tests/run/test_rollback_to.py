@@ -12,6 +12,7 @@ import pytest
 import torch
 
 import tierkeep
+from tierkeep._checkpointer import driver
 
 
 def job(run: object, total: int, to: Any = None, lr: float = 1.0, **options: Any) -> Any:
@@ -56,6 +57,37 @@ def test_step_that_is_not_reached_never_causes_a_later_rollback(run: Path, caplo
     job(run, 2)
     assert [job(run, 6, 4)[0] for _ in range(2)] == [2, 6]
     assert "cannot go back to step 4" in caplog.text
+
+
+@pytest.mark.parametrize("how", ["fresh", "no restore", "rollback", "adapter", "no record"])
+def test_other_start_in_between_does_not_repeat_the_request(run: Path, how: str) -> None:
+    state = {"x": torch.zeros(1)}
+
+    def resumed(to: int | None, *steps: int) -> int | None:
+        with tierkeep.Checkpointer(run, keep_every=1) as ckpt:
+            found = ckpt.restore(state, rollback_to=to)
+            for step in steps:
+                ckpt.save(step, state).wait("disk")
+        return found and found.step
+
+    resumed(None, 1, 2)
+    assert resumed(1, 3) == 1
+    is_fresh = how in ("fresh", "no restore")
+    with tierkeep.Checkpointer(run, keep_every=1, fresh=is_fresh) as ckpt:
+        if how == "fresh":
+            ckpt.restore(state)
+        elif how == "adapter":
+            driver(ckpt).find()
+        elif not is_fresh:
+            ckpt.restore(state, step=1, rollback=True)
+        if how != "no record":
+            ckpt.save(4, state)
+    if how == "no record":  # This start continues a step from before the request.
+        assert resumed(None, 4) == 1
+    else:
+        (first_with_request,) = run.glob("0*3")
+        shutil.rmtree(first_with_request)
+    assert resumed(1) == 4
 
 
 def test_wrong_request_abandons_nothing(run: Path) -> None:

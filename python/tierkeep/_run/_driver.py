@@ -6,6 +6,7 @@ without a restore. So `Checkpointer.restore` is available here in two halves, `f
 
 from __future__ import annotations
 
+import contextlib
 import weakref
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
@@ -13,11 +14,12 @@ from typing import Any
 from tierkeep._facts import Restored
 from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._request import Request
+from tierkeep._run import _rollback
 from tierkeep._run._restorer import Part, Restorer, fill
 from tierkeep._run._saver import Saver
 from tierkeep._run._session import Session
 from tierkeep._tierkeep import Found, Reader
-from tierkeep.errors import InvalidError
+from tierkeep.errors import InvalidError, TierkeepError
 
 
 class Driver:
@@ -77,7 +79,12 @@ class Driver:
                 "resume_from is for Checkpointer.restore. Let the trainer load its old checkpoint, "
                 "as in trainer.train(resume_from_checkpoint=keeper.newest(trainer) or path)"
             )
-        return self._restorer.find(step, attempt, **how)
+        found = self._restorer.find(step, attempt, **how)
+        if found is not None:
+            # An adapter may save without a `fill`, and then needs no readable checkpoint.
+            with contextlib.suppress(TierkeepError):
+                self.script.record_rollbacks(_rollback.listed_in(found))
+        return found
 
     @outside_inference_mode
     def fill(

@@ -342,6 +342,8 @@ class Restorer:
         found = self._session.begin(how, step, attempt, accept_older)
         if found is None and how == "newest" and self._session.rank == 0:
             self._session.check_own_folder()
+        if how != "newest" or is_named:
+            self.script.record_rollbacks(_rollback.inherited(self._session))
         self.goes_back = False
         if rollback_to is not None:
             found = self._go_back_once(rollback_to, found, accept_older)
@@ -351,7 +353,7 @@ class Restorer:
     def _go_back_once(
         self, request: _rollback.Rollback, newest: Found | None, accept_older: bool | None
     ) -> Found | None:
-        done = _rollback.carried_out(newest, self._session)
+        done = _rollback.carried_out(self._session, request, newest)
         found = newest
         if str(request) not in done:
             self.failed_step = request.step
@@ -395,6 +397,8 @@ class Restorer:
                 f"restore loads what {name} names: it must succeed before the first save"
             )
         self._session.begin("fresh" if self._fresh else "new")
-        if self._session.rank == 0 and not self._fresh:
+        if self._fresh:
+            self.script.record_rollbacks(_rollback.inherited(self._session))
+        elif self._session.rank == 0:
             warn_of_other_tools(self._session.run, "a new run starts")
         self.has_begun, self._fresh = True, False

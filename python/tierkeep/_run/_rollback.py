@@ -4,22 +4,25 @@
 
 - Each checkpoint lists the requests that the run has carried out (`Record.rollbacks`). So the list
   is in every tier that has a step to lose.
-- A request is pending while the newest checkpoint does not list it. That checkpoint comes from the
-  resume decision of all ranks, never from what one node can see.
-- Repeating a pending request loses no checkpoint: the run has none from after the rollback.
+- A start that abandons checkpoints in another way takes their list over (`inherited`).
+- A request is pending while no complete checkpoint lists it. Abandoned ones count, because such a
+  start may end before its first save, and not every state has room for the list.
+- Repeating a pending request loses no checkpoint of the start that carried it out: it has none.
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import logging
 import re
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from tierkeep._run._session import Session
 from tierkeep._state._script import split_record
 from tierkeep._tierkeep import Found
-from tierkeep.errors import InvalidError
+from tierkeep.errors import InvalidError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
 
@@ -54,12 +57,36 @@ def listed_in(found: Found) -> list[str]:
     return record.rollbacks if record and record.rollbacks else []
 
 
-def carried_out(newest: Found | None, session: Session) -> list[str]:
-    """The requests that are no longer pending. All ranks call this."""
-    listed = listed_in(newest) if newest else []
+def _stored_lists(session: Session) -> Iterator[list[str]]:
+    """The list of each attempt that has a readable checkpoint, newest attempt first."""
+    last_steps = {}
+    with contextlib.suppress(TierkeepError):  # A damaged run must be able to start over.
+        last_steps = {info.attempt: info.step for info in session.steps() if info.complete}
+    for attempt, step in sorted(last_steps.items(), reverse=True):
+        with contextlib.suppress(TierkeepError):
+            yield listed_in(session.reader().choose_for(0, step, attempt))
+
+
+def inherited(session: Session) -> list[str]:
+    """The list for an attempt that has begun, and does not continue the newest checkpoint."""
+    is_first_saver = session.rank == min(session.settings["savers"])
+    if not is_first_saver or session.handle.attempt == 1:
+        return []
+    return next(_stored_lists(session), [])
+
+
+def carried_out(session: Session, request: Rollback, newest: Found | None) -> list[str]:
+    """Requests that are no longer pending, with `request` if it is one. All ranks call this."""
+
+    def search(_: object) -> list[str]:
+        done = set(listed_in(newest) if newest else [])
+        if str(request) not in done:
+            done.update(*_stored_lists(session))
+        return sorted(done)
+
     # This also keeps the first rank from going back while others still look for `newest`. Without
     # a process group, such a rank follows the rollback instead, and finds nothing to abandon.
-    return session.decide(lambda: listed, lambda lists: lists[0]) or []
+    return session.decide(lambda: None, search) or []
 
 
 def log_repeat(request: Rollback, done: list[str]) -> None:
