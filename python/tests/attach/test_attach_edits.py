@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import dataclasses
 from pathlib import Path
 from typing import Any
@@ -13,44 +14,97 @@ import tierkeep
 from tierkeep._attach import arguments, remedies
 
 
-def described(world_size: int = 1, **values: Any) -> Any:
+def described(world_size: int = 1, module: str = "trl.trainer", **values: Any) -> Any:
     kind = dataclasses.make_dataclass("Config", list(values))
+    kind.__module__ = module
     kind.world_size = world_size
     kind.device = torch.device("cpu")
     kind.load_best_model_at_end = False
     return arguments.of_trainer(kind(**values))
 
 
-def test_unchanged_command_has_no_changes() -> None:
+@pytest.fixture
+def logged(caplog, monkeypatch) -> Any:
+    """Returns the warning of a resume with the arguments `now`."""
+    monkeypatch.setattr("tierkeep._attach.run", lambda: "RUN")
+
+    def resume(before: Any, now: Any, is_finished: bool = True) -> str:
+        caplog.clear()
+        changed = arguments.changes(arguments.stored(before), now)
+        arguments.report(changed, 8, is_finished=is_finished, logs=True)
+        return "".join(caplog.messages)
+
+    return resume
+
+
+def test_unchanged_command_has_no_changes(logged) -> None:
     pairs = {
         "output_dir": ("v0", "v1"),
         "run_name": ("brave-sun", "calm-sea"),
-        "trial": ("sft-2030-01-02", "sft-2030-01-03"),
-        "reward_model": (["/a/model"], ["/b/model"]),
         "galore_target_modules": (["q", "v"], ["v", "q"]),
         "reward": (object(), object()),
-        "model_init_kwargs": ({"device_map": 0, "token": "a"}, {"device_map": 1, "token": "b"}),
+        "model_init_kwargs": ({"device_map": 0, "token": "a"}, {"device_map": 0, "token": "b"}),
         "num_train_epochs": (3, 3.0),
         **dict.fromkeys(("local_rank", "dataset_num_proc", "vllm_server_port"), (1, 2)),
         **dict.fromkeys(("save_steps", "logging_steps", "dataloader_num_workers"), (1, 2)),
     }
     before, now = ({name: pair[at] for name, pair in pairs.items()} for at in (0, 1))
-    assert not arguments.changes(described(**before, removed=1), described(**now, added=1))
+    assert not logged(described(**before, removed=1), described(**now, added=1))
     assert not arguments.changes(None, described(**now))
 
 
-def test_other_number_of_ranks_excuses_only_derived_arguments() -> None:
-    names = ["gradient_accumulation_steps", "generation_batch_size", "max_steps", "galore_rank"]
-    before = described(**dict.fromkeys(names, 1))
-    assert list(arguments.changes(before, described(**dict.fromkeys(names, 2)))) == names
-    assert list(arguments.changes(before, described(2, **dict.fromkeys(names, 2)))) == names[-1:]
+def test_only_known_training_arguments_are_refused(logged) -> None:
+    for name in ("beta", "max_steps"):
+        with pytest.raises(tierkeep.MismatchError, match=name):
+            logged(described(**{name: 1}), described(**{name: 2}))
+    for module, name in [("trl", "seed"), ("trl", "new"), ("job", "beta"), ("job", "project")]:
+        before, now = (described(1, module, **{name: value}) for value in (1, 2))
+        assert f"{name} (1 -> 2). No step is left" in logged(before, now)
+        assert name in logged(before, now, is_finished=False)
 
 
-def test_strings_are_neither_shown_nor_stored() -> None:
-    before = arguments.of_values({"login": "hf_first", "loss": {"beta": 0.1}})
-    now = arguments.of_values({"login": "hf_second", "loss": {"beta": 0.5}})
-    assert list(arguments.changes(before, now).values()) == ["login", "loss.beta (0.1 -> 0.5)"]
+def test_change_that_may_be_no_edit_is_named_only_if_no_step_is_left(logged) -> None:
+    common = {"max_steps": 1, "reward_model": ["/a/model"], "trial": "2030-01-02", "beta": 1}
+    for same, other in [
+        ({}, {"world_size": 2, "max_steps": 2}),
+        ({"sample_packing": True}, {"max_steps": 2}),
+        ({}, {"reward_model": ["/b/model"]}),
+        ({}, {"trial": "2030-01-03"}),
+    ]:
+        before, now = described(**common | same), described(**common | same | other)
+        assert not logged(before, now, is_finished=False)
+        assert list(other)[-1] in logged(before, now)
+    with pytest.raises(tierkeep.MismatchError, match="beta"):
+        logged(described(beta=1), described(2, beta=2))
+
+
+def test_every_hyperparameter_is_named(logged) -> None:
+    pairs = {
+        **dict.fromkeys(("log_std_init", "val_split", "rank", "secret_length"), (1, 2)),
+        "teacher": ("org/small", "org/large"),
+        "data_dir": (Path("a"), Path("b")),
+        "activation": (torch.nn.ReLU(), torch.nn.GELU()),
+        "options": (argparse.Namespace(noise=1), argparse.Namespace(noise=2)),
+        "loss": ({}, {"added": 1}),
+    }
+    for name, pair in pairs.items():
+        before, now = (arguments.of_unknown("model", {name: value}) for value in pair)
+        assert f"model.{name}" in logged(before, now)
+
+
+def test_strings_are_neither_shown_nor_stored(logged) -> None:
+    before = arguments.of_unknown("m", {"login": "hf_first", "loss": {"beta": 0.1}})
+    now = arguments.of_unknown("m", {"login": "hf_second", "loss": {"beta": 0.5}})
+    assert ": m.login, m.loss.beta (0.1 -> 0.5). " in logged(before, now)
     assert "hf_" not in str(now)
+
+
+def test_record_does_not_depend_on_credentials() -> None:
+    def record(secret: str) -> Any:
+        values = {"db_password": secret, "db": f"sql://me:{secret}@db", "hubs": [{"token": secret}]}
+        return arguments.stored(arguments.of_unknown("model", values) | described(**values))
+
+    assert record("first") == record("second")
 
 
 def test_messages_name_no_function_to_call(run: Path, caplog) -> None:

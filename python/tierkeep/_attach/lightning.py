@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 from tierkeep import _attach
 from tierkeep._attach import arguments, inputs, remedies
+from tierkeep._attach.arguments import Arguments, Effect
 from tierkeep._attach.lightning_results import ResultsCallback
 from tierkeep._checkpointer import driver
 from tierkeep._hosts._unfinished import EXIT_CODE
 from tierkeep._run import _stop
-from tierkeep._state._script import Inputs
 from tierkeep.lightning import CheckpointCallback
 
 _LIMITS = ("max_steps", "max_epochs")
@@ -22,6 +22,11 @@ _OF_TRAINER = (
     *("accumulate_grad_batches", "gradient_clip_val", "gradient_clip_algorithm"),
 )
 _OF_OPTIMIZER = ("lr", "weight_decay", "momentum", "betas", "eps")
+#: Those of both that scripts compute from the number or the kind of the devices.
+_SCALED = (
+    *("max_steps", "min_steps", "limit_train_batches", "precision", "accumulate_grad_batches"),
+    "lr",
+)
 
 #: Whether the Tuner has run, which may choose another rate or batch size at each start.
 _is_tuned = False
@@ -36,10 +41,8 @@ class AttachedCallback(ResultsCallback):
         )
         self._inputs = inputs.of_model(model)
         # A second `fit` may have other arguments, but each start begins with the first.
-        self._arguments = arguments.of_values(
-            {name: getattr(trainer, name) for name in _OF_TRAINER}
-        )
-        self._arguments.update(_hyperparameters(model, "model."))
+        self._arguments = _known({name: getattr(trainer, name) for name in _OF_TRAINER})
+        self._arguments.update(_hyperparameters(model, "model.hparams"))
         self.is_first_fit = True
         self._pid = os.getpid()
         self.exit_code = EXIT_CODE
@@ -56,7 +59,7 @@ class AttachedCallback(ResultsCallback):
             arguments.of_hardware(trainer.world_size, trainer.strategy.root_device)
         )
         if self.is_first_fit:
-            self._arguments.update(_hyperparameters(trainer.datamodule, "data."))
+            self._arguments.update(_hyperparameters(trainer.datamodule, "datamodule.hparams"))
             self._arguments.update(_of_optimizers(trainer))
         super().on_fit_start(trainer, pl_module)
         if self.checkpointer is not None and not is_spawned:
@@ -87,10 +90,8 @@ class AttachedCallback(ResultsCallback):
         script = driver(self.checkpointer).script
         inputs.check(script.saved_inputs, self._inputs)
         if self.is_first_fit:
-            # The first rank decides, because an argument may depend on the rank.
-            changed = driver(self.checkpointer).decide(
-                lambda: None, lambda _: arguments.changes(script.saved_inputs, self._arguments)
-            )
+            run = driver(self.checkpointer)
+            changed = arguments.agreed_changes(run, script.saved_inputs, self._arguments)
             has_later_fit = self._is_ahead and changed.keys().isdisjoint(_LIMITS)
             arguments.report(
                 changed,
@@ -98,16 +99,24 @@ class AttachedCallback(ResultsCallback):
                 is_finished=is_finished and not has_later_fit,
                 logs=trainer.is_global_zero,
             )
-        script.record_inputs(self._inputs | self._arguments)
+        script.record_inputs(self._inputs | arguments.stored(self._arguments))
         self._is_checked = True
 
 
-def _hyperparameters(owner: Any, prefix: str) -> Inputs:
+def _known(values: dict[str, Any], prefix: str = "") -> Arguments:
+    found = {}
+    for name, value in values.items():
+        effect = Effect.SCALED if name in _SCALED else Effect.TRAINING
+        found.update(arguments.of_known({name: value}, effect, prefix))
+    return found
+
+
+def _hyperparameters(owner: Any, name: str) -> Arguments:
     given = getattr(owner, "hparams_initial" if _is_tuned else "hparams", None)
-    return arguments.of_values(given, prefix) if isinstance(given, Mapping) else {}
+    return {} if given is None else arguments.of_unknown(name, given)
 
 
-def _of_optimizers(trainer: Any) -> Inputs:
+def _of_optimizers(trainer: Any) -> Arguments:
     """LightningCLI and many scripts keep these settings outside the hyperparameters."""
     if _is_tuned or any(hasattr(one, "_early_exit") for one in trainer.callbacks):
         return {}
@@ -115,7 +124,7 @@ def _of_optimizers(trainer: Any) -> Inputs:
     for index, optimizer in enumerate(trainer.optimizers):
         given = getattr(optimizer, "defaults", {})
         values = {name: given[name] for name in _OF_OPTIMIZER if name in given}
-        found.update(arguments.of_values(values, f"optimizer{index or ''}."))
+        found.update(_known(values, f"optimizer{index or ''}."))
     return found
 
 

@@ -11,6 +11,7 @@ from typing import Any
 
 from tierkeep import _attach
 from tierkeep._attach import arguments, inputs, remedies
+from tierkeep._attach.arguments import Effect
 from tierkeep._attach.trainer_results import ResultsCallback
 from tierkeep._checkpointer import driver
 from tierkeep._hosts._trainer_own import step_of
@@ -34,8 +35,8 @@ class AttachedCallback(ResultsCallback):
         self._arguments = arguments.of_trainer(trainer.args)
         for name, config in (getattr(trainer.model, "peft_config", None) or {}).items():
             dropout = {"lora_dropout": getattr(config, "lora_dropout", None)}
-            self._arguments.update(arguments.of_values(dropout, f"{name}."))
-        self._changed: dict[str, str] = {}
+            self._arguments.update(arguments.of_known(dropout, Effect.TRAINING, f"{name}."))
+        self._changed: dict[str, arguments.Change] = {}
         #: Ends with `train`, also after an exception.
         self.while_training = contextlib.ExitStack()
         self.exit_code = EXIT_CODE
@@ -51,11 +52,8 @@ class AttachedCallback(ResultsCallback):
         record = split_record(self._found.tree)[1] if self._found else None
         saved = record.inputs if record else None
         inputs.check(saved, self._inputs)
-        # The first rank decides, because an argument may depend on the rank.
-        self._changed = run.decide(
-            lambda: None, lambda _: arguments.changes(saved, self._arguments)
-        )
-        run.script.record_inputs(self._inputs | self._arguments)
+        self._changed = arguments.agreed_changes(run, saved, self._arguments)
+        run.script.record_inputs(self._inputs | arguments.stored(self._arguments))
         origin = path and f"step {step_of(path)}"
         if named is not None:
             # Tools name the last folder in `output_dir` by themselves.
