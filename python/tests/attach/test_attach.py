@@ -128,6 +128,16 @@ def test_stopped_and_finished_jobs_resume(trainer: str, run: Path) -> None:
         assert result.log.count(f"resuming from step {step}, saving to {run}") == 1
 
 
+@pytest.mark.long
+def test_list_of_batches_resumes_within_an_epoch(run: Path) -> None:
+    body = TRAINERS["transformers"]
+    body += "Trainer.get_train_dataloader = lambda _: [{'x': row} for row in rows[:3]]"
+    assert start(body, run, SIGNAL=int(signal.SIGTERM)).code == 143
+    resumed = start(body, run)
+    assert resumed.code == 0 and "resuming from step 5" in resumed.log, resumed.log
+    assert resumed.weights == start(body, run, attached=False).weights
+
+
 @each_trainer
 def test_edit_is_named_and_fails_a_finished_job(trainer: str, run: Path) -> None:
     stopped = start(trainer, run, SIGNAL=int(signal.SIGINT))

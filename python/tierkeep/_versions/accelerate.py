@@ -24,8 +24,10 @@ def keep_epoch_when_skipping(changes: Changes, module: Any) -> None:
         changes.patch(module, name, lambda skip: functools.partial(_skip_within_epoch, skip))
 
 
-def _skip_within_epoch(skip: Any, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
-    rest = skip(dataloader, *args, **kwargs)
+def _skip_within_epoch(skip: Any, dataloader: Any, num_batches: int = 0, **more: Any) -> Any:
+    if isinstance(dataloader, list | tuple):  # Accelerate can skip only in a DataLoader.
+        return dataloader[num_batches:]
+    rest = skip(dataloader, num_batches, **more)
     if hasattr(dataloader, "iteration"):
         rest.iteration = dataloader.iteration
     return rest
