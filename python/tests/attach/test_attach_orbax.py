@@ -33,11 +33,12 @@ def start(run, monkeypatch):
     """Each `with start():` is one start of a job that calls `tierkeep.attach`."""
 
     @contextlib.contextmanager
-    def started(**options):
+    def started(back=None, **options):
         with monkeypatch.context() as patches:
             patches.setattr(plan, "_of_script", None)
             patches.setattr(attached, "_loaded", {})
             patches.setattr(attached, "_closed_folders", set())
+            patches.setattr("tierkeep._attach.rollback_to", lambda: back)
             patches.setenv(plan._OWNER, "0")
             tierkeep.attach(run, **{"every": 1, **options})
             try:
@@ -328,6 +329,96 @@ def test_two_managers_with_parts_of_the_state_resume_together(start, folder, is_
                 manager.save(step, args=args.StandardSave({"w": jnp.full(2, step)}))
     with start(**options), old(folder / "actor") as actor, old(folder / "critic") as critic:
         assert [train(actor, 0)[1], train(critic, 0)[1]] == resumed
+
+
+@pytest.fixture
+def job(start, folder):
+    """tierkeep keeps every third step, and Orbax every fourth."""
+
+    def trained(last, back=None, rate=1):
+        with start(back, every=3, keep_every=3), old(folder) as manager:
+            return train(manager, last, rate=rate)
+
+    return trained
+
+
+def abandoned(folder):
+    return sorted(path.name for path in folder.glob("abandoned/[0-9]*"))
+
+
+@pytest.mark.parametrize("step", [4, *(pytest.param(n, marks=pytest.mark.long) for n in (0, 6))])
+def test_rollback_moves_later_native_steps_aside_once(job, folder, step):
+    job(9)
+    assert job(0, str(step)) == (step, step)
+    assert job(9, str(step), rate=10) == (step, step)
+    assert job(9, str(step)) == (9, step + 10 * (9 - step))
+    assert abandoned(folder) == (["8"] if step else ["4", "8"])
+    with old(folder) as manager, old(folder / "abandoned") as aside:
+        assert train(manager, 0, first=8) == (8, step + 10 * (8 - step))
+        assert train(aside, 0) == (8, 8)
+
+
+@pytest.mark.long
+def test_rollback_is_not_repeated_if_the_run_is_lost(job, folder, run, caplog):
+    job(9)
+    job(9, "4", rate=10)
+    subprocess.run([COMMAND, "rm", run], check=True)
+    assert job(9, "4") == (8, 44)
+    assert "already gone back" in caplog.text
+    assert job(9, "4:2") == (4, 4)
+    assert abandoned(folder) == ["8", "8+"]
+
+
+@pytest.mark.long
+def test_refused_rollback_changes_nothing(job, folder, run, monkeypatch):
+    job(9)
+    with pytest.raises(tierkeep.CheckpointNotFoundError, match=r"\[3, 4, 6, 8, 9\]"):
+        job(9, "5")
+    monkeypatch.setattr("tierkeep._managers.rollback.is_url", lambda _: True)
+    with pytest.raises(tierkeep.InvalidError, match=r"\[8\] in a bucket"):
+        job(9, "6")
+    assert tierkeep.latest_step(run) == 9
+    (folder / "8").rename(folder.with_name("moved"))
+    assert [job(9, "6", rate=10) for _ in range(2)] == [(6, 6), (9, 36)]
+
+
+@pytest.mark.long
+def test_rollback_leaves_a_folder_that_the_run_does_not_name(job, folder):
+    with old(folder) as manager:
+        train(manager, 8)
+    with pytest.raises(tierkeep.InvalidError, match="has loaded step 8"):
+        job(9, "4")
+    (folder / "8").rename(folder.with_name("moved"))
+    assert [job(9, "4", rate=10) for _ in range(2)] == [(4, 4), (9, 54)]
+
+
+@pytest.mark.long
+def test_two_managers_go_back_as_the_refusal_advises(start, folder):
+    def resumed(back=None):
+        with start(back), old(folder / "actor") as actor, old(folder / "critic") as critic:
+            firsts = [train(manager, 0)[0] for manager in (actor, critic)]
+            for step in range(firsts[0] + 1, 9):
+                for manager in (actor, critic):
+                    manager.save(step, args=args.StandardSave({"w": jnp.zeros(2)}))
+        return firsts
+
+    resumed()
+    with pytest.raises(tierkeep.InvalidError, match="several checkpoint managers"):
+        resumed("4")
+    for name in ("actor", "critic"):
+        shutil.rmtree(folder / name / "8")
+    assert [resumed(), resumed()] == [[4, 4], [8, 8]]
+
+
+@pytest.mark.long
+def test_rollback_of_the_new_checkpointer(start, folder):
+    for back, first, weight in [(None, 0, 1), ("3", 3, 2), ("3", 5, 3)]:
+        with start(back, keep_every=3), new(folder) as checkpointer:
+            assert getattr(checkpointer.latest, "step", 0) == first
+            for step in range(first + 1, 6):
+                checkpointer.save_checkpointables(step, {"state": {"w": np.full(2, weight)}})
+    with new(folder) as checkpointer:
+        assert checkpointer.load_checkpointables(4)["state"]["w"][0] == 2
 
 
 def test_job_with_the_adapter_keeps_its_own_run(start, folder, run):

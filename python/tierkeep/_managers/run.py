@@ -7,7 +7,8 @@
 - A native save always happens as it would without tierkeep.
 - If a second manager may hold a part of the training state, only native steps are saved and
   resumed, because the second manager has no others.
-- Newer steps are abandoned only after the script has loaded an older one and trained on from there.
+- Newer steps are abandoned only after the script has loaded an older one and trained on from there,
+  or by `--rollback-to` (`rollback.py`).
 - All ranks make the same calls here, as they do with their manager.
 """
 
@@ -19,17 +20,17 @@ import logging
 import signal
 import sys
 import weakref
-from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from tierkeep import _attach
+from tierkeep._attach import remedies
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._hosts._unfinished import EXIT_CODE
-from tierkeep._managers import choice, plan
+from tierkeep._managers import choice, plan, rollback
+from tierkeep._managers.base import Manager
 from tierkeep._managers.choice import Offer
-from tierkeep._run import _stop
-from tierkeep._settings._address import run_key
+from tierkeep._run import _rollback, _stop
 from tierkeep._settings._checks import setting
 from tierkeep._settings._ranks import detect
 from tierkeep._state import _markers
@@ -47,37 +48,6 @@ RECORD = "tierkeep:manager"
 _NOTHING = -1
 
 
-class Manager(ABC):
-    """What the run needs of a framework's manager."""
-
-    #: Whether it keeps steps by a metric. A job does not resume a part of its state from those.
-    keeps_best = False
-
-    def __init__(self, name: str, folder: str) -> None:
-        self.name = name
-        self.folder = run_key(folder)
-        self.has_offered = False
-        self.has_adapter = False
-        #: The first step that it has saved after another manager had finished with the run.
-        self.first_late_step: int | None = None
-
-    @abstractmethod
-    def newest_native(self) -> int | None:
-        """The native step that the framework would resume from."""
-
-    @abstractmethod
-    def wait(self) -> None:
-        """Waits for the native save that is under way."""
-
-    def handles_sigterm(self) -> bool:
-        """Whether the framework listens for SIGTERM, and `is_preempted` reports it."""
-        return False
-
-    def is_preempted(self, step: int) -> bool:
-        """Whether the framework's ranks have agreed to stop after `step`."""
-        return False
-
-
 class _Stored(NamedTuple):
     step: int
     is_native: bool
@@ -87,16 +57,18 @@ class Run:
     """One opening of the run. All ranks create it together."""
 
     def __init__(self, asked: plan.Plan, first: Manager) -> None:
-        _attach.refuse_rollback(
-            f"{first.name}, which would resume from its own newer steps. Copy the step with "
-            f"`tierkeep restore {asked.destination} --step N --to NEW --all`, move the newer steps "
-            f"out of {first.folder}, and start the job with NEW"
-        )
+        if _attach.is_launched():
+            remedies.reword_log()
         self._plan = asked
         self.ckpt = Checkpointer(**_options(asked, first))
         self._driver = driver(self.ckpt)
         self._driver.expect_unsaved_steps()
         self._begin()
+        #: The request of `--rollback-to`, until the first step after it.
+        self._pending: rollback.Pending | None = None
+        request = _rollback.parse(_attach.rollback_to())
+        if request is not None and self._driver.is_pending(request, self._found):
+            self._pending = rollback.Pending(request, self.ckpt)
         #: The folder of the manager that the run belongs to.
         self._folder: str | None = self._recorded("folder")
         self._has_met_owner = False
@@ -108,8 +80,8 @@ class Run:
         # This runs before the Checkpointer's own handler, which was registered earlier.
         atexit.register(self._at_exit)
 
-    def _begin(self) -> None:
-        self._found = self._driver.find()
+    def _begin(self, request: _rollback.Rollback | None = None) -> None:
+        self._found = self._driver.find(rollback_to=request)
         self._newest = None if self._found is None else self._found.step
         self._is_shown = False
         self._has_trained = False
@@ -129,7 +101,14 @@ class Run:
     def meet(self, manager: Manager) -> None:
         """Chooses between the newest native step and ours, if the run is this manager's."""
         if manager.folder != self._folder:
+            if self._pending is not None:
+                self._pending.leave_folder(manager)
             return
+        if self._pending is not None and not self._has_met_owner:
+            needs_native = bool(self._recorded("needs_native"))
+            newest = self._newest or 0
+            self._begin(self._pending.clear_folder(manager, newest, needs_native=needs_native))
+            self._has_met_owner = True
         if self._has_trained:  # The script starts again within this process.
             self._begin()
         if self._found is None:
@@ -254,6 +233,10 @@ class Run:
                     "manager's latest step, or give a new job a new path"
                 )
             return False
+        if self._pending is not None:
+            self._pending.begin_training(manager, loaded)
+            self._pending = None
+            self._replacing = step
         if offer is Offer.ROLLBACK:
             self._warn(f"the job has gone back: tierkeep abandons its steps from {step} on")
             self._driver.replace(step)
@@ -415,6 +398,7 @@ def note_later_stage(manager: Manager, step: int) -> None:
 
 def leave_to_adapter(manager: Manager) -> None:
     """The manager saves through one of tierkeep's adapters, to a run of its own."""
+    _attach.refuse_rollback("a manager that saves through an adapter: let it load the older step")
     manager.has_adapter = True
     if _run is not None:
         _run.close(None)

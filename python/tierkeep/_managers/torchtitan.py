@@ -10,6 +10,7 @@ import functools
 import inspect
 import os
 import pickle
+import re
 import sys
 import weakref
 from collections.abc import Callable, Mapping
@@ -20,7 +21,7 @@ import torch
 from tierkeep import _attach
 from tierkeep._checkpointer import driver
 from tierkeep._hosts._patches import replaced
-from tierkeep._managers import plan, run
+from tierkeep._managers import base, plan, run
 from tierkeep._managers.entries import fill_entries
 from tierkeep._tierkeep import Found
 from tierkeep.errors import InvalidError
@@ -78,7 +79,7 @@ def _unsupported(why: str) -> InvalidError:
     )
 
 
-class _Manager(run.Manager):
+class _Manager(base.Manager):
     def __init__(self, theirs: Any) -> None:
         super().__init__(type(theirs).__name__, str(theirs.folder).removeprefix("tierkeep://"))
         self._theirs = weakref.proxy(theirs)
@@ -86,6 +87,17 @@ class _Manager(run.Manager):
     def newest_native(self) -> int | None:
         step: int = self._theirs._find_load_step()
         return None if step < 0 else step
+
+    def native_steps(self) -> list[int]:
+        if self.newest_native() is None:  # The folder may not exist.
+            return []
+        names = getattr(self._theirs, "_storage", os).listdir(self._theirs.folder)
+        matches = (re.fullmatch(r"step-([0-9]+)", name) for name in names)
+        steps = {int(match[1]) for match in matches if match}
+        return sorted(step for step in steps if _is_native(self._theirs, step))
+
+    def name_of(self, step: int) -> str:
+        return str(os.path.basename(self._theirs._create_checkpoint_id(step)))
 
     def wait(self) -> None:
         if (future := getattr(self._theirs, "save_future", None)) is not None:

@@ -35,6 +35,8 @@ class Driver:
         #: Begins an attempt that saves a step again. The old checkpoint counts until the new one is
         #: complete. An agent of release 0.1 refuses this.
         self.replace = restorer.replace
+        #: Whether `find` would carry out a `rollback_to`.
+        self.is_pending = restorer.is_pending
         #: In place of `fill`, if the trainer has loaded the state from a checkpoint of its own.
         self.prepare = restorer.prepare
         #: `Checkpointer.step` without the save: returns whether one is due.

@@ -353,17 +353,22 @@ class Restorer:
     def _go_back_once(
         self, request: _rollback.Rollback, newest: Found | None, accept_older: bool | None
     ) -> Found | None:
-        done = _rollback.carried_out(self._session, request, newest)
-        found = newest
-        if str(request) not in done:
-            self.failed_step = request.step
-            found = _rollback.carry_out(request, newest, self._session, accept_older)
-            self.failed_step = None
-            self.goes_back = True
-        elif self._session.rank == 0:
-            _rollback.log_repeat(request, done)
-        self.script.record_rollbacks([*done, str(request)])
+        if not self.is_pending(request, newest):
+            return newest
+        self.failed_step = request.step
+        found = _rollback.carry_out(request, newest, self._session, accept_older)
+        self.failed_step = None
+        self.goes_back = True
+        self.script.record_rollbacks([str(request)])
         return found
+
+    def is_pending(self, request: _rollback.Rollback, newest: Found | None) -> bool:
+        """Whether the run has yet to carry out `request`. Logs if not. All ranks call this."""
+        done = _rollback.carried_out(self._session, request, newest)
+        self.script.record_rollbacks(done)
+        if str(request) in done and self._session.rank == 0:
+            _rollback.log_repeat(request, done)
+        return str(request) not in done
 
     def replace(self, step: int) -> None:
         """Begins an attempt that resumes from the newest checkpoint before `step`."""

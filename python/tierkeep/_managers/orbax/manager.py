@@ -28,7 +28,7 @@ from orbax.checkpoint import multihost
 from tierkeep import _attach
 from tierkeep._checkpointer import driver
 from tierkeep._hosts._patches import replaced
-from tierkeep._managers import maxtext, plan, run
+from tierkeep._managers import base, maxtext, plan, run
 from tierkeep._managers.orbax import items, trees
 from tierkeep._run import _stop
 from tierkeep._settings._address import run_key
@@ -63,7 +63,7 @@ def natively() -> Iterator[None]:
         _calls.is_native = before
 
 
-class Manager(run.Manager):
+class Manager(base.Manager):
     """`inner` is the `CheckpointManager`, which a v1 `Checkpointer` has too."""
 
     def __init__(self, name: str, inner: Any) -> None:
@@ -98,6 +98,17 @@ class Manager(run.Manager):
 
     def newest_native(self) -> int | None:
         return max(self.native_steps(), default=None)
+
+    def name_of(self, step: int) -> str:
+        return str(self._inner._step_name_format.build_name(step))
+
+    def reload(self) -> None:
+        with natively():
+            self._inner.reload()
+
+    def make_folder(self, name: str) -> None:
+        with natively():
+            _cleanup.mark(self._inner.directory, os.path.join(self.folder, name))
 
     def wait(self) -> None:
         with contextlib.suppress(ReferenceError):  # A running save keeps its manager alive.
@@ -198,7 +209,7 @@ class Manager(run.Manager):
         step = self.added()
         if step is None:
             return root
-        native = root / self._inner._step_name_format.build_name(step.number)
+        native = root / self.name_of(step.number)
         return _redirecting(root, native, step.folder)
 
     def delete(self, number: int) -> bool:
