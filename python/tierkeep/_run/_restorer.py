@@ -342,6 +342,8 @@ class Restorer:
         found = self._session.begin(how, step, attempt, accept_older)
         if found is None and how == "newest" and self._session.rank == 0:
             self._session.check_own_folder()
+        if how != "newest" or is_named:
+            self.script.record_rollbacks(_rollback.inherited(self._session))
         self.goes_back = False
         if rollback_to is not None:
             found = self._go_back_once(rollback_to, found, accept_older)
@@ -351,17 +353,22 @@ class Restorer:
     def _go_back_once(
         self, request: _rollback.Rollback, newest: Found | None, accept_older: bool | None
     ) -> Found | None:
-        done = _rollback.carried_out(newest, self._session)
-        found = newest
-        if str(request) not in done:
-            self.failed_step = request.step
-            found = _rollback.carry_out(request, newest, self._session, accept_older)
-            self.failed_step = None
-            self.goes_back = True
-        elif self._session.rank == 0:
-            _rollback.log_repeat(request, done)
-        self.script.record_rollbacks([*done, str(request)])
+        if not self.is_pending(request, newest):
+            return newest
+        self.failed_step = request.step
+        found = _rollback.carry_out(request, newest, self._session, accept_older)
+        self.failed_step = None
+        self.goes_back = True
+        self.script.record_rollbacks([str(request)])
         return found
+
+    def is_pending(self, request: _rollback.Rollback, newest: Found | None) -> bool:
+        """Whether the run has yet to carry out `request`. Logs if not. All ranks call this."""
+        done = _rollback.carried_out(self._session, request, newest)
+        self.script.record_rollbacks(done)
+        if str(request) in done and self._session.rank == 0:
+            _rollback.log_repeat(request, done)
+        return str(request) not in done
 
     def replace(self, step: int) -> None:
         """Begins an attempt that resumes from the newest checkpoint before `step`."""
@@ -395,6 +402,8 @@ class Restorer:
                 f"restore loads what {name} names: it must succeed before the first save"
             )
         self._session.begin("fresh" if self._fresh else "new")
-        if self._session.rank == 0 and not self._fresh:
+        if self._fresh:
+            self.script.record_rollbacks(_rollback.inherited(self._session))
+        elif self._session.rank == 0:
             warn_of_other_tools(self._session.run, "a new run starts")
         self.has_begun, self._fresh = True, False
