@@ -53,13 +53,18 @@ def test_unchanged_command_has_no_changes(logged) -> None:
     assert not arguments.changes(None, described(**now))
 
 
-def test_only_known_training_arguments_are_refused(logged) -> None:
-    for name in ("beta", "max_steps"):
+def test_known_arguments_and_numbers_are_refused_and_others_named(logged) -> None:
+    for module, name, values in [
+        ("trl", "beta", (1, 2)),
+        ("trl", "loss_type", "ab"),
+        ("trl", "new", (1, 2)),
+        ("job", "log_std_init", (1, 2)),
+    ]:
         with pytest.raises(tierkeep.MismatchError, match=name):
-            logged(described(**{name: 1}), described(**{name: 2}))
-    for module, name in [("trl", "seed"), ("trl", "new"), ("job", "beta"), ("job", "project")]:
-        before, now = (described(1, module, **{name: value}) for value in (1, 2))
-        assert f"{name} (1 -> 2). No step is left" in logged(before, now)
+            logged(*(described(1, module, **{name: value}) for value in values))
+    for module, name, values in [("trl", "seed", (1, 2)), ("job", "project", "ab")]:
+        before, now = (described(1, module, **{name: value}) for value in values)
+        assert "No step is left" in logged(before, now)
         assert name in logged(before, now, is_finished=False)
 
 

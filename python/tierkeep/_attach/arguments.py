@@ -2,8 +2,9 @@
 
 # Invariants
 
-- Only a library's argument that is known to change the weights causes a refusal, and only one that
-  is known not to is skipped (`fields.py`). If no step is left, every other change is named.
+- Only a library's argument that is known not to change the weights is skipped (`fields.py`). If no
+  step is left, every other change is named.
+- A refusal needs an argument that is known to change them, or a number in `TrainingArguments`.
 - An argument counts only if both starts have recorded it, so an upgrade may add or remove some.
 - It is unchanged if both have one of its descriptions. The first one is the value.
 - Strings are never logged, and only a 16-bit checksum is stored. Even that would help to guess a
@@ -107,7 +108,10 @@ def of_trainer(args: Any) -> Arguments:
         effect = _effect_of(name, args) if name in of_libraries else Effect.UNKNOWN
         if effect is None or _CREDENTIAL.search(name):
             continue
-        if effect is Effect.UNKNOWN and _looks_incidental(value):
+        is_number = isinstance(value, numbers.Real)
+        if effect is Effect.UNKNOWN and is_number and name not in fields.SEEDS:
+            effect = Effect.SCALED
+        elif effect is Effect.UNKNOWN and _looks_incidental(value):
             effect = Effect.INCIDENTAL
         descriptions = [_describe(value)]
         if isinstance(value, enum.Enum):  # A later release may keep the string.

@@ -1,8 +1,4 @@
-"""What the fields of the libraries' `TrainingArguments` classes do, by their exact names.
-
-A field that is missing here never causes a refusal. That includes the seeds: a script may take them
-from the clock, so a new seed does not prove an edit.
-"""
+"""What the fields of the libraries' `TrainingArguments` classes do, by their exact names."""
 
 from __future__ import annotations
 
@@ -47,6 +43,9 @@ TRAINING = _names(
     "alternate_lr_scheduler_type orpo_alpha lisa_n_layers curriculum_sampling relora_prune_ratio",
     "jagged_restart_steps adam_beta3 adam_epsilon2 dion_learning_rate dion_momentum",
 )
+
+#: A script may take them from the clock, so a new one does not prove an edit.
+SEEDS = _names("seed data_seed")
 
 #: With `sample_packing`, axolotl estimates them from a shuffle of the data.
 ESTIMATED = _names("max_steps warmup_steps")
