@@ -40,8 +40,8 @@ pub(crate) struct Run {
     /// Restart a failed command up to this many times
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) restarts: u32,
-    /// Go back to this step once, and apply a changed learning rate; 0 starts over. Restarts resume as
-    /// usual. To go back again, add a new label, as in 500:again. For the Trainer and Lightning
+    /// Go back to this step once; 0 starts over. Restarts resume as usual. To go back again, add a new
+    /// label, as in 500:again. Without --folder: for the Trainer and Lightning, with a changed learning rate
     #[arg(long, value_name = "STEP", value_parser = rollback)]
     pub(crate) rollback_to: Option<String>,
     /// Warn about a step that is still unfinished after this time

@@ -14,7 +14,7 @@ use tierkeep::util::{glob, parse};
 
 use super::{
     finished::RankFiles,
-    formats::{dcp_files, pickled_number},
+    formats::{dcp_files, is_complete, pickled_number},
     listing::{Listing, OWN, base_name, digest, is_contained, is_users, modified_ns, parent},
     messages::{At, Result, info},
 };
@@ -230,6 +230,8 @@ pub(super) struct Folder {
     may_lack_markers: bool,
     /// It also has the files of Orbax's handshake.
     pub(super) has_handshake: bool,
+    /// No node of the job has another folder.
+    pub(super) is_only_one: bool,
     /// Whether each name of the last scan is that of a step, because matching is most of a scan's work.
     names: HashMap<String, bool>,
     events: Option<OwnedFd>,
@@ -262,6 +264,7 @@ impl Folder {
             is_described: self.is_described,
             may_lack_markers: self.may_lack_markers,
             has_handshake: self.has_handshake,
+            is_only_one: self.is_only_one,
             ..Self::default()
         }
     }
@@ -528,9 +531,23 @@ impl Folder {
 
     /// All such folders, oldest first.
     pub(super) fn unmarked(&self) -> Vec<String> {
+        self.entries_if(|name| self.is_unmarked(name))
+    }
+
+    /// The single-file steps from after `since_ns` whose format cannot show that they are complete.
+    pub(super) fn unproven(&self, since_ns: i64) -> Vec<String> {
+        self.entries_if(|name| {
+            self.may_lack_markers
+                && !is_best(name)
+                && self.candidate(name).is_some_and(|it| it.is_file && it.modified_ns > since_ns)
+                && matches!(is_complete(&self.path.join(name)), Ok(None))
+        })
+    }
+
+    fn entries_if(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<String> {
         let mut names = expand(&self.path, "*");
         names.extend(self.nested_steps().map(|(name, _)| name));
-        names.retain(|name| self.is_unmarked(name));
+        names.retain(|name| is_wanted(name));
         names.sort_by_cached_key(|name| (self.number_in(name), name.clone()));
         names
     }
@@ -623,7 +640,7 @@ fn check_names(args: &Run) -> Result<()> {
     Ok(())
 }
 
-fn is_usual_pointer(name: &str) -> bool {
+pub(super) fn is_usual_pointer(name: &str) -> bool {
     let stem = name.split('.').next().unwrap_or_default();
     ["latest", "last", "latest_checkpoint", "last_checkpoint"].contains(&stem) || name == TRACKER
 }

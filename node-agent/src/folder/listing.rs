@@ -87,6 +87,10 @@ pub(super) fn birth_ns(metadata: &Metadata) -> Option<i64> {
     metadata.created().ok()?.duration_since(UNIX_EPOCH).ok()?.as_nanos().try_into().ok()
 }
 
+pub(super) fn now_ns() -> i64 {
+    SystemClock.unix_ms().cast_signed() * 1_000_000
+}
+
 /// Of this thread. Listings are paced by what they cost.
 pub(super) fn cpu_time() -> Duration {
     rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()

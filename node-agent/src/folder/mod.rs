@@ -23,6 +23,7 @@ mod attach;
 mod results;
 mod manual;
 mod prepare;
+mod rollback;
 mod unmarked;
 mod watch;
 mod replicator;

@@ -103,8 +103,8 @@ impl Watcher<'_> {
         self.others = None;
         let (mut damaged, mut has_all_files) = (None, true);
         let mut accepted = Accepted::default();
+        let mut found = self.resume_or_go_back()?;
         loop {
-            let found = self.rank.resume()?;
             let key = found.as_ref().map(|shard| shard.key.clone());
             let done = self.prepare_from(found, is_restart, &mut has_all_files, &mut accepted);
             let is_damaged = match &done {
@@ -123,6 +123,7 @@ impl Watcher<'_> {
                 }
                 Err(e) => return Err(e),
             }
+            found = self.rank.resume()?;
         }
         let begin = || CurrentPeriod::begin(&self.folder.path);
         self.period =
@@ -199,7 +200,7 @@ impl Watcher<'_> {
         }
         // Only a start of this run that was cut short can have left nested steps to adopt.
         let unfinished = Entry::at(&self.folder.path.join(OWN).join(UNFINISHED));
-        let is_same_run = self.note(LAST_RUN) == Some(self.rank.run_id());
+        let is_same_run = self.is_same_run();
         self.world_size =
             self.note(WORLD_SIZE).filter(|_| is_same_run).and_then(|it| it.parse().ok());
         let since_ns = unfinished.as_ref().filter(|_| is_same_run).and_then(Entry::modified_ns);
@@ -233,7 +234,7 @@ impl Watcher<'_> {
         }
         group.all_succeed(self.check_same_run(&newer))?;
         self.borrowed.clear();
-        let starts = group.gather(self.note(LAST_START))?;
+        let starts = self.last_starts()?;
         let is_adopted =
             self.are_one_start(&starts) && self.save_first(&newer, Phase::NotStarted)?;
         if is_adopted && !self.rank.has_one_folder() {
@@ -291,6 +292,16 @@ impl Watcher<'_> {
 
     fn note(&self, name: &str) -> Option<String> {
         fs::read_to_string(self.folder.path.join(OWN).join(name)).ok()
+    }
+
+    /// Whether this run was the last to use the folder.
+    pub(super) fn is_same_run(&self) -> bool {
+        self.note(LAST_RUN) == Some(self.rank.run_id())
+    }
+
+    /// The start that has last used each node's folder.
+    pub(super) fn last_starts(&self) -> Result<Vec<Option<String>>> {
+        self.rank.group.gather(self.note(LAST_START))
     }
 
     pub(super) fn record_world_size(&mut self, size: u64) {
@@ -511,7 +522,7 @@ impl Watcher<'_> {
             })
     }
 
-    fn are_one_start(&self, texts: &[Option<String>]) -> bool {
+    pub(super) fn are_one_start(&self, texts: &[Option<String>]) -> bool {
         let id = texts[0].as_ref().and_then(|text| text.split(' ').next());
         let expected =
             self.rank.owners.iter().map(|owner| id.map(|id| self.start_text(id, *owner)));
@@ -533,6 +544,7 @@ impl Watcher<'_> {
             if let Some(period) = &self.period {
                 period.record()?;
             }
+            self.record_rollbacks()?;
             write_note(&own.join(UNFINISHED), b"")?;
             write_note(&own.join(LAST_ATTEMPT), self.rank.attempt().to_string().as_bytes())?;
             write_note(&own.join(LAST_RUN), self.rank.run_id().as_bytes())?;

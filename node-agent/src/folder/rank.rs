@@ -1,6 +1,7 @@
 //! This node as one rank of an ordinary run.
 
 use std::{
+    collections::BTreeSet,
     path::{Path, PathBuf},
     sync::{Arc, mpsc},
     thread::JoinHandle,
@@ -41,6 +42,8 @@ use crate::{
 pub(super) const CLOSE: Duration = Duration::from_secs(1800);
 /// The same if nodes are lost, without which those copies may never end.
 const CLOSE_ALONE: Duration = Duration::from_secs(10);
+/// Followed by a value of `--rollback-to`. Earlier releases reject a new field in an index.
+const ROLLBACK_TAG: &str = "rollback-to=";
 /// Settings of a `Checkpointer` in the training process, after `TIERKEEP_`.
 const IGNORED: &str = "EVERY EVERY_MINUTES DISK_BYTES_PER_DAY_MAX OBJECT_BYTES_PER_DAY_MAX CAPTURE \
     BUSY MAX_FAILURES CHECK_STATE";
@@ -90,6 +93,8 @@ pub(super) struct Rank {
     pub(super) owners: Vec<usize>,
     /// For the folder's other files.
     pub(super) store: Arc<Store>,
+    /// The values of `--rollback-to` that the run has carried out. Each checkpoint lists them.
+    pub(super) rollbacks: BTreeSet<String>,
     handle: Checkpointer,
     planner: Option<Planner>,
     logger: JoinHandle<()>,
@@ -146,6 +151,7 @@ impl Rank {
                 match event {
                     Some(event) if event.kind == "save_failed" => {} // `save` returns it.
                     Some(event) if event.kind == "other_ranks" => {} // It is about tensors.
+                    Some(event) if event.kind == "fresh" => {}       // Its advice is for scripts.
                     Some(event) if event.severity == Severity::Error => error(event.text),
                     Some(event) if event.severity == Severity::Warning => warn(event.text),
                     _ => {}
@@ -157,6 +163,7 @@ impl Rank {
             group,
             owners,
             store,
+            rollbacks: BTreeSet::new(),
             handle,
             planner,
             logger,
@@ -199,7 +206,24 @@ impl Rank {
 
     /// Begins an attempt. Returns this node's shard of the newest checkpoint.
     pub(super) fn resume(&mut self) -> Result<Option<ShardReader>> {
-        self.begin(&StartOptions::default(), self.fallback)
+        let found = self.begin(&StartOptions::default(), self.fallback)?;
+        let tags = found.iter().flat_map(|shard| &shard.manifest().meta.tags);
+        self.rollbacks
+            .extend(tags.filter_map(|tag| tag.strip_prefix(ROLLBACK_TAG)).map(Into::into));
+        Ok(found)
+    }
+
+    /// The same for `step`, and abandons the later ones. 0 abandons all.
+    pub(super) fn go_back(&mut self, step: u64) -> Result<Option<ShardReader>> {
+        let options = match step {
+            0 => StartOptions { fresh: true, ..StartOptions::default() },
+            _ => StartOptions {
+                rollback: true,
+                only_new: false,
+                ..StartOptions::replacing(Step(step))
+            },
+        };
+        self.begin(&options, self.fallback)
     }
 
     fn begin(&mut self, options: &StartOptions, fallback: Fallback) -> Result<Option<ShardReader>> {
@@ -278,6 +302,7 @@ impl Rank {
         share.entries.retain(|name, entry| borrowed.get(name) != Some(entry));
         let mut request = shard::request(step, folder, share, after_read);
         request.meta.metrics.extend(self.metric(&folder.join(&index.name)));
+        request.meta.tags.extend(self.rollbacks.iter().map(|it| format!("{ROLLBACK_TAG}{it}")));
         // SAFETY: the request owns the memory that it points to.
         let save = unsafe { self.handle.save(request) };
         let save = save.and_then(|it| it.poll(Level::Staged, true, Duration::ZERO).map(|_| it));

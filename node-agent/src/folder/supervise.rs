@@ -42,13 +42,8 @@ const FIRST_STEP: u32 = 30;
 pub(crate) fn run(cli: &Cli, args: &Run, folder: &Path) -> Result<i32> {
     child::handle_signals();
     let position = launcher::position(&args.job, &args.command)?;
-    if args.rollback_to.is_some() {
-        let hint = "copy the step with `tierkeep restore RUN --step N --to NEW --all`, and start the job \
-                    with NEW and an empty folder";
-        return Err(Failure::own(USAGE, "--rollback-to does not work with --folder", hint));
-    }
     let config = rank::configure(cli, &args.job)?;
-    let folder = Folder::described_by(args, folder)?;
+    let mut folder = Folder::described_by(args, folder)?;
     if folder.path.starts_with(rank::real_home(&config)) {
         let hint = "RUN is where tierkeep stores checkpoints: give it a directory of its own";
         return Err(Failure::own(USAGE, "--folder is inside RUN", hint));
@@ -62,8 +57,12 @@ pub(crate) fn run(cli: &Cli, args: &Run, folder: &Path) -> Result<i32> {
     if args.replicator {
         settings.push_str(", --replicator");
     }
+    if let Some(request) = &args.rollback_to {
+        settings.extend([", --rollback-to ", request]);
+    }
     let rank =
         Rank::open((&args.job, config), &position, &folder.path, &settings, args.replicator)?;
+    folder.is_only_one = rank.has_one_folder();
     let mut watcher = Watcher::new(args, folder, rank);
     watcher.replicator = args.replicator.then(|| Replicator::new(position));
     let lock = watcher.lock_folder(args.job.join_timeout.min(GRACE));
@@ -242,7 +241,8 @@ fn warn_of_no_step(watcher: &Watcher<'_>) {
     if watcher.unsaved.pending.is_empty() && watcher.rank.group.rank == 0 {
         let others = watcher.folder.names().iter().filter(|(it, is_step)| !**is_step && *it != OWN);
         let example = watcher.unsaved.stranger.as_ref().or(others.map(|(name, _)| name).max());
-        let example = example.map(|name| format!(" (it has {name})"));
+        let unmarked = watcher.folder.unmarked().pop();
+        let example = unmarked.as_ref().or(example).map(|name| format!(" (it has {name})"));
         warn(format_args!(
             "found no new step in {}{}, so its files are only copied, and are no checkpoint: check \
              --folder, or describe the steps with --steps and --done",

@@ -48,7 +48,7 @@ impl Watcher<'_> {
         let step = UnmarkedStep::list(folder, name).ok().filter(|_| self.folder.is_unmarked(name));
         self.rank.group.gather(
             match step.filter(|it| it.check(folder).is_ok() && looks_complete(it)) {
-                Some(step) if step.has_model() => Finding::Model,
+                Some(step) if step.may_have_model() => Finding::Model,
                 Some(_) => Finding::Files,
                 None => Finding::HalfWritten,
             },
@@ -64,7 +64,7 @@ impl Watcher<'_> {
         is_ours: bool,
     ) -> Result<Accepted> {
         if steps.iter().any(Sighting::is_marked) {
-            return Ok(Accepted::default());
+            return self.accept_unproven(&steps[0].step.name, stored);
         }
         for (at, Sighting { step, .. }) in steps.iter().enumerate() {
             let name = &step.name;
@@ -101,6 +101,27 @@ impl Watcher<'_> {
             });
         }
         Ok(Accepted::default())
+    }
+
+    /// Accepts a single file of an unknown format, if it is the version that was copied.
+    fn accept_unproven(&self, name: &str, stored: &Unmarked) -> Result<Accepted> {
+        let is_unproven = self.unsaved.pending.get(name).is_some_and(|it| it.is_unproven);
+        if !is_unproven {
+            return Ok(Accepted::default());
+        }
+        let is_copy = stored.names.contains(name)
+            && UnmarkedStep::list(&self.folder.path, name)
+                .is_ok_and(|it| it.is_stored(&self.rank.store));
+        if !self.rank.group.gather(is_copy)?[0] {
+            return Ok(Accepted::default());
+        }
+        if self.rank.group.rank == 0 {
+            warn(format_args!(
+                "{name} is left to the command, but may be incomplete: its format does not show that. \
+                 If the command cannot load it, start over with `--rollback-to 0`"
+            ));
+        }
+        Ok(Accepted { names: [name.into()].into(), resume_from: Some(name.into()) })
     }
 
     /// After the command's end: the unmarked steps that the last snapshot copies are no failure. After an

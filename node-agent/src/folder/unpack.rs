@@ -22,7 +22,7 @@ use tierkeep::{
 
 use super::{
     layout::Pointer,
-    listing::{self, Entry, Listing, OWN, check_closed, list, parent},
+    listing::{self, Entry, Listing, OWN, base_name, check_closed, list, parent},
     messages::{At, Result, warn},
     shard::{FileShard, Index, read_at},
 };
@@ -218,7 +218,15 @@ pub(super) fn move_aside(folder: &Path, name: &str, why: &str) -> Result<()> {
     let aside = folder.join(OWN).join("aside").join(SystemClock.unix_ms().to_string());
     create_dirs(&aside, parent(name))?;
     listing::Permissions::of(folder).access(parent(name), &Entry::Dir).restrict(&aside);
-    rename(&from, &aside.join(name))?;
+    let mut to = aside.join(name);
+    // litgpt resumes from the highest `step-*/*.pth` at any depth, even in a hidden directory.
+    let mut files = fs::read_dir(&from).into_iter().flatten().flatten();
+    if base_name(name).starts_with("step-")
+        && files.any(|file| file.path().extension().is_some_and(|it| it == "pth"))
+    {
+        to.set_file_name(format!("_{}", base_name(name)));
+    }
+    rename(&from, &to)?;
     warn(format_args!("moved {name} to {}, because {why}", aside.display()));
     Ok(())
 }

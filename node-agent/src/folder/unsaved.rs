@@ -40,6 +40,8 @@ pub(super) struct Unsaved {
     /// Since the last save, the trainer has written a step below the newest checkpoint, or a later one in
     /// another layout.
     pub(super) has_refused: bool,
+    /// This start has checked whether the trainer marks its steps.
+    pub(super) has_checked_marker: bool,
 }
 
 impl Unsaved {

@@ -22,7 +22,7 @@ use super::{
     },
     messages::{Result, error, failure, info, warn},
     metrics::best_steps,
-    others::{CurrentPeriod, Others, STALL, Scope},
+    others::{CurrentPeriod, Others, STALL, Scope, UnmarkedStep},
     rank::{Backup, Rank},
     replicator::Replicator,
     shard::Index,
@@ -139,9 +139,8 @@ impl<'a> Watcher<'a> {
         !self.args.done.is_empty() || self.args.latest.is_some()
     }
 
-    /// The steps of all nodes from number `first` on, oldest first.
-    pub(super) fn survey(&mut self, first: u64) -> Result<Vec<Sighting>> {
-        let begun = cpu_time();
+    /// All that is named like a step on any node, from number `first` on.
+    pub(super) fn sightings(&mut self, first: u64) -> Result<Vec<Sighting>> {
         let own = if self.rank.owns_folder() { self.folder.scan(first) } else { Ok(Vec::new()) };
         let own = own.unwrap_or_else(|e| {
             if self.unsaved.known_names.insert(e.why()) {
@@ -159,7 +158,13 @@ impl<'a> Watcher<'a> {
                 entry.or_insert(new).markers[node] = marker;
             }
         }
-        let mut steps: Vec<_> = steps.into_values().collect();
+        Ok(steps.into_values().collect())
+    }
+
+    /// The steps of all nodes from number `first` on, oldest first.
+    pub(super) fn survey(&mut self, first: u64) -> Result<Vec<Sighting>> {
+        let begun = cpu_time();
+        let mut steps = self.sightings(first)?;
         // Lightning writes `last.ckpt` in addition to the others, and resumes from it.
         let newest = self.newest.as_ref();
         let is_current = |step: &Candidate| {
@@ -284,8 +289,30 @@ impl<'a> Watcher<'a> {
             });
         }
         let is_saved = self.save_first(&steps, phase)?;
+        self.suggest_marker(&steps);
         self.unsaved.report(self.args.warn_after);
         Ok(is_saved)
+    }
+
+    /// Warns once, as soon as the trainer has left a step without marking it.
+    fn suggest_marker(&mut self, steps: &[Sighting]) {
+        if self.newest.is_some() || self.unsaved.has_checked_marker || self.rank.group.rank > 0 {
+            return;
+        }
+        let Some(Sighting { step, .. }) = steps.iter().find(|it| it.has_successor) else { return };
+        self.unsaved.has_checked_marker = true;
+        if self.folder.is_unmarked(&step.name)
+            && let Ok(files) = UnmarkedStep::list(&self.folder.path, &step.name)
+            && !files.may_await_marker()
+            && let Some(last) = files.last_written().and_then(|it| it.get(step.name.len() + 1..))
+        {
+            self.unsaved.note(&step.name).is_reported = true;
+            warn(format_args!(
+                "{} has no known marker, so such steps are only copied. To get checkpoints, name the \
+                 file that the trainer writes last, probably with `--done {last}`",
+                step.name
+            ));
+        }
     }
 
     fn is_requested(&self, step: &Candidate) -> bool {

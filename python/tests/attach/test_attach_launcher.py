@@ -41,12 +41,8 @@ def test_exit_code(run: Path, command: tuple[str, ...], code: int, message: str)
 def test_rollback_reaches_the_trainer_or_is_refused(run: Path) -> None:
     command = ("--", *PYTHON, TRAINS + "print(_attach.rollback_to())")
     assert processes.ended(start(run, "--rollback-to=5:b", *command))[:2] == (0, "5:b\n")
-    for flags, advice in (
-        (["--rollback-to=last"], "must be a step"),
-        (["--rollback-to=5", "--folder", run.with_name("out")], "--to NEW"),
-    ):
-        code, out, log = processes.ended(start(run, *flags, *command))
-        assert code and not out and advice in log, log
+    code, out, log = processes.ended(start(run, "--rollback-to=last", *command))
+    assert code and not out and "must be a step" in log, log
 
 
 def test_command_without_a_trainer_is_reported_while_it_runs(run: Path) -> None:

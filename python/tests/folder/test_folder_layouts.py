@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import time
 
 import pytest
 from folder_jobs import aside, end, read, saved_steps, start, step, tierkeep, write
@@ -78,7 +79,8 @@ def test_unmarked_steps_are_copied_and_a_half_written_one_is_not_resumed(run, ou
         shutil.rmtree(out)
     (job,) = start(run, [out], resumes="step-2")
     assert "step-2 is left to the command, but may be incomplete" in job.log
-    assert (read(out), aside(out)) == (files, half)
+    assert (read(out), aside(out)) == (files, {f"_{name}": text for name, text in half.items()})
+    assert max(it.parent.name for it in out.rglob("step-*/*.pth")) == "step-2"  # As litgpt does.
     write(out, litgpt(3))
     end(job)
     assert "error" not in job.log
@@ -123,3 +125,34 @@ def test_the_half_written_first_step_of_a_known_trainer_is_not_resumed(run, out)
     shutil.rmtree(out)
     end(*start(run, [out], resumes="checkpoint-5"))
     assert read(out) == files
+
+
+def test_a_copy_that_looks_half_written_stays_in_the_run(run, out, tmp_path):
+    files = litgpt(1) | {"step-2/lit_model.pth": "complete, without the other file"}
+    (job,) = start(run, [out])
+    write(out, files)
+    end(job, code=1)
+    assert job.log.count("probably with `--done style.yaml`") == 1
+    end(*start(run, [out], resumes="step-1"), code=1)
+    tierkeep("restore", run, "--to", tmp_path / "copy")
+    assert read(tmp_path / "copy") == files
+    end(*start(run, [out], "--rollback-to=2", resumes="step-2"))
+
+
+def test_a_file_of_unknown_format_is_copied_after_a_crash(run, out):
+    (job,) = start(run, [out], "--steps=state")
+    for text, code, expected in [
+        ("first", 1, {"state": "first"}),
+        ("ha", 1, {"state": "first", "state.unverified": "ha"}),
+        ("second", 0, {"state": "second", "state.unverified": "ha"}),
+        ("the third", 1, {"state": "second", "state.unverified": "the third"}),
+    ]:
+        write(out, {"state": text})
+        if text == "ha":
+            os.utime(out / "state", (time.time() + 3600,) * 2)  # The crash always follows at once.
+        end(job, code=code)
+        shutil.rmtree(out)
+        (job,) = start(run, [out], "--steps=state", resumes="state")
+        assert read(out) == expected
+    end(job)
+    assert saved_steps(run) == [1]

@@ -103,6 +103,7 @@ def test_a_step_passes_a_large_upload_and_a_start_reports_its_loss(bucket, out):
 def test_the_limit_on_files_drops_no_model(run, out, tmp_path):
     models = {f"results/{number}.pt": str(number) for number in range(8)}
     models |= {"results/best/model.safetensors": "w", "results/best/config.json": "{}"}
+    models |= {f"results/{number}.weights": "w" * (1 << 20) for number in range(4)}
     (job,) = start(run, [out])
     write(tmp_path, models)
     for number in range(15_000):

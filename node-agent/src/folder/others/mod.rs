@@ -11,6 +11,8 @@
 //! - Every entry of the folder belongs to a step, is in the snapshot, or is logged as left out (`select`).
 
 mod commands;
+mod lookout;
+mod rewind;
 mod put_back;
 mod output;
 mod periods;
@@ -37,17 +39,18 @@ pub(crate) use self::{
     commands::{copy_other_files, has_other_files, restore_other_files, verify_other_files},
     store::record_reset,
 };
+use self::{lookout::Lookout, select::LeftOut, snapshot::Recorder};
 pub(super) use self::{
     output::Output,
     periods::{CurrentPeriod, Periods},
     put_back::put_back,
     restore::{restore, restore_unmarked},
+    rewind::Rewind,
     select::{Scope, is_model},
     store::{Store, Unmarked, has_installed_agent},
     traffic::STALL,
     unmarked::UnmarkedStep,
 };
-use self::{select::LeftOut, snapshot::Recorder};
 use super::{
     listing::cpu_time,
     messages::{Result, error, failure, info, warn},
@@ -126,6 +129,7 @@ impl Others {
 
 fn serve(store: &Store, mut recorder: Recorder, mut scope: Scope, queue: &mpsc::Receiver<Request>) {
     let (mut reply, mut logged) = (None::<mpsc::Sender<_>>, HashSet::new());
+    let mut lookout = Lookout::default();
     let mut requested = SystemClock.monotonic();
     loop {
         let begun = cpu_time();
@@ -142,11 +146,8 @@ fn serve(store: &Store, mut recorder: Recorder, mut scope: Scope, queue: &mpsc::
         }
         let pause = (SystemClock.monotonic() - requested).clamp(PAUSES.0, PAUSES.1);
         let pause = pause.max(cpu_time().saturating_sub(begun) * 20);
-        match queue.recv_timeout(if scope.has_ended && reply.is_none() {
-            Duration::MAX
-        } else {
-            pause
-        }) {
+        let pause = if scope.has_ended && reply.is_none() { Duration::MAX } else { pause };
+        match lookout.wait(queue, &scope, pause) {
             Ok(first) => {
                 let last = queue.try_iter().last().unwrap_or(first);
                 (scope, reply, requested) = (last.0, Some(last.1), SystemClock.monotonic());

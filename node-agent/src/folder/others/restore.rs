@@ -58,7 +58,8 @@ pub(in crate::folder) fn restore(
     if !unsent.is_empty() {
         warn(format_args!(
             "the last start ended during an upload, so these are missing or in an earlier version: \
-             {}. If you still have that start's folder, copy them from there",
+             {}. Copy them from that start's folder, or train them again with --rollback-to and an \
+             earlier step",
             listed(unsent)
         ));
     }
@@ -110,7 +111,7 @@ pub(in crate::folder) fn restore(
 pub(in crate::folder) fn restore_unmarked(store: &Store, folder: &Path) -> Result<Unmarked> {
     let snapshot = store.snapshot(0)?.unwrap_or_default();
     let mut wanted = Vec::new();
-    for step in &snapshot.unmarked.names {
+    for step in snapshot.unmarked.names.difference(&snapshot.unmarked.set_aside) {
         if UnmarkedStep::list(folder, step)?.is_in(&snapshot) {
             let files = snapshot.files.iter().filter(|(name, _)| is_below(name, step));
             let missing = files.filter(|(name, _)| Entry::at(&folder.join(name)).is_none());

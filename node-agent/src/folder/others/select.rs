@@ -6,6 +6,7 @@
 //!   The folder may be a project with keys and data.
 //! - The limits apply to a directory as a unit, so that no start finds a part of a data set.
 //! - They do not apply to the command's models, nor to anything that it wrote once it has succeeded.
+//! - The limit on files does not apply to a large file that the command wrote, whatever its name.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -34,7 +35,7 @@ use crate::{
 /// The limit for all other files together, unless two steps are larger.
 const BYTES_MAX: u64 = 1 << 30;
 const FILES_MAX: usize = 10_000;
-/// Files of this average size may be models of an unknown format. Only the limit on bytes applies to them.
+/// Files of this size may be models of an unknown format. Only the limit on bytes applies to them.
 const LARGE_FILE_BYTES: u64 = 1 << 20;
 
 const MODELS: &str = "*.safetensors *.pt *.pth *.pth.tar *.ckpt *model*.bin *.distcp *.gguf *.onnx \
@@ -61,11 +62,17 @@ pub(super) fn matches(patterns: &str, name: &str) -> bool {
     patterns.split(' ').filter(may_match).any(|pattern| glob::matches(pattern, name))
 }
 
-/// Needs no system call on most file systems.
 fn may_have_model(entry: &fs::DirEntry) -> bool {
     let name = entry.file_name();
     let name = name.to_string_lossy();
-    is_model(&name) || matches(METADATA, &name) || !entry.file_type().is_ok_and(|it| it.is_file())
+    is_model(&name)
+        || matches(METADATA, &name)
+        || !entry.file_type().is_ok_and(|it| it.is_file())
+        || entry.metadata().is_ok_and(|it| may_be_model(&name, it.len()))
+}
+
+pub(super) fn may_be_model(name: &str, bytes: u64) -> bool {
+    is_model(name) || bytes >= LARGE_FILE_BYTES && !is_log(name)
 }
 
 pub(in crate::folder) fn is_model(name: &str) -> bool {
@@ -175,7 +182,9 @@ struct Unit {
     entries: Listing,
     /// The names of those that are stored even if the unit is over a limit.
     results: HashSet<String>,
-    /// The size of the others.
+    /// The command's other large files. They are stored even if the unit has too many files.
+    large: Listing,
+    /// The size of all but the results.
     bytes: u64,
     files: usize,
     /// It has too many files, so the rest of the walk looks only for results.
@@ -247,6 +256,11 @@ impl<'a> Selection<'a> {
             } else {
                 unit.entries
                     .retain(|name, entry| unit.results.contains(name) && *entry != Entry::Dir);
+                let large_bytes: u64 = unit.large.values().map(Entry::bytes).sum();
+                if bytes + large_bytes <= limit {
+                    bytes += large_bytes;
+                    unit.entries.extend(unit.large);
+                }
                 self.left.push((unit.top.clone(), LeftOut::Limit(limit)));
             }
             if !unit.entries.is_empty() {
@@ -297,8 +311,12 @@ impl<'a> Selection<'a> {
                     || self.step_around(&name).is_some()
                     || name.split('/').any(is_model);
                 let mut seen = if unit.is_crowded { FILES_MAX } else { 0 };
+                let traffic = self.traffic;
                 names.extend(self.children_if(&name, |child| {
                     seen += 1;
+                    if seen == FILES_MAX + 1 && !wants_all {
+                        traffic.set_bulk(true);
+                    }
                     let is_wanted = wants_all || seen <= FILES_MAX || may_have_model(child);
                     unit.is_crowded |= !is_wanted;
                     is_wanted
@@ -318,6 +336,9 @@ impl<'a> Selection<'a> {
             {
                 unit.results.insert(name.clone());
                 unit.entries.insert(name, entry);
+            } else if is_output && may_be_model(&name, entry.bytes()) {
+                unit.large.insert(name.clone(), entry.clone());
+                unit.add_limited(name, entry);
             } else if unit.is_crowded {
                 continue;
             } else if is_output || step.is_some() {

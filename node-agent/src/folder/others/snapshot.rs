@@ -23,7 +23,7 @@ use tierkeep::{
 
 use super::{
     listed,
-    select::{LeftOut, Scope, Selection, is_log, is_model},
+    select::{LeftOut, Scope, Selection, is_log, is_model, may_be_model},
     store::{CHUNK_BYTES, References, Snapshot, Store, StoredFile, hash},
     unmarked::Copies,
     wipe::TopLevel,
@@ -31,7 +31,7 @@ use super::{
 use crate::folder::{
     formats::is_complete,
     listing::{
-        CLOCK_TICK_MS, Entry, Listing, Permissions, is_below, open_files, wait_for_next_tick,
+        CLOCK_TICK_MS, Entry, Listing, Permissions, is_below, list, open_files, wait_for_next_tick,
     },
     messages::{Result, info},
     shard::{in_threads, read_at},
@@ -111,6 +111,7 @@ impl Recorder {
             start: self.start.clone(),
             since_ns: last.since_ns,
             has_succeeded: last.has_succeeded || scope.has_succeeded,
+            rollbacks: last.rollbacks.clone(),
             ..Snapshot::default()
         };
         let copies = Copies::choose(scope, &last);
@@ -121,6 +122,9 @@ impl Recorder {
             return Ok(left);
         }
         next.files = self.store_units(scope, &units, &mut last, &mut left)?;
+        if scope.has_ended && !scope.has_succeeded && scope.output.is_none() {
+            next.files.extend(self.store_unproven(scope, &copies, &mut last)?);
+        }
         self.note_losses(&scope.folder.path, &last.files, &next.files);
         self.lost.retain(|name, _| !last.unmarked.has(name));
         let is_wiped = match &*scope.step {
@@ -176,6 +180,25 @@ impl Recorder {
         }
         self.last = Some((next, scope.number));
         Ok(left)
+    }
+
+    /// A file that may be half-written must not replace a checkpoint or a copy, so it gets another name.
+    fn store_unproven(&self, scope: &Scope, copies: &Copies, last: &mut Snapshot) -> Result<Files> {
+        let mut files = Files::new();
+        for name in scope.folder.unproven(scope.step_modified_ns.max(self.began_ns)) {
+            let other_name = format!("{name}.unverified");
+            if copies.names.contains(&name) || scope.folder.is_named_like_step(&other_name) {
+                continue;
+            }
+            let unit = (name.clone(), list(&scope.folder.path, &name)?);
+            if let Some(file) =
+                self.store_units(scope, &[unit], last, &mut Left::new())?.remove(&name)
+            {
+                info(format_args!("{name} may be incomplete, so it is copied as {other_name}"));
+                files.insert(other_name, file);
+            }
+        }
+        Ok(files)
     }
 
     fn note_losses(&mut self, folder: &Path, stored: &Files, present: &Files) {
@@ -277,7 +300,8 @@ impl Recorder {
         if scope.has_ended || bytes <= QUICK_BYTES_MAX && files.len() <= QUICK_FILES_MAX {
             return Ok(());
         }
-        let models = Vec::from_iter(files.iter().map(|it| it.0).filter(|it| is_model(it)).cloned());
+        let models = files.iter().filter(|(name, entry, _)| may_be_model(name, entry.bytes()));
+        let models = Vec::from_iter(models.map(|it| it.0.clone()));
         if !models.is_empty() && models != last.uploading {
             last.uploading = models;
             self.store.publish(scope.attempt, scope.number, last)?;

@@ -60,6 +60,9 @@ pub(super) struct Snapshot {
     pub(super) uploading: Vec<String>,
     #[serde(default, skip_serializing_if = "Unmarked::is_empty")]
     pub(super) unmarked: Unmarked,
+    /// The values of `--rollback-to` that the run has carried out under `--folder`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) rollbacks: BTreeSet<String>,
 }
 
 /// The folders in a snapshot that are named like steps, and have no marker.
@@ -68,6 +71,9 @@ pub(in crate::folder) struct Unmarked {
     pub(in crate::folder) names: BTreeSet<String>,
     /// The number of files in the last one that looked complete, or 0.
     pub(in crate::folder) files: usize,
+    /// Those that look half-written and have left the folder. Only the user brings them back.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) set_aside: BTreeSet<String>,
 }
 
 impl Unmarked {

@@ -1,9 +1,11 @@
 //! Copies of folders that are named like steps and have no marker, for as long as the run has no step.
+//! A single file whose format cannot show that it is complete is copied in the same way.
 //!
 //! # Invariants
 //!
 //! - They never become checkpoints, because nothing proves that they are complete.
-//! - A copy that looks complete stays until its folder is gone and a later such copy is stored.
+//! - A copy stays until its folder is gone and a later one looks complete. Two later ones of any kind
+//!   replace a copy that looks half-written.
 //! - A restore adds no file to another version of a folder.
 
 use std::{collections::BTreeSet, path::Path};
@@ -11,18 +13,20 @@ use std::{collections::BTreeSet, path::Path};
 use tierkeep::util::clock::{Clock, SystemClock};
 
 use super::{
-    select::{Scope, is_excluded_by_name, is_model, matches},
-    store::Snapshot,
+    select::{Scope, is_excluded_by_name, is_model, matches, may_be_model},
+    store::{Snapshot, Store},
 };
 use crate::folder::{
     finished::missing_rank_files,
     layout::rank_files,
-    listing::{Entry, Listing, check_closed, check_formats, is_below, last_modified_ns, list},
+    listing::{
+        Entry, Listing, check_closed, check_formats, is_below, last_modified_ns, list, modified_ns,
+    },
     messages::{Result, failure},
 };
 
 /// A folder is not copied during its save. The first step of a known trainer would be uploaded twice.
-const QUIET_NS: i64 = 3_000_000_000;
+pub(super) const QUIET_NS: i64 = 3_000_000_000;
 /// Trainers that write one of these files write a marker later.
 const BEFORE_MARKER: &str = "training_args.bin optimizer.bin rng_state*.pth random_states_*.pkl \
                              *_states.pt model_optim_rng.pt *_world_size_* *.distcp";
@@ -53,7 +57,15 @@ impl UnmarkedStep {
         self.0.len()
     }
 
-    pub(in crate::folder) fn has_model(&self) -> bool {
+    pub(in crate::folder) fn last_written(&self) -> Option<&str> {
+        self.0.iter().max_by_key(|(_, entry)| entry.modified_ns()).map(|(name, _)| name.as_str())
+    }
+
+    pub(in crate::folder) fn may_have_model(&self) -> bool {
+        self.0.iter().any(|(name, entry)| may_be_model(name, entry.bytes()))
+    }
+
+    fn has_model(&self) -> bool {
         self.0.keys().any(|name| is_model(name))
     }
 
@@ -61,6 +73,10 @@ impl UnmarkedStep {
     pub(in crate::folder) fn may_await_marker(&self) -> bool {
         self.0.keys().any(|name| matches(BEFORE_MARKER, name))
             || self.0.keys().all(|name| matches("*.json *.md", name))
+    }
+
+    pub(in crate::folder) fn is_stored(&self, store: &Store) -> bool {
+        matches!(store.snapshot(0), Ok(Some(snapshot)) if self.is_in(&snapshot))
     }
 
     pub(super) fn is_in(&self, snapshot: &Snapshot) -> bool {
@@ -111,6 +127,17 @@ impl Copies {
                 copies.complete = Some((name, step));
             }
         }
+        // With several folders, only one node would get the file back.
+        for name in scope.folder.unproven(0).into_iter().filter(|_| scope.folder.is_only_one) {
+            let Ok(found) = folder.join(&name).symlink_metadata() else { continue };
+            let is_quiet = now_ns - modified_ns(&found) >= QUIET_NS;
+            // The crash may have come during the save.
+            let has_shrunk = last.files.get(&name).is_some_and(|it| found.len() < it.entry.bytes());
+            let is_at_rest = if scope.has_ended { !has_shrunk } else { is_quiet };
+            if is_at_rest && scope.periods.has_written(&found) {
+                copies.names.insert(name);
+            }
+        }
         copies
     }
 
@@ -123,19 +150,29 @@ impl Copies {
         next.unmarked.files =
             complete.as_ref().map_or(last.unmarked.files, |(_, step)| step.files());
         next.unmarked.names = self.names;
+        let stored = next.unmarked.names.iter().filter(|name| next.files.contains_key(*name));
+        let numbers = stored.chain(&last.unmarked.names).map(|name| scope.folder.number_in(name));
+        let numbers = BTreeSet::from_iter(numbers);
         for name in &last.unmarked.names {
-            let is_later =
-                |other: &str| scope.folder.number_in(other) >= scope.folder.number_in(name);
+            let number = scope.folder.number_in(name);
             let files = last.files.iter().filter(|(file, _)| is_below(file, name));
             let count = files.clone().filter(|(_, stored)| stored.entry != Entry::Dir).count();
-            let looked_complete = (1..=count).contains(&last.unmarked.files);
-            let is_replaced = complete.as_ref().is_some_and(|(other, _)| is_later(other));
+            let is_doubtful = last.unmarked.set_aside.contains(name)
+                || !(1..=count).contains(&last.unmarked.files) && number.is_some();
+            let later_copies = numbers.iter().filter(|other| **other > number).count();
+            let is_replaced = is_doubtful && later_copies > 1
+                || complete
+                    .as_ref()
+                    .is_some_and(|(other, _)| scope.folder.number_in(other) >= number);
             // Without `start`, the restore has failed.
             let is_gone = next.start.is_some() && !scope.folder.path.join(name).exists();
-            let stays = !is_gone || looked_complete && !is_replaced;
+            let stays = !is_gone || !is_replaced;
             if stays && !next.files.keys().any(|file| is_below(file, name)) {
                 next.files.extend(files.map(|(file, stored)| (file.clone(), stored.clone())));
                 next.unmarked.names.insert(name.clone());
+                if is_doubtful && is_gone {
+                    next.unmarked.set_aside.insert(name.clone());
+                }
             }
         }
     }
