@@ -41,7 +41,7 @@ pub(crate) struct Run {
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) restarts: u32,
     /// Go back to this step once; 0 starts over. Restarts resume as usual. To go back again, add a new
-    /// label, as in 500:again. Without --folder: for the Trainer and Lightning, with a changed learning rate
+    /// label, as in 500:again. Without --folder, a changed learning rate applies from there
     #[arg(long, value_name = "STEP", value_parser = rollback)]
     pub(crate) rollback_to: Option<String>,
     /// Warn about a step that is still unfinished after this time

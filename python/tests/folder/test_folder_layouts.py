@@ -105,6 +105,18 @@ def test_a_deleted_unmarked_step_stays_in_the_run_until_the_next_looks_complete(
     assert read(out) == litgpt(2)
 
 
+def test_a_half_deleted_unmarked_step_does_not_replace_its_copy(run, out):
+    (job,) = start(run, [out])
+    write_long_ago(out, litgpt(1))
+    end(job, code=1)
+    (job,) = start(run, [out], resumes="step-1")
+    (out / "step-1/lit_model.pth").unlink()
+    end(job, code=1)
+    shutil.rmtree(out)
+    end(*start(run, [out], resumes="step-1"))
+    assert read(out) == litgpt(1)
+
+
 def test_an_existing_job_with_unmarked_steps_is_accepted_and_copied(run, out):
     write(out, litgpt(1))
     for _ in range(2):

@@ -167,8 +167,16 @@ impl Copies {
             // Without `start`, the restore has failed.
             let is_gone = next.start.is_some() && !scope.folder.path.join(name).exists();
             let stays = !is_gone || !is_replaced;
-            if stays && !next.files.keys().any(|file| is_below(file, name)) {
-                next.files.extend(files.map(|(file, stored)| (file.clone(), stored.clone())));
+            let mut found = next.files.iter().filter(|(file, _)| is_below(file, name)).peekable();
+            let is_missing = found.peek().is_none();
+            let has_nothing_new = found
+                .all(|(file, now)| last.files.get(file).is_some_and(|it| it.entry == now.entry));
+            // The snapshot may have met the trainer's deletion of its only step.
+            let may_be_half_deleted = has_nothing_new && !is_replaced;
+            if stays && (is_missing || may_be_half_deleted) {
+                for (file, stored) in files {
+                    next.files.entry(file.clone()).or_insert_with(|| stored.clone());
+                }
                 next.unmarked.names.insert(name.clone());
                 if is_doubtful && is_gone {
                     next.unmarked.set_aside.insert(name.clone());
