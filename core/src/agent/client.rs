@@ -19,6 +19,7 @@ mod connection;
 mod open;
 mod discover;
 mod events;
+mod files;
 #[doc(hidden)]
 pub mod reader;
 mod slots;
@@ -42,6 +43,8 @@ pub use self::discover::{
     has_used_peers,
 };
 pub(crate) use self::discover::{has_default_agent, wait_for_agent_of};
+#[doc(hidden)]
+pub use self::files::open_files;
 use self::{attempt::AgentAttempt, connection::AgentConnection, tier::AgentTier};
 pub use crate::config::token_file;
 use crate::{

@@ -35,8 +35,10 @@ pub(crate) enum StartRequest {
     CanBegin,
     /// The released message has room for only two kinds of fallback.
     Begin(resume::Request),
-    /// Fails if the agent does not know `File`.
+    /// Fails if the agent does not know `File`, or on a connection without a rank, `OpenFiles`.
     CanStoreFiles,
+    /// An encoded `Open`. It takes no rank, and allows only listings and `File`.
+    OpenFiles(Vec<u8>),
     File(FileRequest),
     /// The user has not set `slots`. An agent that does not know this keeps their number fixed.
     AllowFurtherSlots,

@@ -23,6 +23,7 @@ use std::{
     time::Duration,
 };
 
+use prost::Message;
 use rustix::process::{PidfdFlags, getpid, pidfd_open};
 use tierkeep_proto::trainer::{
     Greeting, GreetingReply, Hello, Interrupt, Open, Opened, Reply, Request, reply::Answer,
@@ -31,12 +32,12 @@ use tierkeep_proto::trainer::{
 
 use super::{NO_AGENT_ON_KUBERNETES, discover::is_mounted_in_pod};
 use crate::{
-    agent::protocol::{PROTOCOLS, convert, program, receive, send},
-    cluster::convert::FRAME_BYTES_MAX,
+    agent::protocol::{PROTOCOLS, convert, program, query::encode, receive, send},
+    cluster::{convert::FRAME_BYTES_MAX, extension::trainer_request},
     config::job::JobNames,
     error::{Error, Result},
     ids::Id,
-    session::CancelCheck,
+    session::{CancelCheck, extension::StartRequest},
     util::{
         clock::{Deadline, SharedClock},
         lock::lease::NETWORK_LEASE,
@@ -172,11 +173,28 @@ impl AgentConnection {
         self.greet(&Open { back: Some(back), ..self.open.clone() })
     }
 
-    fn greet(&self, open: &Open) -> Result<(UnixStream, Opened)> {
-        let away = |source: io::Error| Error::Io {
-            what: format!("reach the agent at {}", self.path.display()),
-            source,
+    /// Makes a connection that opens the run's files in place of its rank. `None`: the agent is too old.
+    pub(super) fn connect_for_files(&self) -> Result<Option<UnixStream>> {
+        let away = |source| self.unreachable(source);
+        let socket = self.handshake(&self.open)?;
+        let ask = |request: StartRequest| -> Result<Answer> {
+            self.send(&socket, 2, trainer_request(encode(&request)?)).map_err(away)?;
+            super::open::answer_to(&socket, 2).map_err(away)
         };
+        if let Answer::Failure(_) = ask(StartRequest::CanStoreFiles)? {
+            return Ok(None);
+        }
+        answer((ask(StartRequest::OpenFiles(self.open.encode_to_vec()))?, Vec::new()))?;
+        socket.set_read_timeout(None).map_err(away)?;
+        Ok(Some(socket))
+    }
+
+    fn unreachable(&self, source: io::Error) -> Error {
+        Error::Io { what: format!("reach the agent at {}", self.path.display()), source }
+    }
+
+    fn handshake(&self, open: &Open) -> Result<UnixStream> {
+        let away = |source| self.unreachable(source);
         let socket = UnixStream::connect(&self.path).map_err(away)?;
         super::discover::check_host_of(&socket, &self.path, self.token.is_some())?;
         let token = super::token::read(self.token.as_deref())?;
@@ -215,6 +233,12 @@ impl AgentConnection {
             }
             _ => {}
         }
+        Ok(socket)
+    }
+
+    fn greet(&self, open: &Open) -> Result<(UnixStream, Opened)> {
+        let away = |source| self.unreachable(source);
+        let socket = self.handshake(open)?;
         // The agent may wait for a dying trainer, for a process without an agent, and for a lease.
         let lease = if open.back.is_none() { NETWORK_LEASE } else { Duration::ZERO };
         let wait = Duration::from_millis(open.lock_wait_ms.saturating_mul(2)) + lease;

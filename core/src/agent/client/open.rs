@@ -38,7 +38,7 @@ fn stays_silent(socket: &UnixStream) -> io::Result<bool> {
 }
 
 /// Waits for the answer to one request, on a socket that nobody else uses yet.
-fn answer_to(socket: &UnixStream, id: u64) -> io::Result<Answer> {
+pub(super) fn answer_to(socket: &UnixStream, id: u64) -> io::Result<Answer> {
     loop {
         let Some((reply, _)) = receive::<Reply>(socket, FRAME_BYTES_MAX)? else {
             return Err(io::ErrorKind::UnexpectedEof.into());

@@ -1,7 +1,7 @@
 //! The agent's tiers. Names are requested over the socket. Checkpoints come as descriptors, so none of their
 //! bytes go over the socket.
 //!
-//! Only the agent writes to its tiers. Here all writes are refused, except by [`AgentTier::for_files`].
+//! Only the agent writes to its tiers. Here all writes are refused, except for the files beside steps.
 
 use std::{
     fs::File,
@@ -46,11 +46,32 @@ pub(super) struct AgentTier {
     address: String,
     /// Requests for files take these locks in turn. `None`: the tier is for checkpoints.
     turns: Option<(AtomicUsize, [Mutex<()>; FILES_AT_ONCE])>,
+    /// Set if no session owns the connection.
+    _closer: Option<Closer>,
+}
+
+#[derive(Debug)]
+struct Closer(Arc<AgentConnection>);
+
+impl Drop for Closer {
+    fn drop(&mut self) {
+        self.0.close();
+    }
 }
 
 impl AgentTier {
     pub(super) fn new(connection: Arc<AgentConnection>, kind: TierKind, address: String) -> Self {
-        Self { connection, kind, address, turns: None }
+        Self { connection, kind, address, turns: None, _closer: None }
+    }
+
+    /// For a connection that has opened only the files of a run. It ends with the tier.
+    pub(super) fn without_rank(
+        connection: Arc<AgentConnection>,
+        kind: TierKind,
+        address: String,
+    ) -> Self {
+        let closer = Some(Closer(connection.clone()));
+        Self { connection, kind, address, turns: Some(Default::default()), _closer: closer }
     }
 
     /// The same tier for the files beside a trainer's steps. `None`: the agent is too old.

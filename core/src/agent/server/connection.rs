@@ -30,8 +30,9 @@ use super::{
 use crate::{
     agent::protocol::{GREETING_BYTES_MAX, PROTOCOLS, convert, program, receive, send},
     cluster::{convert::FRAME_BYTES_MAX, shared_fetch::SharedFetch},
-    config::job::JobNames,
+    config::{Config, job::JobNames},
     error::{Context, Error, Result},
+    tier::Tier,
     util::{clock::Deadline, notify::locked},
 };
 
@@ -64,6 +65,8 @@ pub(super) struct Connection {
     writing: Mutex<()>,
     pub(super) last_sent: Mutex<LastSent>,
     hosted: Mutex<Option<Arc<HostedRank>>>,
+    /// Set if the process has opened the files of a run in place of a rank.
+    pub(super) files: OnceLock<(Config, Arc<dyn Tier>)>,
     pub(super) over: AtomicBool,
     /// Requests that are being answered. True: the client process has cancelled its wait.
     pub(super) open: Mutex<HashMap<u64, bool>>,
@@ -103,6 +106,7 @@ impl Connection {
             writing: Mutex::default(),
             last_sent: Mutex::default(),
             hosted: Mutex::default(),
+            files: OnceLock::new(),
             over: AtomicBool::new(false),
             open: Mutex::default(),
             last_fetch: Mutex::default(),
@@ -231,7 +235,8 @@ impl Connection {
                 return Ok(false);
             }
             // A process that has no rank, and asks for none, takes the place of a trainer.
-            let asks = self.hosted().is_some() || !locked(&self.open).is_empty();
+            let has_run = self.hosted().is_some() || self.files.get().is_some();
+            let asks = has_run || !locked(&self.open).is_empty();
             if !asks && to_open.left(&self.host.clock).is_none() {
                 return Ok(false);
             }

@@ -1,38 +1,118 @@
-//! Stores the files beside a trainer's steps for `tierkeep run --folder`, which may not reach the run.
+//! Stores the files beside a trainer's steps for `tierkeep run`, which may not reach the run.
 //!
 //! # Invariants
 //!
 //! - A connection reads only its run, and changes only its rank's names below `_files/`.
+//! - A connection without a rank gets only a run that its user or tenant could open, with the same quotas.
+//!   It changes nothing about the rank or its attempt, so the trainer's copies continue.
 //! - Every write is a `put`, because quotas do not limit `create`.
 //! - These requests take at most half of the connection's threads, so saves go on if the tier hangs.
+
+use std::sync::Arc;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use tierkeep_proto::trainer::{self as wire, reply::Answer};
 
 use super::{
     connection::{AnswerResult, Connection},
+    process::UserIds,
     rank::HostedRank,
     workers::OPEN_MAX,
 };
 use crate::{
+    agent::protocol::convert,
+    cluster::RunLocation,
+    config::{Config, node_disk, real},
     error::{Error, ErrorKind, Result},
     format::paths::{FILES, RESET},
     session::extension::FileRequest,
-    tier::SlicePayload,
-    util::notify::locked,
+    tier::{Entry, SlicePayload, Tier, disk::DiskTier, retry::RetryTier},
+    util::{
+        clock::{SharedClock, SystemClock},
+        notify::locked,
+    },
 };
 
 /// Chunks have 4 MiB. A list of files has about 17 KiB for each GiB.
 const BYTES_MAX: u64 = 16 << 20;
 
-pub(super) fn answer(from: &Connection, hosted: &HostedRank, request: FileRequest) -> AnswerResult {
-    hosted.session.check_open(true)?;
+/// The last tier of a connection's run.
+pub(super) struct RunFiles<'a> {
+    tier: &'a dyn Tier,
+    rank: u32,
+    /// `None` if the connection has no rank.
+    hosted: Option<&'a HostedRank>,
+}
+
+impl<'a> RunFiles<'a> {
+    pub(super) fn of_rank(hosted: &'a HostedRank) -> Result<Self> {
+        hosted.session.check_open(true)?;
+        let storage = &hosted.session.storage;
+        let tier = storage.bucket.as_ref().unwrap_or(&storage.disk);
+        Ok(Self { tier: &**tier, rank: storage.config.rank, hosted: Some(hosted) })
+    }
+
+    /// `None` before [`open`].
+    pub(super) fn without_rank(from: &'a Connection) -> Result<Option<Self>> {
+        let Some((config, tier)) = from.files.get() else { return Ok(None) };
+        check_owner(from, config)?;
+        Ok(Some(Self { tier: &**tier, rank: config.rank, hosted: None }))
+    }
+
+    pub(super) fn list(&self, dir: &str) -> Result<Vec<Entry>> {
+        check_name(dir, dir.is_empty() || dir.split('/').all(is_plain))?;
+        self.tier.list(dir)
+    }
+
+    /// Whether `name` records a reset by the connection's own attempt.
+    fn is_own_reset(&self, name: &str) -> Result<bool> {
+        let Some(hosted) = self.hosted else { return Ok(false) };
+        Ok(name == format!("{FILES}/{RESET}{}", hosted.attempt()?.record.attempt.number))
+    }
+}
+
+/// Opens the last tier for a connection without a rank. In `open`, a tenant's names have been replaced.
+pub(super) fn open(from: &Connection, open: &wire::Open) -> Result<(Config, Arc<dyn Tier>)> {
+    let node = &from.host.node;
+    if node.job.is_some() {
+        return Err(Error::invalid("a job's own agent takes files only from its ranks"));
+    }
+    let UserIds { uid, gid, groups } = from.peer.who.clone();
+    let config = convert::config(open, node.users.root_of(uid))?;
+    let clock: SharedClock = Arc::new(SystemClock);
+    let tier: Arc<dyn Tier> = if let Some(bucket) = &config.bucket {
+        node.users.check_bucket(uid, bucket, &node.settings.buckets)?;
+        bucket.open(&clock)?
+    } else {
+        DiskTier::open(&config.home())?; // The user must be able to write there.
+        let location = RunLocation { destination: config.destination.clone(), uid, gid, groups };
+        let disk = node_disk::writer(&config.home())?.within(node.disk_quotas(&location));
+        Arc::new(RetryTier::new(disk, clock))
+    };
+    Ok((config, tier))
+}
+
+/// Another user may get the rank at any time, so each request is checked.
+fn check_owner(from: &Connection, config: &Config) -> Result<()> {
+    let entry = from.host.node.entry_at(&(real(&config.destination), config.rank));
+    match entry.and_then(|entry| entry.seen()) {
+        Some(hosted) if hosted.who.uid != from.peer.who.uid => {
+            Err(Error::Fenced { why: format!("{} belongs to another user", hosted.name()) })
+        }
+        _ => Ok(()),
+    }
+}
+
+pub(super) fn answer(
+    from: &Connection,
+    files: &RunFiles<'_>,
+    request: FileRequest,
+) -> AnswerResult {
     if locked(&from.open).len() > OPEN_MAX / 2 {
         let message = "the agent is still busy with earlier files".into();
         return Err(Error::Shared { kind: ErrorKind::Unavailable, message });
     }
-    let storage = &hosted.session.storage;
-    let (tier, rank) = (storage.bucket.as_ref().unwrap_or(&storage.disk), storage.config.rank);
+    let RunFiles { tier, rank, .. } = *files;
     let mut text = String::new();
     match request {
         FileRequest::Read { name } => {
@@ -43,8 +123,7 @@ pub(super) fn answer(from: &Connection, hosted: &HostedRank, request: FileReques
             text = BASE64_STANDARD.encode(bytes);
         }
         FileRequest::Write { name, base64, access } => {
-            let reset = format!("{FILES}/{RESET}{}", hosted.attempt()?.record.attempt.number);
-            check_name(&name, is_of_rank(&name, rank) || name == reset)?;
+            check_name(&name, files.is_own_reset(&name)? || is_of_rank(&name, rank))?;
             // Quotas do not count empty files.
             let bytes = BASE64_STANDARD.decode(base64).ok().filter(|bytes| !bytes.is_empty());
             let bytes = bytes.ok_or_else(|| Error::invalid(format!("{name} has no content")))?;

@@ -7,13 +7,15 @@
 
 use std::{os::fd::OwnedFd, sync::Arc, time::Duration};
 
+use prost::Message;
 use tierkeep_proto::trainer::{self as wire, reply::Answer, request::Call};
 
 use super::{
     connection::{AnswerResult, Connection},
     damaged_chunks::repair_shard,
     extension::answer,
-    files, notify, other_ranks,
+    files::{self, RunFiles},
+    notify, other_ranks,
     rank::{HostedRank, LeasedSlot, is_busy},
 };
 use crate::{
@@ -34,7 +36,7 @@ use crate::{
         CloseMode, FilledSlot, RunningAttempt, Session, extension::StartRequest,
         local::LocalAttempt, start::failure,
     },
-    tier::{Tier, TierKind, disk::DiskTier, memory::slot::Slot},
+    tier::{Entry, Tier, TierKind, disk::DiskTier, memory::slot::Slot},
     util::{
         clock::{Clock, Deadline},
         events::add,
@@ -61,6 +63,15 @@ fn published(save: Option<&Save>) -> AnswerResult {
 
 fn done() -> AnswerResult {
     Ok((Answer::Done(wire::Done {}), Vec::new()))
+}
+
+fn entries(found: Vec<Entry>) -> (Answer, Vec<OwnedFd>) {
+    let entries = found.into_iter().map(|e| wire::Entry { name: e.name, is_dir: e.is_dir });
+    (Answer::Entries(wire::Entries { entries: entries.collect() }), Vec::new())
+}
+
+fn opened_twice() -> Error {
+    Error::invalid("the client has already opened a run on this connection")
 }
 
 impl Connection {
@@ -102,12 +113,33 @@ impl Connection {
             Call::Hello(_) => Err(Error::invalid("the client repeated the handshake")),
             Call::Interrupt(_) => done(), // `Connection::listen` has handled it.
             Call::Open(open) => self.open(&open),
-            other => {
-                let hosted = self.hosted().ok_or_else(|| {
-                    Error::invalid("the client sent a request before it opened a run")
-                })?;
-                self.call_on(&hosted, id, other)
+            other => match self.hosted() {
+                Some(hosted) => self.call_on(&hosted, id, other),
+                None => self.call_without_rank(other),
+            },
+        }
+    }
+
+    fn call_without_rank(&self, call: Call) -> AnswerResult {
+        let too_early = || Error::invalid("the client sent a request before it opened a run");
+        let Call::List(list) = call else { return Err(too_early()) };
+        let opened = || RunFiles::without_rank(self)?.ok_or_else(too_early);
+        let Some(json) = trainer_request_in(&list) else {
+            return Ok(entries(opened()?.list(&list.dir)?));
+        };
+        match serde_json::from_str(json) {
+            Ok(StartRequest::CanStoreFiles) => done(),
+            Ok(StartRequest::OpenFiles(bytes)) => {
+                let open = wire::Open::decode(&bytes[..]);
+                let open =
+                    open.map_err(|e| Error::invalid(format!("invalid settings of a run: {e}")))?;
+                self.files
+                    .set(files::open(self, &self.own(&open)?)?)
+                    .map_err(|_| opened_twice())?;
+                done()
             }
+            Ok(StartRequest::File(request)) => files::answer(self, &opened()?, request),
+            _ => Err(too_early()),
         }
     }
 
@@ -179,7 +211,10 @@ impl Connection {
             Call::List(ref list) if let Some(json) = trainer_request_in(list) => {
                 match serde_json::from_str(json) {
                     Ok(StartRequest::CanBegin | StartRequest::CanStoreFiles) => done(),
-                    Ok(StartRequest::File(request)) => files::answer(self, hosted, request),
+                    Ok(StartRequest::File(request)) => {
+                        files::answer(self, &RunFiles::of_rank(hosted)?, request)
+                    }
+                    Ok(StartRequest::OpenFiles(_)) => Err(opened_twice()),
                     Ok(StartRequest::AllowFurtherSlots) => {
                         session.storage.pool.allow_further();
                         done()
@@ -188,12 +223,7 @@ impl Connection {
                     Err(_) => answer(hosted, &hosted.attempt()?, json),
                 }
             }
-            Call::List(list) => {
-                let entries = tier(hosted, list.tier)?.list(&list.dir)?.into_iter();
-                let entry = |e: crate::tier::Entry| wire::Entry { name: e.name, is_dir: e.is_dir };
-                let entries = entries.map(entry).collect();
-                Ok((Answer::Entries(wire::Entries { entries }), Vec::new()))
-            }
+            Call::List(list) => Ok(entries(tier(hosted, list.tier)?.list(&list.dir)?)),
             Call::Read(read) => {
                 let source = tier(hosted, read.tier)?.open(&read.name)?;
                 let file = source.file().ok_or_else(|| {
@@ -228,8 +258,8 @@ impl Connection {
     }
 
     fn open(self: &Arc<Self>, open: &wire::Open) -> AnswerResult {
-        if self.hosted().is_some() {
-            return Err(Error::invalid("the client has already opened a run on this connection"));
+        if self.hosted().is_some() || self.files.get().is_some() {
+            return Err(opened_twice());
         }
         let host = &self.host;
         let open = &self.own(open)?;
