@@ -126,6 +126,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     #: A checkpoint of the Trainer that `rollback_to` may use, beside those in `output_dir`.
     _named: str | None = None
     _rollback_to: str | None = None
+    _has_steps_left = True
 
     def __init__(
         self,
@@ -299,7 +300,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     def _is_finished(self, path: str, max_steps: int) -> bool:
         """The first rank decides, because a callback may have set its attribute only there."""
         assert self.ckpt is not None and self._ending is not None
-        return bool(_of_first_rank(self.ckpt, self._ending.is_finished(path, max_steps)))
+        is_finished = bool(_of_first_rank(self.ckpt, self._ending.is_finished(path, max_steps)))
+        self._has_steps_left = not is_finished
+        return is_finished
 
     # -- events of the Trainer ---------------------------------------------------------------
 

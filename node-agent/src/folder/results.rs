@@ -5,12 +5,12 @@
 //! - Names are relative to the folder, which may be another one at each start.
 //! - Only a start that has succeeded stores a snapshot for its last step. All others are for the step after
 //!   the resumed one, so a finished job that is started again and killed keeps its results.
-//! - Beside an installed agent, a job needs no access to its run, so the lack of it is only a warning. The
-//!   agent takes files only from a rank with an attempt, and a new attempt would stop the job's copies.
+//! - Beside an installed agent, a job needs no access to its run, so the files go through the agent. If that
+//!   is too old, a lack of access is only a warning.
 //! - tierkeep leaves no note in the folder, because tools refuse or publish a folder with other files.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
     sync::Arc,
@@ -25,6 +25,7 @@ use tierkeep::{
 
 use super::{
     layout::Folder,
+    listing::Entry,
     messages::{At, Result, error, failure, warn},
     others::{Others, Output, Periods, Scope, Store, has_installed_agent, put_back},
     rank::{CLOSE, real_home},
@@ -46,6 +47,8 @@ struct Begin {
     /// The run's directory and the agent that the ranks have chosen.
     destination: PathBuf,
     agent: Option<PathBuf>,
+    /// A script's own callback may have other options than the command line.
+    storage_options: Option<BTreeMap<String, String>>,
     output: Output,
     /// Patterns for stored files that further training makes obsolete.
     outdated: Vec<String>,
@@ -56,6 +59,25 @@ struct Begin {
 struct End {
     step: u64,
     output: Output,
+    /// Files that count as checkpoints unless the script writes them again, as it does its final model.
+    #[serde(default)]
+    replaceable: Vec<PathBuf>,
+    /// Their versions at the time of this message.
+    #[serde(skip)]
+    versions: Vec<Option<Entry>>,
+}
+
+impl End {
+    fn into_output(mut self, folder: &Path) -> Output {
+        for (path, version) in self.replaceable.iter().zip(self.versions) {
+            if Entry::at(path) != version
+                && let Ok(name) = path.strip_prefix(folder)
+            {
+                self.output.kept.push(name.to_string_lossy().into_owned());
+            }
+        }
+        self.output.without_run_in(folder)
+    }
 }
 
 /// The results of one start of the command.
@@ -64,7 +86,7 @@ pub(super) struct Results {
     started: Duration,
     /// `None`: no trainer on this node has named a folder, or this process cannot reach the run.
     copy: Result<Option<(Others, Scope)>>,
-    /// The store beside an installed agent, if it has not accepted a write at the start.
+    /// The store beside an old agent, if it has not accepted a write at the start.
     unwritable: Option<Arc<Store>>,
     end: Option<End>,
 }
@@ -87,7 +109,10 @@ impl Results {
                 let _ = self.close(false); // torchrun has restarted its workers, or `fit` runs again.
                 self.copy = self.begin(begin);
             }
-            Ok(Message::End(end)) => self.end = Some(end),
+            Ok(Message::End(end)) => {
+                let versions = end.replaceable.iter().map(|path| Entry::at(path)).collect();
+                self.end = Some(End { versions, ..end });
+            }
             Err(e) => {
                 let advice = "install the same release of tierkeep in its environment";
                 self.copy = Err(failure(format!("unknown report of the trainer ({e}): {advice}")));
@@ -98,7 +123,10 @@ impl Results {
     fn begin(&mut self, begin: Begin) -> Result<Option<(Others, Scope)>> {
         self.config.destination = begin.destination;
         self.config.agent = begin.agent;
-        let store = Arc::new(Store::without_agent(&self.config, 0)?);
+        if let Some((bucket, options)) = self.config.bucket.as_mut().zip(begin.storage_options) {
+            bucket.options = options.into_iter().collect();
+        }
+        let store = Arc::new(Store::of_launcher(&self.config)?);
         if !store.exists() {
             warn_of_no_access(&begin.folder);
             return Ok(None);
@@ -117,7 +145,8 @@ impl Results {
             warn(format_args!("the files of earlier starts are NOT restored: {}", e.why()));
             start = None;
         }
-        if has_installed_agent(&self.config) && !store.accepts_writes() {
+        let has_old_agent = has_installed_agent(&self.config) && !store.is_through_agent;
+        if has_old_agent && !store.accepts_writes() {
             self.unwritable = Some(store.clone());
         }
         let scope = Scope {
@@ -127,7 +156,7 @@ impl Results {
                 self.config.ram_root.canonicalize().unwrap_or_default(),
             ],
             periods,
-            output: Some(begin.output),
+            output: Some(begin.output.without_run_in(&begin.folder)),
             attempt: begin.attempt,
             number: begin.step + 1,
             step: String::new(),
@@ -152,16 +181,17 @@ impl Results {
         }
         if let Some(end) = end {
             scope.number = end.step;
-            scope.output = Some(end.output);
+            scope.output = Some(end.into_output(&scope.folder.path));
+            scope.has_succeeded = true;
         }
-        others.save_last(Scope { has_succeeded, ..scope }, has_succeeded.then_some(CLOSE))
+        others.save_last(scope, has_succeeded.then_some(CLOSE))
     }
 }
 
 fn warn_of_no_access(folder: &Path) {
     warn(format_args!(
         "{} is NOT stored, because only the agent can write to the run: keep that folder, get the \
-         model with `tierkeep export`, or pass --folder",
+         model with `tierkeep export`, or upgrade the agent",
         folder.display()
     ));
 }

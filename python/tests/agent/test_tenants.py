@@ -47,6 +47,25 @@ if sys.argv[3:] and os.fork() == 0:
 os._exit(0)  # As if it were killed: what is in RAM is the agent's.
 """
 
+#: An attached trainer. It prints the files that came back, and writes its model after closing.
+ATTACHED = """
+import pathlib, sys
+import numpy, tierkeep
+from tierkeep import _attach
+from tierkeep._attach import results
+out, state = pathlib.Path("out").resolve(), {"x": numpy.zeros(4)}
+with _attach.training(), tierkeep.Checkpointer(sys.argv[1], disk=sys.argv[2] or None) as ckpt:
+    found = ckpt.restore(state)
+    step = found.step if found else 0
+    results.begin(ckpt, step, out, results.Output([]))
+    ckpt.save(step + 1, state)
+    results.end(step + 1, results.Output([]))
+print([file.read_text() for file in out.glob("*")], flush=True)
+sys.stdin.read()
+out.mkdir(exist_ok=True)
+(out / "final").write_text("weights")
+"""
+
 #: Moves a trainer into a user namespace that has no user but its own.
 OWN_USERS = """
 import ctypes, os
@@ -99,6 +118,17 @@ class Node:
         command += ["fork"] * fork
         return subprocess.run(command, env=env, capture_output=True, text=True, cwd="/")
 
+    def attach(self, namespace: str, run: str, *script: str) -> subprocess.Popen[str]:
+        """`tierkeep run` in a new pod. Without capabilities, root cannot enter the agent's disk."""
+        pod = self.place / f"pod-{time.monotonic_ns()}"
+        pod.mkdir()
+        (pod / "token").write_text(self.cluster.token(namespace, "trainer"))
+        env = os.environ | {"TIERKEEP_AGENT": str(self.agent.socket), "HOME": "/"}
+        env["TIERKEEP_TOKEN_FILE"] = str(pod / "token")
+        command = [*_as(0), COMMAND, "run", run, "--", sys.executable, "-c", ATTACHED, *script]
+        pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+        return subprocess.Popen(command, env=env, text=True, cwd=pod, **pipes)
+
 
 @pytest.fixture(scope="module")
 def anybody() -> None:
@@ -140,6 +170,33 @@ def test_tenant_is_identified_by_namespace_regardless_of_uid(node: Node) -> None
     assert node.train(team_a, 2003).stdout == "4 4\n"
     entries = sorted(str(p.relative_to(node.disk)) for p in node.disk.glob("[!.]*/*"))
     assert entries == ["team-a/trainer", "team-b/trainer"]
+
+
+@pytest.mark.parametrize(
+    "tiers", ["disk", *(pytest.param(it, marks=pytest.mark.long) for it in ("bucket", "both"))]
+)
+def test_results_of_an_attached_trainer_go_through_the_agent(node: Node, tiers: str) -> None:
+    disk = f"{node.place}/runs"
+    run = f"{disk}/gpt" if tiers == "disk" else f"file://{node.disk}/.bucket/team-a/gpt"
+    for expected in ([], ["weights"]):
+        with node.attach("team-a", run, run, disk if tiers == "both" else "") as job:
+            restored = job.stdout.readline()
+            if not expected:
+                node.agent.stop(signal.SIGKILL)
+                node.agent.start()
+            log = job.communicate()[1]
+        assert (job.returncode, restored) == (0, f"{expected}\n"), log
+    (files,) = node.disk.rglob("_files")
+    home = f"team-a/trainer{run}" if tiers == "disk" else ".bucket/team-a/gpt"
+    assert files.parent == node.disk / home
+
+
+def test_results_do_not_go_to_the_bucket_of_another_tenant(node: Node) -> None:
+    foreign = f"file://{node.disk}/.bucket/team-a/gpt"
+    with node.attach("team-b", foreign, f"{node.place}/gpt", "") as job:
+        log = job.communicate()[1]
+    assert job.returncode == 1 and "may not write checkpoints of team-b" in log, log
+    assert not list(node.disk.rglob("_files"))
 
 
 def test_urls_of_a_tenant_with_the_same_disk_are_separate_runs(node: Node) -> None:

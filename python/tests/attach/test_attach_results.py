@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 import processes
@@ -58,7 +59,11 @@ data = [{"x": row, "labels": 0} for row in rows]
 trainer = Trainer(Net(4, 1), args, train_dataset=data, eval_dataset=data, callbacks=[Watch()])
 if get("STREAMS"):
     trainer.get_train_dataloader = Batches
-trainer.train()
+if get("OWN"):
+    from tierkeep.transformers import CheckpointCallback
+    trainer.train(CheckpointCallback(get("OWN"), every=2).newest(trainer))
+else:
+    trainer.train()
 """
 LIGHTNING = """
 import lightning
@@ -77,6 +82,9 @@ class Net(lightning.LightningModule):
 writer = callbacks.ModelCheckpoint(out, "{step}", save_top_k=-1)
 logger = loggers.CSVLogger("logs")
 trainer = lightning.Trainer(max_steps=8, callbacks=[writer], logger=logger, log_every_n_steps=1)
+if get("OWN"):
+    from tierkeep.lightning import CheckpointCallback
+    trainer.callbacks.append(CheckpointCallback(get("OWN"), every=2))
 trainer.fit(net, torch.utils.data.DataLoader(rows, 8))
 trainer.save_checkpoint(out / "final.ckpt")
 pathlib.Path("notes.txt").write_text("the user edits the project meanwhile")
@@ -238,7 +246,7 @@ def test_results_are_stored_beside_an_agent(
 
 @pytest.mark.long
 @pytest.mark.parametrize("has_agent", [True, False])
-def test_job_needs_write_access_only_without_an_installed_agent(
+def test_run_that_refuses_files_fails_the_command(
     run: Path, has_agent: bool, request: pytest.FixtureRequest
 ) -> None:
     if has_agent:
@@ -247,8 +255,66 @@ def test_job_needs_write_access_only_without_an_installed_agent(
     shutil.rmtree(run / "_files/0")
     (run / "_files/0").mkdir()
     (run / "_files/0/chunks").touch()  # Permissions would not stop root.
-    log = start(run, TRAINER, 0 if has_agent else 1)
-    assert ("only the agent can write" in log) == has_agent
+    assert "results are not in the run" in start(run, TRAINER, 1)
+
+
+@pytest.mark.parametrize(
+    ("script", "names"),
+    [
+        (TRAINER, ["checkpoint-2/optimizer.pt", "checkpoint-8/optimizer.pt", "sample.json"]),
+        pytest.param(LIGHTNING, ["out/final.ckpt", "out/sample.json"], marks=pytest.mark.long),
+    ],
+    ids=["transformers", "lightning"],
+)
+def test_script_with_its_own_callback_has_results(run: Path, script: str, names: list[str]) -> None:
+    for _ in range(2):
+        assert "NOT" not in start(run, script, OWN=str(run))
+        results = stored(run)
+        assert [name for name in names if (results / name).exists()] == names
+        shutil.rmtree(run.with_name("out"))
+
+
+@pytest.mark.long
+def test_own_callback_has_results_with_ddp_spawn(run: Path) -> None:
+    script = LIGHTNING.replace("max_steps=8", "max_steps=2, strategy='ddp_spawn', devices=1")
+    classes, _, main = script.partition("(net :=")
+    main = "if __name__ == '__main__':\n" + textwrap.indent("(net :=" + main, "    ")
+    main = main.replace("trainer.save_checkpoint(", "torch.save(rows, ")
+    run.with_name("train.py").write_text(HEAD + classes + main)
+    command = [COMMAND, "run", run, "--", sys.executable, "train.py"]
+    subprocess.run(command, cwd=run.parent, env=os.environ | {"OWN": str(run)}, check=True)
+    assert (stored(run) / "out/final.ckpt").exists()
+
+
+@pytest.mark.long
+def test_own_callback_with_another_run_gets_a_warning(run: Path) -> None:
+    assert "output folder is NOT stored" in start(run, TRAINER, OWN=str(run.with_name("own")))
+
+
+@pytest.mark.long
+def test_run_that_is_the_output_folder_is_not_among_its_results(run: Path) -> None:
+    start(run, TRAINER, OUT=str(run))
+    assert sorted(os.listdir(stored(run))) == ["checkpoint-2", "checkpoint-8", "sample.json"]
+
+
+@pytest.mark.long
+def test_results_of_an_earlier_end_come_with_a_warning(
+    run: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    for steps, signal, code in ((2, "", 0), (80, "15", 143), (80, "", 0)):
+        args = json.dumps({"max_steps": steps, "save_strategy": "no", "eval_strategy": "no"})
+        start(run, TRAINER + "trainer.save_model()", code, ARGS=args, SIGNAL=signal)
+        assert "." in models(stored(run))
+        assert ("the job finished at step 2," in capfd.readouterr().err) == bool(signal)
+
+
+@pytest.mark.long
+def test_file_that_the_command_replaces_is_not_logged_as_left_out(run: Path) -> None:
+    run.with_name("out").mkdir()
+    for name in ("model.safetensors", "data.jsonl"):
+        (run.with_name("out") / name).write_text("old")
+    log = start(run, TRAINER + "trainer.save_model()")
+    assert "(not written by the command): data.jsonl\n" in log
 
 
 @pytest.mark.long

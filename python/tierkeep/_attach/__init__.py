@@ -62,6 +62,11 @@ def run() -> str:
     return str(_plan()["options"]["destination"])
 
 
+def is_run(destination: str | os.PathLike[str]) -> bool:
+    """Whether the command line names this run."""
+    return run_key(os.fspath(destination)) == run_key(run())
+
+
 def places() -> dict[str, Any]:
     """The arguments of a Checkpointer that the command line gives."""
     return dict(_plan()["options"])
@@ -181,12 +186,22 @@ def announce(name: str, origin: object, destination: str | None = None) -> None:
     _log(f"attached to {name}: {start}, saving to {destination or run()}")
 
 
-def announce_own(destination: str | os.PathLike[str], what: str = "CheckpointCallback") -> None:
+def announce_own(destination: str | os.PathLike[str], what: str) -> None:
     """Logs that the script uses tierkeep already."""
     path = os.fspath(destination)
-    is_other = is_launched() and run_key(path) != run_key(run())
+    is_other = is_launched() and not is_run(path)
     unused = f", and nothing to {run()}" if is_other else ""
     _log(f"the script's own {what} saves to {path}{unused}")
+
+
+def announce_own_callback(destination: str | os.PathLike[str]) -> None:
+    """Results go only to the command's run, because a script's runs may share one output folder."""
+    announce_own(destination, "CheckpointCallback")
+    if not is_run(destination):
+        _log(
+            "warning: this trainer's output folder is NOT stored: keep it, or start the command "
+            f"with `tierkeep run {os.fspath(destination)}`"
+        )
 
 
 def _log(text: str) -> None:

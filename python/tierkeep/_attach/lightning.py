@@ -8,7 +8,7 @@ from typing import Any
 
 from tierkeep import _attach
 from tierkeep._attach import arguments, inputs, remedies
-from tierkeep._attach.lightning_results import ResultsCallback
+from tierkeep._attach.lightning_results import ResultsCallback, beside_own
 from tierkeep._checkpointer import driver
 from tierkeep._hosts._unfinished import EXIT_CODE
 from tierkeep._run import _stop
@@ -131,9 +131,7 @@ def train(original: Callable[..., Any], trainer: Any, model: Any, *args: Any, **
         return original(trainer, model, *args, **kwargs)
     if keeper is not None and not isinstance(keeper, AttachedCallback):
         _attach.refuse_rollback("the script's own callback: pass rollback_to= to that")
-        if trainer.is_global_zero:
-            _attach.announce_own(keeper._destination)  # noqa: SLF001
-        with _attach.training():
+        with _attach.training(), beside_own(keeper, trainer):
             return original(trainer, model, *args, **kwargs)
     _attach.claim(trainer, continues=trainer.lightning_module is model)
     if keeper is None:

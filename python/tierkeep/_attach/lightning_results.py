@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import glob
 import logging
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from tierkeep import _attach
 from tierkeep._attach import results
+from tierkeep._hosts._patches import wrapped
 from tierkeep.lightning import CheckpointCallback
 from tierkeep.lightning._state import writers_of
 
@@ -15,21 +19,56 @@ logger = logging.getLogger("tierkeep")
 
 
 class ResultsCallback(CheckpointCallback):
-    """Reports those folders, and which checkpoints in them are results."""
-
-    _results: tuple[Path, results.Output] | None = None
+    """A callback with a `_Reporter`."""
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
-        super().on_fit_start(trainer, pl_module)
-        self._results = None
-        if self.checkpointer is not None and trainer.is_global_zero:
-            self._results = _folder_of(trainer)
-            if self._results is not None:
-                results.begin(self.checkpointer, trainer.global_step, *self._results)
+        self._reporter = _Reporter(self)
+        self._reporter.begin(super().on_fit_start, trainer, pl_module)
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
-        super().on_fit_end(trainer, pl_module)
-        if self._results is None:
+        self._reporter.end(super().on_fit_end, trainer, pl_module)
+
+
+@contextlib.contextmanager
+def beside_own(keeper: CheckpointCallback, trainer: Any) -> Iterator[None]:
+    """Gives the script's own callback a `_Reporter`."""
+    destination = keeper._destination  # noqa: SLF001
+    if trainer.is_global_zero:
+        _attach.announce_own_callback(destination)
+    with contextlib.ExitStack() as patches:
+        patches.enter_context(wrapped(keeper, "on_fit_start", _report_process))
+        if _attach.is_run(destination):
+            reporter = _Reporter(keeper)
+            patches.enter_context(wrapped(keeper, "on_fit_start", reporter.begin))
+            patches.enter_context(wrapped(keeper, "on_fit_end", reporter.end))
+        yield
+
+
+def _report_process(hook: Callable[[Any, Any], None], trainer: Any, pl_module: Any) -> None:
+    _attach.begin()  # With `ddp_spawn`, this is another process.
+    hook(trainer, pl_module)
+
+
+class _Reporter:
+    """Reports those folders, and which checkpoints in them are results. `ddp_spawn` pickles it."""
+
+    def __init__(self, keeper: CheckpointCallback) -> None:
+        self._keeper = keeper
+        self._results: tuple[Path, results.Output] | None = None
+
+    def begin(self, hook: Callable[[Any, Any], None], trainer: Any, pl_module: Any) -> None:
+        hook(trainer, pl_module)
+        ckpt = self._keeper.checkpointer
+        if ckpt is None or not trainer.is_global_zero:
+            return
+        self._results = _folder_of(trainer)
+        if self._results is not None:
+            options = self._keeper._options.get("storage_options")
+            results.begin(ckpt, trainer.global_step, *self._results, storage_options=options)
+
+    def end(self, hook: Callable[[Any, Any], None], trainer: Any, pl_module: Any) -> None:
+        hook(trainer, pl_module)
+        if self._results is None or self._keeper._is_cut_short:  # noqa: SLF001
             return
         folder, output = self._results
         kept: list[str] = []
@@ -43,7 +82,7 @@ class ResultsCallback(CheckpointCallback):
                 series += Path(writer.dirpath).rglob(f"*{writer.FILE_EXTENSION}")
         checkpoints = [glob.escape(name) for name in results.names_in(folder, series)]
         output = output._replace(checkpoints=checkpoints, kept=results.names_in(folder, kept))
-        results.end(trainer.global_step, output)
+        results.end(trainer.global_step, output, [path.resolve() for path in series])
 
 
 def _folder_of(trainer: Any) -> tuple[Path, results.Output] | None:

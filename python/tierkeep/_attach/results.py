@@ -9,7 +9,7 @@ import contextlib
 import json
 import os
 import socket
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -35,6 +35,7 @@ def begin(
     outdated: Sequence[str] = (),
     *,
     is_finished: bool = False,
+    storage_options: Mapping[str, str] | None = None,
 ) -> None:
     """Returns when `folder` has the files of earlier starts, except for the `outdated` patterns."""
     _send(
@@ -44,15 +45,16 @@ def begin(
         attempt=driver(ckpt).attempt or 0,
         destination=ckpt.settings["destination"],
         agent=ckpt.settings["agent"],
+        storage_options=dict(storage_options) if storage_options else None,
         output=output._asdict(),
         outdated=outdated,
         is_finished=is_finished,
     )
 
 
-def end(step: int, output: Output) -> None:
-    """Reports what to store if the command succeeds."""
-    _send("end", step=step, output=output._asdict())
+def end(step: int, output: Output, replaceable: Sequence[Path] = ()) -> None:
+    """Reports what to store if the command succeeds: also `replaceable` files that change."""
+    _send("end", step=step, output=output._asdict(), replaceable=replaceable)
 
 
 def names_in(folder: Path, paths: Iterable[str | Path | None]) -> list[str]:

@@ -15,15 +15,19 @@ their model from it.
 from __future__ import annotations
 
 import atexit
+import contextlib
 import logging
 import os
 import shutil
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from tierkeep import _attach
 from tierkeep._attach import results
 from tierkeep._hosts import _trainer_best
 from tierkeep._hosts._extra_checkpoint import folder_of
+from tierkeep._hosts._patches import wrapped
 from tierkeep._hosts._trainer_own import is_abandoned
 from tierkeep._rng import Rng
 from tierkeep.errors import CheckpointNotFoundError
@@ -48,21 +52,11 @@ class ResultsCallback(CheckpointCallback):
     _best_is_result = True
     #: The step of the newest checkpoint that the Trainer has written in this start.
     _written_step: int | None = None
-    _has_steps_left = True
-
-    def _is_finished(self, path: str, max_steps: int) -> bool:
-        self._has_steps_left = not super()._is_finished(path, max_steps)
-        return not self._has_steps_left
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **more: Any) -> None:
         super().on_train_begin(args, state, control, **more)
-        assert self.ckpt is not None
         self._folder = Path(args.output_dir).resolve()
-        if self.ckpt.rank == 0:
-            output = results.Output(_CHECKPOINTS)
-            step = state.global_step
-            is_finished = not self._has_steps_left
-            results.begin(self.ckpt, step, self._folder, output, _OUTDATED, is_finished=is_finished)
+        _begin(self, state.global_step, self._folder)
 
     def on_save(self, args: Any, state: Any, control: Any, **more: Any) -> None:
         super().on_save(args, state, control, **more)
@@ -114,13 +108,7 @@ class ResultsCallback(CheckpointCallback):
             final = last if self._replaces_checkpoint(args) else aside
             before = _models_in(self._folder)
             atexit.register(_tidy_up, last, final, _entries_in(last), before, os.getpid())
-        best = state.best_model_checkpoint
-        if best and os.path.isdir(best) and not results.names_in(self._folder, [best]):
-            # An earlier start had another output folder.
-            earlier = best
-            best = self._folder / os.path.basename(earlier)
-            if not best.exists() or _trainer_best.is_of_job(str(best), state):
-                shutil.copytree(earlier, best, dirs_exist_ok=True)
+        best = _bring_best(self._folder, state)
         kept = results.names_in(self._folder, [best, last, final])
         results.end(state.global_step, results.Output(_CHECKPOINTS, kept))
 
@@ -147,6 +135,59 @@ class ResultsCallback(CheckpointCallback):
 
     def _aside(self, state: Any) -> Path:
         return self._folder / f"tierkeep-model-{state.global_step}"
+
+
+def _bring_best(folder: Path, state: Any) -> Path | None:
+    """The best checkpoint. It is copied to `folder` if an earlier start had another one."""
+    if not state.best_model_checkpoint:
+        return None
+    named = Path(state.best_model_checkpoint)
+    if not os.path.isdir(named) or results.names_in(folder, [named]):
+        return named
+    best = folder / named.name
+    if not best.exists() or _trainer_best.is_of_job(str(best), state):
+        shutil.copytree(named, best, dirs_exist_ok=True)
+    return best
+
+
+def _begin(keeper: CheckpointCallback, step: int, folder: Path) -> None:
+    assert keeper.ckpt is not None
+    if keeper.ckpt.rank == 0:
+        results.begin(
+            *(keeper.ckpt, step, folder, results.Output(_CHECKPOINTS), _OUTDATED),
+            is_finished=not keeper._has_steps_left,  # noqa: SLF001
+            storage_options=keeper._open.get("storage_options"),  # noqa: SLF001
+        )
+
+
+@contextlib.contextmanager
+def beside_own(keeper: CheckpointCallback, trainer: Any) -> Iterator[None]:
+    """Reports `output_dir` for the script's own callback. It writes no missing model."""
+    destination = keeper._open["destination"]  # noqa: SLF001
+    if trainer.is_world_process_zero():
+        _attach.announce_own_callback(destination)
+    if not (trainer.is_world_process_zero() and _attach.is_run(destination)):
+        yield
+        return
+    folder = Path(trainer.args.output_dir).resolve()
+    # A finished job gets its best checkpoint back after the Trainer has forgotten it.
+    restored: set[Path] = set()
+
+    def begin(restore: Callable[..., Any], *args: Any, **more: Any) -> Any:
+        control = restore(*args, **more)
+        present = set(folder.glob("checkpoint-*"))
+        _begin(keeper, trainer.state.global_step, folder)
+        restored.update(set(folder.glob("checkpoint-*")) - present)
+        return control
+
+    with wrapped(keeper, "on_train_begin", begin):
+        yield
+    if keeper._is_cut_short():  # noqa: SLF001
+        return
+    state = trainer.state
+    last = folder_of(folder, state.global_step)
+    kept = [*restored, _bring_best(folder, state), None if is_abandoned(str(last)) else last]
+    results.end(state.global_step, results.Output(_CHECKPOINTS, results.names_in(folder, kept)))
 
 
 def _write_model(trainer: Any, folder: str, is_ours: bool) -> None:

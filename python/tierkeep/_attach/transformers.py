@@ -11,7 +11,7 @@ from typing import Any
 
 from tierkeep import _attach
 from tierkeep._attach import arguments, inputs, remedies
-from tierkeep._attach.trainer_results import ResultsCallback
+from tierkeep._attach.trainer_results import ResultsCallback, beside_own
 from tierkeep._checkpointer import driver
 from tierkeep._hosts._trainer_own import step_of
 from tierkeep._hosts._unfinished import EXIT_CODE
@@ -126,9 +126,7 @@ def train(
     keeper = next((one for one in callbacks if isinstance(one, CheckpointCallback)), None)
     if keeper is not None and not isinstance(keeper, AttachedCallback):
         _attach.refuse_rollback("the script's own callback: pass rollback_to= to its newest()")
-        if trainer.is_world_process_zero():
-            _attach.announce_own(keeper._open["destination"])  # noqa: SLF001
-        with _attach.training():
+        with _attach.training(), beside_own(keeper, trainer):
             return original(trainer, resume_from_checkpoint, *args, **kwargs)
     _attach.claim(trainer, continues=False)
     keeper = keeper or AttachedCallback(trainer)

@@ -10,7 +10,10 @@ use tierkeep::{
     },
 };
 
-use super::{restore::write_all, store::Store};
+use super::{
+    restore::write_all,
+    store::{Snapshot, Store},
+};
 use crate::folder::{
     listing::Entry,
     messages::{Result, warn},
@@ -33,8 +36,11 @@ pub(crate) fn restore_other_files(
     folder: &Path,
 ) -> Result<bool> {
     let (step, mut is_found) = (key.map_or(0, |key| key.step.0), false);
+    let mut last_end = None;
     for (node, store) in key.map_or_else(|| Store::all(run), |key| stores(run, key))? {
-        let (files, mut wanted) = (store.snapshot(step)?.unwrap_or_default().files, Vec::new());
+        let Snapshot { files, succeeded_at, .. } = store.snapshot(step)?.unwrap_or_default();
+        last_end = last_end.max(succeeded_at);
+        let mut wanted = Vec::new();
         for (name, file) in &files {
             match Entry::at(&folder.join(name)) {
                 None => wanted.push((name.clone(), file, None)),
@@ -44,6 +50,12 @@ pub(crate) fn restore_other_files(
         }
         write_all(&store, folder, &wanted)?;
         is_found |= !files.is_empty();
+    }
+    if let Some(end) = last_end.filter(|end| *end < step) {
+        warn(format_args!(
+            "the job finished at step {end}, was continued, and had not finished again at step {step}. \
+             A final model among these files may be that of step {end}: finish the job for a newer one"
+        ));
     }
     Ok(is_found)
 }

@@ -167,7 +167,10 @@ fn listed(mut names: Vec<&str>) -> String {
 /// Logs each entry that is left out once. Fails if the command has ended, and a result of it is among them.
 fn report(scope: &Scope, left: &[(String, LeftOut)], logged: &mut HashSet<String>) -> Result<()> {
     let mut lines = BTreeMap::<_, Vec<&str>>::new();
-    for (name, why) in left.iter().filter(|(_, why)| scope.has_ended || why.is_lasting()) {
+    // An attached trainer replaces the model of an earlier start only at its end.
+    let may_be_replaced = |why: &LeftOut| scope.output.is_some() && *why == LeftOut::Input;
+    let is_certain = |why: &LeftOut| scope.has_ended || why.is_lasting() && !may_be_replaced(why);
+    for (name, why) in left.iter().filter(|(_, why)| is_certain(why)) {
         if logged.insert(format!("{why}{name}")) {
             lines.entry((why.to_string(), *why == LeftOut::NoTier)).or_default().push(name);
         }

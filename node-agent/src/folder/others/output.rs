@@ -1,7 +1,12 @@
 //! What an attached trainer reports about its output folder.
 
+use std::path::Path;
+
 use serde::Deserialize;
-use tierkeep::util::glob;
+use tierkeep::{
+    format::paths::{ATTEMPTS, BAD},
+    util::glob,
+};
 
 use crate::folder::listing::is_below;
 
@@ -11,7 +16,7 @@ pub(in crate::folder) struct Output {
     /// Patterns for the trainer's own checkpoints. The run has steps in their place.
     checkpoints: Vec<String>,
     /// The checkpoints that are results, whichever start has written them: the best and the last.
-    kept: Vec<String>,
+    pub(in crate::folder) kept: Vec<String>,
     /// Patterns for entries that other programs may write while the command runs.
     shared: Vec<String>,
     /// The trainer's directories among those.
@@ -23,6 +28,14 @@ pub(super) fn matches_any(patterns: &[String], name: &str) -> bool {
 }
 
 impl Output {
+    /// If `folder` is also the run's directory, the run's own entries count as checkpoints.
+    pub(in crate::folder) fn without_run_in(mut self, folder: &Path) -> Self {
+        if folder.join(ATTEMPTS).is_dir() && folder.join("_locks").is_dir() {
+            self.checkpoints.extend([ATTEMPTS.into(), BAD.into(), "_*".into(), "[0-9]".repeat(20)]);
+        }
+        self
+    }
+
     pub(super) fn keeps(&self, name: &str) -> bool {
         self.kept.iter().any(|kept| is_below(name, kept))
     }

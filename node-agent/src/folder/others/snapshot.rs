@@ -111,6 +111,7 @@ impl Recorder {
             start: self.start.clone(),
             since_ns: last.since_ns,
             has_succeeded: last.has_succeeded || scope.has_succeeded,
+            succeeded_at: scope.has_succeeded.then_some(scope.number).or(last.succeeded_at),
             ..Snapshot::default()
         };
         let copies = Copies::choose(scope, &last);

@@ -19,6 +19,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tierkeep::{
     Checkpointer, Config, ErrorKind,
+    agent::client::open_files,
     config::job::AGENT_DIR_PREFIX,
     format::paths::{ATTEMPTS, CheckpointKey, FILES, RESET, parse_step_dir},
     restore::reader::Reader,
@@ -54,6 +55,9 @@ pub(super) struct Snapshot {
     pub(super) since_ns: i64,
     /// The command has succeeded, in this start or an earlier one.
     pub(super) has_succeeded: bool,
+    /// The step at which it last did. Earlier releases have not recorded it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) succeeded_at: Option<u64>,
     pub(super) files: BTreeMap<String, StoredFile>,
     /// Newer versions of these models were being uploaded, and steps did not wait for them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -124,7 +128,7 @@ pub(in crate::folder) struct Store {
     on_disk: Option<Box<Store>>,
     /// The job's checkpoint and attempt, until the snapshots that are outdated for it have been dropped.
     resumed: Mutex<Option<(CheckpointKey, u32)>>,
-    is_through_agent: bool,
+    pub(in crate::folder) is_through_agent: bool,
     pub(super) traffic: Traffic,
 }
 
@@ -144,14 +148,31 @@ impl Store {
         if has_installed_agent(handle.config())
             && let Some(tier) = handle.agent_files()?
         {
-            let store = Self::new(Reader::of(vec![tier]), Some(0), node);
-            return Ok(Self { is_through_agent: true, ..store });
+            return Ok(Self::through_agent(tier, node));
         }
         Self::without_agent(handle.config(), node)
     }
 
+    /// For the launcher of an attached trainer, which is no rank.
+    pub(in crate::folder) fn of_launcher(config: &Config) -> Result<Self> {
+        // The agent checks all settings. These are valid whether or not the trainer has chosen a disk.
+        let mut neutral = config.clone();
+        neutral.slots = 3;
+        neutral.disk_every = 1;
+        if let Some(socket) = config.agent.as_ref().filter(|_| has_installed_agent(config))
+            && let Some(tier) = open_files(&neutral, socket)?
+        {
+            return Ok(Self::through_agent(tier, 0));
+        }
+        Self::without_agent(config, 0)
+    }
+
+    fn through_agent(tier: Arc<dyn Tier>, node: usize) -> Self {
+        Self { is_through_agent: true, ..Self::new(Reader::of(vec![tier]), Some(0), node) }
+    }
+
     /// In the run's last tier, if this process has access to it.
-    pub(in crate::folder) fn without_agent(config: &Config, node: usize) -> Result<Self> {
+    fn without_agent(config: &Config, node: usize) -> Result<Self> {
         let none = Self::new(Reader::of(Vec::new()), None, node);
         let has_agent = has_installed_agent(config);
         if has_agent && !may_have_access(config) {
