@@ -112,6 +112,7 @@ impl Recorder {
             since_ns: last.since_ns,
             has_succeeded: last.has_succeeded || scope.has_succeeded,
             rollbacks: last.rollbacks.clone(),
+            succeeded_at: scope.has_succeeded.then_some(scope.number).or(last.succeeded_at),
             ..Snapshot::default()
         };
         let copies = Copies::choose(scope, &last);
