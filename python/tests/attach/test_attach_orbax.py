@@ -468,3 +468,15 @@ def test_command_stops_at_sigterm_and_ends_with_a_native_step(run, folder):
         assert done.returncode == code and sorted(os.listdir(folder)) == native, done.stderr
     with old(folder) as manager:
         assert manager.restore(9)["w"][0] == sum(range(10))
+
+
+@pytest.mark.parametrize("every", [4, pytest.param(100, marks=pytest.mark.long)])
+def test_last_native_step_is_a_result_if_the_run_lacks_it(run, folder, monkeypatch, every):
+    monkeypatch.setenv("TIERKEEP_EVERY", str(every))
+    script = SCRIPT.replace("(100, 1)", "(3)").replace("step == 9", "False")
+    subprocess.run([COMMAND, "run", run, "--", sys.executable, "-c", script, folder], check=True)
+    shutil.rmtree(folder)
+    subprocess.run([COMMAND, "restore", run, "--results", "--to", folder], check=True)
+    with old(folder) as manager:
+        assert manager.all_steps() == [9]
+        assert manager.restore(9)["w"][0] == sum(range(10))

@@ -21,16 +21,18 @@ import signal
 import sys
 import weakref
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from tierkeep import _attach
-from tierkeep._attach import remedies
+from tierkeep._attach import remedies, results
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._hosts._unfinished import EXIT_CODE
 from tierkeep._managers import choice, plan, rollback
 from tierkeep._managers.base import Manager
 from tierkeep._managers.choice import Offer
 from tierkeep._run import _rollback, _stop
+from tierkeep._settings._address import is_url
 from tierkeep._settings._checks import setting
 from tierkeep._settings._ranks import detect
 from tierkeep._state import _markers
@@ -72,6 +74,8 @@ class Run:
         #: The folder of the manager that the run belongs to.
         self._folder: str | None = self._recorded("folder")
         self._has_met_owner = False
+        #: The newest native step and its path, if this machine may be the only one that has it.
+        self._local_native: tuple[int, Path] | None = None
         self._needs_native = False
         self._is_listening = False
         self._warned: set[str] = set()
@@ -109,6 +113,8 @@ class Run:
             newest = self._newest or 0
             self._begin(self._pending.clear_folder(manager, newest, needs_native=needs_native))
             self._has_met_owner = True
+        if self._may_be_only_here(manager) and (newest := manager.newest_native()) is not None:
+            self._note_native(manager, newest)
         if self._has_trained:  # The script starts again within this process.
             self._begin()
         if self._found is None:
@@ -184,6 +190,8 @@ class Run:
         if goes_first:
             self._store(step, state, is_native=is_forced)
         result = native()
+        if result and self._may_be_only_here(manager):
+            self._note_native(manager, step)
         is_due = bool(result) if self._needs_native else is_wanted
         if is_due and not goes_first:
             self._store(step, state, is_native=bool(result))
@@ -318,14 +326,36 @@ class Run:
     def close(self, error: BaseException | None) -> None:
         """Waits for the durable tiers, unless `error` ends the job."""
         self._forget()
-        self.ckpt.__exit__(None, error, None)
         is_clean = error is None or (isinstance(error, SystemExit) and not error.code)
+        if is_clean:
+            self._report_result()
+        self.ckpt.__exit__(None, error, None)
         if is_clean and self._has_met_owner:
             _attach.finish()
         elif is_clean and _loaded:
             _attach.finish_reading()
         if self._has_trained:
             _closed_folders.add(self._folder)
+
+    def _may_be_only_here(self, manager: Manager) -> bool:
+        """Several hosts need a shared folder, which outlives them."""
+        return _attach.is_launched() and self.ckpt.world_size == 1 and not is_url(manager.folder)
+
+    def _note_native(self, manager: Manager, step: int) -> None:
+        self._local_native = step, Path(manager.folder, manager.name_of(step))
+
+    def _report_result(self) -> None:
+        """Lets the launcher store the last native step if the run lacks it. Orbax does not say
+        which step is the last, and by now the script may have changed or freed its state.
+        """
+        if self._local_native is None:
+            return
+        step, path = self._local_native
+        ours = self._stored or _Stored(self.ckpt.latest_step() or 0, self.is_found_native)
+        if choice.resumes_ours(ours.step, [step], is_native=ours.is_native, needs_native=False):
+            return
+        results.begin(self.ckpt, ours.step, path.parent, results.Output(["*"]), outdated=["*"])
+        results.end(ours.step, results.Output(["*"], kept=[path.name]))
 
     def _at_exit(self) -> None:
         if self._driver.is_usable:
