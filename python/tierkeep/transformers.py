@@ -46,6 +46,7 @@ _versions.check(__name__, "torch", "transformers", "accelerate")
 import transformers.trainer
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
+from tierkeep import _attach
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._hosts import (
     _accelerate_common,
@@ -230,6 +231,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             planning_resume(trainer, self._is_finished, _trainer_loop.stream_position)
         )
         args, self._scheduled, self._lost = trainer.args, None, None
+        self._best_is_result = _attach.is_launched() and _attach.is_run(self._open["destination"])
         self.ckpt = ckpt = _best_model.open_run(
             self._open,
             _trainer_best.metric_of(args, self._best_is_result),

@@ -141,6 +141,15 @@ def test_best_and_last_model_reach_each_new_folder(run: Path, is_wiped: bool) ->
         assert (results / "checkpoint-8/optimizer.pt").exists()
 
 
+@pytest.mark.slow
+def test_own_callback_keeps_the_best_model_through_a_wipe(run: Path) -> None:
+    expected = undisturbed(run, 2, 8)
+    start(run, TRAINER + "trainer.save_model()", 143, SIGNAL="15", OWN=str(run))
+    shutil.rmtree(run.with_name("out"))
+    start(run, TRAINER, OWN=str(run))
+    assert models(stored(run)) == expected
+
+
 def test_job_without_checkpoints_or_a_data_loader_ends_with_a_model(run: Path) -> None:
     start(run, TRAINER, ARGS='{"save_strategy": "no"}', STREAMS="1")
     assert list(models(stored(run))) == ["tierkeep-model-8"]

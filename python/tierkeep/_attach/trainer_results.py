@@ -49,7 +49,6 @@ _OUTDATED = (*_CHECKPOINTS, *_WEIGHTS, "model*.index.json", "pytorch_model*.inde
 class ResultsCallback(CheckpointCallback):
     """Reports `output_dir`, and writes the models that it lacks in the end."""
 
-    _best_is_result = True
     #: The step of the newest checkpoint that the Trainer has written in this start.
     _written_step: int | None = None
 
@@ -63,31 +62,8 @@ class ResultsCallback(CheckpointCallback):
         self._written_step = state.global_step
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **more: Any) -> None:
-        """After its last log, the Trainer fails if its best checkpoint does not exist."""
         super().on_log(args, state, control, logs, **more)
-        is_last = any("total_flos" in row for row in state.log_history[-1:])
-        if is_last and self._lost and self.ckpt is not None and not args.load_best_model_at_end:
-            if _of_first_rank(self.ckpt, self._lost == state.best_model_checkpoint):
-                state.best_model_checkpoint = self._put_best_back(self._lost)
-            self._lost = None
-
-    def _put_best_back(self, lost: str) -> str | None:
-        assert self._trainer is not None and self._held is not None
-        trainer = self._trainer
-        if self._is_cut_short():
-            return None
-        folder = os.path.join(trainer.args.output_dir, os.path.basename(lost))
-        if _of_first_rank(self._held.ckpt, _trainer_best.is_of_job(folder, trainer.state)):
-            return folder
-        trainer.state.best_model_checkpoint = lost
-        try:
-            _trainer_best.load_from_run(trainer, self._held, lambda: None, is_own=True)
-        except CheckpointNotFoundError:
-            if trainer.is_world_process_zero():
-                logger.warning("the best checkpoint %s is gone, and the run lacks its step", lost)
-            return None
-        os.makedirs(folder, exist_ok=True)  # With a sharded state dict, `save_model` does nothing.
-        return folder
+        _replace_lost_best(self, self._trainer)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **more: Any) -> None:
         ckpt = self.ckpt
@@ -137,6 +113,36 @@ class ResultsCallback(CheckpointCallback):
         return self._folder / f"tierkeep-model-{state.global_step}"
 
 
+def _replace_lost_best(keeper: CheckpointCallback, trainer: Any) -> None:
+    """After its last log, the Trainer fails if its best checkpoint does not exist."""
+    state = trainer.state
+    lost = keeper._lost  # noqa: SLF001
+    is_last = any("total_flos" in row for row in state.log_history[-1:])
+    if is_last and lost and keeper.ckpt is not None and not trainer.args.load_best_model_at_end:
+        if _of_first_rank(keeper.ckpt, lost == state.best_model_checkpoint):
+            state.best_model_checkpoint = _put_best_back(keeper, trainer, lost)
+        keeper._lost = None  # noqa: SLF001
+
+
+def _put_best_back(keeper: CheckpointCallback, trainer: Any, lost: str) -> str | None:
+    held = keeper._held  # noqa: SLF001
+    assert held is not None
+    if keeper._is_cut_short():  # noqa: SLF001
+        return None
+    folder = os.path.join(trainer.args.output_dir, os.path.basename(lost))
+    if _of_first_rank(held.ckpt, _trainer_best.is_of_job(folder, trainer.state)):
+        return folder
+    trainer.state.best_model_checkpoint = lost
+    try:
+        _trainer_best.load_from_run(trainer, held, lambda: None, is_own=True)
+    except CheckpointNotFoundError:
+        if trainer.is_world_process_zero():
+            logger.warning("the best checkpoint %s is gone, and the run lacks its step", lost)
+        return None
+    os.makedirs(folder, exist_ok=True)  # With a sharded state dict, `save_model` does nothing.
+    return folder
+
+
 def _bring_best(folder: Path, state: Any) -> Path | None:
     """The best checkpoint. It is copied to `folder` if an earlier start had another one."""
     if not state.best_model_checkpoint:
@@ -162,15 +168,15 @@ def _begin(keeper: CheckpointCallback, step: int, folder: Path) -> None:
 
 @contextlib.contextmanager
 def beside_own(keeper: CheckpointCallback, trainer: Any) -> Iterator[None]:
-    """Reports `output_dir` for the script's own callback. It writes no missing model."""
+    """Reports `output_dir` for the script's own callback. It writes no missing last model."""
     destination = keeper._open["destination"]  # noqa: SLF001
     if trainer.is_world_process_zero():
         _attach.announce_own_callback(destination)
-    if not (trainer.is_world_process_zero() and _attach.is_run(destination)):
+    if not _attach.is_run(destination):
         yield
         return
     folder = Path(trainer.args.output_dir).resolve()
-    # A finished job gets its best checkpoint back after the Trainer has forgotten it.
+    # The checkpoints among a finished job's results stay results.
     restored: set[Path] = set()
 
     def begin(restore: Callable[..., Any], *args: Any, **more: Any) -> Any:
@@ -180,9 +186,14 @@ def beside_own(keeper: CheckpointCallback, trainer: Any) -> Iterator[None]:
         restored.update(set(folder.glob("checkpoint-*")) - present)
         return control
 
-    with wrapped(keeper, "on_train_begin", begin):
+    def log(original: Callable[..., Any], *args: Any, **more: Any) -> Any:
+        control = original(*args, **more)
+        _replace_lost_best(keeper, trainer)
+        return control
+
+    with wrapped(keeper, "on_train_begin", begin), wrapped(keeper, "on_log", log):
         yield
-    if keeper._is_cut_short():  # noqa: SLF001
+    if not trainer.is_world_process_zero() or keeper._is_cut_short():  # noqa: SLF001
         return
     state = trainer.state
     last = folder_of(folder, state.global_step)
