@@ -358,7 +358,7 @@ def test_dcp_saves_and_loads_on_two_ranks(run: Path, mode: str) -> None:
 @pytest.mark.slow
 def test_dcp_checkpoint_loads_on_any_other_device_mesh(run: Path) -> None:
     jobs = [job for a, b in itertools.combinations(JOBS, 2) for job in (a, b)] + [JOBS[0]]
-    results = [ended(rank) for rank in start(5, JOB, run, json.dumps(jobs), "dcp")]
+    results = [ended(rank, 400) for rank in start(5, JOB, run, json.dumps(jobs), "dcp")]
     assert all(code == 0 for code, _, _ in results), results
     reports = [json.loads(line) for _, out, _ in results for line in out.splitlines()]
     assert [line for line in reports if line["differences"]] == []

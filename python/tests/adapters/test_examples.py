@@ -12,12 +12,15 @@ from pathlib import Path
 import pytest
 from processes import completed, python
 from repository import ROOT
+from versions import needs
 
 EXAMPLES = ROOT / "examples" / "adapters"
 SCRIPTS = sorted(path.name for path in EXAMPLES.glob("*.py") if path.name != "small.py")
 
 #: Each start of these compiles something.
 SLOW = {"deepspeed_zero.py", "jax_loop.py", "orbax_manager.py"}
+
+NEEDS = {"torch_checkpointing_loop.py": [needs("torch", "2.11", "torch_checkpointing")]}
 
 KILL_AT = 17
 
@@ -34,7 +37,11 @@ def printed(done: subprocess.CompletedProcess[str], word: str) -> str:
 
 
 @pytest.mark.parametrize(
-    "script", [pytest.param(name, marks=[pytest.mark.long] * (name in SLOW)) for name in SCRIPTS]
+    "script",
+    [
+        pytest.param(name, marks=[pytest.mark.long] * (name in SLOW) + NEEDS.get(name, []))
+        for name in SCRIPTS
+    ],
 )
 def test_killed_example_resumes_and_ends_with_the_same_weights(
     script: str, ram: Path, tmp_path: Path

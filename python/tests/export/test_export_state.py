@@ -2,6 +2,7 @@
 
 import collections
 import fractions
+import functools
 import json
 import pathlib
 import random
@@ -15,11 +16,13 @@ import transformers
 from exports import assert_equal, export, export_here, exported, llama, mixtral, save
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from versions import has
 
 import tierkeep
 import tierkeep.torch
 import tierkeep.transformers
 from tierkeep._hosts import _trainer_log
+from tierkeep._versions.accelerate import _skip_within_epoch
 
 pytestmark = pytest.mark.slow
 
@@ -143,6 +146,9 @@ def test_exported_state_resumes_with_the_transformers_trainer(run, tmp_path, mon
         run, every=1, keep_every=1, trainable_only=kind == "lora"
     )
     expected = logged(trainer, callback.newest(trainer))
+    if not has("accelerate", "1.16"):  # Without tierkeep, it may resume with the order of epoch 0.
+        skip = functools.partial(_skip_within_epoch, transformers.trainer.skip_first_batches)
+        monkeypatch.setattr("transformers.trainer.skip_first_batches", skip)
     for step in 3, 4:  # At the end of an epoch, and within one.
         folder = exported(run, "--state", f"--step={step}", name=f"checkpoint-{step}")
         assert json.loads((folder / "trainer_state.json").read_text())["global_step"] == step

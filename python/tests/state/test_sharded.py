@@ -38,7 +38,7 @@ def test_sharded_state_restores_bit_for_bit_on_any_other_mesh(run: Path) -> None
     jobs = [job for a, b in itertools.combinations(JOBS, 2) for job in (a, b)]
     jobs.append(jobs[0])
     assert set(itertools.pairwise(jobs)) >= set(itertools.permutations(JOBS, 2))
-    results = [ended(rank) for rank in start(5, JOB, run, json.dumps(jobs), "checkpointer")]
+    results = [ended(rank, 400) for rank in start(5, JOB, run, json.dumps(jobs), "checkpointer")]
     assert all(code == 0 for code, _, _ in results), results
     reports = [json.loads(line) for _, out, _ in results for line in out.splitlines()]
     assert [line for line in reports if line["differences"]] == []

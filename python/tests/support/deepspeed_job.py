@@ -62,10 +62,7 @@ class Job:
         try:
             with contextlib.suppress(InterruptedError):
                 engine = getattr(self, self.host)(config)
-                with deepspeed.zero.GatheredParameters(list(engine.parameters())):
-                    result["weights"] = {
-                        n: p.data.clone() for n, p in engine.module.named_parameters()
-                    }
+                result["weights"] = {n: gathered(p) for n, p in engine.module.named_parameters()}
         except tierkeep.TierkeepError as error:
             result["error"] = str(error)
         if self.keeper and self.keeper.ckpt:
@@ -147,6 +144,12 @@ class Job:
             if self.keeper:
                 self.keeper.step(step)
         return model
+
+
+def gathered(param: Any) -> torch.Tensor:
+    """With a list and gloo, DeepSpeed 0.17 waits only for the last parameter."""
+    with deepspeed.zero.GatheredParameters([param]):
+        return param.data.clone()
 
 
 def use_cpus() -> None:

@@ -9,6 +9,7 @@ import sys
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+import old_torch  # noqa: F401
 import torch
 import torch._dynamo  # So that the fork server has it.
 import torch.distributed as dist
