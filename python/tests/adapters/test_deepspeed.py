@@ -346,8 +346,10 @@ JOB = """
             engine.backward(loss)
             engine.step()
             losses.append(loss.item())
-        with deepspeed.zero.GatheredParameters(list(engine.module.parameters())):
-            params = [p.detach().double().sum().item() for p in engine.module.parameters()]
+        params = []
+        for p in engine.module.parameters():  # On gloo, 0.17 waits only for the last of a list.
+            with deepspeed.zero.GatheredParameters([p]):
+                params.append(p.detach().double().sum().item())
         return [losses, params, [b.double().sum().item() for b in engine.module.buffers()]]
 
     def attach(engine, run):

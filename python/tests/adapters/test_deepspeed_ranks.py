@@ -121,8 +121,10 @@ JOB = """
             loss = engine(x.to(next(engine.parameters()).dtype)).float().square().mean()
             engine.backward(loss)
             engine.step()
-        with deepspeed.zero.GatheredParameters(list(engine.module.parameters())):
-            params = [p.detach().double().flatten().tolist() for p in engine.module.parameters()]
+        params = []
+        for p in engine.module.parameters():  # On gloo, 0.17 waits only for the last of a list.
+            with deepspeed.zero.GatheredParameters([p]):
+                params.append(p.detach().double().flatten().tolist())
         engine.save_checkpoint(run)
         print(json.dumps([begun, params]))
         ours.cleanup()

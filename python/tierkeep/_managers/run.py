@@ -113,8 +113,8 @@ class Run:
             newest = self._newest or 0
             self._begin(self._pending.clear_folder(manager, newest, needs_native=needs_native))
             self._has_met_owner = True
-        if self._may_be_only_here(manager) and (newest := manager.newest_native()) is not None:
-            self._note_native(manager, newest)
+        if self._may_be_only_here(manager) and (last := manager.newest_native()) is not None:
+            self._note_native(manager, last)
         if self._has_trained:  # The script starts again within this process.
             self._begin()
         if self._found is None:
