@@ -57,6 +57,13 @@ def litgpt(number):
     return {f"step-{number}/lit_model.pth": str(number), f"step-{number}/style.yaml": "a: 1"}
 
 
+def write_at_once(out, files):
+    """A first step would look complete during a pause between its files."""
+    write(out.parent / "new", files)
+    for entry in sorted((out.parent / "new").iterdir()):
+        entry.rename(out / entry.name)
+
+
 def write_long_ago(out, files):
     write(out.parent / "new", files)
     for name in files:
@@ -73,7 +80,7 @@ def write_long_ago(out, files):
 def test_unmarked_steps_are_copied_and_a_half_written_one_is_not_resumed(run, out, half, is_lost):
     files = litgpt(1) | litgpt(2) | {"log": "l", "last_checkpoint": "step-2"}
     (job,) = start(run, [out])
-    write(out, files | half)
+    write_at_once(out, files | half)
     end(job, code=1)
     if is_lost:
         shutil.rmtree(out)
@@ -142,7 +149,7 @@ def test_the_half_written_first_step_of_a_known_trainer_is_not_resumed(run, out)
 def test_a_copy_that_looks_half_written_stays_in_the_run(run, out, tmp_path):
     files = litgpt(1) | {"step-2/lit_model.pth": "complete, without the other file"}
     (job,) = start(run, [out])
-    write(out, files)
+    write_at_once(out, files)
     end(job, code=1)
     assert job.log.count("probably with `--done style.yaml`") == 1
     end(*start(run, [out], resumes="step-1"), code=1)
@@ -159,9 +166,10 @@ def test_a_file_of_unknown_format_is_copied_after_a_crash(run, out):
         ("second", 0, {"state": "second", "state.unverified": "ha"}),
         ("the third", 1, {"state": "second", "state.unverified": "the third"}),
     ]:
-        write(out, {"state": text})
-        if text == "ha":
-            os.utime(out / "state", (time.time() + 3600,) * 2)  # The crash always follows at once.
+        with (out / "state").open("a"):  # No snapshot takes an open file.
+            write(out, {"state": text})
+            if text == "ha":  # The crash always follows at once.
+                os.utime(out / "state", (time.time() + 3600,) * 2)
         end(job, code=code)
         shutil.rmtree(out)
         (job,) = start(run, [out], "--steps=state", resumes="state")
