@@ -299,6 +299,12 @@ impl Watcher<'_> {
         self.note(LAST_RUN) == Some(self.rank.run_id())
     }
 
+    /// Whether the run has had no other start since its last one in this folder.
+    pub(super) fn is_up_to_date(&self) -> bool {
+        let previous = self.rank.attempt().saturating_sub(1);
+        previous == 0 || self.is_same_run() && self.note(LAST_ATTEMPT) == Some(previous.to_string())
+    }
+
     /// The start that has last used each node's folder.
     pub(super) fn last_starts(&self) -> Result<Vec<Option<String>>> {
         self.rank.group.gather(self.note(LAST_START))

@@ -6,7 +6,7 @@
 //!   request would abandon, the folder's list counts too. Without any checkpoint, so does the snapshot's.
 //! - Repeating a pending request loses no checkpoint: the run has none from after the rollback.
 //! - No folder changes before the requested step has been found.
-//! - A folder that has missed a rollback has its later steps moved aside, also without the flag.
+//! - A folder that has missed a rollback has its later steps and models moved aside, also without the flag.
 //! - All nodes call these functions together.
 
 use std::{collections::BTreeSet, fs, path::Path};
@@ -66,6 +66,7 @@ impl Watcher<'_> {
                 pending = Some((request, step));
             }
         }
+        self.add_other_requests()?;
         if !self.rank.rollbacks.is_empty() {
             self.rank.group.all_succeed(self.catch_up(reached.is_some()))?;
         }
@@ -94,12 +95,24 @@ impl Watcher<'_> {
         let group = &self.rank.group;
         let mut listed = noted(&self.folder.path, &self.rank.run_id());
         let reads = reached.is_none() && group.rank == 0;
-        let stored = reads.then(|| Rewind::of(&self.rank.store)).transpose();
+        let stored = reads.then(|| self.rank.store.rollbacks()).transpose();
         if let Some(stored) = group.all_succeed(stored)? {
-            listed.extend(stored.rollbacks().iter().cloned());
+            listed.extend(stored);
         }
         listed.retain(|request| step_of(request) == Some(step));
         self.rank.rollbacks.extend(group.gather(listed)?.swap_remove(0));
+        Ok(())
+    }
+
+    /// Adds the requests that this start does not repeat. No checkpoint may have followed them.
+    fn add_other_requests(&mut self) -> Result<()> {
+        let mut listed = noted(&self.folder.path, &self.rank.run_id());
+        if self.rank.group.rank == 0 && !self.is_up_to_date() {
+            // The restore of the other files reports a failure.
+            listed.extend(self.rank.store.rollbacks().unwrap_or_default());
+        }
+        listed.retain(|request| Some(request) != self.args.rollback_to.as_ref());
+        self.rank.rollbacks.extend(self.rank.group.gather(listed)?.swap_remove(0));
         Ok(())
     }
 
@@ -122,8 +135,12 @@ impl Watcher<'_> {
         let followed = noted(&self.folder.path, &self.rank.run_id());
         let missed = self.rank.rollbacks.difference(&followed).filter_map(|it| step_of(it)).min();
         match missed {
-            Some(step) if self.is_same_run() => {
-                self.move_steps_after(step, &self.own_steps(i64::MAX)?, has_checkpoint)
+            Some(step) if self.is_same_run() && self.rank.owns_folder() => {
+                self.move_steps_after(step, &self.own_steps(i64::MAX)?, has_checkpoint)?;
+                if !self.rank.store.exists() {
+                    return Ok(());
+                }
+                Rewind::of(&self.rank.store)?.drop_missed(&self.folder, &self.rank.directories())
             }
             _ => Ok(()),
         }

@@ -480,3 +480,19 @@ def test_last_native_step_is_a_result_if_the_run_lacks_it(run, folder, monkeypat
     with old(folder) as manager:
         assert manager.all_steps() == [9]
         assert manager.restore(9)["w"][0] == sum(range(10))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("flags", "last"), [(["--rollback-to=4"], 8), ([], 12)])
+def test_native_step_of_an_earlier_end_is_no_result(run, folder, monkeypatch, flags, last):
+    monkeypatch.setenv("TIERKEEP_EVERY", "4")
+    first = SCRIPT.replace("(100, 1)", "(3)").replace("step == 9", "False")
+    second = first.replace("10)", f"{last + 1})").replace("manager.latest_step() != 9", "False")
+    for script, more in ((first, []), (second, flags)):
+        command = [COMMAND, "run", run, *more, "--", sys.executable, "-c", script, folder]
+        subprocess.run(command, check=True)
+    shutil.rmtree(folder)
+    done = subprocess.run(
+        [COMMAND, "restore", run, "--results", "--to", folder], capture_output=True
+    )
+    assert b"tierkeep export" in done.stderr and not (folder / "9").exists()

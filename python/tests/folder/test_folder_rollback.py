@@ -103,3 +103,13 @@ def test_steps_that_are_only_copied_go_back_once(run, out, to):
     end(job)
     shutil.rmtree(out)
     end(*start(run, [out], f"--rollback-to={to}", resumes="step-2"))
+
+
+def test_an_old_folder_follows_a_rollback_that_no_checkpoint_lists(out, ram, tmp_path, monkeypatch):
+    monkeypatch.setenv("TIERKEEP_KEEP_EVERY", "1")
+    run = out / "run"
+    train(start(run, [out], *DONE), 1, best="good")
+    train(start(run, [out], *DONE, resumes="step-1"), 9, final="diverged")
+    end(*start(run, [tmp_path / "new"], *DONE, "--rollback-to=1", resumes="step-1"), code=1)
+    end(*start(run, [out], *DONE, resumes="step-1"))
+    assert aside(out).keys() == {*step(9), "final.pt"}

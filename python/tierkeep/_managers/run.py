@@ -352,10 +352,11 @@ class Run:
             return
         step, path = self._local_native
         ours = self._stored or _Stored(self.ckpt.latest_step() or 0, self.is_found_native)
+        kept = [path.name]
         if choice.resumes_ours(ours.step, [step], is_native=ours.is_native, needs_native=False):
-            return
+            kept = []  # This replaces the result of an earlier end.
         results.begin(self.ckpt, ours.step, path.parent, results.Output(["*"]), outdated=["*"])
-        results.end(ours.step, results.Output(["*"], kept=[path.name]))
+        results.end(ours.step, results.Output(["*"], kept))
 
     def _at_exit(self) -> None:
         if self._driver.is_usable:

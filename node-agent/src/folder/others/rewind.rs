@@ -5,13 +5,17 @@
 //! - Its snapshot is the last one for all later steps, so no start gets the results of abandoned steps.
 //! - Logs and small files stay in the folder. One of them may be the config that the user has just edited.
 
-use std::{collections::BTreeSet, path::Path};
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+};
 
 use tierkeep::restore::shard::ShardReader;
 
 use super::{
     periods::CurrentPeriod,
-    select::may_be_model,
+    select::{is_excluded_by_name, is_model, may_be_model},
     store::{Snapshot, Store},
 };
 use crate::folder::{
@@ -31,10 +35,6 @@ impl<'a> Rewind<'a> {
     pub(in crate::folder) fn of(store: &'a Store) -> Result<Self> {
         let first = Snapshot { since_ns: now_ns(), ..Snapshot::default() };
         Ok(Self { store, snapshot: store.snapshot(u64::MAX)?.unwrap_or(first) })
-    }
-
-    pub(in crate::folder) fn rollbacks(&self) -> &BTreeSet<String> {
-        &self.snapshot.rollbacks
     }
 
     pub(in crate::folder) fn since_ns(&self) -> i64 {
@@ -74,6 +74,29 @@ impl<'a> Rewind<'a> {
             }
         }
         self.snapshot = Snapshot { since_ns: *since_ns, ..earlier };
+        Ok(())
+    }
+
+    /// In a folder that has missed a rollback, moves aside the command's models that the run has dropped.
+    pub(in crate::folder) fn drop_missed(&self, folder: &Folder, tiers: &[PathBuf]) -> Result<()> {
+        let periods = CurrentPeriod::begin(&folder.path)?.periods.clone();
+        let mut dirs = vec![PathBuf::new()];
+        while let Some(dir) = dirs.pop() {
+            for entry in fs::read_dir(folder.path.join(&dir)).into_iter().flatten().flatten() {
+                let name = dir.join(entry.file_name()).to_string_lossy().into_owned();
+                let is_other_file = !folder.is_named_like_step(&name)
+                    && !is_excluded_by_name(&name)
+                    && !tiers.contains(&entry.path());
+                let Some(found) = entry.metadata().ok().filter(|_| is_other_file) else { continue };
+                let stored = self.snapshot.files.get(&name).map(|it| &it.entry);
+                let is_stored = || stored == Entry::at(&entry.path()).as_ref();
+                if found.is_dir() {
+                    dirs.push(name.into());
+                } else if is_model(&name) && periods.has_written(&found) && !is_stored() {
+                    move_aside(&folder.path, &name, "it is from the abandoned steps")?;
+                }
+            }
+        }
         Ok(())
     }
 

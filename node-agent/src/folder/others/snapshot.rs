@@ -128,8 +128,11 @@ impl Recorder {
         }
         self.note_losses(&scope.folder.path, &last.files, &next.files);
         self.lost.retain(|name, _| !last.unmarked.has(name));
+        let ends_with_only_steps = scope.output.is_some()
+            && scope.has_succeeded
+            && left.iter().any(|(_, why)| *why == LeftOut::Step);
         let is_wiped = match &*scope.step {
-            "" => next.files.is_empty(),
+            "" => next.files.is_empty() && !ends_with_only_steps,
             step => !scope.folder.path.join(step).exists(),
         };
         copies.record(scope, &last, &mut next);

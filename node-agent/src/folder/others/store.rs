@@ -316,6 +316,12 @@ impl Store {
         self.find(step)?.map(|(_, bytes)| decode(&bytes)).transpose()
     }
 
+    /// The values of `--rollback-to` that the newest snapshot lists.
+    pub(in crate::folder) fn rollbacks(&self) -> Result<BTreeSet<String>> {
+        let Some((_, bytes)) = self.find(u64::MAX)? else { return Ok(BTreeSet::new()) };
+        Ok(decode(&bytes)?.rollbacks)
+    }
+
     /// The step for which the snapshot that goes with `step` was taken.
     pub(super) fn step_of_snapshot(&self, step: u64) -> Result<Option<u64>> {
         Ok(self.names()?.iter().rfind(|name| name.step <= step).map(|name| name.step))

@@ -27,6 +27,8 @@ use crate::folder::{
 
 /// A folder is not copied during its save. The first step of a known trainer would be uploaded twice.
 pub(super) const QUIET_NS: i64 = 3_000_000_000;
+/// The same for a single file that is smaller than its copy.
+const SHRUNK_QUIET_NS: i64 = 60_000_000_000;
 /// Trainers that write one of these files write a marker later.
 const BEFORE_MARKER: &str = "training_args.bin optimizer.bin rng_state*.pth random_states_*.pkl \
                              *_states.pt model_optim_rng.pt *_world_size_* *.distcp";
@@ -130,10 +132,13 @@ impl Copies {
         // With several folders, only one node would get the file back.
         for name in scope.folder.unproven(0).into_iter().filter(|_| scope.folder.is_only_one) {
             let Ok(found) = folder.join(&name).symlink_metadata() else { continue };
-            let is_quiet = now_ns - modified_ns(&found) >= QUIET_NS;
-            // The crash may have come during the save.
+            // Its writer may have died during the save, and the command may outlive it for a while.
             let has_shrunk = last.files.get(&name).is_some_and(|it| found.len() < it.entry.bytes());
-            let is_at_rest = if scope.has_ended { !has_shrunk } else { is_quiet };
+            let age_ns = now_ns - modified_ns(&found);
+            let is_at_rest = match has_shrunk {
+                true => !scope.has_ended && age_ns >= SHRUNK_QUIET_NS,
+                false => scope.has_ended || age_ns >= QUIET_NS,
+            };
             if is_at_rest && scope.periods.has_written(&found) {
                 copies.names.insert(name);
             }
