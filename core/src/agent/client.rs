@@ -42,7 +42,7 @@ pub use self::discover::{
     Agent, NO_AGENT_ON_KUBERNETES, agent_of, ask_for_peers, default_sockets, find_agent,
     has_used_peers,
 };
-pub(crate) use self::discover::{has_default_agent, wait_for_agent_of};
+pub(crate) use self::discover::{has_connected_agent, has_default_agent, wait_for_agent_of};
 #[doc(hidden)]
 pub use self::files::open_files;
 use self::{attempt::AgentAttempt, connection::AgentConnection, tier::AgentTier};
@@ -55,7 +55,7 @@ use crate::{
     error::{Error, Result},
     format::{manifest::Meta, paths::CheckpointKey},
     ids::{Id, Rank},
-    persist::save::{Save, forget_decided},
+    persist::save::{Level, Save, forget_decided},
     restore::{
         shard::{OtherShards, ShardReader},
         sources::{RepairService, RestoreEnd},
@@ -110,6 +110,8 @@ struct State {
     published: BTreeSet<u64>,
     record: Option<AttemptRecord>,
     decisions: u32,
+    /// The answer to `Begin`, from its arrival until `begin` has applied it. The agent may go away in between.
+    begun: Option<wire::Begun>,
     stop_after: Option<u64>,
     /// The last step that the automatic schedule has kept off the disk.
     only_in_ram: Option<u64>,
@@ -155,6 +157,14 @@ impl Shared {
     /// Describes this trainer's state to the next agent.
     fn back(&self) -> wire::Back {
         let state = locked(&self.state);
+        if let Some(begun) = &state.begun {
+            return wire::Back {
+                record: begun.record.clone(),
+                decisions: begun.decisions,
+                mapped: state.slots.keys().copied().collect(),
+                ..Default::default()
+            };
+        }
         let record = state.record.as_ref().map(convert::record_bytes);
         let filling: BTreeSet<(u64, u64)> = state
             .filling
@@ -253,7 +263,7 @@ impl Shared {
         if should_report {
             self.context.event_log.error("fenced", None, why);
         }
-        saves.iter().for_each(|save| save.fail(crate::persist::save::Level::Ram, &error));
+        saves.iter().for_each(|save| save.fail(Level::Ram, &error));
         self.context.notifier.notify();
     }
 }
@@ -339,6 +349,29 @@ impl AgentSession {
         Ok(Self { shared, connection, tiers })
     }
 
+    /// See [`wait_for_late_ranks`]. A complete step shows that no saving rank is late.
+    fn stay_for_late_ranks(&self) {
+        let context = &self.shared.context;
+        let config = &context.config;
+        let state = locked(&self.shared.state);
+        let is_complete =
+            |save: &Save| matches!(save.poll(Level::Ram, false, Duration::ZERO), Ok(true));
+        let leads_others = config.leads() && config.world > 1 && state.fenced.is_none();
+        if !leads_others || state.record.is_none() || state.saves.values().any(is_complete) {
+            return;
+        }
+        let record = state.record.clone();
+        drop(state);
+        // An agent that is being replaced has kept the other ranks of its node from joining.
+        while let Some(away) = self.connection.away() {
+            if away >= config.agent_wait().min(AWAY_MAX) || self.connection.is_closed() {
+                return;
+            }
+            context.clock.pause(Duration::from_millis(20));
+        }
+        wait_for_late_ranks(context, record.as_ref(), &*self.tiers[1], has_connected_agent);
+    }
+
     fn repair_service(&self) -> Arc<dyn RepairService> {
         Arc::new(AgentRepair { connection: self.connection.clone() })
     }
@@ -404,9 +437,11 @@ impl Session for AgentSession {
     ) -> Result<Option<ShardReader>> {
         self.check_open(true)?;
         quiet()?;
-        let (begun, record) = begin::ask(&self.connection, &self.shared.context.config, request)?;
+        let (begun, record) = begin::ask(&self.connection, &self.shared.context.config, request)
+            .inspect_err(|_| locked(&self.shared.state).begun = None)?;
         forget();
         let mut state = locked(&self.shared.state);
+        state.begun = None;
         state.saves.clear();
         state.published.clear();
         state.failed.clear();
@@ -479,15 +514,8 @@ impl Session for AgentSession {
     }
 
     fn shut(&self, how: CloseMode) {
-        let has_agent = self.connection.away().is_none() && self.shared.check_fenced().is_ok();
-        let record = {
-            let state = locked(&self.shared.state);
-            let has_saved_nothing = state.saves.is_empty() && !state.busy;
-            let waits = how == CloseMode::Done && has_saved_nothing && has_agent;
-            state.record.clone().filter(|_| waits)
-        };
-        if let Some(disk) = self.tiers.iter().find(|tier| tier.kind() == TierKind::Disk) {
-            wait_for_late_ranks(&self.shared.context, record.as_ref(), &**disk);
+        if how == CloseMode::Done {
+            self.stay_for_late_ranks();
         }
         if self.shared.context.closed.swap(true, Ordering::AcqRel) {
             return;
@@ -507,7 +535,7 @@ impl Session for AgentSession {
         for save in state.saves.values() {
             let why = "the Checkpointer was closed before the save finished".into();
             let step = crate::ids::Step(save.step());
-            save.fail(crate::persist::save::Level::Ram, &Error::Skipped { step, why });
+            save.fail(Level::Ram, &Error::Skipped { step, why });
         }
         drop(state);
         drop(slots); // Unmaps the slots, and unregisters them from a device.

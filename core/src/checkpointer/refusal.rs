@@ -8,6 +8,7 @@
 
 use super::{Checkpointer, Inner};
 use crate::{
+    agent::client::has_connected_agent,
     session::{CloseMode, extension::Request, wait_for_late_ranks},
     tier::TierKind,
     util::notify::locked,
@@ -51,7 +52,7 @@ impl Inner {
         if how == CloseMode::Failed
             && let Some(disk) = self.owner.tiers().iter().find(|it| it.kind() == TierKind::Disk)
         {
-            wait_for_late_ranks(context, Some(running.record()), &**disk);
+            wait_for_late_ranks(context, Some(running.record()), &**disk, has_connected_agent);
         }
     }
 }

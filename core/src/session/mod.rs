@@ -115,18 +115,22 @@ pub(crate) fn all_joined_name(attempt: &crate::ids::AttemptRef) -> String {
     format!("_claims/{}/all", attempt.dir())
 }
 
-/// The leader of a finished job, or one whose restore has failed, may end before a slower rank has
-/// started. That rank would then wait for a leader. So the leader calls this before it ends, and stays until
-/// all ranks have joined.
+/// A leader may end before a slower rank has started: if the job is finished, its restore has failed, or it
+/// has skipped all its saves. That rank would then wait for a leader. So the leader calls this before it
+/// ends, and stays until all ranks have joined.
 pub(crate) fn wait_for_late_ranks(
     context: &SessionContext,
     record: Option<&AttemptRecord>,
     disk: &dyn Tier,
+    has_connected_agent: fn(&crate::config::Config) -> bool,
 ) {
     let config = &context.config;
-    // With an id from the launcher, the ranks know the record without its leader.
-    let is_needed = config.leads() && config.attempt_id.is_none() && context.check_closed().is_ok();
-    let Some(record) = record.filter(|_| is_needed) else { return };
+    let leads_others = config.leads() && config.world > 1 && context.check_closed().is_ok();
+    let Some(record) = record.filter(|_| leads_others) else { return };
+    // Ranks that have the id of the start find its record in their folder. Connected agents ask the leader.
+    if config.attempt_id.is_some() && !has_connected_agent(config) {
+        return;
+    }
     let deadline = Deadline::after(&*context.clock, LATE_WAIT);
     let quiet = Deadline::after(&*context.clock, LATE_QUIET);
     let mut is_reported = false;

@@ -3,8 +3,8 @@
 //!
 //! # Invariants
 //!
-//! - A rank follows a record only if a live leader holds the lock of that start, or if the rank was
-//!   given the id of the start.
+//! - A rank follows a record only if a live leader holds the lock of that start, if the rank was
+//!   given the id of the start, or if this process has joined that attempt before.
 //! - After the leader has recorded the attempt, it checks that the chosen checkpoint still exists. If
 //!   retention has deleted it, the leader records a new attempt.
 //! - The leader claims its rank only after this check, and the other ranks wait for that claim. So no
@@ -408,8 +408,10 @@ fn leaders_record(storage: &RankStorage, decision: u32) -> Result<Option<Attempt
     if record.decision < decision {
         return Ok(None);
     }
+    let rank = Rank(storage.config.rank);
     let known = storage.config.attempt_id.is_some()
-        || is_held(&start_lock_path(&storage.config.home(), &record.attempt.id))?;
+        || is_held(&start_lock_path(&storage.config.home(), &record.attempt.id))?
+        || attempt::is_claimed_by(&*storage.disk, &record.attempt, rank, &storage.nonce)?;
     let stands = known
         && attempt::is_claimed(&*storage.disk, &record.attempt, Rank(storage.config.leader()))?;
     other_job::check_leader(storage, attempts.start_info(&record.attempt).filter(|_| stands))?;

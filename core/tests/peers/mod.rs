@@ -52,6 +52,7 @@ mod start_over;
 mod timeline;
 mod two_jobs;
 mod unattended;
+mod uneven_starts;
 mod world;
 
 use std::{sync::atomic::Ordering, time::Duration};

@@ -199,6 +199,13 @@ pub fn ask_for_peers(socket: &Path, token_file: Option<&Path>, all: bool) -> Opt
     Some(receive::<GreetingReply>(&stream, FRAME_BYTES_MAX).ok()??.0.nodes?.lines)
 }
 
+/// Whether this rank has an agent, and that agent gossips.
+pub(crate) fn has_connected_agent(config: &Config) -> bool {
+    let Some(socket) = &config.agent else { return false };
+    ask_for_peers(socket, config.token_file.as_deref(), false)
+        .is_some_and(|names| !names.is_empty())
+}
+
 /// Whether an agent listens at a default socket now.
 pub(crate) fn has_default_agent() -> bool {
     default_sockets().iter().any(|socket| is_trusted(socket))

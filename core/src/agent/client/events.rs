@@ -81,7 +81,12 @@ fn listen(shared: &Shared, connection: &AgentConnection, stream: &UnixStream) ->
                 }
                 learn(shared, update);
             }
-            other => connection.receive(other, fds),
+            other => {
+                if let Some(Answer::Begun(begun)) = &other.answer {
+                    locked(&shared.state).begun = Some(begun.clone());
+                }
+                connection.receive(other, fds);
+            }
         }
     }
     Ok(())

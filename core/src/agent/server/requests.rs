@@ -577,9 +577,7 @@ fn reconnect(
     back: &wire::Back,
 ) -> Result<Vec<u64>> {
     hosted.reconnect(connection.id, connection.peer.clone(), back)?;
-    if !back.record.is_empty() {
-        hosted.session.set_decisions(back.decisions);
-    }
+    hosted.session.set_decisions(back.decisions);
     let lost = hosted.take_in_hand(&back.filling);
     let Some((_, persister)) = hosted.session.running() else { return Ok(lost) };
     if let Some(step) = back.stop_after {

@@ -56,6 +56,11 @@ impl LocalDecisions {
         self.topic(JOINED, |joined| joined.text(rank).is_some())
     }
 
+    /// The process that has joined as this rank.
+    pub(crate) fn writer_of(&self, rank: u32) -> Result<Option<Id>> {
+        self.topic(JOINED, |joined| Some(Claim::parse(rank, joined.text(rank)?)?.writer))
+    }
+
     /// Calls `visit` for each rank that has joined, in ascending order.
     pub(crate) fn each_claim(&self, visit: impl FnMut(Claim<'_>)) -> Result<()> {
         self.topic(JOINED, |joined| {

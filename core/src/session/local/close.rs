@@ -132,7 +132,7 @@ impl LocalSession {
     pub(crate) fn shut(&self, ending: CloseMode) {
         if ending == CloseMode::Done && !self.storage.is_hosted && self.has_saved_nothing() {
             let record = self.running().map(|(record, _)| record);
-            wait_for_late_ranks(&self.storage, record.as_deref(), &*self.storage.disk);
+            wait_for_late_ranks(&self.storage, record.as_deref(), &*self.storage.disk, |_| false);
         }
         if self.storage.closed.swap(true, Ordering::AcqRel) {
             return;

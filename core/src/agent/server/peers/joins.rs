@@ -11,7 +11,11 @@ use super::leader::Leader;
 use crate::{
     agent::{protocol::convert, server::local_run::LocalRun},
     catalog::{attempt, nodes::Roster},
-    cluster::{decisions::claims::Claim, inventory::numbers, wire_key},
+    cluster::{
+        decisions::{claims::Claim, local::LocalDecisions},
+        inventory::numbers,
+        wire_key,
+    },
     error::{Error, Result},
     ids::Rank,
     session::{all_joined_name, start::KnownReplicas},
@@ -28,7 +32,8 @@ pub(super) fn admit(
 ) -> Result<wire::Admitted> {
     let leader = Leader { run, attempt: &joins.attempt };
     let (hosted, record) = leader.find()?;
-    if hosted.trainer().is_none() || hosted.has_lost_trainer(&run.node.clock) {
+    let is_leader_gone = hosted.trainer().is_none() || hosted.has_lost_trainer(&run.node.clock);
+    if is_leader_gone && !is_repeated(joins, &*leader.decisions()?)? {
         return Err(Error::NotFound {
             what: format!("a running lead rank (usually rank 0) of {}", joins.attempt),
         });
@@ -83,7 +88,17 @@ pub(super) fn admit(
     })
 }
 
-/// The same for one rank, as agents of release 0.1 ask.
+/// Whether these very processes have joined before, and ask again because the answer was lost.
+fn is_repeated(joins: &wire::Joins, decisions: &LocalDecisions) -> Result<bool> {
+    for claim in &joins.claims {
+        if decisions.writer_of(claim.rank)? != Some(convert::id(&claim.nonce)?) {
+            return Ok(false);
+        }
+    }
+    Ok(!joins.claims.is_empty())
+}
+
+/// The same as [`admit`] for one rank, as agents of release 0.1 ask.
 pub(super) fn join(run: LocalRun<'_>, from: &str, join: wire::Join) -> Result<Answer> {
     let wire::Join { attempt, rank, nonce, known } = join;
     let claims = vec![wire::Claim { rank, nonce, node: from.into() }];
