@@ -4,6 +4,7 @@ use std::{ffi::OsString, path::PathBuf};
 
 use pyo3::{prelude::*, types::PyDict};
 use tierkeep::{
+    Fallback,
     agent::client::{Agent, agent_of},
     checkpointer::folder::{self, View},
 };
@@ -28,18 +29,25 @@ pub(crate) fn view_folder(
     serde_json::to_string(&view).map_err(|e| invalid(py, e.to_string()))
 }
 
-/// The folder for ranks with these views, whether that choice is final, and a warning. If the run moves
-/// there, this brings the node's steps along.
+/// The folder for ranks with these views, whether that choice is final, a warning, and the error for a start
+/// that accepts no older step. If the run moves there, this brings the node's steps along.
 #[pyfunction]
 pub(crate) fn choose_folder(
     py: Python<'_>,
     usual: PathBuf,
     settings: &Bound<'_, PyDict>,
     views: Vec<String>,
-) -> PyResult<(OsString, bool, Option<String>)> {
+) -> PyResult<(OsString, bool, Option<String>, Option<String>)> {
     let (config, ..) = configured(&usual, settings)?;
     let views: Result<Vec<View>, _> = views.iter().map(|view| serde_json::from_str(view)).collect();
     let choice = folder::choose(&config, &views.map_err(|e| invalid(py, e.to_string()))?);
     py.detach(|| choice.bring_steps(&config));
-    Ok((choice.folder.into(), choice.is_final, choice.warning))
+    Ok((choice.folder.into(), choice.is_final, choice.warning, choice.refusal))
+}
+
+/// Whether a start with this `accept_older` may resume from an older step than the newest.
+#[pyfunction]
+pub(crate) fn may_fall_back(py: Python<'_>, accept_older: Option<bool>) -> PyResult<bool> {
+    let fallback = Fallback::of(accept_older).map_err(|e| invalid(py, e.chain()))?;
+    Ok(fallback != Fallback::Never)
 }

@@ -47,7 +47,7 @@ mod _tierkeep {
         compare::{are_disjoint, differing_tensors, plain_span},
         envelope::{KeyPair, encrypt},
         events::Events,
-        folder::{choose_folder, view_folder},
+        folder::{choose_folder, may_fall_back, view_folder},
         found::Found,
         gathered::Gathered,
         handle::{Handle, no_counters},

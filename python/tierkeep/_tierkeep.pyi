@@ -40,6 +40,7 @@ __all__ = [
     "is_url",
     "job_certificate",
     "join_path",
+    "may_fall_back",
     "memory_left",
     "ml_dtypes",
     "no_counters",
@@ -478,8 +479,13 @@ def view_folder(usual: str, settings: dict[str, Any], claims: bool) -> str:
 
 def choose_folder(
     usual: str, settings: dict[str, Any], views: list[str]
-) -> tuple[str, bool, str | None]:
-    """The folder for ranks with these views, whether that choice is final, and a warning."""
+) -> tuple[str, bool, str | None, str | None]:
+    """The folder for ranks with these views, whether that choice is final, a warning, and the error
+    for a start that accepts no older step.
+    """
+
+def may_fall_back(accept_older: bool | None) -> bool:
+    """Whether a start with this `accept_older` may resume from an older step than the newest."""
 
 def parse_address(given: str | os.PathLike[str]) -> str:
     """A run's URL in its one spelling, or its path with `~` expanded. Refuses a mistyped URL."""

@@ -9,7 +9,8 @@
 //! - All ranks choose the same folder. Either they see the same facts, in one folder or through connected
 //!   agents, or they pass the views of all nodes to [`choose`].
 //! - If a run must leave the usual folder because of one node, the others bring its steps along. The
-//!   originals stay, because the last job may still be using them.
+//!   originals stay, because the last job may still be using them. Steps in RAM cannot come along, so a start
+//!   that accepts no older step is refused if the newest one is only there.
 //! - Looking never fails. What cannot be read counts as empty, and the leader checks the owner again before
 //!   it resumes (`session::start::folder_check`).
 
@@ -26,9 +27,11 @@ use crate::{
     agent::client::reader::{Access, AgentTiers},
     catalog::{
         attempt::{Attempts, has_records},
+        commit::TierListing,
         disk_replicas::DISK_REPLICAS,
         folder_owner::{FIRST_URL, Facts, FolderTiers, Owner, first_url, owner},
         nodes::ROSTER,
+        survey::survey,
     },
     config::{Config, bucket::Bucket, ram_dir},
     error::Result,
@@ -56,6 +59,9 @@ pub struct View {
     in_separate: u32,
     /// Connected agents have answered for all nodes.
     is_of_cluster: bool,
+    /// The run's newest step in the usual folder's RAM tier, and whether this node's disk has it complete.
+    #[serde(default)]
+    newest_in_ram: Option<(u64, bool)>,
 }
 
 /// The folder for all ranks.
@@ -67,13 +73,15 @@ pub struct Choice {
     pub is_final: bool,
     /// For the start that leaves the usual folder.
     pub warning: Option<String>,
+    /// The error for a start that accepts no older step, if the choice leaves the newest one behind.
+    pub refusal: Option<String>,
     /// Some nodes have the run in the usual folder, which it now leaves.
     moves: bool,
 }
 
 impl Choice {
     fn quiet(folder: PathBuf, is_final: bool) -> Self {
-        Self { folder, is_final, warning: None, moves: false }
+        Self { folder, is_final, warning: None, refusal: None, moves: false }
     }
 
     /// Brings this node's steps to the chosen folder, if the run moves. `config` has the usual folder.
@@ -146,7 +154,15 @@ pub fn choose(config: &Config, views: &[View]) -> Choice {
         warning +=
             ". The other nodes bring the steps on their disks along, but not those only in RAM";
     }
-    Choice { folder, is_final: true, warning: Some(warning), moves }
+    let refusal = match views.iter().filter_map(|view| view.newest_in_ram).max() {
+        Some((step, false)) => Some(format!(
+            "{url} cannot resume from step {step}, and this job accepts no older step. That step is only \
+             in RAM, and the run would have to leave it behind for another folder, because on one of the \
+             job's nodes {objection}. Start the job without that node, or set TIERKEEP_ACCEPT_OLDER=1"
+        )),
+        _ => None,
+    };
+    Choice { folder, is_final: true, warning: Some(warning), refusal, moves }
 }
 
 /// Reads both folders, through `config.agent` if there is one. Changes nothing.
@@ -167,12 +183,22 @@ pub fn look(config: &Config) -> View {
     {
         *text = format!("{text} (that folder has steps up to {step})");
     }
+    let may_move = owner == Owner::Ours && config.world > 1 && !in_usual.are_of_cluster;
     View {
         objection,
         in_usual: if owner == Owner::Ours { facts.newest } else { 0 },
         in_separate: separate.newest().map_or(0, |record| record.attempt.number),
         is_of_cluster: in_usual.are_of_cluster,
+        newest_in_ram: if may_move { newest_in_ram(&in_usual) } else { None },
     }
+}
+
+/// See [`View::newest_in_ram`].
+fn newest_in_ram(tiers: &AgentTiers) -> Option<(u64, bool)> {
+    let in_ram = survey(&[&*tiers.ram]).ok()?;
+    let newest = in_ram.iter().rfind(|found| !found.listings[0].manifests.is_empty())?;
+    let is_on_disk = TierListing::of(&*tiers.disk, &newest.key).is_ok_and(|disk| disk.sealed);
+    Some((newest.key.step.0, is_on_disk))
 }
 
 /// The same for a rank that is about to start. Reserves the usual folder if it is free.

@@ -13,7 +13,7 @@ use std::{
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tierkeep::{
-    Config,
+    Config, Fallback,
     agent::client::{Agent, agent_of, ask_for_peers},
     checkpointer::folder,
 };
@@ -116,13 +116,17 @@ impl Drop for Planner {
 }
 
 /// Gives all nodes the same local folder for a run that has a bucket and a disk.
-pub(super) fn choose_folder(group: &Group, config: &mut Config) -> Result<()> {
+pub(super) fn choose_folder(group: &Group, config: &mut Config, fallback: Fallback) -> Result<()> {
     let mut with_agent = config.clone();
     if let Ok(Agent::At { socket, .. }) = agent_of(config, None) {
         with_agent.agent = Some(socket);
     }
     let views = group.gather(folder::claim(&with_agent))?;
-    folder::choose(config, &views).apply(config);
+    let mut choice = folder::choose(config, &views);
+    if let Some(refusal) = choice.refusal.take().filter(|_| fallback == Fallback::Never) {
+        return Err(failure(refusal));
+    }
+    choice.apply(config);
     Ok(())
 }
 

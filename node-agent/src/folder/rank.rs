@@ -129,7 +129,8 @@ impl Rank {
         (config.rank, config.world) = (position.rank, position.nodes);
         config.savers = (0..position.nodes).collect();
         config.attempt_id = (group.nodes > 1).then(|| group.new_id()).transpose()?;
-        choose_folder(&group, &mut config)?;
+        let fallback = if job.accept_older { Fallback::AnyStep } else { Fallback::of(None)? };
+        choose_folder(&group, &mut config, fallback)?;
         let mut planner = Planner::start(
             job.python.as_deref(),
             (&group, &position.coordinator),
@@ -158,7 +159,6 @@ impl Rank {
                 }
             }
         });
-        let fallback = if job.accept_older { Fallback::AnyStep } else { Fallback::of(None)? };
         Ok(Self {
             group,
             owners,

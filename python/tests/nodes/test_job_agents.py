@@ -146,6 +146,32 @@ def test_a_spare_node_with_another_urls_folder_costs_no_step_on_disk(lab):
         job.kill()
 
 
+@pytest.mark.parametrize("level", ["peer", "disk"])
+def test_a_spare_node_with_another_urls_folder_costs_a_strict_job_no_step(lab, level):
+    a, b, spare, clean = lab.nodes
+    options = {"disk": f"{lab.here}/disk", "disk_every": 2, "object_every": 100}
+    newest = 3 if level == "peer" else 4
+    for name, nodes in (("other", [spare]), ("ours", [a, b])):
+        os.makedirs(f"{lab.root}/{name}")
+        url = f"file://{lab.root}/{name}/gpt"
+        job = Job(nodes)
+        assert job.restore(url, **options) == 0
+        job.save(2, "disk")
+        if name == "ours":
+            job.save(newest, level)
+            for node in nodes:  # Or the agents write the step to disk if a trainer dies first.
+                os.kill(*agents(node), signal.SIGSTOP)
+        for node in nodes:
+            node.kill_all()
+        job.kill()
+    job = Job([spare, a], TIERKEEP_ACCEPT_OLDER="0")
+    if level == "peer":
+        job.refuses(["step 3", "without that node"], url, **options)
+        job = Job([clean, a], TIERKEEP_ACCEPT_OLDER="0")
+    assert job.restore(url, **options) == newest
+    job.kill()
+
+
 def test_an_agent_outlasts_a_schedulers_signals_and_is_restarted_after_a_kill(lab):
     job = started(nodes := lab.nodes[:2])
     os.kill(*agents(nodes[1]), signal.SIGKILL)

@@ -9,7 +9,8 @@ import logging
 from typing import Any
 
 from tierkeep._nodes.group import Group
-from tierkeep._tierkeep import choose_folder, view_folder
+from tierkeep._tierkeep import choose_folder, may_fall_back, view_folder
+from tierkeep.errors import UnavailableError
 
 logger = logging.getLogger("tierkeep")
 
@@ -26,6 +27,7 @@ class Folder:
         self._usual = usual
         self._given = given
         self._warning: str | None = None
+        self._refusal: str | None = None
 
     def look(self, *, asks_agent: bool = True) -> str:
         """The folder that a start would choose now."""
@@ -54,12 +56,18 @@ class Folder:
             logger.warning("%s", self._warning)
         self._warning = None
 
+    def check_resume(self, accept_older: bool | None) -> None:
+        """Raises if the chosen folder lacks the newest step, and the job accepts no older one."""
+        if self._refusal and not may_fall_back(accept_older):
+            raise UnavailableError(self._refusal)
+
     def _view(self, *, asks_agent: bool, claims: bool) -> str:
         given = self._given if asks_agent else {**self._given, "agent": "off"}
         return view_folder(self._usual, given, claims)
 
     def _choose(self, views: list[str]) -> bool:
-        self.path, is_final, self._warning = choose_folder(self._usual, self._given, views)
+        choice = choose_folder(self._usual, self._given, views)
+        self.path, is_final, self._warning, self._refusal = choice
         return is_final
 
 

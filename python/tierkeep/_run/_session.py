@@ -214,6 +214,8 @@ class Session:
     ) -> Found | None:
         """Starts an attempt. If an agent starts while the rank waits for its leader, uses it."""
         handle = self.handle
+        if how == "newest" and not self._has_begun:
+            self.nodes.folder.check_resume(accept_older)
         self.nodes.check_memory(handle.settings, self.state_bytes)
         try:
             found = handle.begin(how, step, attempt, accept_older)
