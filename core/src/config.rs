@@ -144,11 +144,12 @@ impl Config {
         let run = destination.file_name().and_then(|n| n.to_str()).unwrap_or("");
         check_run_name(run)?;
         let seconds = Duration::from_secs;
+        let wait = |name| number::<u32>(name).map(|it| it.map(|count| seconds(count.into())));
         let url = destination.to_str().filter(|text| is_url(text));
         let bucket = url.map(Bucket::without_disk).transpose()?;
         // Without a disk, a checkpoint keeps its slot while it is uploaded to the bucket.
         let slots = if bucket.is_some() { SLOTS_TO_BUCKET } else { 2 };
-        Ok(Self {
+        let mut config = Self {
             destination,
             agent: None,
             token_file: crate::config::token_file(),
@@ -169,7 +170,7 @@ impl Config {
             mode: word("TIERKEEP_MODE").map(|text| text.parse()).transpose()?,
             threads: number("TIERKEEP_THREADS")?,
             lock_wait: LOCK_WAIT,
-            attempt_wait: seconds(120),
+            attempt_wait: wait("TIERKEEP_ATTEMPT_WAIT_S")?.unwrap_or(seconds(120)),
             slot_wait: SLOT_WAIT,
             disk_wait: seconds(1800),
             replicas: number("TIERKEEP_REPLICAS")?,
@@ -182,7 +183,11 @@ impl Config {
             never_skips: false,
             peer_wait: seconds(120),
             stragglers_wait: seconds(10),
-        })
+        };
+        if let Some(limit) = wait("TIERKEEP_LOCK_WAIT_S")? {
+            config.limit_lock_wait(limit);
+        }
+        Ok(config)
     }
 
     /// Checks that the fields are valid together.

@@ -6,6 +6,7 @@ owns the rank, `Restorer` begins and resumes, and `Saver` saves, stops and close
 
 from __future__ import annotations
 
+import inspect
 import logging
 import os
 import sys
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn
 from tierkeep._events import Callback
 from tierkeep._facts import Restored, StepInfo
 from tierkeep._loop.loop import Loop
+from tierkeep._loop.options import check_options
 from tierkeep._notes import add_note
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._inference import outside_inference_mode
@@ -31,7 +33,16 @@ from tierkeep._run._saves import Saves, disk_failures
 from tierkeep._run._session import Session
 from tierkeep._settings import _agent, _ranks
 from tierkeep._settings._address import absolute, places
-from tierkeep._settings._checks import at_least_one, count, counts, flag, names, one_of, seconds
+from tierkeep._settings._checks import (
+    at_least_one,
+    count,
+    counts,
+    flag,
+    names,
+    one_of,
+    seconds,
+    switch,
+)
 from tierkeep._settings._core import core_settings
 from tierkeep._state._script import has_room_for_record
 from tierkeep._tierkeep import Save
@@ -216,6 +227,8 @@ class Checkpointer:
     ) -> None:
         fresh, check_state = flag(fresh), flag(check_state)
         disk_replicas, object_compress = flag(disk_replicas), flag(object_compress)
+        if replicated is None and not switch("TIERKEEP_REPLICATED", default=True):
+            replicated = False
         arguments = dict(locals())
         counts(arguments)
         path, url = places(destination, disk)
@@ -332,6 +345,7 @@ class Checkpointer:
         Raises:
             InvalidError: as `restore` and `save`; or, in the loop, the data has no more batches.
         """
+        check_options(restore, inspect.signature(self.restore), inspect.signature(Checkpointer))
         if total is None:
             raise InvalidError("total = None: must be the number of steps in the whole run")
         count("total", total)

@@ -293,3 +293,30 @@ def test_jax_script_that_bypasses_loop_state_is_noticed(run, caplog):
         loop = ckpt.loop(state, 4)
         with pytest.raises(tierkeep.InvalidError, match="without reading it"):
             loop.state = Frozen(state.weights + 1)
+
+
+@pytest.mark.parametrize(("read_only", "newest"), [("false", 2), ("0", 2), ("true", None)])
+def test_read_only_as_text_means_what_it_says(run, read_only, newest):
+    with tierkeep.Checkpointer(run) as ckpt:
+        assert list(ckpt.loop({}, 2, read_only=read_only)) == [1, 2]
+    assert tierkeep.latest_step(run) == newest
+
+
+@pytest.mark.parametrize(
+    ("name", "advice"),
+    [("every", "Checkpointer"), ("epochs", "total"), ("loader", "data="), ("x", "accumulate")],
+)
+def test_unknown_argument_is_named_with_its_right_place(run, name, advice):
+    message = rf"^loop\(\) .*'{name}'.*{advice}"
+    with tierkeep.Checkpointer(run) as ckpt, pytest.raises(TypeError, match=message):
+        ckpt.loop({}, 2, **{name: 2})
+
+
+@pytest.mark.parametrize(("given", "stored"), [({"loss": 3}, {"loss": 3}), (3, {"metrics": 3})])
+def test_report_takes_metrics_as_save_does(run, given, stored):
+    with tierkeep.Checkpointer(run) as ckpt:
+        loop = ckpt.loop({}, 1)
+        for _ in loop:
+            loop.report(metrics=given)
+    with tierkeep.Checkpointer(run) as ckpt:
+        assert ckpt.loop({}, 1).restored.meta["metrics"] == stored

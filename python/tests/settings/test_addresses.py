@@ -9,7 +9,7 @@ from agents import COMMAND
 import tierkeep
 
 FORMS = ["file:{}", "FILE:{}", '"file://{}"', " file://{}", "file//{}", "file:b{}", "{0}/file:{0}"]
-FORMS += ["file;//{}"]
+FORMS += ["file;//{}", "arn:aws:s3:::bucket"]
 
 
 @pytest.fixture
@@ -69,3 +69,11 @@ def test_run_that_a_mistyped_url_has_created_still_resumes(cwd, caplog):
     with tierkeep.Checkpointer("file:/run") as ckpt:
         assert ckpt.restore({"step": 0}).step == 1
     assert caplog.text.count("not in a bucket") == 1
+
+
+def test_url_with_a_trailing_space_stays_its_own_run_and_warns_once(cwd, caplog):
+    url = f"file://{cwd}/run "
+    save(url)
+    assert tierkeep.load(url) == {"step": 1}
+    assert os.listdir() == ["run "]
+    assert caplog.text.count("ends with white space") == 1

@@ -74,3 +74,24 @@ def test_known_variables_are_those_that_the_repository_names(ram):
     source = (ROOT / "core/src/config/variables.rs").read_text()
     listed = " ".join(re.findall(r'&str = "\n([^"]+)"', source)).split()
     assert len(listed) > 50 and not set(listed) - named
+
+
+def test_variable_limits_the_wait_for_rank_0(run, monkeypatch):
+    monkeypatch.setenv("TIERKEEP_ATTEMPT_WAIT_S", "0")
+    ckpt = tierkeep.Checkpointer(run, rank=1, world_size=2)
+    with ckpt, pytest.raises(tierkeep.TierkeepError, match=r"\b0(\.0)? s.*rank 0 to start"):
+        ckpt.restore({})
+
+
+@pytest.mark.parametrize(("given", "seconds"), [({}, 7), ({"lock_wait_s": 3}, 3)])
+def test_variable_sets_the_wait_for_another_job(run, monkeypatch, given, seconds):
+    monkeypatch.setenv("TIERKEEP_LOCK_WAIT_S", "7")
+    with tierkeep.Checkpointer(run, timeouts_s=given) as ckpt:
+        assert ckpt._session.nodes._look().lock_wait_s == seconds
+
+
+@pytest.mark.parametrize(("value", "compares"), [("0", False), ("1", True), ("", True)])
+def test_variable_turns_the_comparison_of_replicas_off(run, monkeypatch, value, compares):
+    monkeypatch.setenv("TIERKEEP_REPLICATED", value)
+    with tierkeep.Checkpointer(run) as ckpt:
+        assert ckpt._session.store_once.is_allowed == compares

@@ -22,7 +22,7 @@ from tierkeep import _jax
 from tierkeep._facts import Restored
 from tierkeep._run import _stop
 from tierkeep._run._driver import Driver
-from tierkeep._settings._checks import numbers
+from tierkeep._settings._checks import flag, numbers
 from tierkeep._state import _script, _tree
 from tierkeep._state._types import MISSING
 from tierkeep.errors import InvalidError
@@ -77,7 +77,7 @@ class Loop:
         self._ckpt = ckpt
         self._driver = driver
         self._accumulate = accumulate
-        self._saves = not restore.get("read_only")
+        self._saves = not flag(restore.get("read_only"))
         self._metrics: dict[str, float] | None = None
         self.total = total
         if data is not None and not _script.has_room_for_record(state):
@@ -128,6 +128,8 @@ class Loop:
 
         Call it after an evaluation, on every rank. `keep_best` compares the lowest rank's value.
         """
+        if metrics is None and isinstance(named.get("metrics"), Mapping):
+            metrics = named.pop("metrics")  # As in `save`. A number may have that name too.
         self._metrics = {**(self._metrics or {}), **numbers({**(metrics or {}), **named})}
         if self._phase is not _Phase.IN_STEP and self._progress.step > self.start:
             self._save()

@@ -8,14 +8,20 @@
 //!
 //! Whatever a user names as a run goes through [`parse`], also from Python.
 
-use std::{collections::BTreeMap, fmt, path::PathBuf, str::FromStr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    path::PathBuf,
+    str::FromStr,
+    sync::Mutex,
+};
 
 use object_store::path::Path;
 
 use crate::{
     error::{Error, Result},
     format::paths::ATTEMPTS,
-    util,
+    util::{self, notify::locked},
 };
 
 /// Options with the names that `object_store` uses, such as `aws_endpoint`.
@@ -90,6 +96,7 @@ pub fn parse(given: impl AsRef<std::path::Path>) -> Result<PathBuf> {
                  path. Give credentials in the store's variables or options",
             ));
         }
+        warn_of_trailing_space(url);
         return Ok(normalized(url).into());
     }
     if let Some(mistake) = mistake_in(given) {
@@ -106,6 +113,18 @@ pub fn parse(given: impl AsRef<std::path::Path>) -> Result<PathBuf> {
         );
     }
     util::parse::path(given)
+}
+
+/// The space stays a part of the name, because an existing run may have it. Logs each URL once.
+fn warn_of_trailing_space(url: &str) {
+    static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let trimmed = url.trim_end();
+    if trimmed != url && locked(&WARNED).insert(normalized(url)) {
+        tracing::warn!(
+            "{url:?} ends with white space, so it is another run than {trimmed}. If you mean that run, \
+             remove the white space"
+        );
+    }
 }
 
 /// Such a URL is not repeated in a message.
@@ -147,6 +166,10 @@ fn mistake_in(path: &std::path::Path) -> Option<String> {
         return Some(
             "a URL must begin with s3://, gs://, az:// or file://, without quotes or spaces".into(),
         );
+    }
+    if scheme == "arn" && rest.starts_with(":aws") {
+        let bucket = rest.split_once(":s3:::").map_or("BUCKET/RUN", |(_, bucket)| bucket);
+        return Some(format!("it is an ARN, and a bucket needs a URL: s3://{bucket}"));
     }
     if !is_scheme(&scheme) {
         return None;
