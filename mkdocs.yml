@@ -55,36 +55,33 @@ plugins:
 
 nav:
   - Home: README.md
+  - Contents: docs/README.md
   - Start:
       - Installation: docs/start/install.md
       - Tutorial: docs/start/tutorial.md
       - Choose a way in: docs/start/choosing.md
       - Caveats: docs/start/caveats.md
-  - Guides:
-      - Pretraining: docs/guides/pretraining.md
-      - Fine-tuning commands: docs/guides/run.md
-      - Checkpoint folders: docs/guides/folder.md
+  - Add it to a job:
       - Your own loop: docs/guides/loop.md
       - PyTorch: docs/guides/pytorch.md
       - JAX: docs/guides/jax.md
+      - Fine-tuning commands: docs/guides/run.md
+      - Pretraining: docs/guides/pretraining.md
+      - Checkpoint folders: docs/guides/folder.md
       - Transformers and TRL: docs/guides/transformers.md
       - Lightning: docs/guides/lightning.md
       - Other frameworks: docs/guides/frameworks.md
-      - The best model: docs/guides/best-model.md
+      - Existing weights: docs/guides/weights.md
+      - Migration: docs/guides/migrate.md
       - Preemption: docs/guides/preemption.md
       - Test a resume: docs/guides/rehearse.md
-      - What failures cost: docs/guides/report.md
-      - Buckets: docs/guides/buckets.md
-      - Existing weights: docs/guides/weights.md
+  - Work with a run:
+      - The best model: docs/guides/best-model.md
       - Export: docs/guides/export.md
-      - Migration: docs/guides/migrate.md
+      - What failures cost: docs/guides/report.md
       - Recipes: docs/guides/recipes.md
-  - Concepts:
-      - Tiers and memory: docs/concepts/tiers.md
-      - Saving and retention: docs/concepts/saving.md
-      - Restoring: docs/concepts/restoring.md
-      - Guarantees: docs/concepts/guarantees.md
   - Clusters:
+      - Buckets: docs/guides/buckets.md
       - Several nodes: docs/clusters/several-nodes.md
       - Slurm: docs/clusters/slurm.md
       - Agents: docs/clusters/agent.md
@@ -93,6 +90,11 @@ nav:
       - Monitoring: docs/clusters/monitoring.md
       - Recovery: docs/clusters/recovery.md
       - Security: docs/clusters/security.md
+  - Concepts:
+      - Tiers and memory: docs/concepts/tiers.md
+      - Saving and retention: docs/concepts/saving.md
+      - Restoring: docs/concepts/restoring.md
+      - Guarantees: docs/concepts/guarantees.md
   - Reference:
       - Troubleshooting: docs/reference/troubleshooting.md
       - Settings: docs/reference/settings.md

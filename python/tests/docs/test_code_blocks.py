@@ -32,7 +32,6 @@ BLOCK = re.compile(
     re.M,
 )
 
-#: The README marks its fragment `py`, because tests run its first `python` block as a script.
 PYTHON = ("python", "py")
 
 #: Defines the names that the examples assume, and runs one as the body of a training loop.

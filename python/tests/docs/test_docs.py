@@ -86,10 +86,11 @@ def test_links_between_docs_resolve() -> None:
     assert lost == [] and seen > 40
 
 
-def test_the_readme_leads_to_every_page_of_docs() -> None:
-    readme = (ROOT / "README.md").read_text()
-    named = set(re.findall(r"\((docs/[\w/-]+\.md)\)", readme))
-    assert named == {str(page.relative_to(ROOT)) for page in (ROOT / "docs").rglob("*.md")}
+def test_the_readme_leads_to_every_page_of_docs_in_two_clicks() -> None:
+    assert "(docs/README.md)" in (ROOT / "README.md").read_text()
+    docs = ROOT / "docs"
+    named = set(re.findall(r"\(([\w/-]+\.md)\)", (docs / "README.md").read_text()))
+    assert named | {"README.md"} == {str(page.relative_to(docs)) for page in docs.rglob("*.md")}
 
 
 def lines(words: str) -> list[tuple[Path, str]]:
