@@ -60,6 +60,8 @@ nav:
       - Installation: docs/start/install.md
       - Tutorial: docs/start/tutorial.md
       - Choose a way in: docs/start/choosing.md
+      - Do you need agents?: docs/start/agents.md
+      - Comparison with other tools: docs/start/comparison.md
       - Caveats: docs/start/caveats.md
   - Add it to a job:
       - Your own loop: docs/guides/loop.md
@@ -95,6 +97,7 @@ nav:
       - Saving and retention: docs/concepts/saving.md
       - Restoring: docs/concepts/restoring.md
       - Guarantees: docs/concepts/guarantees.md
+      - Glossary: docs/glossary.md
   - Reference:
       - Troubleshooting: docs/reference/troubleshooting.md
       - Settings: docs/reference/settings.md

@@ -1,4 +1,4 @@
-"""Turns one run into benches/RESULTS.md and the README's table."""
+"""Turns one run into benches/RESULTS.md and its summary in the manual."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ CONTROLS = {
     ("tierkeep", "tierkeep, again"): tuple(COLUMNS),
     ("torch.save", "torch.save, mmap"): ("stall", "lost", "durable", "cpu"),
 }
-README_TOOLS = (
+SUMMARY_TOOLS = (
     "tierkeep", "torch.save, mmap", "safetensors", "fork, safetensors", "dcp.async_save, thread",
     "Orbax", "DLRover",
 )  # fmt: skip
@@ -140,10 +140,10 @@ def comparison(run: Run, column: str) -> list[str]:
     return cells
 
 
-def update_readme(path: Path, run: Run) -> None:
+def update_summary(path: Path, run: Run) -> None:
     columns = {name: COLUMNS[name] for name in ("stall", "lost", "cold", "memory")}
     columns["flip"] = "A flipped bit"
-    lines = [[tool, *(run.cell(tool, name, False) for name in columns)] for tool in README_TOOLS]
+    lines = [[tool, *(run.cell(tool, name, False) for name in columns)] for tool in SUMMARY_TOOLS]
     about = (
         f"Each tool saves {run.tools_size} of a GPT's weights and Adam state. Medians of "
         f"{len(run.values('tierkeep', 'stall'))} rounds on {machine()}:"
