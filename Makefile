@@ -64,6 +64,8 @@
 #+
 #+ Builds and releases:
 #+   make docs     build the documentation site into build/site; takes seconds and needs no Rust
+#+   make references
+#+                 regenerate the reference pages of the command, the Python API and the exceptions
 #+   make dist     build the source package and the wheels for glibc 2.28 into build/dist, and check them
 #+   make test-packages
 #+                 run the README's script from those wheels on Python 3.10, 3.13 and 3.14t, and after
@@ -224,7 +226,7 @@ PYTHON_PATHS := python examples charts scripts docs/site $(wildcard benches)
 
 .PHONY: help help-all format can-build can-demo can-test torch extension test-slow slow-rust slow-python test-ordinary \
 	setup constraints wheel develop dist images test-images demo check lint build compile types docs docs-serve \
-	proto licenses audit lint-workflows \
+	references proto licenses audit lint-workflows \
 	test test-rust test-python test-system is-root system-tools system-rust system-python \
 	test-long long-rust long-python test-newest test-packages test-arm arm-tools \
 	test-oldest test-between quick-oldest quick-between install-oldest install-between \
@@ -311,6 +313,9 @@ docs: $(MKDOCS)
 
 docs-serve: $(MKDOCS)
 	NO_MKDOCS_2_WARNING=1 $(MKDOCS) serve
+
+references: $(TOOLS)
+	$(BIN)/python docs/site/references.py
 
 # -- Builds ----------------------------------------------------------------------------------------------
 

@@ -1,6 +1,6 @@
 """Generates the reference of the `tierkeep` command from its clap definitions.
 
-It reads the Rust source, so that the site builds without a compiler.
+It reads the Rust source, so it needs no compiler.
 python/tests/docs/test_reference.py compares the result with `--help`.
 """
 
@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-MARKER = "<!-- generated from the command's source -->"
 SOURCE = Path(__file__).parents[2] / "node-agent" / "src"
 DOC = r"(?P<doc>(?: *///.*\n)*)"
 ATTRIBUTES = r"(?P<attributes>(?: *#\[(?s:.*?)\]\n)*)"
@@ -24,6 +23,11 @@ MEMBER = re.compile(
 class Option(NamedTuple):
     usage: str
     help: str
+    is_required: bool
+
+    @property
+    def is_flag(self) -> bool:
+        return re.match(r"--\w", self.usage) is not None
 
 
 class Command(NamedTuple):
@@ -31,6 +35,14 @@ class Command(NamedTuple):
     about: str
     options: list[Option]
     after_help: str
+
+    @property
+    def usage(self) -> str:
+        flags = [it.usage for it in self.options if it.is_flag and it.is_required]
+        arguments = [it.usage for it in self.options if not it.is_flag]
+        if self.name == "tierkeep":
+            arguments.append("<COMMAND>")
+        return " ".join([self.name, "[OPTIONS]", *flags, *arguments])
 
 
 def commands() -> list[Command]:
@@ -89,8 +101,14 @@ def option(field: re.Match[str]) -> Option:
         usage = f"--{flag} {usage}".strip()
     elif field["type"].startswith("Option<"):
         usage = f"[{value}]"
+    elif field["type"].startswith("Vec<"):
+        usage = f"<{value}>..." if "required = true" in attributes else f"[{value}]..."
+    if "last = true" in attributes:
+        usage = f"-- {usage}"
     default = search(r'default_value(?:_t)? = "?([^",)]+)', attributes)
-    return Option(usage, paragraphs(field["doc"]) + (f" [default: {default}]" if default else ""))
+    text = paragraphs(field["doc"]) + (f" [default: {default}]" if default else "")
+    may_be_absent = bool(default) or field["type"].startswith(("Option<", "Vec<", "bool"))
+    return Option(usage, text, "required = true" in attributes or not may_be_absent)
 
 
 def inner_type(member: re.Match[str]) -> str:
@@ -111,21 +129,15 @@ def search(pattern: str, text: str) -> str:
 
 def escaped(text: str) -> str:
     """Help text as Markdown: outside of backticks, these characters are not markup."""
-    return re.sub(r"(`.*?`)|([*_\[])|<", lambda m: m[1] or (f"\\{m[2]}" if m[2] else "&lt;"), text)
+    return re.sub(r"(`.*?`)|(\*)|<", lambda m: m[1] or (f"\\{m[2]}" if m[2] else "&lt;"), text)
 
 
 def markdown() -> str:
     parts = []
     for command in commands():
-        arguments = [usage for usage, _ in command.options if not usage.startswith("--")]
-        if command.name == "tierkeep":
-            arguments.append("<COMMAND>")
-        usage = " ".join([command.name, "[OPTIONS]", *arguments])
-        rows = [
-            f"| `{usage}` | {' '.join(escaped(text).split())} |" for usage, text in command.options
-        ]
-        parts += [f"## {command.name}", escaped(command.about), f"```text\n{usage}\n```"]
-        parts.append("\n".join(["| Argument | Description |", "|---|---|", *rows]))
+        items = [f"- `{it.usage}`: {' '.join(escaped(it.help).split())}" for it in command.options]
+        parts += [f"## {command.name}", escaped(command.about), f"```text\n{command.usage}\n```"]
+        parts.append("\n".join(items))
         if command.after_help:
             parts.append(f"```text\n{command.after_help}\n```")
     return "\n\n".join(parts)

@@ -13,7 +13,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import command_reference
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files, InclusionLevel
 
@@ -67,8 +66,6 @@ def markdown(path: str) -> str:
     text = source.read_text()
     if source.suffix != ".md":
         return f"{NOT_SEARCHED}# `{path}`\n\n``````{source.suffix[1:]}\n{text}\n``````\n"
-    if command_reference.MARKER in text:
-        return text.replace(command_reference.MARKER, command_reference.markdown())
     return text
 
 

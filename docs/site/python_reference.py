@@ -1,0 +1,174 @@
+"""Generates the references of the Python API and of the exceptions from their docstrings.
+
+It parses the source and the extension's stub, so it needs no build of tierkeep.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import textwrap
+from collections.abc import Iterator
+from pathlib import Path
+
+SOURCE = Path(__file__).parents[2] / "python"
+#: The contents of the page, in order.
+NAMES = (
+    "Checkpointer",
+    "Loop",
+    "Save",
+    "Restored",
+    "Rng",
+    "attach",
+    "load",
+    "latest_step",
+    "steps",
+    "StepInfo",
+    "Progress",
+    "progress.bar",
+    "Event",
+)
+#: Only tierkeep calls the methods of these classes.
+WITHOUT_MEMBERS = {"Rng"}
+#: The sections of a docstring that have one `name: text` entry for each item, and their titles.
+LISTS = {"Args:": "Arguments", "Attributes:": "Attributes", "Raises:": "Raises"}
+LINE_LENGTH = 100
+
+Definition = ast.ClassDef | ast.FunctionDef
+
+
+def api() -> str:
+    parts = []
+    for name in NAMES:
+        definition = find(f"tierkeep.{name}")
+        parts += [f"## tierkeep.{name}", *describe(definition, f"tierkeep.{name}")]
+        if name in WITHOUT_MEMBERS:
+            continue
+        for member in members(definition):
+            parts += [f"### {name}.{member.name}", *describe(member, member.name)]
+    return "\n\n".join(parts)
+
+
+def exceptions() -> str:
+    module = parse("tierkeep.errors")
+    [public] = [
+        ast.literal_eval(node.value)
+        for node in module.body
+        if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__"
+    ]
+    parts = []
+    for node in module.body:
+        if isinstance(node, ast.ClassDef) and node.name in public:
+            bases = " and ".join(f"`{ast.unparse(base)}`" for base in node.bases)
+            parts += [f"## tierkeep.{node.name}", *paragraphs(node)]
+            parts.append(f"This exception is a subclass of {bases}.")
+    return "\n\n".join(parts)
+
+
+def parse(module: str) -> ast.Module:
+    for suffix in (".py", ".pyi", "/__init__.py"):
+        path = SOURCE / (module.replace(".", "/") + suffix)
+        if path.exists():
+            return ast.parse(path.read_text())
+    raise LookupError(f"there is no module {module} in {SOURCE}")
+
+
+def find(path: str) -> Definition:
+    """The definition of a dotted name, which its module may have imported from another one."""
+    module, _, name = path.rpartition(".")
+    for node in parse(module).body:
+        if isinstance(node, Definition) and node.name == name:
+            return node
+        if isinstance(node, ast.ImportFrom) and name in [alias.name for alias in node.names]:
+            return find(f"{node.module}.{name}")
+    raise LookupError(f"{module} has no class or function {name}: update NAMES in {__file__}")
+
+
+def methods(definition: Definition) -> list[ast.FunctionDef]:
+    if isinstance(definition, ast.FunctionDef):
+        return []
+    return [node for node in definition.body if isinstance(node, ast.FunctionDef)]
+
+
+def members(definition: Definition) -> list[ast.FunctionDef]:
+    """The public methods that have a docstring, and then such properties."""
+    public = [node for node in methods(definition) if not node.name.startswith("_")]
+    return sorted(filter(ast.get_docstring, public), key=is_property)
+
+
+def is_property(function: ast.FunctionDef) -> bool:
+    return "property" in map(ast.unparse, function.decorator_list)
+
+
+def describe(definition: Definition, name: str) -> Iterator[str]:
+    if isinstance(definition, ast.FunctionDef):
+        yield code(signature(definition, name))
+    # Users construct only the classes that document their arguments.
+    elif "Args:" in (ast.get_docstring(definition) or ""):
+        [constructor] = [node for node in methods(definition) if node.name == "__init__"]
+        yield code(signature(constructor, name).removesuffix(" -> None"))
+    yield from paragraphs(definition)
+
+
+def signature(function: ast.FunctionDef, name: str) -> str:
+    result = ast.unparse(function.returns) if function.returns else "None"
+    if is_property(function):
+        return f"{name}: {result}"
+    listed = [text for text in parameters(function.args) if text != "self"]
+    line = f"{name}({', '.join(listed)}) -> {result}"
+    if len(line) <= LINE_LENGTH:
+        return line
+    lines = "".join(f"    {text},\n" for text in listed)
+    return f"{name}(\n{lines}) -> {result}"
+
+
+def parameters(arguments: ast.arguments) -> Iterator[str]:
+    positional = [*arguments.posonlyargs, *arguments.args]
+    required = [None] * (len(positional) - len(arguments.defaults))
+    yield from map(parameter, positional, [*required, *arguments.defaults])
+    if arguments.vararg:
+        yield f"*{ast.unparse(arguments.vararg)}"
+    elif arguments.kwonlyargs:
+        yield "*"
+    yield from map(parameter, arguments.kwonlyargs, arguments.kw_defaults)
+    if arguments.kwarg:
+        yield f"**{ast.unparse(arguments.kwarg)}"
+
+
+def parameter(argument: ast.arg, default: ast.expr | None) -> str:
+    return ast.unparse(argument) + (f" = {ast.unparse(default)}" if default else "")
+
+
+def paragraphs(definition: Definition) -> Iterator[str]:
+    """A docstring in Google's style, as Markdown."""
+    # An empty line between two indented lines does not end their example or list.
+    blocks = re.findall(r"(?m)^ .*(?:\n+ .*)*|^\S.*(?:\n.+)*", ast.get_docstring(definition) or "")
+    for block in blocks:
+        title, _, body = block.partition("\n")
+        if title in LISTS:
+            entries = re.split(r"\n(?=\S)", textwrap.dedent(body))
+            yield f"**{LISTS[title]}**"
+            yield "\n".join(map(list_item, entries))
+        elif title == "Returns:":
+            yield "**Returns**"
+            yield escaped(textwrap.dedent(body))
+        elif block.startswith(" "):
+            yield code(textwrap.dedent(block))
+        else:
+            yield escaped(block)
+
+
+def list_item(entry: str) -> str:
+    names, _, text = entry.partition(":")
+    quoted = ", ".join(f"`{name}`" for name in names.split(", "))
+    return f"- {quoted}:" + re.sub(r"\n +", "\n  ", escaped(text))
+
+
+def code(text: str) -> str:
+    return f"<!-- not runnable: an excerpt of the source -->\n```python\n{text}\n```"
+
+
+def escaped(text: str) -> str:
+    """Outside of backticks, `*` and `<` in a docstring are not markup."""
+    replacements = {"*": r"\*", "<": "&lt;"}
+    return re.sub(r"`[^`]*`|[*<]", lambda match: replacements.get(match[0], match[0]), text)
