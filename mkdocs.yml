@@ -78,6 +78,7 @@ nav:
       - Preemption: docs/guides/preemption.md
       - Test a resume: docs/guides/rehearse.md
   - Work with a run:
+      - Work with a run: docs/start/runs.md
       - The best model: docs/guides/best-model.md
       - Export: docs/guides/export.md
       - What failures cost: docs/guides/report.md

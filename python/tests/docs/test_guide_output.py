@@ -59,19 +59,32 @@ def output_of(command: str, folder: Path) -> str:
     return text
 
 
-def transcript(page: Path, folder: Path) -> str:
-    opening, *others = find_blocks(page)
-    for block in others:
+def write_scripts(page: Path, folder: Path) -> None:
+    for block in find_blocks(page):
         if name := re.match(r"# (\w+\.py)\n", block.code):
             (folder / name[1]).write_text(block.code)
+
+
+def replay(shown: str, folder: Path) -> str:
+    commands = re.findall(r"^\$ (.*)", shown, re.M)
+    return "".join(f"$ {command}\n{output_of(command, folder)}" for command in commands)
+
+
+def transcript(page: Path, folder: Path) -> str:
+    opening = find_blocks(page)[0]
+    write_scripts(page, folder)
     if "ckpt/gpt" in opening.code and page.stem != "pytorch":
         transcript(page.with_stem("pytorch"), folder)  # It makes that run.
-    commands = re.findall(r"^\$ (.*)", opening.code, re.M)
-    return "".join(f"$ {command}\n{output_of(command, folder)}" for command in commands)
+    return replay(opening.code, folder)
 
 
 def without_measurements(text: str) -> str:
     return " ".join(MEASURED.sub("#", text).split())
+
+
+def assert_same_output(shown: str, printed: str) -> None:
+    pattern = ".*".join(re.escape(without_measurements(part)) for part in shown.split("..."))
+    assert re.fullmatch(pattern, without_measurements(printed)), f"the output is now:\n{printed}"
 
 
 @pytest.mark.parametrize(
@@ -83,5 +96,13 @@ def test_guide_opens_with_a_command_and_its_output(page: Path, ram: Path, tmp_pa
     assert shown.startswith("$ ")
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     printed = SLOW_DISK.sub("", transcript(page, tmp_path))
-    pattern = ".*".join(re.escape(without_measurements(part)) for part in shown.split("..."))
-    assert re.fullmatch(pattern, without_measurements(printed)), f"the output is now:\n{printed}"
+    assert_same_output(shown, printed)
+
+
+def test_work_with_a_run_shows_the_output_of_every_command(ram: Path, tmp_path: Path) -> None:
+    page = ROOT / "docs" / "start" / "runs.md"
+    write_scripts(page, tmp_path)
+    sessions = [block.code for block in find_blocks(page) if block.language == "console"]
+    assert sessions
+    for shown in sessions:
+        assert_same_output(shown, replay(shown, tmp_path))
