@@ -116,7 +116,8 @@ impl Watcher<'_> {
         Ok(())
     }
 
-    /// A restart looks the same as a request to go back a second time.
+    /// A restart looks the same as a request to go back a second time. The run may never have gone back,
+    /// because a request for a step that it had not reached is listed too.
     fn log_repeat(&self, step: u64) {
         let mut label = 2;
         while self.rank.rollbacks.contains(&format!("{step}:{label}")) {
@@ -124,8 +125,8 @@ impl Watcher<'_> {
         }
         if self.rank.group.rank == 0 {
             warn(format_args!(
-                "this run has already gone back to step {step}, so it resumes from its newest step. \
-                 To go back again, use `--rollback-to {step}:{label}`"
+                "an earlier start has already had this request for step {step}, and it counts only once, so \
+                 the run resumes from its newest step. To go back now, use `--rollback-to {step}:{label}`"
             ));
         }
     }

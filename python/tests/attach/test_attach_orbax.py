@@ -371,7 +371,7 @@ def test_rollback_is_not_repeated_if_the_run_is_lost(job, folder, run, caplog):
     job(9, "4", rate=10)
     subprocess.run([COMMAND, "rm", run], check=True)
     assert job(9, "4") == (8, 44)
-    assert "already gone back" in caplog.text
+    assert "counts only once" in caplog.text
     assert job(9, "4:2") == (4, 4)
     assert abandoned(folder) == ["8", "8+"]
 

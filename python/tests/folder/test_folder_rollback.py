@@ -81,6 +81,13 @@ def test_a_step_that_does_not_exist_changes_nothing(run, out):
     assert read(out) == step(3) and saved_steps(run) == [3]
 
 
+def test_a_step_that_was_not_reached_is_never_reported_as_a_rollback(run, out):
+    train(start(run, [out], *DONE), 1)
+    train(start(run, [out], *DONE, "--rollback-to=5", resumes="step-1"), 6)
+    end(job := start(run, [out], *DONE, "--rollback-to=5", resumes="step-6")[0])
+    assert "`--rollback-to 5:2`" in job.log and "gone back" not in job.log
+
+
 @pytest.mark.long
 def test_a_file_that_is_overwritten_gets_its_earlier_version(run, out):
     (job,) = start(run, [out], "--steps=state.json")

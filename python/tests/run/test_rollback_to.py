@@ -57,6 +57,7 @@ def test_step_that_is_not_reached_never_causes_a_later_rollback(run: Path, caplo
     job(run, 2)
     assert [job(run, 6, 4)[0] for _ in range(2)] == [2, 6]
     assert "cannot go back to step 4" in caplog.text
+    assert "counts only once" in caplog.text and "gone back" not in caplog.text
 
 
 @pytest.mark.parametrize("how", ["fresh", "no restore", "rollback", "adapter", "no record"])

@@ -90,11 +90,14 @@ def carried_out(session: Session, request: Rollback, newest: Found | None) -> li
 
 
 def log_repeat(request: Rollback, done: list[str]) -> None:
-    """A restart looks the same as a request to go back a second time."""
+    """A restart looks the same as a request to go back a second time.
+
+    The run may never have gone back: a request for a step that it had not reached is listed too.
+    """
     others = (f"{request.step}:{number}" for number in itertools.count(2))
     logger.warning(
-        "this run has already gone back to step %d, so it resumes from its newest step. To go "
-        "back again, pass rollback_to=%r",
+        "an earlier start has already had this request for step %d, and it counts only once, so "
+        "the run resumes from its newest step. To go back now, pass rollback_to=%r",
         request.step,
         next(one for one in others if one not in done),
     )
