@@ -1,6 +1,6 @@
 //! The arguments of `tierkeep run`, `put` and `reset`.
 
-use std::{ffi::OsString, path::PathBuf, time::Duration};
+use std::{convert::Infallible, ffi::OsString, path::PathBuf, time::Duration};
 
 use clap::Args;
 
@@ -14,15 +14,20 @@ pub(crate) struct Run {
     pub(crate) folder: Option<PathBuf>,
     /// A step's path in --folder, as in 'step-{step}' or weights/last.pt; `*` and `?` are wildcards
     /// [default: the names that known trainers use]
-    #[arg(long, value_name = "PATTERN", requires = "folder")]
+    #[arg(long, value_name = "PATTERN", requires = "folder", value_parser = plain_path)]
     pub(crate) steps: Option<String>,
     /// The file that the trainer writes last: inside the step or, if its name contains {step}, beside it.
     /// If repeated, a step needs all of them
-    #[arg(long, value_name = "FILE", requires = "folder")]
+    #[arg(long, value_name = "FILE", requires = "folder", value_parser = plain_path)]
     pub(crate) done: Vec<String>,
     /// The file or link beside the steps that names the newest finished one, in place of --done
     #[arg(long, value_name = "FILE", conflicts_with = "done", requires = "folder")]
+    #[arg(value_parser = plain_path)]
     pub(crate) latest: Option<String>,
+    /// Also store this file or directory of --folder although the command has not written it, as in
+    /// vocab.pkl or '*.yaml'. May be repeated
+    #[arg(long, value_name = "PATTERN", requires = "folder", value_parser = plain_path)]
+    pub(crate) include: Vec<String>,
     /// Only one node writes --done or --latest, after all nodes have finished the step
     #[arg(long, requires = "folder")]
     pub(crate) one_marker: bool,
@@ -105,6 +110,12 @@ pub(crate) struct FolderJob {
     /// From the Python package: the scheduler's name for the job
     #[arg(long, hide = true)]
     pub(crate) derived_job: Option<String>,
+}
+
+/// A relative path without `./` and needless slashes. Other text stays as it is, for the error message.
+fn plain_path(text: &str) -> Result<String, Infallible> {
+    let parts = Vec::from_iter(text.split('/').filter(|part| !matches!(*part, "" | ".")));
+    Ok(if text.starts_with('/') || parts.is_empty() { text.into() } else { parts.join("/") })
 }
 
 /// Checks `STEP` or `STEP:LABEL`, before the command spends minutes on loading its model.

@@ -1,7 +1,7 @@
 //! What a file's own bytes show about whether its writer has finished. Nothing is unpickled.
 
 use std::{
-    collections::HashSet,
+    collections::{HashMap, HashSet},
     fs::File,
     io::{self, BufReader, Read, Seek},
     os::unix::fs::FileExt,
@@ -12,8 +12,14 @@ use crate::text::strict_json;
 
 /// The most that is read of a pickle, a zip directory or a safetensors header.
 const METADATA_BYTES_MAX: u64 = 256 << 20;
+const ZIP_END: &[u8] = b"PK\x05\x06";
 const ZIP_END_BYTES: usize = 22;
 const NPY: &[u8] = b"\x93NUMPY";
+pub(super) const DCP_METADATA: &str = ".metadata";
+
+pub(super) fn is_dcp(name: &str) -> bool {
+    name.ends_with(".distcp") || Path::new(name).ends_with(DCP_METADATA)
+}
 
 /// Whether the file is complete. `None` if its format cannot show that.
 pub(super) fn is_complete(path: &Path) -> io::Result<Option<bool>> {
@@ -26,8 +32,11 @@ pub(super) fn is_complete(path: &Path) -> io::Result<Option<bool>> {
     } else if head.starts_with(NPY) {
         npy_len(&file, 0).filter(|needed| *needed >= len).map(|needed| needed == len)
     } else if matches!(head[..], [0x80, 2..=5, ..]) {
-        // Legacy `torch.save` and joblib begin like this too, so a failure shows nothing.
-        (pickle_len(file) == Some(len)).then_some(true)
+        match pickle_len(file) {
+            None if path.ends_with(DCP_METADATA) => Some(false),
+            // Legacy `torch.save` and joblib begin like this too, so a failure shows nothing.
+            found => (found == Some(len)).then_some(true),
+        }
     } else if head.get(4..) == Some(b"\0\0\0\0{\"") {
         Some(safetensors_len(&file, &head).is_some_and(|needed| needed <= len))
     } else if path.extension().is_some_and(|extension| extension == "json") {
@@ -68,6 +77,46 @@ pub(super) fn dcp_files(metadata: &Path) -> Option<u64> {
     Some(names.collect::<HashSet<_>>().len() as u64)
 }
 
+/// The length that DCP's `.metadata` requires of each file that it refers to.
+pub(super) fn dcp_lengths(metadata: &Path) -> Option<HashMap<String, u64>> {
+    let bytes = read(&File::open(metadata).ok()?, 0, u64::MAX).ok()?;
+    let mut rest = &bytes[..];
+    let mut lengths = HashMap::<_, u64>::new();
+    // Each item has the fields `relative_path`, `offset` and `length`, in this order.
+    let mut file: &[u8] = &[];
+    let mut offset: u64 = 0;
+    // The last value and the memoized ones. All but strings are empty.
+    let mut last: &[u8] = &[];
+    let mut memo: Vec<&[u8]> = Vec::new();
+    loop {
+        let number = integer(rest);
+        let (opcode, len) = next_opcode(&mut rest)?;
+        let argument = rest.split_off(..usize::try_from(len).ok()?)?;
+        let string = match opcode {
+            b'.' => return Some(lengths),
+            0x95 => continue, // A frame may begin between a key and its value.
+            b'q' | b'r' | 0x94 => {
+                memo.push(last);
+                continue;
+            }
+            b'h' | b'j' => *memo.get(little_endian(argument, 0, argument.len())? as usize)?,
+            b'X' | 0x8c => argument,
+            _ => &[],
+        };
+        match (last, number) {
+            (b"relative_path", _) => file = string,
+            (b"offset", Some((number, _))) => offset = number,
+            (b"length", Some((number, _))) if !file.is_empty() => {
+                let name = String::from_utf8_lossy(std::mem::take(&mut file)).into_owned();
+                let needed = lengths.entry(name).or_default();
+                *needed = offset.checked_add(number)?.max(*needed);
+            }
+            _ => {}
+        }
+        last = string;
+    }
+}
+
 fn read(file: &File, at: u64, most: u64) -> io::Result<Vec<u8>> {
     let len = file.metadata()?.len().saturating_sub(at).min(most).min(METADATA_BYTES_MAX);
     let mut bytes = vec![0; len as usize];
@@ -102,31 +151,39 @@ fn npy_len(file: &File, at: u64) -> Option<u64> {
 fn pickle_len(file: File) -> Option<u64> {
     let mut reader = BufReader::new(file);
     loop {
-        let mut number = |width: usize| {
-            let mut bytes = [0; 8];
-            reader.read_exact(&mut bytes[..width]).ok().map(|()| u64::from_le_bytes(bytes))
-        };
-        let argument = match number(1)? as u8 {
-            b'.' => return reader.stream_position().ok(),
-            b'K' | b'h' | b'q' | 0x80 | 0x82 => 1,
-            b'M' | 0x83 => 2,
-            b'J' | b'j' | b'r' | 0x84 => 4,
-            b'G' | 0x95 => 8,
-            b'C' | b'U' | 0x8a | 0x8c => number(1)?,
-            b'B' | b'T' | b'X' | 0x8b => number(4)?,
-            0x8d | 0x8e | 0x96 => number(8)?,
-            b'c' => {
-                for _ in 0..2 {
-                    while number(1)? != u64::from(b'\n') {}
-                }
-                0
-            }
-            0x81 | 0x85..=0x89 | 0x8f..=0x94 | 0x97 | 0x98 => 0,
-            opcode if b"()012NQR]abdelstu}".contains(&opcode) => 0,
-            _ => return None,
-        };
-        reader.seek_relative(argument.try_into().ok()?).ok()?;
+        match next_opcode(&mut reader)? {
+            (b'.', _) => return reader.stream_position().ok(),
+            (_, argument) => reader.seek_relative(argument.try_into().ok()?).ok()?,
+        }
     }
+}
+
+/// Reads an opcode of a pickle. Also returns the length of the argument that follows.
+fn next_opcode(reader: &mut impl Read) -> Option<(u8, u64)> {
+    let mut number = |width: usize| {
+        let mut bytes = [0; 8];
+        reader.read_exact(&mut bytes[..width]).ok().map(|()| u64::from_le_bytes(bytes))
+    };
+    let opcode = number(1)? as u8;
+    let argument = match opcode {
+        b'K' | b'h' | b'q' | 0x80 | 0x82 => 1,
+        b'M' | 0x83 => 2,
+        b'J' | b'j' | b'r' | 0x84 => 4,
+        b'G' | 0x95 => 8,
+        b'C' | b'U' | 0x8a | 0x8c => number(1)?,
+        b'B' | b'T' | b'X' | 0x8b => number(4)?,
+        0x8d | 0x8e | 0x96 => number(8)?,
+        b'c' => {
+            for _ in 0..2 {
+                while number(1)? != u64::from(b'\n') {}
+            }
+            0
+        }
+        0x81 | 0x85..=0x89 | 0x8f..=0x94 | 0x97 | 0x98 => 0,
+        opcode if b".()012NQR]abdelstu}".contains(&opcode) => 0,
+        _ => return None,
+    };
+    Some((opcode, argument))
 }
 
 struct ZipEntry {
@@ -150,26 +207,32 @@ fn ends_in_short_array(file: &File, entries: &[ZipEntry]) -> bool {
     })
 }
 
-/// The directory at the end of a zip file. `None` if it is missing.
+/// The directory at the end of a zip file. `None` if it is missing. Several calls of `torch.save` on one
+/// file, as DCP makes them, write several archives in a row: this is then the directory of the last.
 fn zip_entries(file: &File) -> Option<Vec<ZipEntry>> {
     let tail_at = file.metadata().ok()?.len().saturating_sub(65 << 10);
     let tail = read(file, tail_at, 65 << 10).ok()?;
     let last = tail.len().checked_sub(ZIP_END_BYTES)?;
     let end = (0..=last).rev().find(|&at| {
-        tail[at..].starts_with(b"PK\x05\x06")
+        tail[at..].starts_with(ZIP_END)
             && little_endian(&tail, at + 20, 2) == Some((last - at) as u64)
     })?;
-    let (size, at) = match end.checked_sub(76).filter(|at| tail[*at..].starts_with(b"PK\x06\x06")) {
+    let zip64 = end.checked_sub(76).filter(|at| tail[*at..].starts_with(b"PK\x06\x06"));
+    let (size, at) = match zip64 {
         Some(zip64) => (little_endian(&tail, zip64 + 40, 8)?, little_endian(&tail, zip64 + 48, 8)?),
         None => (little_endian(&tail, end + 12, 4)?, little_endian(&tail, end + 16, 4)?),
     };
-    let directory = read(file, at, size).ok()?;
+    let start = (tail_at + zip64.unwrap_or(end) as u64).checked_sub(size)?.checked_sub(at)?;
+    if start > 0 && read(file, start.checked_sub(ZIP_END_BYTES as u64)?, 4).ok()? != ZIP_END {
+        return None; // This archive is an entry of an unfinished one.
+    }
+    let directory = read(file, start + at, size).ok()?;
     let (mut rest, mut entries) = (&directory[..], Vec::new());
     while rest.starts_with(b"PK\x01\x02") {
         let len = |at| Some(little_endian(rest, at, 2)? as usize);
         let name = String::from_utf8_lossy(rest.get(46..46 + len(28)?)?);
         let (size, header_at) = (little_endian(rest, 24, 4)?, little_endian(rest, 42, 4)?);
-        entries.push(ZipEntry { name: name.into_owned(), size, header_at });
+        entries.push(ZipEntry { name: name.into_owned(), size, header_at: start + header_at });
         rest = rest.get(46 + len(28)? + len(30)? + len(32)?..)?;
     }
     rest.is_empty().then_some(entries)

@@ -222,6 +222,8 @@ pub(super) struct Folder {
     nested: Vec<String>,
     /// The directory in the pattern of `--steps`, or empty.
     given_dir: String,
+    /// The patterns of `--include`.
+    included: Vec<String>,
     /// The versions of nested steps that belong to other experiments, or to earlier starts.
     foreign: HashSet<u64>,
     /// The user has described the steps.
@@ -261,6 +263,7 @@ impl Folder {
             layouts: self.layouts.clone(),
             nested: self.nested.clone(),
             given_dir: self.given_dir.clone(),
+            included: self.included.clone(),
             is_described: self.is_described,
             may_lack_markers: self.may_lack_markers,
             has_handshake: self.has_handshake,
@@ -284,6 +287,7 @@ impl Folder {
         fs::create_dir_all(path).at("create", path)?;
         rustix::fs::access(path, rustix::fs::Access::WRITE_OK).at("write", path)?;
         let mut folder = Self::new(path.canonicalize().at("open", path)?);
+        folder.included.clone_from(&args.include);
         folder.has_handshake = args.replicator;
         folder.may_lack_markers = args.done.is_empty() && args.latest.is_none() && !args.replicator;
         if let Some(steps) = &args.steps {
@@ -317,6 +321,14 @@ impl Folder {
         let name = (is_direct || self.nested.iter().any(fits)).then(|| base_name(name))?;
         self.layouts.iter().find_map(|layout| {
             Some((layout, layout.patterns.iter().find_map(|pattern| digits(pattern, name))?))
+        })
+    }
+
+    /// Whether `--include` names this entry, or a directory that it is in.
+    pub(super) fn includes(&self, name: &str) -> bool {
+        self.included.iter().any(|pattern| {
+            let dirs = name.match_indices('/').map(|(at, _)| &name[..at]);
+            dirs.chain([name]).any(|path| glob::matches(pattern, path))
         })
     }
 
@@ -622,9 +634,15 @@ fn check_names(args: &Run) -> Result<()> {
         if !is_users(steps) || rest.contains(['{', '}']) {
             return invalid(
                 steps,
-                "--steps is a path below --folder, with at most one {step}, in its last part",
+                "--steps is a relative path below --folder, with at most one {step}, in its last part",
             );
         }
+    }
+    if let Some(name) = args.include.iter().find(|name| !is_users(name)) {
+        return invalid(
+            name,
+            "--include is a path relative to --folder and inside it; '*' includes all files",
+        );
     }
     if let Some(name) = args.done.iter().find(|name| !is_contained(name) || name.contains('*')) {
         return invalid(name, "--done is a path inside a step, without wildcards");

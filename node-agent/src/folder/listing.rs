@@ -144,7 +144,9 @@ impl<'a> Permissions<'a> {
         }
     }
 
-    fn directory(&mut self, name: &str) -> Access {
+    /// Who may enter this directory. Only that limits the copies of the steps and models in it, because
+    /// safetensors and `mkstemp` give files a private mode that no user has chosen.
+    pub(super) fn directory(&mut self, name: &str) -> Access {
         if let Some(known) = self.directories.get(name) {
             return *known;
         }
@@ -272,7 +274,7 @@ impl FirstUse {
 }
 
 /// Only the name can show this: `--done` may also name the weights, which are empty after a crash.
-fn is_empty_marker(path: &Path) -> bool {
+pub(super) fn is_empty_marker(path: &Path) -> bool {
     let stem = path.file_stem().unwrap_or_default().to_string_lossy().to_lowercase();
     ["done", "finished", "complete", "completed", "success"]
         .contains(&stem.trim_matches(['.', '_']))

@@ -264,7 +264,7 @@ impl Watcher<'_> {
             store.resume_from(key.as_ref(), self.rank.attempt());
             // One damaged file costs no other, but a tier that is away is not asked twice.
             if !store.is_down() || restored.is_ok() {
-                restored = others::restore(store, &self.folder.path, step, start).and(restored);
+                restored = others::restore(store, &self.folder, step, start).and(restored);
             }
             if let Err(e) = restored {
                 *has_all_files = false;
@@ -416,7 +416,7 @@ impl Watcher<'_> {
                     newest.number + 1
                 )));
             }
-            move_aside(folder, name, "it differs from the run's checkpoint")?;
+            move_aside(folder, name, "it differs from the run's checkpoint, or is not readable")?;
         }
         for shard in shards {
             let has_own_folder = savers == group.nodes

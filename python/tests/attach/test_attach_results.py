@@ -318,6 +318,18 @@ def test_results_of_an_earlier_end_come_with_a_warning(
 
 
 @pytest.mark.long
+def test_final_model_follows_the_umask_and_a_truncated_one_fails_the_job(run: Path) -> None:
+    script = TRAINER + "trainer.save_model()\n"
+    start(run, script)
+    expected = models(stored(run))
+    files = [*run.glob("_files/0/chunks/*"), *run.glob("_files/0/*.json")]
+    assert len({file.stat().st_mode for file in files}) == 1
+    log = start(run, script + "os.truncate('out/model.safetensors', 99)", 1)
+    assert "model.safetensors" in log and "truncated" in log
+    assert models(stored(run))["."] == expected["."]
+
+
+@pytest.mark.long
 def test_file_that_the_command_replaces_is_not_logged_as_left_out(run: Path) -> None:
     run.with_name("out").mkdir()
     for name in ("model.safetensors", "data.jsonl"):

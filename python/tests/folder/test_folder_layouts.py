@@ -21,6 +21,7 @@ def out(tmp_path):
         (["--steps=train/weights/last.pt"], "train/weights/last.pt", ""),
         (["--steps=train*/weights/last.pt"], "train-{0}/weights/last.pt", ""),
         (["--steps=*/it{step}", "--done=DONE"], "day-{0}/it{0}", "/DONE"),
+        (["--steps=./it{step}/", "--done=./DONE"], "it{0}", "/DONE"),
     ],
 )
 def test_steps_takes_a_path_and_each_start_may_have_a_new_folder(run, tmp_path, flags, name, file):
@@ -47,7 +48,10 @@ def test_a_given_directory_has_its_step_adopted_and_its_renames_seen(run, out):
     end(job)
 
 
-@pytest.mark.parametrize("flags", ["../a", "it{step}/w.pt", "a/it{step} --latest=newest"])
+@pytest.mark.parametrize(
+    "flags",
+    ["../a", "/it{step}", "a --include=../b", "it{step}/w.pt", "a/it{step} --latest=newest"],
+)
 def test_a_path_that_cannot_work_is_refused(run, out, flags):
     words = ("run", run, "--folder", out, "--steps", *flags.split(), "--", "true")
     assert "not a valid name" in tierkeep(*words, code=2)

@@ -1,12 +1,14 @@
-"""`tierkeep run --folder` stores no input of the command, and makes no file more readable."""
+"""`tierkeep run --folder` stores inputs only on request, and keeps private files private."""
 
 import os
 import random
 import shutil
+import subprocess
 import time
 from pathlib import Path
 
 import pytest
+from agents import COMMAND
 from folder_jobs import DONE, Wrapper, end, read, start, step, tierkeep, write
 from seeds import SEED
 
@@ -88,6 +90,22 @@ def test_a_killed_start_keeps_its_last_files_and_gets_no_later_ones(run, out, tm
     assert stored(run, tmp_path) == {"scores.json": "just before the kill"} | step(1)
 
 
+def test_included_inputs_come_back_in_their_newest_version(run, out):
+    flags = (*DONE, "--include=./vocab.pkl", "--include=*.yaml", "--include=data/prepared/")
+    wanted = {"vocab.pkl": "v", "conf/a.yaml": "1", "data/prepared/a/b": "p"}
+    write(out, wanted | {"data/raw": "r", "data/prepared/.env": "secret", "token.json": "secret"})
+    pass_a_clock_tick()
+    end(job := start(run, [out], *flags)[0], code=1)
+    assert listed(job.log) == {Path("data/raw"), Path("token.json")} and "--include" in job.log
+    for edit in ({}, {"conf/a.yaml": "edited"}, {}):
+        shutil.rmtree(out)
+        write(out, edit)
+        wanted |= edit
+        pass_a_clock_tick()
+        end(*start(run, [out], *flags), code=1)
+        assert read(out) == wanted
+
+
 def readers(file, top):
     """The permission bits of the group and of others, if they can also reach the file."""
     bits = file.stat().st_mode & 0o044
@@ -117,9 +135,13 @@ def test_each_copy_has_the_readers_of_its_file(out, tmp_path, request, has_agent
     job = Wrapper(run, out, *DONE, f"--disk={copies}/disk", TIERKEEP_KEEP_EVERY="1")
     job.started()
     names = ["all", "group", "owner", "hidden/file", "step-1/w", "step-2/w", "step-3/hidden/w"]
+    names += ["best/model.safetensors", "hidden/model.safetensors"]
     write(out, {name: f"<content of {name}>" for name in names})
-    for name, mode in {"group": 0o640, "hidden": 0o700, "step-2/w": 0o600}.items():
+    for name, mode in {"group": 0o640, "hidden": 0o700}.items():
         (out / name).chmod(mode)
+    weights = ["step-2/w", "best/model.safetensors"]
+    for name in weights:
+        (out / name).chmod(0o600)  # As safetensors does.
     (out / "step-3/hidden").chmod(0o750)
     for number in (1, 2, 3):
         write(out, {f"step-{number}/DONE": ""})
@@ -129,7 +151,40 @@ def test_each_copy_has_the_readers_of_its_file(out, tmp_path, request, has_agent
     tierkeep("restore", run, "--to", copies / "restored")
     tierkeep("restore", run, "--to", f"file://{copies}/bucket/moved")
 
+    assert (copies / "restored/best/model.safetensors").stat().st_mode & 0o777 == 0o600
+    shutil.rmtree(copies / "restored/best")
+    for name in weights:  # In the run, only their folders limit their readers.
+        (out / name).chmod(0o644)
     files = [path for path in copies.rglob("*") if path.is_file()]
     for name in names:
         found = [path for path in files if (out / name).read_bytes() in path.read_bytes()]
         assert {readers(path, copies) for path in found} == {readers(out / name, tmp_path)}, name
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scheme", ["", pytest.param("file://", marks=pytest.mark.long)])
+def test_a_denied_read_of_any_entry_of_a_run_is_no_fault_of_the_run(out, tmp_path, ram, scheme):
+    home = tmp_path / "run"
+    run = f"{scheme}{home}"
+    write(out, {"best.pt": "best"} | step(1))
+    resume = ("run", run, "--folder", out, *DONE, "--", "true")
+    tierkeep(*resume)
+    original = home.rename(tmp_path / "original")
+    as_user = ["setpriv", "--bounding-set=-dac_override,-dac_read_search"] * (os.geteuid() == 0)
+    faults = []
+    denials = 0
+    for entry in sorted(it for it in original.rglob("*") if not it.is_symlink()):
+        shutil.copytree(original, home, symlinks=True)
+        denied = home / entry.relative_to(original)
+        denied.chmod(0)
+        for words in [("verify", run, "--deep"), ("restore", run, "--to", out), resume]:
+            for folder in (out, *ram.iterdir()):
+                shutil.rmtree(folder, ignore_errors=True)
+            done = subprocess.run([*as_user, COMMAND, *words], capture_output=True, text=True)
+            log = done.stdout + done.stderr
+            denials += "Permission denied" in log
+            if done.returncode == 4 or "damage" in log or "has no checkpoint" in log:
+                faults.append(f"{words[0]} without {denied}: {log}")
+        subprocess.run(["chmod", "-R", "u+rwX", home], check=True)
+        shutil.rmtree(home)
+    assert denials and not faults, "\n".join(faults)

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use tierkeep::{
+    ErrorKind,
     format::paths::CheckpointKey,
     restore::{
         reader::Reader,
@@ -14,9 +15,12 @@ use super::{
     restore::write_all,
     store::{Snapshot, Store},
 };
-use crate::folder::{
-    listing::Entry,
-    messages::{Result, warn},
+use crate::{
+    exit::Failure,
+    folder::{
+        listing::Entry,
+        messages::{Result, warn},
+    },
 };
 
 /// The stores with the files of `key`.
@@ -68,6 +72,18 @@ pub(crate) fn copy_other_files(run: &Reader, key: &CheckpointKey, to: &Reader) -
     Ok(())
 }
 
+/// A chunk is damaged if it is missing or has other bytes. A denied read shows neither.
+fn severity_of(failure: &Failure) -> Severity {
+    match failure {
+        Failure::Core { error, .. }
+            if !matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound) =>
+        {
+            Severity::Unreadable
+        }
+        _ => Severity::Damage,
+    }
+}
+
 /// Reads the files that go with `step`.
 pub(crate) fn verify_other_files(run: &Reader, step: u64) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
@@ -76,8 +92,7 @@ pub(crate) fn verify_other_files(run: &Reader, step: u64) -> Result<Vec<Finding>
             let Some(e) = stored.chunks.iter().find_map(|it| store.chunk(it).err()) else {
                 continue;
             };
-            let has_answered = store.silent_for().is_zero();
-            let gravity = if has_answered { Severity::Damage } else { Severity::Unreadable };
+            let gravity = severity_of(&e);
             // A running job may have replaced the file.
             if store.snapshot(step)?.is_some_and(|now| now.files.get(&file) == Some(&stored)) {
                 let tier = run.home().kind();

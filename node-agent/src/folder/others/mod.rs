@@ -22,6 +22,7 @@ mod unmarked;
 mod select;
 mod store;
 mod traffic;
+mod versions;
 mod wipe;
 
 use std::{
@@ -173,12 +174,18 @@ fn report(scope: &Scope, left: &[(String, LeftOut)], logged: &mut HashSet<String
     let is_certain = |why: &LeftOut| scope.has_ended || why.is_lasting() && !may_be_replaced(why);
     for (name, why) in left.iter().filter(|(_, why)| is_certain(why)) {
         if logged.insert(format!("{why}{name}")) {
-            lines.entry((why.to_string(), *why == LeftOut::NoTier)).or_default().push(name);
+            lines.entry(why).or_default().push(name);
         }
     }
-    for ((why, is_warning), names) in lines {
+    for (why, names) in lines {
         let line = format!("left out ({why}): {}", listed(names));
-        if is_warning { warn(line) } else { info(line) }
+        match why {
+            LeftOut::NoTier | LeftOut::Unfinished(_) => warn(line),
+            LeftOut::Input if scope.output.is_none() => {
+                info(format_args!("unless you pass them to --include, these are {line}"));
+            }
+            _ => info(line),
+        }
     }
     match left.iter().find(|(_, why)| scope.has_ended && matches!(why, LeftOut::Failed(_))) {
         Some((name, why)) => Err(failure(format!("{name}: {why}"))),

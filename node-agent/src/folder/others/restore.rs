@@ -2,11 +2,13 @@
 //!
 //! # Invariants
 //!
-//! - A file in the folder stays, unless it is truncated or the command has written a later version elsewhere.
+//! - A file in the folder stays, unless it is from an unfinished save, or the command has written a later
+//!   version elsewhere.
 //! - A folder that has not been lost since the snapshot gets back no file that its user has deleted, except
 //!   for the best step.
 
 use std::{
+    collections::BTreeMap,
     fs::File,
     os::unix::fs::{FileExt, OpenOptionsExt, symlink},
     path::{Path, PathBuf},
@@ -18,14 +20,17 @@ use std::{
 
 use super::{
     listed,
-    select::is_model,
-    snapshot::{earlier_log, is_truncated},
-    store::{CHUNK_BYTES, Store, StoredFile, Unmarked},
+    select::{is_model, may_be_model},
+    snapshot::earlier_log,
+    store::{CHUNK_BYTES, Snapshot, Store, StoredFile, Unmarked},
     unmarked::UnmarkedStep,
+    versions::{Inspector, is_same_model, is_same_tree},
 };
 use crate::{
     folder::{
-        listing::{Entry, Permissions, check_closed, is_below, parent},
+        formats::{DCP_METADATA, is_dcp},
+        layout::Folder,
+        listing::{Entry, Permissions, base_name, check_closed, is_below, parent},
         messages::{At, Result, failure, info, warn},
         metrics::best_steps,
         shard::in_threads,
@@ -37,18 +42,20 @@ use crate::{
 /// Call this before `step`, a number and a name, is restored. `last_start` has last used the folder.
 pub(in crate::folder) fn restore(
     store: &Store,
-    folder: &Path,
+    folder: &Folder,
     step: Option<(u64, &str)>,
     last_start: Option<&str>,
 ) -> Result<()> {
     let Some(mut snapshot) = store.snapshot(step.map_or(0, |step| step.0))? else { return Ok(()) };
     snapshot.files.retain(|name, _| !snapshot.unmarked.has(name));
     let has_step =
-        step.is_some() || snapshot.unmarked.names.iter().any(|it| folder.join(it).exists());
+        step.is_some() || snapshot.unmarked.names.iter().any(|it| folder.path.join(it).exists());
     // Some trainers refuse a folder that has logs and no step.
     if !has_step && !snapshot.has_succeeded && snapshot.files.iter().all(is_trivial) {
-        return Ok(());
+        snapshot.files.retain(|name, _| folder.includes(name));
+        snapshot.uploading.clear();
     }
+    let folder = &*folder.path;
     let is_current = last_start.is_some() && snapshot.start.as_deref() == last_start;
     let is_behind = step.is_some_and(|(_, name)| !folder.join(name).exists());
     let is_intact = is_current && step.is_some() && !is_behind;
@@ -63,6 +70,7 @@ pub(in crate::folder) fn restore(
             listed(unsent)
         ));
     }
+    let unfinished = unfinished_saves(&snapshot, folder, step.map_or("", |(_, name)| name));
     let mut wanted = Vec::new();
     for (name, file) in &snapshot.files {
         let saved_ns = file.entry.modified_ns().filter(|time| *time >= snapshot.since_ns);
@@ -82,9 +90,7 @@ pub(in crate::folder) fn restore(
         let replaces = match found {
             _ if step.is_some_and(|(_, step)| is_below(name, step)) => continue,
             None if !is_intact || best.iter().any(|best| is_below(name, best)) => None,
-            Some(found) if found != file.entry && is_truncated(folder, name, &found) => {
-                Some("it is truncated")
-            }
+            _ if unfinished.contains_key(name) => Some(unfinished[name]),
             Some(Entry::File { modified_ns, .. })
                 if !is_current && Some(modified_ns) < saved_ns =>
             {
@@ -105,6 +111,50 @@ pub(in crate::folder) fn restore(
         wanted.push((name.clone(), file, replaces));
     }
     write_all(store, folder, &wanted)
+}
+
+/// The stored files that an interrupted save has replaced or deleted in the folder, each with the reason
+/// to restore it.
+fn unfinished_saves<'a>(
+    snapshot: &'a Snapshot,
+    folder: &Path,
+    step: &str,
+) -> BTreeMap<&'a String, &'static str> {
+    const WITH_OTHERS: &str = "another file of the same save is unfinished";
+    let mut differing = Vec::new();
+    for (name, file) in &snapshot.files {
+        let found = Entry::at(&folder.join(name));
+        if found.as_ref() != Some(&file.entry) && !is_below(name, step) {
+            differing.push((name, &file.entry, found));
+        }
+    }
+    let mut inspector = Inspector::of(folder);
+    let mut reasons = BTreeMap::new();
+    for (name, stored, found) in &differing {
+        if !found.as_ref().is_some_and(|it| inspector.is_truncated(name, it, Some(stored))) {
+            continue;
+        }
+        reasons.insert(*name, "it is truncated");
+        if may_be_model(name, stored.bytes()) || is_dcp(name) {
+            for (other, entry, _) in &differing {
+                // A small file in another directory may be a config that the user has just edited.
+                let may_belong =
+                    parent(other) == parent(name) || may_be_model(other, entry.bytes());
+                if is_same_model(name, other) || may_belong && is_same_tree(name, other, step) {
+                    reasons.entry(*other).or_insert(WITH_OTHERS);
+                }
+            }
+        }
+    }
+    for name in inspector.unwritten_shards(&snapshot.files, |name| Entry::at(&folder.join(name))) {
+        // DCP writes its metadata last. In other cases the user may have edited one of the files.
+        if base_name(name) == DCP_METADATA || !folder.join(name).exists() {
+            for (other, ..) in differing.iter().filter(|it| is_same_model(name, it.0)) {
+                reasons.entry(*other).or_insert(WITH_OTHERS);
+            }
+        }
+    }
+    reasons
 }
 
 /// Puts the copies back, in a run without a step. The caller must check them before the command starts.

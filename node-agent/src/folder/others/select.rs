@@ -2,10 +2,11 @@
 //!
 //! # Invariants
 //!
-//! - A file that no start of the command has written is stored only as a part of a model or of a step.
-//!   The folder may be a project with keys and data.
+//! - A file that no start of the command has written is stored only as a part of a model or of a step, or
+//!   if `--include` names it. The folder may be a project with keys and data.
 //! - The limits apply to a directory as a unit, so that no start finds a part of a data set.
-//! - They do not apply to the command's models, nor to anything that it wrote once it has succeeded.
+//! - They do not apply to the command's models, to included files, nor to anything that the command wrote
+//!   once it has succeeded.
 //! - The limit on files does not apply to a large file that the command wrote, whatever its name.
 
 use std::{
@@ -25,6 +26,7 @@ use super::{
 };
 use crate::{
     folder::{
+        formats::is_dcp,
         handshake::is_handshake_file,
         layout::{self, Folder},
         listing::{Entry, Listing, OWN, base_name, created_ns, is_below, modified_ns, parent},
@@ -41,11 +43,10 @@ const LARGE_FILE_BYTES: u64 = 1 << 20;
 const MODELS: &str = "*.safetensors *.pt *.pth *.pth.tar *.ckpt *model*.bin *.distcp *.gguf *.onnx \
                       *.msgpack *.keras *.nemo";
 /// These weights cannot be loaded without the `METADATA` in their directory.
-const WITH_METADATA: &str = "*.safetensors *model*.bin *.distcp";
-const METADATA: &str = "config.json adapter_config.json generation_config.json *processor_config.json \
-                        *.index.json tokenizer.json tokenizer.model tokenizer_config.json vocab.json \
-                        vocab.txt merges.txt spiece.model special_tokens_map.json added_tokens.json \
-                        chat_template.* .metadata";
+pub(super) const WITH_METADATA: &str = "*.safetensors *model*.bin *.distcp";
+pub(super) const METADATA: &str = "config.json adapter_config.json generation_config.json \
+    *processor_config.json *.index.json tokenizer.json tokenizer.model tokenizer_config.json vocab.json \
+    vocab.txt merges.txt spiece.model special_tokens_map.json added_tokens.json chat_template.* .metadata";
 const LOGS: &str = "log *.log *.out *.err *.txt *.csv *.tsv *.jsonl *.wandb *tfevents*";
 const PRIVATE: &str = ".* *.env *.pem *.key id_rsa* id_ed25519* *credentials* secrets secrets.*";
 const HIDDEN_RESULTS: &str = ".metadata .snapshot_metadata .zarray .zattrs .zgroup .hydra .done";
@@ -113,8 +114,33 @@ pub(in crate::folder) struct Scope {
     pub(in crate::folder) has_succeeded: bool,
 }
 
+impl Scope {
+    /// The step that `name` is, or is inside of.
+    fn step_around<'n>(&self, mut name: &'n str) -> Option<&'n str> {
+        while !name.is_empty() {
+            if self.folder.is_named_like_step(name) {
+                return Some(name);
+            }
+            name = parent(name);
+        }
+        None
+    }
+
+    pub(super) fn is_in_step_or_model(&self, name: &str) -> bool {
+        name.split('/').any(is_model)
+            || is_dcp(name)
+            || self.step_around(name).is_some()
+            || self.output.as_ref().is_some_and(|output| output.keeps(name))
+    }
+
+    pub(super) fn has_written(&self, name: &str) -> bool {
+        let found = self.folder.path.join(name).symlink_metadata();
+        found.is_ok_and(|it| self.periods.has_written(&it))
+    }
+}
+
 /// Why an entry is not in a snapshot.
-#[derive(Clone, PartialEq)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum LeftOut {
     Step,
     Input,
@@ -122,6 +148,8 @@ pub(super) enum LeftOut {
     Private,
     Temporary,
     Truncated,
+    /// It belongs to a version of which this other file is unfinished.
+    Unfinished(String),
     Unreadable,
     NoTier,
     Limit(u64),
@@ -150,6 +178,9 @@ impl fmt::Display for LeftOut {
             Self::Unreadable => "unreadable",
             Self::NoTier => "the agent stores only steps: keep the folder, and upgrade the agent",
             Self::Failed(why) => why,
+            Self::Unfinished(file) => {
+                return write!(f, "saved together with {file}, which is unfinished");
+            }
             Self::Limit(bytes) => {
                 return write!(f, "over the limit of {} or {FILES_MAX} files", text::bytes(*bytes));
             }
@@ -308,7 +339,7 @@ impl<'a> Selection<'a> {
             }
             if entry == Entry::Dir {
                 let wants_all = self.has_succeeded
-                    || self.step_around(&name).is_some()
+                    || self.scope.step_around(&name).is_some()
                     || name.split('/').any(is_model);
                 let mut seen = if unit.is_crowded { FILES_MAX } else { 0 };
                 let traffic = self.traffic;
@@ -317,14 +348,17 @@ impl<'a> Selection<'a> {
                     if seen == FILES_MAX + 1 && !wants_all {
                         traffic.set_bulk(true);
                     }
-                    let is_wanted = wants_all || seen <= FILES_MAX || may_have_model(child);
+                    let is_wanted = wants_all
+                        || seen <= FILES_MAX
+                        || may_have_model(child)
+                        || folder.includes(&format!("{name}/{}", child.file_name().display()));
                     unit.is_crowded |= !is_wanted;
                     is_wanted
                 }));
             }
             let is_output = periods.has_written(&metadata) || self.is_stored(&name, &entry);
             // A start restores its step before the command runs, and that step may stay the best.
-            let step = self.step_around(&name);
+            let step = self.scope.step_around(&name);
             let is_best_step =
                 step.is_some_and(|step| is_best && step == top || self.scope.best.contains(step));
             let is_copy = step.is_some_and(|step| self.copies.contains(step));
@@ -332,6 +366,7 @@ impl<'a> Selection<'a> {
             if is_best_step
                 || is_copy
                 || is_kept
+                || folder.includes(&name)
                 || is_output && (self.has_succeeded || self.is_part_of_model(&name))
             {
                 unit.results.insert(name.clone());
@@ -354,17 +389,6 @@ impl<'a> Selection<'a> {
             self.leave_out(inputs, &mut unit);
         }
         unit
-    }
-
-    /// The step that `name` is, or is inside of.
-    fn step_around<'n>(&self, mut name: &'n str) -> Option<&'n str> {
-        while !name.is_empty() {
-            if self.scope.folder.is_named_like_step(name) {
-                return Some(name);
-            }
-            name = parent(name);
-        }
-        None
     }
 
     /// Whether `name` has weights, or is needed to load the weights beside it.

@@ -4,7 +4,7 @@
 //!
 //! - A file whose size and time are unchanged is not read. A chunk of the last snapshot is not sent.
 //! - A file that is being written, or is truncated, never replaces its stored version. A log does,
-//!   unless it is empty.
+//!   unless it is empty. The files that were saved with it keep their stored versions too (`versions`).
 //! - A deletion is recorded only while the newest step is in the folder, so a wipe is not one. That of a
 //!   model waits for the next step or for success, because the command may be replacing it.
 //! - Files that a wipe has taken stay in the snapshots until they are written again.
@@ -26,12 +26,13 @@ use super::{
     select::{LeftOut, Scope, Selection, is_log, is_model, may_be_model},
     store::{CHUNK_BYTES, References, Snapshot, Store, StoredFile, hash},
     unmarked::Copies,
+    versions::{Inspector, is_same_model, is_same_tree, shard_set},
     wipe::TopLevel,
 };
 use crate::folder::{
-    formats::is_complete,
     listing::{
-        CLOCK_TICK_MS, Entry, Listing, Permissions, is_below, list, open_files, wait_for_next_tick,
+        CLOCK_TICK_MS, Entry, Listing, Permissions, is_below, list, open_files, parent,
+        wait_for_next_tick,
     },
     messages::{Result, info},
     shard::{in_threads, read_at},
@@ -45,6 +46,8 @@ const QUICK_FILES_MAX: usize = 128;
 
 type Files = BTreeMap<String, StoredFile>;
 type Left = Vec<(String, LeftOut)>;
+/// The files that must not get a new version, each with the unfinished file that is the reason.
+type Held = BTreeMap<String, String>;
 
 pub(super) struct Recorder {
     store: Arc<Store>,
@@ -65,11 +68,12 @@ pub(super) fn earlier_log(name: &str, found: &Entry, stored: &Entry) -> Option<S
     (is_log(name) && found.bytes() < stored.bytes()).then(|| format!("{name}.{seconds}"))
 }
 
-/// JSON is not checked, because logs with one object in each line have that name too.
-pub(super) fn is_truncated(folder: &Path, name: &str, entry: &Entry) -> bool {
-    matches!(entry, Entry::File { .. })
-        && (is_model(name) || entry.bytes() > 0 && !name.ends_with(".json"))
-        && is_complete(&folder.join(name)).is_ok_and(|it| it == Some(false))
+fn hold(held: &mut Held, cause: &str, names: &[String], is_tied: impl Fn(&str) -> bool) {
+    for name in names {
+        if !held.contains_key(name) && is_tied(name) {
+            held.insert(name.clone(), cause.into());
+        }
+    }
 }
 
 impl Recorder {
@@ -239,8 +243,13 @@ impl Recorder {
         // After the command's end, only a program such as `tee` still writes.
         let may_grow = |name: &str| is_log(name) || scope.has_succeeded && !is_model(name);
         let mut permissions = Permissions::of(folder);
+        let mut inspector = Inspector::of(folder);
+        let mut truncated = Vec::new();
         for (name, entry) in units.iter().flat_map(|(_, unit)| unit) {
-            let access = permissions.access(name, entry);
+            let mut access = permissions.access(name, entry);
+            if access != Access::All && *entry != Entry::Dir && scope.is_in_step_or_model(name) {
+                access = permissions.directory(parent(name));
+            }
             match last.files.get(name) {
                 Some(old) if old.entry == *entry && old.access == access => {
                     files.insert(name.clone(), old.clone());
@@ -250,13 +259,28 @@ impl Recorder {
                     left.push((name.clone(), LeftOut::Truncated));
                 }
                 old if (old.is_some() || !scope.has_succeeded)
-                    && is_truncated(folder, name, entry) =>
+                    && inspector.is_truncated(name, entry, old.map(|it| &it.entry)) =>
                 {
-                    left.push((name.clone(), LeftOut::Truncated));
+                    truncated.push((name, entry))
                 }
                 _ => changed.push((name, entry, access)),
             }
         }
+        // The files that are new, changed or gone.
+        let mut differing = Vec::from_iter(changed.iter().map(|it| (it.0, it.1)));
+        differing.extend(last.files.iter().map(|(name, old)| (name, &old.entry)));
+        differing.retain(|(name, entry)| **entry != Entry::Dir && !files.contains_key(*name));
+        let differing = Vec::from_iter(differing.into_iter().map(|(name, _)| name.clone()));
+        let mut held = self.held_by_truncated(scope, &truncated, &differing, &last.files);
+        if !scope.has_succeeded {
+            let listed = |name: &str| units.iter().find_map(|(_, unit)| unit.get(name).cloned());
+            for name in inspector.unwritten_shards(&last.files, listed) {
+                if changed.iter().any(|it| is_same_model(name, it.0)) {
+                    hold(&mut held, name, &differing, |other| is_same_model(name, other));
+                }
+            }
+        }
+        changed.retain(|(name, ..)| !held.contains_key(*name));
         self.announce(scope, &changed, last)?;
         for ((name, entry, access), chunks) in
             changed.iter().zip(self.upload(folder, &changed, &last.files)?)
@@ -276,6 +300,20 @@ impl Recorder {
                 _ => _ = busy.insert(name),
             }
         }
+        for name in &busy {
+            let is_tied = |other: &str| other != *name && is_same_model(name, other);
+            hold(&mut held, name, &differing, is_tied);
+        }
+        for (name, cause) in held {
+            files.remove(&name);
+            files.extend(last.files.get(&name).map(|old| (name.clone(), old.clone())));
+            let why = if name == cause { LeftOut::Truncated } else { LeftOut::Unfinished(cause) };
+            if scope.has_succeeded && scope.has_written(&name) {
+                left.push((name, LeftOut::Failed(why.to_string())));
+            } else if Entry::at(&folder.join(&name)).is_some() {
+                left.push((name, why));
+            }
+        }
         for (top, unit) in units {
             let mut names = Vec::from_iter(unit.keys().filter(|name| busy.contains(name)));
             // The shards of a model must be of one version.
@@ -287,6 +325,35 @@ impl Recorder {
             left.extend(names.into_iter().map(|name| (name.clone(), why.clone())));
         }
         Ok(files)
+    }
+
+    /// The truncated files, and those of `differing` that may be from the same save.
+    fn held_by_truncated(
+        &self,
+        scope: &Scope,
+        truncated: &[(&String, &Entry)],
+        differing: &[String],
+        stored: &Files,
+    ) -> Held {
+        let mut held = Held::new();
+        for &(name, entry) in truncated {
+            held.insert(name.clone(), name.clone());
+            let was_model = stored.get(name).is_some_and(|it| may_be_model(name, it.entry.bytes()));
+            let replaces_model = was_model && scope.has_written(name);
+            // What an earlier crash has left must not keep later models from the run.
+            let is_recent = replaces_model || entry.modified_ns() >= Some(self.began_ns);
+            if is_recent || shard_set(name).is_some() {
+                hold(&mut held, name, differing, |other| is_same_model(name, other));
+            }
+            if replaces_model {
+                hold(&mut held, name, differing, |other| {
+                    let is_side_file = parent(other) == parent(name) && !is_model(other);
+                    is_same_tree(name, other, &scope.step)
+                        && (stored.contains_key(other) || is_side_file)
+                });
+            }
+        }
+        held
     }
 
     /// Lets steps pass a large upload. First records its models, so that a start can report their loss.

@@ -108,9 +108,7 @@ impl Copies {
         for name in scope.folder.unmarked() {
             let Ok(step) = UnmarkedStep::list(folder, &name) else { continue };
             let path = folder.join(&name);
-            let is_written = |file: &String| {
-                folder.join(file).symlink_metadata().is_ok_and(|it| scope.periods.has_written(&it))
-            };
+            let is_written = |file: &String| scope.has_written(file);
             let is_output = last.unmarked.names.contains(&name) || step.0.keys().any(is_written);
             // An older one in a subdirectory may be of another experiment.
             let is_wanted = is_output || step.has_model() && !name.contains('/');

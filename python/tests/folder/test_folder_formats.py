@@ -1,0 +1,181 @@
+"""Models beside the steps, from their real writers: each comes back as one complete version."""
+
+import json
+import os
+import pickle
+import random
+import shutil
+import signal
+import time
+import zipfile
+
+import numpy as np
+import pytest
+import safetensors.torch
+import torch
+import torch.distributed.checkpoint as dcp
+from folder_jobs import DONE, end, read, start, step, tierkeep, write
+from seeds import SEED
+
+pytestmark = pytest.mark.filterwarnings("ignore")  # DCP warns without a process group.
+
+
+@pytest.fixture
+def out(tmp_path):
+    return tmp_path / "out"
+
+
+def tensors(version):
+    return {f"w{size}": torch.full((size, 50), float(version)) for size in (3, 20, 70, 400)}
+
+
+def save_dcp(state, path, threads=2):
+    writer = dcp.FileSystemWriter(path.parent, thread_count=threads, sync_files=False)
+    dcp.save(state | {"note": "no tensor"}, storage_writer=writer)
+
+
+def save_in_a_row(state, path):
+    with path.open("wb") as file:
+        for tensor in state.values():
+            torch.save(tensor, file)
+
+
+def save_shards(state, path):
+    for number, (key, tensor) in enumerate(state.items(), 1):
+        name = f"model-{number:05}-of-{len(state):05}.safetensors"
+        safetensors.torch.save_file({key: tensor}, path.with_name(name))
+
+
+def save_zip(state, path):
+    with zipfile.ZipFile(path, "w") as archive, archive.open("inner.pt", "w") as file:
+        torch.save(state, file)
+
+
+def many(state):
+    """The metadata of this state has several frames, and long references."""
+    return {f"{number:0300}": state["w3"] for number in range(200)}
+
+
+SHARD = "model-00002-of-00004.safetensors"
+#: A file whose truncation can be seen, and the writer of its directory.
+WRITERS = {
+    "torch/model.pt": torch.save,
+    "protocol-4/data.pt": lambda state, path: torch.save(state, path, pickle_protocol=4),
+    "row/model.pt": save_in_a_row,
+    "zip/model.ckpt": save_zip,
+    "safetensors/model.safetensors": safetensors.torch.save_file,
+    f"shards/{SHARD}": save_shards,
+    SHARD: save_shards,
+    "npy/w.npy": lambda state, path: np.save(path, state["w70"]),
+    "npz/w.npz": lambda state, path: np.savez(path, **state),
+    "compressed/w.npz": lambda state, path: np.savez_compressed(path, **state),
+    "dcp/__0_1.distcp": save_dcp,
+    "dcp-metadata/.metadata": save_dcp,
+    "dcp-with-empty-files/__0_0.distcp": lambda state, path: save_dcp(state, path, threads=8),
+    "dcp-large/__0_1.distcp": lambda state, path: save_dcp(many(state), path),
+}
+#: These show at most that they are complete.
+UNCHECKED = {
+    "legacy.pt": lambda state, path: torch.save(state, path, _use_new_zipfile_serialization=False),
+    "pickle.pt": lambda state, path: path.write_bytes(pickle.dumps(state)),
+    "w.json": lambda state, path: path.write_text(json.dumps(state["w3"].tolist())),
+    "done.pt": lambda _, path: path.touch(),
+}
+
+
+def save(folder, version, writers):
+    for name, writer in writers.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        writer(tensors(version), folder / name)
+        if name.endswith((".pt", ".safetensors", ".distcp")):
+            (folder / name).with_name("config.json").write_text(str(version))
+
+
+def differences(folder, expected):
+    found = read(folder)
+    return sorted(name for name in found | expected if found.get(name) != expected.get(name))
+
+
+def restored(run, tmp_path):
+    shutil.rmtree(tmp_path / "copy", ignore_errors=True)
+    tierkeep("restore", run, "--to", tmp_path / "copy")
+    return tmp_path / "copy"
+
+
+def run_with(run, out, files, code, is_saved=True):
+    """A start whose command writes the content of `files` into its folder."""
+    write(out, step(1))
+    (job,) = start(run, [out], *DONE, resumes="step-1")
+    now = time.time()
+    for path in files.rglob("*"):
+        os.utime(path, (now, now))
+    job.process.send_signal(signal.SIGSTOP)  # No snapshot is taken between two of the files.
+    shutil.copytree(files, out, dirs_exist_ok=True)
+    job.process.send_signal(signal.SIGCONT)
+    end(job, code=code, is_saved=is_saved)
+    shutil.rmtree(files)
+    return job.log
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("code", [0, 1])
+def test_complete_files_are_stored_and_a_truncated_one_keeps_its_folder_at_one_version(
+    run, out, tmp_path, code
+):
+    rng = random.Random(SEED + code)
+    new = tmp_path / "new"
+    for version in (1, 2):
+        save(new, version, WRITERS | UNCHECKED)
+        assert "left out" not in run_with(run, out, new, code)
+        assert not differences(restored(run, tmp_path), expected := read(out))
+
+    save(new, 3, WRITERS)
+    for name in WRITERS:
+        content = (new / name).read_bytes()
+        if name.startswith("dcp-large"):
+            length = content.rindex(b"PK\5\6", 0, -22) + 22  # Only the last tensor is missing.
+        elif name.startswith("row"):
+            length = len(content) - rng.randrange(1, 9999)
+        else:
+            length = rng.randrange(128, len(content))
+        os.truncate(new / name, length)
+    write(new, unrelated := {"dcp/train.log": "new", "ema.pt": "new"})
+    assert "truncated" in run_with(run, out, new, code, is_saved=False)
+    assert not differences(restored(run, tmp_path), expected | unrelated)
+    end(*start(run, [out], *DONE, resumes="step-1"))
+    assert not differences(out, expected | unrelated)
+
+
+@pytest.mark.parametrize("unwritten", ["dcp/__0_1.distcp", "dcp-metadata/.metadata", SHARD])
+def test_a_crash_between_two_shards_keeps_the_earlier_model(run, out, tmp_path, unwritten):
+    new = tmp_path / "new"
+    save(new, 1, {unwritten: WRITERS[unwritten]})
+    run_with(run, out, new, code=1)
+    expected = read(out)
+    save(new, 2, {unwritten: WRITERS[unwritten]})
+    (new / unwritten).unlink()
+    assert f"{unwritten}, which is unfinished" in run_with(run, out, new, code=1)
+    assert not differences(restored(run, tmp_path), expected)
+
+
+def test_the_rest_of_a_save_replaces_shards_of_two_versions(run, out, tmp_path):
+    save(out, 1, {SHARD: save_shards})
+    os.utime(out / SHARD, (1, 1))
+    write(out, step(1))
+    end(*start(run, [out], *DONE, resumes="step-1"), code=1)
+    save(tmp_path / "new", 2, {SHARD: safetensors.torch.save_file})
+    run_with(run, out, tmp_path / "new", code=1)
+    assert not differences(restored(run, tmp_path), read(out))
+
+
+def test_leftovers_do_not_keep_later_models_from_the_run(run, out, tmp_path):
+    new = tmp_path / "new"
+    save(new, 1, {"all/best/x": save_dcp, "all/half/x": save_dcp, "all/1.pt": torch.save})
+    for name in ("all/1.pt", "all/half/__0_0.distcp"):
+        os.truncate(new / name, 500)
+    run_with(run, out, new, code=1)
+    save(new, 2, {"all/2.pt": torch.save})
+    save_dcp(tensors(2), new / "all/best/x", threads=1)  # The second shard stays in the folder.
+    run_with(run, out, new, code=1)
+    expected = {k: v for k, v in read(out).items() if not k.startswith(("all/half", "all/1.pt"))}
+    assert not differences(restored(run, tmp_path), expected)
