@@ -9,6 +9,7 @@
 //! - Ranks that call with the same steps save the same steps for the same tiers. Clocks and measurements only
 //!   shape proposals, and no rank waits for another one.
 //! - A rank that cannot read a plan warns, saves only the multiples of `keep_every`, and catches up later.
+//! - The timers of the durable tiers continue across starts, so a job on short-lived machines makes progress.
 //! - A step without a plan costs no request. Only the monotonic clock is used.
 //! - A save that no plan has asked for goes to all tiers, and so does the newest one when the job closes.
 
@@ -25,6 +26,7 @@ use self::{
 };
 use super::{Checkpointer, Inner};
 use crate::{
+    catalog::timeline::experience::LostWork,
     cluster::decisions::plans::{Depth, Intervals, Plan},
     error::{Error, ErrorKind, Result},
     persist::save::Save,
@@ -48,6 +50,14 @@ enum Purpose {
     Nothing,
 }
 
+/// The warnings that a start logs only once.
+#[derive(Default)]
+struct Warned {
+    of_missed_saves: bool,
+    of_late_plan: bool,
+    of_limit: bool,
+}
+
 /// The schedule of one start on one rank. Times are seconds since `began`.
 pub(super) struct AutoSchedule {
     began: Duration,
@@ -65,8 +75,9 @@ pub(super) struct AutoSchedule {
     last_step: Option<u64>,
     /// Set after a plan could not be read.
     retry_at: Option<f64>,
-    has_missed: bool,
-    has_been_late: bool,
+    warned: Warned,
+    /// The lost work when the leader last sent its intervals.
+    shared_lost_work: LostWork,
     /// The time, the intervals and the number of known failures of the last log line.
     logged: Option<(f64, Intervals, u32)>,
 }
@@ -89,8 +100,8 @@ impl AutoSchedule {
             is_asked_to_stop: false,
             last_step: None,
             retry_at: None,
-            has_missed: false,
-            has_been_late: false,
+            warned: Warned::default(),
+            shared_lost_work: LostWork::default(),
             logged: None,
         }
     }
@@ -99,7 +110,7 @@ impl AutoSchedule {
         context.clock.monotonic().saturating_sub(self.began).as_secs_f64()
     }
 
-    /// For the leader: chooses the intervals. Returns them if they have changed.
+    /// For the leader: chooses the intervals. Returns them if the other ranks need an update.
     fn choose(&mut self, context: &SessionContext, now: f64) -> Option<Intervals> {
         let (config, sums) = (&context.config, &context.event_log.counters);
         // The answer to the first plan brings the earlier starts.
@@ -130,8 +141,16 @@ impl AutoSchedule {
             self.logged = Some((now, steady, failures));
             context.event_log.info("schedule", None, self.estimates.explain(config, now));
         }
+        if !self.warned.of_limit
+            && let Some(text) = self.estimates.limit_warning(config, now)
+        {
+            self.warned.of_limit = true;
+            context.event_log.warn("schedule_limited", None, text);
+        }
         let new = self.estimates.current(config, now);
-        let has_changed = self.planner.intervals.is_none_or(|old| differ(&old, &new, 1.05));
+        let has_changed = self.planner.intervals.is_none_or(|old| differ(&old, &new, 1.05))
+            || self.shared_lost_work != self.planner.lost_work;
+        self.shared_lost_work = self.planner.lost_work;
         (has_changed || self.retry_at.is_some()).then(|| *self.planner.intervals.insert(new))
     }
 
@@ -157,6 +176,7 @@ impl AutoSchedule {
                     self.estimates.earlier = reply.experience;
                     self.estimates.has_spare_memory = reply.has_spare_memory;
                     self.planner.intervals = reply.intervals.or(self.planner.intervals);
+                    self.planner.lost_work = reply.lost_work.unwrap_or(self.planner.lost_work);
                     self.follow(context, &*running, &reply.plan.unwrap_or(proposal), (step, now));
                 }
                 Err(e) if e.kind() == ErrorKind::Invalid && self.planner.number == 0 => {
@@ -173,8 +193,8 @@ impl AutoSchedule {
             }
         }
         let warns = config.leads() && self.purpose == Purpose::SavesAndStop;
-        if warns && !self.has_been_late && self.planner.is_late(step, now) {
-            self.has_been_late = true;
+        if warns && !self.warned.of_late_plan && self.planner.is_late(step, now) {
+            self.warned.of_late_plan = true;
             let text = format!(
                 "every=\"auto\": steps have become much slower, and the ranks have agreed to decide \
                  next at step {}. Until then they neither save automatically nor stop on request. If \
@@ -199,7 +219,7 @@ impl AutoSchedule {
             running.give_up(&[plan.step]);
         }
         let is_behind = is_missed || plan.number > self.planner.number;
-        if is_behind && !self.has_missed && self.purpose == Purpose::SavesAndStop {
+        if is_behind && !self.warned.of_missed_saves && self.purpose == Purpose::SavesAndStop {
             let text = format!(
                 "every=\"auto\": this rank is at step {step} and has missed saves of the other ranks, whose \
                  schedule is at step {}: call step() with the same numbers on all ranks",
@@ -207,7 +227,7 @@ impl AutoSchedule {
             );
             context.event_log.warn("schedule_missed", Some(step), text);
         }
-        self.has_missed |= is_behind;
+        self.warned.of_missed_saves |= is_behind;
         if plan.step > step {
             (self.planner.number, self.planner.next) = (plan.number, plan.step);
             return;

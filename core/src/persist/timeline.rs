@@ -20,7 +20,14 @@ use std::{
 
 use super::{Persister, context::PersistContext};
 use crate::{
-    catalog::timeline::{STARTS_MAX, Start, TIMELINE, Timeline, experience::Experience, files},
+    catalog::{
+        attempt::Parent,
+        timeline::{
+            STARTS_MAX, Start, TIMELINE, Timeline,
+            experience::{Experience, LostWork},
+            files,
+        },
+    },
     error::{Context, Result},
     format::paths::ATTEMPTS,
     tier::{Tier, TierKind, disk::DiskTier, memory::MemoryTier},
@@ -134,6 +141,10 @@ impl Recorder {
 
     pub(crate) fn experience(&self) -> Experience {
         locked(&self.state).known.experience(self.attempt)
+    }
+
+    pub(crate) fn lost_work(&self, parent: Parent) -> LostWork {
+        locked(&self.state).known.lost_work((parent.attempt.number, parent.step), self.attempt)
     }
 
     /// Writes what has changed, and waits a moment for that.

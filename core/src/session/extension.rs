@@ -6,7 +6,10 @@ use std::{collections::BTreeSet, fs::File};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    catalog::{resume, timeline::experience::Experience},
+    catalog::{
+        resume,
+        timeline::experience::{Experience, LostWork},
+    },
     cluster::decisions::plans::{Intervals, Plan},
 };
 
@@ -17,7 +20,8 @@ pub(crate) enum Request {
     OpenProgress,
     /// The trainer has recorded its end there.
     FlushProgress,
-    /// Asks for a plan of the automatic schedule. The leader adds its intervals if they have changed.
+    /// Asks for a plan of the automatic schedule. The leader adds its intervals if they or the lost work
+    /// have changed, and both are then recorded for the other ranks.
     Plan { proposal: Plan, intervals: Option<Intervals> },
     /// Sends the newest step to the tiers that its plan has left out.
     Promote { step: u64 },
@@ -76,6 +80,7 @@ pub(crate) struct Reply {
     /// For the other ranks: the leader's.
     pub(crate) intervals: Option<Intervals>,
     pub(crate) experience: Experience,
+    pub(crate) lost_work: Option<LostWork>,
     pub(crate) refusal: Option<String>,
     /// A slow tier has a further slot, or can expect one.
     pub(crate) has_spare_memory: bool,

@@ -18,7 +18,32 @@ pub(crate) struct Experience {
     pub(crate) stall: Option<f64>,
 }
 
+/// The training that earlier starts have done after the checkpoint that this one resumes from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct LostWork {
+    pub(crate) seconds: f64,
+    /// How long those starts have trained: the lower median, in seconds.
+    pub(crate) lifetime: f64,
+}
+
 impl Timeline {
+    /// For the attempt `before`, which resumes from the attempt and the step in `parent`.
+    pub(crate) fn lost_work(&self, parent: (u32, u64), before: u32) -> LostWork {
+        let mut seconds = 0.0;
+        let mut lifetimes = Vec::new();
+        for start in self.starts.iter().filter(|it| it.attempt < before && it.step > parent.1) {
+            if start.attempt == parent.0 || start.parent == Some(parent) {
+                let trained = start.seconds_until(u64::MAX);
+                seconds += trained - start.seconds_until(parent.1);
+                lifetimes.push(trained);
+            }
+        }
+        lifetimes.sort_by(f64::total_cmp);
+        let median = lifetimes.get(lifetimes.len().saturating_sub(1) / 2);
+        LostWork { seconds, lifetime: median.copied().unwrap_or_default() }
+    }
+
     /// A start that has closed is no failure, even if a signal asked it to.
     pub(crate) fn experience(&self, before: u32) -> Experience {
         let mut sums = Experience::default();

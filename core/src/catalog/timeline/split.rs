@@ -113,7 +113,7 @@ impl Start {
     }
 
     /// The time that the steps up to `step` have taken.
-    fn seconds_until(&self, step: u64) -> f64 {
+    pub(super) fn seconds_until(&self, step: u64) -> f64 {
         let (mut before, warm_up) = ((self.first_step(), 0.0), self.warm_up());
         for (at, us) in self.points.iter().chain([&(self.step, self.training_us)]) {
             let time = (seconds(*us) - warm_up).max(before.1);

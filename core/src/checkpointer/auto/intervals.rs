@@ -26,6 +26,9 @@ pub(super) const SLOWDOWN: f64 = 0.05;
 
 const SHORTEST: Intervals = [1.0, 10.0, 60.0];
 
+/// The share of the training time that the daily limits may cost without a warning.
+const LIMIT_COST_MAX: f64 = 0.05;
+
 /// What the intervals depend on. Arrays are by `Depth`, and times in seconds.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Estimates {
@@ -53,7 +56,7 @@ impl Estimates {
 
     /// The mean time between failures, after this start has run for `uptime`.
     fn lifetime(&self, config: &Config, uptime: f64) -> f64 {
-        let assumed = ASSUMED_LIFETIME / (1.0 + f64::from(config.world) / 1000.0);
+        let assumed = assumed_lifetime(config);
         let seconds = self.earlier.seconds + uptime;
         match self.earlier.failures[0] {
             0 => assumed + seconds,
@@ -104,6 +107,56 @@ impl Estimates {
         intervals
     }
 
+    /// The failures per second that need the disk or the bucket (1), or the bucket (2). Unlike in `steady`,
+    /// other failures do not count: a script that crashes says nothing about the loss of machines.
+    fn failure_rate(&self, config: &Config, uptime: f64, tier: usize) -> f64 {
+        let seconds = self.earlier.seconds + uptime;
+        match self.earlier.failures[tier] {
+            0 => 1.0 / (assumed_lifetime(config) / ASSUMED_SHARE[tier] + seconds),
+            count => f64::from(count) / seconds.max(1.0),
+        }
+    }
+
+    /// The share of the training time that those failures undo, if they come at random.
+    fn lost_share(&self, config: &Config, uptime: f64, intervals: &Intervals) -> f64 {
+        let per_interval = intervals[1] * self.failure_rate(config, uptime, 1)
+            + (intervals[2] - intervals[1]) * self.failure_rate(config, uptime, 2);
+        // The timers continue across starts, so each write keeps the work since the last write or failure.
+        1.0 + (-per_interval).exp_m1() / per_interval
+    }
+
+    /// The warning, if the daily limits cost much training.
+    pub(super) fn limit_warning(&self, config: &Config, uptime: f64) -> Option<String> {
+        let limited = self.steady(config, uptime);
+        let free = Self { bytes_per_day_max: [u64::MAX; 2], ..self.clone() }.steady(config, uptime);
+        let cost =
+            self.lost_share(config, uptime, &limited) - self.lost_share(config, uptime, &free);
+        let mut writes = Vec::new();
+        let mut settings = Vec::new();
+        for (tier, name, setting) in durable_tiers(config) {
+            if cost > LIMIT_COST_MAX && self.limit(tier) > free[tier] {
+                writes.push(format!("to {name} only every {}", time(limited[tier])));
+                settings.push(format!("{setting} (TIERKEEP_{})", setting.to_uppercase()));
+            }
+        }
+        if settings.is_empty() {
+            return None;
+        }
+        let source = match self.earlier.failures[1] {
+            0 => "an assumption".into(),
+            count => format!("this run had {count} in {}", time(self.earlier.seconds + uptime)),
+        };
+        Some(format!(
+            "every=\"auto\": the daily limit of bytes costs about {:.0}% of the training time. Steps go \
+             {}, and a failure that loses the checkpoints in RAM is expected every {} ({source}). To \
+             repeat fewer steps, raise {}",
+            100.0 * cost,
+            writes.join(" and "),
+            time(1.0 / self.failure_rate(config, uptime, 1)),
+            settings.join(" and ")
+        ))
+    }
+
     /// The choice and its reason, for the log.
     pub(super) fn explain(&self, config: &Config, uptime: f64) -> String {
         let intervals = self.steady(config, uptime);
@@ -111,14 +164,10 @@ impl Estimates {
         if self.current(config, uptime)[0] < intervals[0] {
             text += " (more often at first)";
         }
-        let tiers = [
-            (1, "disk", "disk", !config.is_bucket_only()),
-            (2, "the bucket", "object", config.bucket.is_some()),
-        ];
-        for (tier, name, prefix, _) in tiers.into_iter().filter(|it| it.3) {
+        for (tier, name, setting) in durable_tiers(config) {
             text += &format!(", to {name} every {}", time(intervals[tier]));
             if self.limit(tier) > 0.9 * intervals[tier] {
-                text += &format!(" (limited by {prefix}_bytes_per_day_max)");
+                text += &format!(" (limited by {setting})");
             }
         }
         let source = match self.earlier.failures[0] {
@@ -133,6 +182,17 @@ impl Estimates {
             time(lifetime)
         )
     }
+}
+
+fn assumed_lifetime(config: &Config) -> f64 {
+    ASSUMED_LIFETIME / (1.0 + f64::from(config.world) / 1000.0)
+}
+
+/// The run's durable tiers, each with its name and the setting of its daily limit.
+fn durable_tiers(config: &Config) -> impl Iterator<Item = (usize, &'static str, &'static str)> {
+    let disk = (!config.is_bucket_only()).then_some((1, "disk", "disk_bytes_per_day_max"));
+    let bucket = config.bucket.is_some().then_some((2, "the bucket", "object_bytes_per_day_max"));
+    disk.into_iter().chain(bucket)
 }
 
 fn time(seconds: f64) -> String {

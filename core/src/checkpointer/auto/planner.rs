@@ -1,6 +1,7 @@
 //! One rank's proposals. It reads no clock and no file: times are seconds since the start began.
 
 use crate::{
+    catalog::timeline::experience::LostWork,
     cluster::decisions::plans::{Depth, Intervals, Plan},
     config::Config,
 };
@@ -18,8 +19,10 @@ const LATE_SECONDS: f64 = 60.0;
 pub(super) struct Planner {
     /// `None` until the leader has chosen them.
     pub(super) intervals: Option<Intervals>,
-    /// When a step last went to each tier. `None` for a run without a checkpoint.
-    saved_at: Option<[f64; 3]>,
+    pub(super) lost_work: LostWork,
+    has_checkpoint: bool,
+    /// When this start last sent a step to each tier.
+    saved_at: [Option<f64>; 3],
     /// The step and the time of the last plan or save.
     previous: (u64, f64),
     /// When a step first found the next plan overdue.
@@ -41,12 +44,25 @@ pub(super) fn kept_in(config: &Config, step: u64) -> Option<Depth> {
     kept_multiples(config).filter(|it| step.is_multiple_of(it.0)).map(|it| it.1).max()
 }
 
+/// When a durable tier is first due after a resume. Every start sends the step that it resumes from to all
+/// tiers, so their timers have run for as long as the `lost` work has taken.
+///
+/// A write right after the resume would spend a whole interval on a few steps. So it waits for half of the
+/// time that the start is likely to have, and for less if even such writes have not arrived.
+fn first_due(interval: f64, lost: LostWork) -> f64 {
+    let intervals_lost = (lost.seconds / interval).max(1.0);
+    let earliest = lost.lifetime / 2.0 / intervals_lost;
+    (interval - lost.seconds).max(earliest).min(interval)
+}
+
 impl Planner {
     pub(super) fn new(resumed: Option<u64>) -> Self {
-        let (step, saved_at) = (resumed.unwrap_or(0), resumed.map(|_| [0.0; 3]));
+        let step = resumed.unwrap_or(0);
         Self {
             intervals: None,
-            saved_at,
+            lost_work: LostWork::default(),
+            has_checkpoint: resumed.is_some(),
+            saved_at: [None; 3],
             previous: (step, 0.0),
             late_since: None,
             number: 0,
@@ -56,8 +72,15 @@ impl Planner {
 
     /// The seconds until each tier is due. The first step of a run is due for all, which measures them.
     fn waits(&self, now: f64) -> [f64; 3] {
-        let (Some(saved_at), intervals) = (self.saved_at, self.intervals) else { return [0.0; 3] };
-        [0, 1, 2].map(|tier| intervals.map_or(f64::MAX, |all| saved_at[tier] + all[tier] - now))
+        if !self.has_checkpoint {
+            return [0.0; 3];
+        }
+        let Some(intervals) = self.intervals else { return [f64::MAX; 3] };
+        [0, 1, 2].map(|tier| match self.saved_at[tier] {
+            Some(saved_at) => saved_at + intervals[tier] - now,
+            None if tier == Depth::Ram as usize => intervals[tier] - now,
+            None => first_due(intervals[tier], self.lost_work) - now,
+        })
     }
 
     /// Whether `step` needs a plan. A single process agrees with nobody, so it can follow its clock.
@@ -123,7 +146,8 @@ impl Planner {
     }
 
     pub(super) fn was_saved(&mut self, step: u64, depth: Depth, now: f64) {
-        self.saved_at.get_or_insert_default()[..=depth as usize].fill(now);
+        self.has_checkpoint = true;
+        self.saved_at[..=depth as usize].fill(Some(now));
         self.previous = (step.max(self.previous.0), now);
     }
 }

@@ -8,7 +8,7 @@ use super::{
     planner::Planner,
 };
 use crate::{
-    catalog::timeline::{End, Start, Timeline},
+    catalog::timeline::{End, Start, Timeline, experience::LostWork},
     cluster::decisions::plans::Depth,
     config::{Config, bucket::Bucket},
     ids::Id,
@@ -27,6 +27,18 @@ struct Job {
     bytes: u64,
 }
 
+#[derive(Debug, Default)]
+struct Outcome {
+    /// The steps that count in the end.
+    steps: f64,
+    /// How many checkpoints have reached the last tier.
+    writes: usize,
+    /// The last start's warning about the daily limit.
+    warning: Option<String>,
+}
+
+/// The default limit allows one write an hour.
+const LARGE: Job = Job { step: 10.0, stall: 2.0, write: 100.0, bytes: 42 * GB };
 const SMALL: Job = Job { step: 1.0, stall: 0.16, write: 2.2, bytes: GB };
 
 fn config() -> Config {
@@ -42,11 +54,22 @@ impl Job {
     fn run(
         &self,
         config: &Config,
+        known: Estimates,
+        seconds: f64,
+    ) -> (Vec<(f64, u64, Depth)>, u64) {
+        self.run_after(LostWork::default(), config, known, seconds)
+    }
+
+    fn run_after(
+        &self,
+        lost_work: LostWork,
+        config: &Config,
         mut known: Estimates,
         seconds: f64,
     ) -> (Vec<(f64, u64, Depth)>, u64) {
         let (mut planner, mut saves, mut now, mut step) =
             (Planner::new(Some(0)), Vec::new(), 0.0, 0);
+        planner.lost_work = lost_work;
         while now < seconds {
             now += (planner.next - step) as f64 * self.step;
             step = planner.next;
@@ -66,31 +89,41 @@ impl Job {
         (saves, planner.number)
     }
 
-    /// The steps that count after all `lives`, each of which may end with the loss of RAM.
-    fn automatic(&self, lives: &[(f64, bool)]) -> f64 {
-        let (mut timeline, mut steps, mut tier, config) =
-            (Timeline::new(Id([1; 16])), 0, "ram", config());
+    /// Each of the `lives` may end with the loss of all tiers but the last.
+    fn automatic(&self, config: &Config, lives: &[(f64, bool)]) -> Outcome {
+        let mut timeline = Timeline::new(Id([1; 16]));
+        let mut parent = (0, 0);
+        let mut tier = "ram";
+        let mut outcome = Outcome::default();
         for (attempt, (seconds, loses_ram)) in (1..).zip(lives.iter().copied()) {
             let known = Estimates { earlier: timeline.experience(attempt), ..self.estimates() };
-            let (saves, _) = self.run(&config, known, seconds);
+            outcome.warning = known.limit_warning(config, 0.0);
+            let (saves, _) =
+                self.run_after(timeline.lost_work(parent, attempt), config, known, seconds);
             let survives = |it: &&(f64, u64, Depth)| match loses_ram {
-                true => it.2 > Depth::Ram && it.0 + self.write <= seconds,
+                true => it.2 == Depth::Bucket && it.0 + self.write <= seconds,
                 false => it.0 <= seconds,
             };
-            steps += saves.iter().rfind(survives).map_or(0, |it| it.1);
+            outcome.writes +=
+                saves.iter().filter(survives).filter(|it| it.2 == Depth::Bucket).count();
             let stalls = saves.len() as f64 * self.stall;
             timeline.starts.push(Start {
                 attempt,
                 tiers: [tier.into()].into(),
-                step: (seconds / self.step) as u64,
+                parent: Some(parent),
+                step: parent.1 + ((seconds - stalls) / self.step) as u64,
                 saves: saves.len() as u64,
                 stall_us: (1e6 * stalls) as u64,
                 training_us: (1e6 * (seconds - stalls)) as u64,
                 ..Start::default()
             });
-            tier = if loses_ram { "disk" } else { "ram" };
+            if let Some(newest) = saves.iter().rfind(survives) {
+                parent = (attempt, parent.1 + newest.1);
+            }
+            let last_tier = if config.bucket.is_some() { "object" } else { "disk" };
+            tier = if loses_ram { last_tier } else { "ram" };
         }
-        steps as f64
+        Outcome { steps: parent.1 as f64, ..outcome }
     }
 
     /// The same with a save after `every` steps, of which each `nth` goes to disk. 0 above the disk's limit.
@@ -124,7 +157,7 @@ fn automatic_schedule_is_within_one_point_of_the_best_fixed_intervals() {
             let fixed = ladder().flat_map(|every| ladder().map(move |nth| (every, nth)));
             let best = points
                 * fixed.map(|(every, nth)| job.fixed(&lives, every, nth)).fold(0.0, f64::max);
-            let auto = points * job.automatic(&lives);
+            let auto = points * job.automatic(&config(), &lives).steps;
             println!(
                 "stall {} s, a failure every {minutes} min: auto {auto:.2}%, best {best:.2}%",
                 job.stall
@@ -186,4 +219,39 @@ fn job_that_another_tool_has_resumed_plans_again_within_a_few_steps() {
     let mut planner = Planner::new(None);
     planner.intervals = Some([60.0; 3]);
     assert_eq!(planner.propose(&config(), 100_000, 30.0).next, 100_001);
+}
+
+#[test]
+fn machines_that_live_for_less_than_an_interval_make_progress_within_the_limit() {
+    let bucket = Bucket::new("file:///bucket/run", 1).ok();
+    for config in [config(), Config { bucket, ..config() }] {
+        // The first is too short for a write that begins halfway. Some others divide the interval.
+        for seconds in [190.0, 600.0, 1210.0, 1815.0, 2400.0, 3600.0, 3700.0] {
+            let outcome =
+                LARGE.automatic(&config, &vec![(seconds, true); (DAY / seconds) as usize]);
+            let kept_by_write = outcome.steps * LARGE.step / outcome.writes as f64;
+            assert!((11..=24).contains(&outcome.writes), "{seconds} s: {outcome:?}");
+            assert!(kept_by_write > seconds / 4.0, "{seconds} s: {outcome:?}");
+        }
+    }
+}
+
+#[test]
+fn warning_gives_the_share_of_training_that_the_daily_limit_has_cost() {
+    let unlimited = Job { bytes: 1, ..LARGE };
+    for hours in [1.0, 4.0] {
+        // The quantiles of an exponential distribution, shuffled.
+        let life = |index: u32| -3600.0 * hours * ((f64::from(index * 7 % 30) + 0.5) / 30.0).ln();
+        let lives: Vec<_> = (0..60).map(|index| (life(index), true)).collect();
+        let [limited, free] = [LARGE, unlimited].map(|job| job.automatic(&config(), &lives));
+        let total: f64 = lives.iter().map(|it| it.0).sum();
+        let lost = 100.0 * (free.steps - limited.steps) * LARGE.step / total;
+        let text = limited.warning.unwrap();
+        let share: f64 = text.split(' ').find_map(|it| it.strip_suffix('%')?.parse().ok()).unwrap();
+        println!("{lost:.1}% were lost. {text}");
+        assert!((0.6..1.6).contains(&(share / lost)));
+        assert!(text.contains("raise disk_bytes_per_day_max") && !text.contains("object"));
+        assert_eq!(free.warning, None);
+    }
+    assert_eq!(LARGE.automatic(&config(), &[(60.0, false); 5]).warning, None);
 }

@@ -9,10 +9,13 @@
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{store::Store, topic::Topic};
-use crate::error::{Error, Result};
+use crate::{
+    catalog::timeline::experience::LostWork,
+    error::{Error, Result},
+};
 
 const PLANS_KEPT: u64 = 128;
 
@@ -75,15 +78,32 @@ impl Plans {
 
     /// For the leader: records the intervals by which all ranks make their proposals.
     pub(crate) fn set_intervals(&self, number: u64, intervals: &Intervals) -> Result<()> {
-        self.store.record(&Topic::Intervals.at(number), &encode(intervals)?)?;
-        let mut older = self.store.steps(Topic::Intervals)?.into_iter().filter(|old| *old < number);
-        older.try_for_each(|old| self.store.remove(&Topic::Intervals.at(old)))
+        self.replace(Topic::Intervals, number, intervals)
     }
 
-    /// `None` if they cannot be read at the moment.
     pub(crate) fn intervals(&self) -> Option<Intervals> {
-        let newest = self.store.steps(Topic::Intervals).ok()?.pop()?;
-        serde_json::from_str(&self.store.get(&Topic::Intervals.at(newest)).ok()??).ok()
+        self.newest(Topic::Intervals)
+    }
+
+    /// For the leader, because the other ranks do not read the timeline.
+    pub(crate) fn set_lost_work(&self, number: u64, lost: &LostWork) -> Result<()> {
+        self.replace(Topic::LostWork, number, lost)
+    }
+
+    pub(crate) fn lost_work(&self) -> Option<LostWork> {
+        self.newest(Topic::LostWork)
+    }
+
+    fn replace(&self, topic: Topic, number: u64, value: &impl Serialize) -> Result<()> {
+        self.store.record(&topic.at(number), &encode(value)?)?;
+        let mut older = self.store.steps(topic)?.into_iter().filter(|old| *old < number);
+        older.try_for_each(|old| self.store.remove(&topic.at(old)))
+    }
+
+    /// `None` if there is no value, or it cannot be read at the moment.
+    fn newest<T: DeserializeOwned>(&self, topic: Topic) -> Option<T> {
+        let newest = self.store.steps(topic).ok()?.pop()?;
+        serde_json::from_str(&self.store.get(&topic.at(newest)).ok()??).ok()
     }
 }
 

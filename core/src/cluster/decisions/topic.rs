@@ -55,6 +55,8 @@ pub(super) enum Topic {
     Plan,
     /// The intervals that the leader has chosen for that schedule.
     Intervals,
+    /// The training that earlier starts have lost, from which the timers of that schedule continue.
+    LostWork,
     /// A saving rank has closed after its restore failed, so no step will be complete.
     Refusal,
 }
@@ -75,7 +77,7 @@ pub(super) enum Expiry {
 }
 
 /// Each topic with the first word of its names.
-const TOPICS: [(Topic, &str, Expiry); 31] = [
+const TOPICS: [(Topic, &str, Expiry); 32] = [
     (Topic::Due, "due", Expiry::Disk),
     (Topic::Saving, "save", Expiry::Disk),
     (Topic::Report(RankProgress::InRam), "inram", Expiry::Disk),
@@ -107,6 +109,7 @@ const TOPICS: [(Topic, &str, Expiry); 31] = [
     (Topic::Plan, "plan", Expiry::Attempt),
     (Topic::Intervals, "intervals", Expiry::Attempt),
     (Topic::Refusal, "refusal", Expiry::Attempt),
+    (Topic::LostWork, "lostwork", Expiry::Attempt),
 ];
 
 /// The name of a decision or report: `<topic>[-<step>][-<detail>]`.
@@ -177,7 +180,7 @@ mod tests {
         let words = TOPICS.map(|row| row.0.name().0).join(" ");
         let released = "due save inram alike ram carry ondisk gaveup sealed nonfinite stays copy held peers \
                         send inbucket bucket keep backlog bye stop init nodes writing replicating \
-                        uploading queued source plan intervals refusal";
+                        uploading queued source plan intervals refusal lostwork";
         assert_eq!(words, released);
         let name = Topic::Report(RankProgress::Held).at(7).with(3);
         assert_eq!((&*name, step_of(&name)), ("held-00000000000000000007-3", Some((7, "3"))));

@@ -7,6 +7,7 @@ use super::LocalSession;
 use crate::{
     catalog::resume,
     catalog::{attempt::AttemptRecord, notes},
+    cluster::decisions::plans::{Intervals, Plan},
     error::{Error, Result},
     format::{manifest::Meta, paths::CheckpointKey},
     ids::{Rank, Step},
@@ -102,6 +103,33 @@ pub(crate) struct LocalAttempt {
     pub(crate) persister: Arc<Persister>,
 }
 
+impl LocalAttempt {
+    fn plan(&self, proposal: Plan, intervals: Option<Intervals>) -> Result<Reply> {
+        let plans = &self.persister.decisions().plans;
+        let leads = self.session.storage.config.leads();
+        let recorder = self.session.recorder();
+        let lost_work = match self.record.parent {
+            Some(parent) if leads => recorder.as_ref().map(|it| it.lost_work(parent)),
+            Some(_) => plans.lost_work(),
+            None => None,
+        };
+        if let Some(intervals) = intervals {
+            plans.set_intervals(proposal.number, &intervals)?;
+            if let Some(lost) = lost_work.filter(|it| it.seconds > 0.0) {
+                plans.set_lost_work(proposal.number, &lost)?;
+            }
+        }
+        Ok(Reply {
+            plan: Some(self.persister.plan(proposal)?),
+            has_spare_memory: self.session.has_spare_memory(),
+            intervals: if leads { None } else { plans.intervals() },
+            experience: recorder.map(|it| it.experience()).unwrap_or_default(),
+            lost_work,
+            ..Reply::default()
+        })
+    }
+}
+
 impl RunningAttempt for LocalAttempt {
     fn record(&self) -> &AttemptRecord {
         &self.record
@@ -177,23 +205,7 @@ impl RunningAttempt for LocalAttempt {
                 let refusal = self.persister.decisions().refusal()?;
                 return Ok(Reply { refusal, ..Reply::default() });
             }
-            Request::Plan { proposal, intervals } => {
-                let (decisions, leads) =
-                    (self.persister.decisions(), self.session.storage.config.leads());
-                intervals
-                    .map_or(Ok(()), |new| decisions.plans.set_intervals(proposal.number, &new))?;
-                return Ok(Reply {
-                    plan: Some(self.persister.plan(proposal)?),
-                    has_spare_memory: self.session.has_spare_memory(),
-                    intervals: if leads { None } else { decisions.plans.intervals() },
-                    experience: self
-                        .session
-                        .recorder()
-                        .map(|it| it.experience())
-                        .unwrap_or_default(),
-                    ..Reply::default()
-                });
-            }
+            Request::Plan { proposal, intervals } => return self.plan(proposal, intervals),
         }
         Ok(Reply::default())
     }
