@@ -1,6 +1,7 @@
 //! The automatic schedule on several ranks: with agents and node-local disks, and on a shared folder.
 
 use std::{
+    path::Path,
     sync::{
         Arc, Barrier,
         atomic::{AtomicU64, Ordering},
@@ -146,4 +147,44 @@ fn disk_that_gets_ten_times_slower_gets_fewer_steps_and_blocks_no_more_saves() {
     assert!(train(41..61).1 > 0);
     let (slow, blocked) = train(61..101);
     assert!((1..=fast / 2).contains(&slow) && blocked == 0, "{fast}, {slow}, {blocked}");
+}
+
+/// One start of two ranks on a new machine, which fails after `steps` of ten seconds. Rank 1 makes all the
+/// plans. Returns the step that it has resumed from.
+fn short_life(config: impl Fn(&Path, u32) -> Config + Sync, steps: u64) -> u64 {
+    let machine = common::ram();
+    let barrier = Barrier::new(2);
+    let run = |rank| {
+        let ckpt = Checkpointer::open(config(machine.path(), rank)).unwrap();
+        let resumed = common::resume(&ckpt, &SMALL).unwrap();
+        let bytes = SMALL.iter().sum::<usize>() as u64;
+        for number in resumed + 1..=resumed + steps {
+            barrier.wait();
+            sleep(Duration::from_secs(10 - u64::from(rank)));
+            ckpt.note_step(number);
+            if ckpt.auto_is_due(number, [bytes * 86_400 / 150; 2]).unwrap() {
+                Model::at(rank, &SMALL, number).save(&ckpt, number).unwrap();
+            }
+        }
+        barrier.wait();
+        ckpt.close(Duration::ZERO, true).unwrap();
+        resumed
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| run(1));
+        run(0)
+    })
+}
+
+#[test]
+fn timers_continue_on_a_new_machine_that_has_only_the_bucket() {
+    let Some(_time) = simulated_time() else { return };
+    let bucket = common::ram();
+    let config = |machine: &Path, rank| Config {
+        bucket: Bucket::new(&format!("file://{}/run", bucket.path().display()), 1).ok(),
+        ..common::config(&machine.join("run"), &machine.join("ram"), rank, 2)
+    };
+    // The limit allows a write after 15 steps.
+    let resumed = [10, 10, 0].map(|steps| short_life(config, steps));
+    assert!(matches!(resumed, [0, 1, 6..=10]), "{resumed:?}");
 }

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from threading import Barrier
 
 import pytest
+from processes import ended, python
 
 import tierkeep
 
@@ -32,6 +33,8 @@ def test_auto_keeps_multiples_and_best_steps_and_logs_its_choice(run, caplog):
     assert on_disk(run) == [66, 70, 140, 210] and ckpt.counters()["disk_sealed"] <= 7
     [line] = [text for text in caplog.messages if "saving to RAM every" in text]
     assert "limited by disk_bytes_per_day_max" in line and "because a save costs" in line
+    [warning] = [text for text in caplog.messages if "% of the training time" in text]
+    assert "raise disk_bytes_per_day_max" in warning
 
 
 @pytest.mark.parametrize("owner", ["ram", pytest.param("agent", marks=pytest.mark.slow)])
@@ -68,6 +71,25 @@ def test_ranks_without_a_disk_upload_their_newest_step_when_they_close(ram, tmp_
     with ThreadPoolExecutor(2) as pool:
         [last] = set(pool.map(train, range(2)))
     assert on_disk(tmp_path / "run") == [1, last]
+
+
+def test_resumed_step_goes_to_all_tiers_whatever_its_plan_was(ram, tmp_path):
+    """So the timers of all tiers can count from that step."""
+    url = f"file://{tmp_path}/bucket/run"
+    script = f"""
+        import itertools, os, time, tierkeep
+        ckpt = tierkeep.Checkpointer({url!r}, disk={str(tmp_path)!r}, **{AUTO})
+        ckpt.step(1, {STATE}).wait("object")
+        steps = itertools.count(2)
+        while not ckpt.step(next(steps), {STATE}):
+            time.sleep(0.001)
+        os._exit(0)
+    """
+    assert ended(python(script))[0] == 0 and on_disk(tmp_path / "run") == [1]
+    with tierkeep.Checkpointer(url, disk=tmp_path, **AUTO) as ckpt:
+        step = ckpt.restore(dict(STATE)).step
+        while on_disk(tmp_path / "bucket/run") != [1, step]:
+            time.sleep(0.01)
 
 
 def test_new_node_logs_the_failures_that_the_bucket_knows(ram, tmp_path, caplog):

@@ -162,7 +162,8 @@ fn automatic_schedule_is_within_one_point_of_the_best_fixed_intervals() {
                 "stall {} s, a failure every {minutes} min: auto {auto:.2}%, best {best:.2}%",
                 job.stall
             );
-            assert!((best - auto).abs() < 1.0);
+            // It may be ahead, because fixed intervals begin anew with each start.
+            assert!((-1.0..2.0).contains(&(auto - best)));
         }
     }
 }
