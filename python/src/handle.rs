@@ -448,6 +448,21 @@ impl Handle {
         py.detach(|| self.core.stop_requested_soon(step, every, asked))
     }
 
+    /// Whether the last answer of one of these three may differ from that of other ranks.
+    fn misses_plans(&self, py: Python<'_>) -> bool {
+        py.detach(|| self.core.misses_plans())
+    }
+
+    /// The same for `stop_requested`.
+    fn may_miss_stop(&self, py: Python<'_>) -> bool {
+        py.detach(|| self.core.may_miss_stop())
+    }
+
+    /// A name for the running attempt, which is the same on all ranks and differs between runs.
+    fn attempt_name(&self, py: Python<'_>) -> Option<String> {
+        py.detach(|| self.core.attempt_name())
+    }
+
     /// Records for the report that training has completed `step`.
     fn note_step(&self, step: u64) {
         self.core.note_step(step);

@@ -9,6 +9,7 @@
 //! - Ranks that call with the same steps save the same steps for the same tiers. Clocks and measurements only
 //!   shape proposals, and no rank waits for another one.
 //! - A rank that cannot read a plan warns, saves only the multiples of `keep_every`, and catches up later.
+//!   A caller whose saves wait for other ranks must then agree with them in another way (`misses_plans`).
 //! - The timers of the durable tiers continue across starts, so a job on short-lived machines makes progress.
 //! - A step without a plan costs no request. Only the monotonic clock is used.
 //! - A save that no plan has asked for goes to all tiers, and so does the newest one when the job closes.
@@ -158,6 +159,7 @@ impl AutoSchedule {
     fn advance(&mut self, inner: &Inner, step: u64, may_save: bool) -> Result<()> {
         let (context, config) = (inner.context(), &inner.context().config);
         let now = self.now(context);
+        let is_after_outage = self.retry_at.is_some();
         while self.planner.needs_plan(config, step, now) && self.retry_at.is_none_or(|at| now >= at)
         {
             inner.owner.check_open(false)?;
@@ -177,7 +179,11 @@ impl AutoSchedule {
                     self.estimates.has_spare_memory = reply.has_spare_memory;
                     self.planner.intervals = reply.intervals.or(self.planner.intervals);
                     self.planner.lost_work = reply.lost_work.unwrap_or(self.planner.lost_work);
-                    self.follow(context, &*running, &reply.plan.unwrap_or(proposal), (step, now));
+                    let plan = reply.plan.unwrap_or(proposal);
+                    if !is_after_outage {
+                        self.warn_if_behind(context, &plan, step);
+                    }
+                    self.follow(context, &*running, &plan, (step, now));
                 }
                 Err(e) if e.kind() == ErrorKind::Invalid && self.planner.number == 0 => {
                     return Err(Error::invalid(
@@ -206,19 +212,12 @@ impl AutoSchedule {
         Ok(())
     }
 
-    fn follow(
-        &mut self,
-        context: &SessionContext,
-        running: &dyn RunningAttempt,
-        plan: &Plan,
-        (step, now): (u64, f64),
-    ) {
-        let is_missed =
-            plan.step < step && plan.save.is_some() && self.saved.is_none_or(|it| it.0 < plan.step);
-        if is_missed && context.config.saves() {
-            running.give_up(&[plan.step]);
-        }
-        let is_behind = is_missed || plan.number > self.planner.number;
+    fn has_missed(&self, plan: &Plan, step: u64) -> bool {
+        plan.step < step && plan.save.is_some() && self.saved.is_none_or(|it| it.0 < plan.step)
+    }
+
+    fn warn_if_behind(&mut self, context: &SessionContext, plan: &Plan, step: u64) {
+        let is_behind = self.has_missed(plan, step) || plan.number > self.planner.number;
         if is_behind && !self.warned.of_missed_saves && self.purpose == Purpose::SavesAndStop {
             let text = format!(
                 "every=\"auto\": this rank is at step {step} and has missed saves of the other ranks, whose \
@@ -228,6 +227,18 @@ impl AutoSchedule {
             context.event_log.warn("schedule_missed", Some(step), text);
         }
         self.warned.of_missed_saves |= is_behind;
+    }
+
+    fn follow(
+        &mut self,
+        context: &SessionContext,
+        running: &dyn RunningAttempt,
+        plan: &Plan,
+        (step, now): (u64, f64),
+    ) {
+        if self.has_missed(plan, step) && context.config.saves() {
+            running.give_up(&[plan.step]);
+        }
         if plan.step > step {
             (self.planner.number, self.planner.next) = (plan.number, plan.step);
             return;
@@ -276,6 +287,13 @@ impl Checkpointer {
         let is_due =
             auto.due.is_some_and(|it| it.0 == step) || kept_in(self.config(), step).is_some();
         Ok(is_due && auto.saved.is_none_or(|it| it.0 < step))
+    }
+
+    /// Whether this rank could not read the last plan, so that other ranks may save or stop without it.
+    #[must_use]
+    pub fn misses_plans(&self) -> bool {
+        let misses = |it: &AutoSchedule| it.retry_at.is_some() && it.purpose != Purpose::Nothing;
+        self.inner.context().is_ours() && locked(&self.inner.auto).as_ref().is_some_and(misses)
     }
 
     /// For a caller with its own schedule: keeps `step` out of the last tier, unless it is promoted. All
@@ -331,7 +349,10 @@ impl Inner {
         if auto.saved.is_some_and(|it| it.0 >= step) || save.progress().skipped.is_some() {
             return;
         }
-        let depth = auto.due.filter(|it| it.0 == step).map_or(Depth::Bucket, |it| it.1);
+        // A plan that this rank could not read may keep the step in RAM.
+        let may_be_planned = auto.retry_at.is_some() && auto.purpose == Purpose::SavesAndStop;
+        let otherwise = if may_be_planned { Depth::Ram } else { Depth::Bucket };
+        let depth = auto.due.filter(|it| it.0 == step).map_or(otherwise, |it| it.1);
         auto.saved = Some((step, depth));
         auto.planner.was_saved(step, depth, auto.now(context));
         auto.estimates.bytes = bytes.unwrap_or(auto.estimates.bytes);

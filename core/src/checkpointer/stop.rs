@@ -76,6 +76,26 @@ impl Checkpointer {
         stops
     }
 
+    /// Whether the last check of [`stop_requested`](Self::stop_requested) has failed, so that other ranks may
+    /// stop without this one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_miss_stop(&self) -> bool {
+        self.inner.context().is_ours() && locked(&self.inner.stopping).silent.is_some()
+    }
+
+    /// A name for the running attempt, which is the same on all ranks and differs between runs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn attempt_name(&self) -> Option<String> {
+        if !self.inner.context().is_ours() {
+            return None;
+        }
+        let running = self.inner.owner.running_attempt()?;
+        let record = running.record();
+        Some(format!("{}-{}-{}", record.run_id, record.attempt.number, record.attempt.id))
+    }
+
     /// Sends `step`, the last one, to every tier whatever the schedules say. All ranks must call this.
     #[doc(hidden)]
     pub fn end_with(&self, step: u64) {

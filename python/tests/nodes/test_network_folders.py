@@ -3,6 +3,7 @@ What bindfs cannot do is modelled by a library in front of libc.
 """
 
 import contextlib
+import itertools
 import json
 import os
 import signal
@@ -147,18 +148,19 @@ def test_a_rank_touches_only_its_own_files_however_many_steps_are_kept():
 
 
 @contextlib.contextmanager
-def outage(lab: Lab) -> Iterator[None]:
-    """Every call to the mounts blocks, as on NFS without its server."""
-    pids = [pid for node in lab.nodes for pid in node.pids()]
+def outage(lab: Lab, only: int | None = None, seconds_max: float = 30) -> Iterator[None]:
+    """Every call to the mounts blocks, as on NFS without its server. `only` names one node."""
+    nodes = lab.nodes if only is None else [lab.nodes[only]]
+    pids = [pid for node in nodes for pid in node.pids()]
     servers = [pid for pid in pids if Path(f"/proc/{pid}/comm").read_text() == "bindfs\n"]
-    assert len(servers) == len(lab.nodes)
+    assert len(servers) == len(nodes)
 
     def send(number: int) -> None:
         for pid in servers:
             os.kill(pid, number)
 
     send(signal.SIGSTOP)
-    rescue = threading.Timer(30, send, [signal.SIGCONT])
+    rescue = threading.Timer(seconds_max, send, [signal.SIGCONT])
     rescue.start()
     try:
         yield
@@ -218,6 +220,55 @@ def test_training_continues_while_the_file_server_is_down(
         train(range(4, 400))
     job.each("ckpt.save(1000, state, tags=['last']).wait('disk', 60) and None")
     job.close()
+
+
+@pytest.mark.parametrize(
+    ("options", "cut_off", "order"),
+    [
+        ({"every": "auto"}, 0, [0, 1]),
+        long({"every": "auto"}, 0, [1, 0]),
+        long({"every": "auto"}, 1, [0, 1]),
+        long({"every_minutes": 0.01}, 1, [0, 1]),
+        long({"every": 5}, 0, [0, 1]),
+    ],
+    ids=str,
+)
+def test_ranks_save_and_stop_together_while_one_node_lacks_the_file_server(
+    lab: Lab, options: dict[str, object], cut_off: int, order: list[int]
+) -> None:
+    """Otherwise a save with a collective in it would hang."""
+    mount(lab, "attr_timeout=0,entry_timeout=0")
+    job = Job(lab.nodes)
+    assert job.restore(lab.run, **options) == 0
+    steps = itertools.count(1)
+
+    def train() -> tuple[int, bool, bool]:
+        step = next(steps)
+        time.sleep(0.1)
+        calls = f"[ckpt.step({step}, state) is not None, ckpt.stop_requested()]"
+        first, second = (job.each(f"rank == {rank} and {calls}")[rank] for rank in order)
+        assert first == second, step
+        return step, *first
+
+    for _ in range(5):
+        train()
+    with outage(lab, cut_off, seconds_max=120):  # A save may wait 10 s for the other's shards.
+        if order[0] == cut_off:  # This rank puts the stop off until the server is back.
+            while "could not" not in "".join(job.each("logged")[cut_off]):
+                train()
+            job.each(f"rank == {cut_off} or os.kill(os.getpid(), 15)")
+        saves = 0
+        for _ in range(30):
+            saves += train()[1]
+            if saves == 4:
+                break
+    job.each(f"rank != {cut_off} or os.kill(os.getpid(), 15)")
+    stops = False
+    while not stops:
+        step, _, stops = train()
+    assert "same numbers" not in str(job.each("logged"))
+    job.close()
+    assert list(lab.root.glob(f"server/gpt/{step:020}/*/CHECKPOINT.json"))
 
 
 @pytest.mark.long

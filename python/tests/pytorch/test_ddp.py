@@ -113,6 +113,32 @@ def test_loop_stores_one_copy_after_rank_0_has_evaluated_alone(run):
     assert copies(run, 1) == 1
 
 
+@pytest.mark.slow
+def test_no_rank_waits_for_one_that_has_stopped_comparing(run):
+    script = """
+        import tierkeep._nodes.intersection as waits
+        until = waits.until
+
+        def never_in_vain(is_so, seconds):
+            assert until(is_so, min(seconds, 20)) or seconds < 20
+            return is_so()
+
+        waits.until = never_in_vain
+        job = Job()
+        for alone in (0, 1):
+            with tierkeep.Checkpointer(run / str(alone), slots=4) as ckpt:
+                ckpt.restore(job.state)
+                _store_once._WAIT_SECONDS = 0.01 if rank == alone else 100
+                for step in (1, 2, 3):
+                    job.train(step)
+                    if rank == alone or step == 3:
+                        ckpt.save(step, job.state)
+                dist.barrier()
+    """
+    on_ranks(2, script, run)
+    assert [copies(run / alone, 3) for alone in "01"] == [2, 2]
+
+
 @pytest.mark.long
 def test_nodes_without_replicas_resume_from_their_own_ram(run):
     head = """

@@ -59,6 +59,9 @@ class Store(Protocol):
     def get(self, key: str) -> str | None: ...
     def delete(self, key: str) -> None: ...
 
+    def put_if_absent(self, key: str, text: str) -> str:
+        """Returns the text that the key has afterwards."""
+
 
 class _TorchStore:
     def __init__(self, store: Any, host: str | None) -> None:
@@ -75,6 +78,10 @@ class _TorchStore:
     def delete(self, key: str) -> None:
         self._store.delete_key(key)
 
+    def put_if_absent(self, key: str, text: str) -> str:
+        first: str = self._store.compare_set(key, "", text).decode()
+        return first
+
 
 class _JaxStore:
     def __init__(self) -> None:
@@ -90,6 +97,13 @@ class _JaxStore:
 
     def delete(self, key: str) -> None:
         self._client.key_value_delete(f"{key}/text")
+
+    def put_if_absent(self, key: str, text: str) -> str:
+        try:
+            self.put(key, text)
+        except RuntimeError:  # JAX overwrites no key.
+            return self.get(key) or text
+        return text
 
 
 def store_of(rank: int, size: int) -> Store | None:

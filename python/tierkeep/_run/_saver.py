@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from tierkeep import _jax
 from tierkeep._run import _stop
 from tierkeep._run._after_stop import AfterStop
+from tierkeep._run._agreement import Agreement
 from tierkeep._run._best import BestSteps
 from tierkeep._run._keeping import RetentionCheck
 from tierkeep._run._optimizer_guard import Guarded
@@ -108,6 +109,9 @@ class Saver:
         if policy.auto:
             _auto.check_tiers(session.settings)
         self.guarded = Guarded(session)
+        self._agreement = Agreement(session)
+        # The attempt and the step for which `every="auto"` has last asked for a save.
+        self._auto_saved: tuple[int | None, int] | None = None
         self._keeping = RetentionCheck(session.settings, policy.every)
         self.best = BestSteps(session.settings, saves)
         self._has_stall_begun = False
@@ -176,7 +180,16 @@ class Saver:
         if not self._policy.auto:
             return step // self._policy.every > before // self._policy.every and self._is_due(step)
         self._restorer.begin_if_new()
-        return self._session.handle.auto_is_due(step, self._policy.auto)
+        handle = self._session.handle
+        own = handle.auto_is_due(step, self._policy.auto)
+        if self._session.world_size == 1:
+            return own
+        if not self._agreement.saves(step, own, is_unsure=handle.misses_plans()):
+            return False
+        # If a step comes again, the core offers it only to the ranks that had to skip it.
+        is_repeated = self._auto_saved == (handle.attempt, step)
+        self._auto_saved = (handle.attempt, step)
+        return not is_repeated
 
     def allow_skip(self) -> None:
         """The next save is only due by the schedule, so an outage may skip it."""
@@ -200,6 +213,7 @@ class Saver:
         number = self.note_step(step)
         self._saved_at = time.monotonic()
         self._attempted_step = number
+        self._agreement.has_declined = False
         self._raise_if_failing()
         self._session.place_near(state)
         self._restorer.begin_if_new()
@@ -257,9 +271,12 @@ class Saver:
         if not asked and self._session.world_size == 1:
             return False
         handle = self._session.handle
+        step = self._restorer.newest_step
         if self._policy.auto:
-            return handle.auto_stop_requested(self._restorer.newest_step, asked)
-        return handle.stop_requested_soon(self._restorer.newest_step, self._policy.every, asked)
+            own = handle.auto_stop_requested(step, asked)
+        else:
+            own = handle.stop_requested_soon(step, self._policy.every, asked)
+        return self._agreement.stops(step, own, is_unsure=handle.misses_plans())
 
     def expect_unsaved_steps(self) -> None:
         """`close` does not warn that training has got further than the newest checkpoint."""
@@ -274,11 +291,17 @@ class Saver:
             )
         if self._session.opened is None:
             return asked and self._session.world_size == 1
+        handle = self._session.handle
+        step = self._restorer.newest_step
         if self._policy.auto:
-            return self._session.handle.auto_stop_requested(self._restorer.newest_step, asked)
-        return self._session.handle.stop_requested(
-            self._restorer.newest_step, self._policy.every, asked
-        )
+            own = handle.auto_stop_requested(step, asked)
+            is_unsure = handle.misses_plans()
+        else:
+            own = handle.stop_requested(step, self._policy.every, asked)
+            is_unsure = handle.may_miss_stop()
+        # This caller does not save when it stops, so a stop that was put off waits for a save.
+        is_ready = not self._agreement.has_declined
+        return self._agreement.stops(step, own, is_unsure=is_unsure, is_ready=is_ready)
 
     def close(self, timeout_s: float | None) -> None:
         """See `Checkpointer.close`."""
@@ -411,9 +434,10 @@ class Saver:
         if not self._policy.pause_s or self._keeping.singles_out(step):
             return True
         self._restorer.begin_if_new()
-        return self._session.handle.is_due(
-            step, time.monotonic() - self._saved_at >= self._policy.pause_s
-        )
+        has_paused = time.monotonic() - self._saved_at >= self._policy.pause_s
+        own = self._session.handle.is_due(step, has_paused)
+        # During an outage the core answers by this rank's clock, and agents do not report that.
+        return self._agreement.saves(step, own, is_unsure=True)
 
     def note_step(self, step: int) -> int:
         """Checks `step`, and records that training has reached it."""

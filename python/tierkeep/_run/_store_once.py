@@ -7,6 +7,7 @@ They are stored like replicated DTensors, so the ranks divide the work, and read
 - A tensor is marked only if all ranks have reported the checksum that it has now. DDP alone proves
   nothing: hooks, `no_sync` and per-rank optimizers make replicas differ, at any step.
 - All ranks mark the same tensors in a step. If a rank is late, they mark none.
+- If one rank stops comparing, all do, for the rest of the attempt.
 - A rank relies only on ranks with the same RAM tier, so a resume needs no other node.
 - A tensor that has differed is compared again only when another one begins to differ. Until then
   each rank sends one word for each save.
@@ -21,7 +22,7 @@ from typing import Any
 
 from tierkeep._nodes import Nodes
 from tierkeep._nodes.group import store_of
-from tierkeep._nodes.intersection import intersection
+from tierkeep._nodes.intersection import has_any_left, intersection, leave
 from tierkeep._settings import _ranks
 from tierkeep._torch import _ddp
 from tierkeep._torch._checksums import checksums
@@ -31,7 +32,8 @@ logger = logging.getLogger("tierkeep")
 
 #: Well below the 30 s that torchrun leaves for the last save.
 _WAIT_SECONDS = 10.0
-#: For a rank 0 that is sure to come. The others would wait for it in their next step anyway.
+#: For a rank 0 that is sure to come, because all ranks enter a scheduled save (`Agreement`). The
+#: others would wait for it in their next step anyway.
 _EVALUATION_SECONDS = 1800.0
 #: After so many late saves in a row, the ranks no longer wait: the script may save them in turns.
 _LATE_SAVES_MAX = 2
@@ -65,15 +67,17 @@ class StoreOnce:
         """Compares the state with those of the other ranks."""
         if (attempt, step) <= self._compared_at:  # A single rank may repeat a save, to add a tag.
             return self.as_last_saved(state)
+        if attempt != self._compared_at[0]:
+            self._late_saves = 0
         if not self._applies_to(state):
             self._common = set()
             return state
         expanded = Expanded(state, self._allow_pickle)
-        key = f"tierkeep/{self._settings['attempt_id']}/identical-{attempt}-{step}"
-        identical = self._compare(key, expanded.tensors)
+        series = f"tierkeep/{self._settings['attempt_id']}/identical-{attempt}"
+        identical = self._compare(series, step, expanded.tensors)
         if identical is None:
             identical = {}
-            self._note_late(step)
+            self._note_late(series, step)
         else:
             self._late_saves = 0
             self._differing = expanded.tensors.keys() - identical.keys()
@@ -102,28 +106,32 @@ class StoreOnce:
             and store_of(self._settings["rank"], size) is not None
         )
 
-    def _compare(self, key: str, tensors: dict[str, Any]) -> dict[str, str] | None:
+    def _compare(self, series: str, step: int, tensors: dict[str, Any]) -> dict[str, str] | None:
         """The checksums of the tensors that all ranks have. None if a rank is late."""
         dist = _ranks.distributed()
         waits_for_evaluation = self.expects_rank_0 and self._settings["rank"] != 0
         seconds = _EVALUATION_SECONDS if waits_for_evaluation else _WAIT_SECONDS
         own = _checksums(tensors, tensors.keys() - self._differing)
         summary = hashlib.sha256(" ".join(sorted(own.values())).encode()).hexdigest()
-        common = intersection(dist, f"{key}/all", [summary], seconds)
+        common = intersection(dist, series, f"{step}/all", [summary], seconds)
         if common is None:
             return None
         if summary in common:
             return own
         own |= _checksums(tensors, tensors.keys() - own.keys())
-        common = intersection(dist, f"{key}/each", own.values(), seconds)
+        common = intersection(dist, series, f"{step}/each", own.values(), seconds)
         if common is None:
             return None
         return {name: checksum for name, checksum in own.items() if checksum in common}
 
-    def _note_late(self, step: int) -> None:
+    def _note_late(self, series: str, step: int) -> None:
+        dist = _ranks.distributed()
         self._late_saves += 1
+        is_for_good = self._late_saves == _LATE_SAVES_MAX or has_any_left(dist, series)
+        if is_for_good:
+            self._late_saves = _LATE_SAVES_MAX
+            leave(dist, series)
         if self._settings["rank"] == 0:
-            is_for_good = self._late_saves == _LATE_SAVES_MAX
             logger.log(
                 logging.WARNING if is_for_good else logging.INFO,
                 "the ranks did not all save step %d within %g s, so each stores its own copy of "

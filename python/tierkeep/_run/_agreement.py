@@ -1,0 +1,83 @@
+"""`Agreement`: all ranks enter a scheduled save or none does, also during an outage.
+
+The core's ranks agree through the run's folder or their agents, and a rank that reaches neither
+decides by itself. But a save may wait for all ranks: in `StoreOnce`, in a framework's barrier, or
+in a `state_dict` that gathers. So the store of the process group has the last word. The same holds
+for a stop, which a save follows.
+
+# Invariants
+
+- The first answer in the store counts, so no rank waits for another.
+- A rank uses the store only if its own answer is yes, or may differ from that of the others. So a
+  step without a save costs no request while the schedule can be read.
+- Without a store, each rank keeps its own answer. Such ranks have no collective to wait in.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+
+from tierkeep._nodes.group import store_of
+from tierkeep._run._session import Session
+
+#: How many of its answers a rank leaves in the store, for ranks that are behind.
+_ANSWERS_KEPT = 256
+
+
+class Agreement:
+    """One rank's part. `own` is the core's answer, and `is_unsure` means that other ranks may have
+    got another one.
+    """
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._keys: collections.deque[str] = collections.deque()
+        # The attempt in which the ranks have agreed to stop.
+        self._stopped_attempt: str | None = None
+        #: Whether the store has answered no since the last save. The step that the core has chosen
+        #: for a stop may then be unsaved, or past.
+        self.has_declined = False
+
+    def saves(self, step: int, own: bool, *, is_unsure: bool) -> bool:
+        """Whether all ranks save `step`."""
+        return (own or is_unsure) and self._first_answer(f"saves-{step}", own)
+
+    def stops(self, step: int, own: bool, *, is_unsure: bool, is_ready: bool = True) -> bool:
+        """Whether all ranks stop after `step`, or have agreed on an earlier one. Unless `is_ready`,
+        this rank proposes to stop later.
+        """
+        if not own and not is_unsure:
+            return False
+        handle = self._session.handle
+        attempt = handle.attempt_name()
+        if attempt is None:
+            return own
+        if attempt != self._stopped_attempt:
+            if not self._first_answer(f"stops-{step}", own and is_ready):
+                return False
+            self._stopped_attempt = attempt
+            if not own:
+                handle.end_with(step)
+        return True
+
+    def _first_answer(self, question: str, own: bool) -> bool:
+        session = self._session
+        if session.world_size == 1:
+            return own
+        store = store_of(session.rank, session.world_size)
+        attempt = session.handle.attempt_name()
+        if store is None or attempt is None:
+            return own
+        key = f"tierkeep/{attempt}/{question}"
+        proposal = f"{'yes' if own else 'no'} from {session.rank}"
+        answer = proposal
+        with contextlib.suppress(RuntimeError):  # The store may have ended with rank 0.
+            answer = store.put_if_absent(key, proposal)
+            if answer == proposal and key not in self._keys:
+                self._keys.append(key)
+            if len(self._keys) > _ANSWERS_KEPT:
+                store.delete(self._keys.popleft())
+        is_yes = answer.startswith("yes")
+        self.has_declined |= not is_yes
+        return is_yes
