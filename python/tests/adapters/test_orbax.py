@@ -21,7 +21,7 @@ import orbax.checkpoint as ocp
 import orbax.checkpoint.experimental.v1 as v1
 import pytest
 from jax.sharding import NamedSharding, PartitionSpec
-from processes import ended, start
+from processes import ended, python, start
 from test_jax import equal, mesh, put
 from versions import needs
 
@@ -318,16 +318,75 @@ def test_orbax_can_list_and_restore_a_step_that_is_only_in_ram(root: Path) -> No
 
 
 @pytest.mark.parametrize("name", ["disk_every", "object_every", "object_every_minutes"])
-def test_committed_step_is_durable_whatever_the_schedule(root, tmp_path, monkeypatch, caplog, name):
+def test_level_overrules_a_schedule_with_a_warning(root, tmp_path, monkeypatch, caplog, name):
     monkeypatch.setenv(f"TIERKEEP_{name.upper()}", "10")
     folder = tmp_path / "arrays"
-    handler = Handler(folder if name == "disk_every" else f"file://{folder}")
+    if name == "disk_every":
+        handler = Handler(folder, level="disk")
+    else:
+        handler = Handler(f"file://{folder}", level="object" if name == "object_every" else None)
     with ocp.CheckpointManager(root, item_handlers=handler) as one:
         for step in (1, 2):
             one.save(step, args=Save(made(step)))
             one.wait_until_finished()
             assert step in on_disk(folder)
     assert caplog.text.count(f"{name} has no effect") == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "has_disk", "place"),
+    [
+        ("object_every", True, "disk"),
+        ("object_every", False, "RAM"),
+        ("disk_every", True, "RAM"),
+    ],
+)
+def test_schedule_holds_with_a_warning(root, tmp_path, monkeypatch, caplog, name, has_disk, place):
+    monkeypatch.setenv(f"TIERKEEP_{name.upper()}", "3")
+    bucket = tmp_path / "arrays"
+    handler = Handler(f"file://{bucket}", disk=tmp_path / "disk" if has_disk else None)
+    with ocp.CheckpointManager(root, item_handlers=handler) as one:
+        for step in (3, 4, 5):
+            one.save(step, args=Save(made(step)))
+    assert on_disk(bucket) == {3, 5}
+    assert caplog.text.count(f"this machine's {place}") == 1
+    assert "has no effect" not in caplog.text
+
+
+#: It is killed when tierkeep has step 5, and Orbax has committed only step 4.
+KILLED_IN_COMMIT = """
+import os, sys, numpy, orbax.checkpoint as ocp
+from tierkeep.orbax import Handler, Restore, Save, _places
+manager = ocp.CheckpointManager(sys.argv[1], item_handlers=Handler(sys.argv[2]))
+last = manager.latest_step() or 0
+if last:
+    assert manager.restore(last, args=Restore({"w": numpy.zeros(1, int)}))["w"] == last == 4
+for step in range(last + 1, 6):
+    if step == 5:
+        _places.write = lambda *_: os.kill(os.getpid(), 9)
+    manager.save(step, args=Save({"w": numpy.full(1, step)}))
+    manager.wait_until_finished()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "scheme"), [("DISK", ""), ("OBJECT", "file://")])
+def test_job_with_a_schedule_restarts_after_kills(root, ram, tmp_path, monkeypatch, name, scheme):
+    monkeypatch.setenv(f"TIERKEEP_{name}_EVERY", "3")
+    arrays = f"{scheme}{tmp_path}/arrays"
+    for _ in range(2):
+        code, _, log = ended(python(KILLED_IN_COMMIT, root, arrays))
+        assert code == -9, log
+    like = Restore({"w": np.zeros(1, int)})
+    with ocp.CheckpointManager(root, item_handlers=Handler(arrays)) as one:
+        assert one.restore(one.latest_step(), args=like)["w"] == 4
+
+    for folder in ram.glob("*/"):  # A lost machine needs what the warning says.
+        shutil.rmtree(folder)
+    shutil.rmtree(root / "4")
+    with ocp.CheckpointManager(root, item_handlers=Handler(arrays)) as one:
+        assert one.restore(one.latest_step(), args=like)["w"] == 3
+        assert one.save(4, args=Save({"w": np.full(1, 4)}))
 
 
 def test_checkpoints_follow_the_retention_policy_of_orbax(root: Path) -> None:

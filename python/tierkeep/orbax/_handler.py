@@ -31,9 +31,9 @@ class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
         run: where the arrays go: a directory or a bucket URL; default: `<directory of the
             manager>/tierkeep/<item>`.
         level: the tier that a step must reach before Orbax commits it, `"ram"`, `"peer"`, `"disk"`
-            or `"object"`; default: the most durable of disk and bucket that the run has. With
-            `"ram"` a committed step is lost with the machine, and `restore` then raises.
-            `disk_every` and `object_every` apply only to tiers beyond this one.
+            or `"object"`; default: the most durable tier that `disk_every` and `object_every` send
+            the step to. If a committed step is lost with its machine, `restore` raises. With an
+            explicit level, those schedules apply only to tiers beyond it.
         timeout_s: how many seconds a save waits for it at most.
         multiprocessing_options: as the manager's. With `active_processes`, give `ranks=` too.
         options: passed to `tierkeep.Checkpointer`. `keep_last` adds to what Orbax keeps.

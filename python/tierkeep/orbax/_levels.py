@@ -1,7 +1,8 @@
 """Chooses the tier that a step reaches before Orbax commits it.
 
-Orbax resumes from its newest directory, and deletes older ones whatever their tiers. So no schedule
-may keep a step from that tier: after a failure, the job could be left with no step that loads.
+Orbax resumes from its newest directory, and deletes older ones whatever their tiers. By default, a
+step reaches every tier that its schedules send it to, and a warning says what the loss of the other
+steps would need. An explicit level holds for every step, so it overrules the schedules.
 """
 
 from __future__ import annotations
@@ -12,34 +13,38 @@ from typing import Any
 from tierkeep._settings._address import is_url
 from tierkeep._settings._checks import setting
 
-_SCHEDULES = {
-    "disk": ("disk_every",),
-    "object": ("disk_every", "object_every", "object_every_minutes"),
-}
+_SCHEDULES = {"disk": ("disk_every",), "object": ("disk_every", "object_every")}
 
-_WHY = (
-    "a restart needs every step that Orbax has committed. To save to RAM more often than to "
-    "durable storage, use `tierkeep run` in place of the handler, or give the handler a lower level"
-)
+_WHY = "the handler's level= asks for every step in that tier. Leave it out, or lower it"
+_WHY_NO_CLOCK = "Orbax could not know which steps to keep for a restart. Use object_every"
 
 
-def of(run: str, level: str | None) -> str:
-    """`level`, or by default the most durable tier of the run."""
-    return level or ("object" if is_url(run) else "disk")
+def of(run: str, level: str | None, options: Mapping[str, Any]) -> str | None:
+    """The tier that every step reaches. None if the schedules choose one for each step."""
+    if level is None and _schedules(_last_tier(run), options):
+        return None
+    return level or _last_tier(run)
 
 
-def overruled(level: str, options: Mapping[str, Any]) -> dict[str, str]:
-    """Maps the settings that would keep steps from `level` to the reason for ignoring them."""
-    names = []
-    for name in _SCHEDULES.get(level, ()):
-        value = str(setting(name, options.get(name), ""))
-        is_every_step = value == "1" and name != "object_every_minutes"
-        if value and not is_every_step:
-            names.append(name)
-    return dict.fromkeys(names, _WHY)
+def _last_tier(run: str) -> str:
+    return "object" if is_url(run) else "disk"
 
 
-def for_every_step(run: str, level: str, options: Mapping[str, Any]) -> dict[str, Any]:
+def _schedules(level: str, options: Mapping[str, Any]) -> dict[str, str]:
+    """The intervals that keep some steps from `level`."""
+    given = {name: str(setting(name, options.get(name), 1)) for name in _SCHEDULES.get(level, ())}
+    return {name: value for name, value in given.items() if value != "1"}
+
+
+def overruled(level: str | None, options: Mapping[str, Any]) -> dict[str, str]:
+    """Maps the settings that have no effect at `level` to the reason."""
+    reasons = dict.fromkeys(_schedules(level, options), _WHY) if level else {}
+    if setting("object_every_minutes", options.get("object_every_minutes"), ""):
+        reasons["object_every_minutes"] = _WHY_NO_CLOCK
+    return reasons
+
+
+def for_every_step(run: str, level: str | None, options: Mapping[str, Any]) -> dict[str, Any]:
     """`options`, with schedules that send every step to `level`."""
     changed = dict(options)
     has_disk = not is_url(run) or options.get("disk") is not None
@@ -48,3 +53,22 @@ def for_every_step(run: str, level: str, options: Mapping[str, Any]) -> dict[str
     if is_url(run) and level == "object":
         changed["object_every"] = 1
     return changed
+
+
+def risk(run: str, options: Mapping[str, Any]) -> str:
+    """The warning for a run whose schedules choose the tiers."""
+    schedules = _schedules(_last_tier(run), options)
+    named = " and ".join(f"{name}={value}" for name, value in schedules.items())
+    if options.get("disk") is not None and "disk_every" not in schedules:
+        level = "disk"
+        place = "on this machine's disk"
+    else:
+        level = "ram"
+        place = "in this machine's RAM, until newer ones replace them"
+    return (
+        f"with {named}, Orbax commits steps that are only {place}. A killed job resumes by itself. "
+        "If the machine is lost, restore fails until you delete Orbax's directories after the "
+        f"newest step that `tierkeep ls {run}` shows, so let Orbax keep such steps, as with "
+        f'keep_period. Pass level="{level}" to accept this, or use `tierkeep run`, which falls '
+        "back by itself"
+    )

@@ -37,6 +37,7 @@ from tierkeep._notes import add_note
 from tierkeep._restore._builder import Builder
 from tierkeep._restore._plan import RestoreOptions
 from tierkeep._run._restorer import Part, fill
+from tierkeep._run._saves import most_durable
 from tierkeep._settings import _ignored
 from tierkeep._settings._address import anywhere, places, run_key
 from tierkeep._settings._checks import names
@@ -108,12 +109,13 @@ class Commit:
         known, at = self.known, self.at
         if known.how.is_primary:
             _release(known)
-        level = _levels.of(self.reference.run, known.how.level)
+        level = _levels.of(self.reference.run, known.how.level, known.how.options)
         # No option turns TIERKEEP_OBJECT_EVERY_MINUTES off.
-        if "object_every_minutes" in _levels.overruled(level, known.how.options):
+        has_clock = "object_every_minutes" in _levels.overruled(level, known.how.options)
+        if has_clock and level == "object":
             self.save.wait("ram", known.how.timeout_s)
             driver(known.ckpt).promote(at.step)
-        self.save.wait(level, known.how.timeout_s)
+        self.save.wait(level or most_durable(self.save), known.how.timeout_s)
         if known.how.is_primary:
             at.pins.mkdir(parents=True, exist_ok=True)
             (at.pins / at.name).touch()
@@ -238,7 +240,7 @@ def _find(reference: _places.Reference, how: HandlerSettings) -> Found:
     add_note(
         missing,
         f"(Orbax committed step {step}, but {run} no longer has it. If it was lost with a "
-        f"node's RAM, delete Orbax's directory of step {step} to resume from an earlier step)",
+        f"machine, delete Orbax's directory of step {step} to resume from an earlier step)",
     )
     raise missing
 
@@ -281,11 +283,13 @@ def _for_saving(run: str, at: _places.Place, how: HandlerSettings) -> Open:
     for path in (run, str(at.pins)):
         _cleanup.mark(at.root, path)
     reading.settle(run)
-    level = _levels.of(run, how.level)
+    level = _levels.of(run, how.level, how.options)
     ckpt = Checkpointer(run, **_levels.for_every_step(run, level, how.options))
     known = _open[key] = Open(ckpt, at, how)
     ignored = _ignored.STORAGE | _ignored.METRICS | _levels.overruled(level, how.options)
     _ignored.warn("Orbax", ckpt.rank, how.options, ignored)
+    if ckpt.rank == 0 and level is None:
+        logger.warning("%s", _levels.risk(run, how.options))
     _begin(known.ckpt, run, at.step)
     return known
 
