@@ -87,6 +87,7 @@ _HOOKS = {
     "orbax.checkpoint": _wrap_orbax,
     "orbax.checkpoint.experimental.v1.training": _wrap_orbax_v1,
     "maxtext.common.checkpointing": _wrap_maxtext,
+    "maxtext.input_pipeline.olmo_grain_data_processing": _wrap_maxtext,
     "torchtitan.components.checkpoint": _wrap_torchtitan,
     "torchtitan.components.checkpointer": _wrap_torchtitan,
     # This one raises if a release has neither of the two.

@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import types
 
 import grain
 import jax
@@ -21,7 +22,7 @@ from versions import needs
 
 import tierkeep
 import tierkeep.orbax
-from tierkeep._managers import plan
+from tierkeep._managers import maxtext, plan
 from tierkeep._managers import run as attached
 
 pytestmark = pytest.mark.slow
@@ -496,3 +497,33 @@ def test_native_step_of_an_earlier_end_is_no_result(run, folder, monkeypatch, fl
         [COMMAND, "restore", run, "--results", "--to", folder], capture_output=True
     )
     assert b"tierkeep export" in done.stderr and not (folder / "9").exists()
+
+
+@pytest.mark.parametrize("is_input_first", [False, True])
+def test_olmo_input_gets_the_resumed_step_or_a_warning(
+    start, folder, caplog, monkeypatch, is_input_first
+):
+    config = types.SimpleNamespace(enable_checkpointing=True, checkpoint_dir=f"{folder}/")
+    with start(), old(folder) as manager:
+        for step in (4, 5):
+            manager.save(step, args=args.StandardSave({"w": np.ones(1)}))
+    monkeypatch.setattr(maxtext, "_folders", set())  # As in a new process.
+    if is_input_first:
+        assert maxtext._olmo_step(lambda _: 4, config) == 4
+    with start(), old(folder):
+        assert maxtext._olmo_step(lambda _: 4, config) == 5
+    assert ("data is repeated" in caplog.text) == is_input_first
+
+
+def test_only_maxtext_inputs_that_cannot_follow_get_a_warning():
+    def warned(step, olmo_step, **settings):
+        kinds = ("synthetic", "grain", "olmo_grain", "hf", "tfds", "c4_mlperf", "new")
+        configs = (types.SimpleNamespace(dataset_type=kind, **settings) for kind in kinds)
+        return {it.dataset_type for it in configs if maxtext.input_warning(it, step, olmo_step)}
+
+    assert warned(5, 5) == {"hf", "tfds", "c4_mlperf", "new"}
+    assert warned(5, None) - warned(5, 5) == {"olmo_grain"}
+    assert not warned(None, 4)
+    remote = {"colocated_python_data_input": True, "enable_single_controller": True}
+    assert warned(None, None, **remote) == {"grain"}
+    assert not warned(None, None, **remote, grain_use_elastic_iterator=True)

@@ -235,7 +235,7 @@ class Run:
             return self._has_trained
         if offer is Offer.BEHIND:
             if step != loaded:
-                self._warn(
+                self.warn(
                     f"{self._plan.destination} has step {self._newest}, but the script has not "
                     "resumed from it, so tierkeep saves nothing up to that step. Restore the "
                     "manager's latest step, or give a new job a new path"
@@ -246,7 +246,7 @@ class Run:
             self._pending = None
             self._replacing = step
         if offer is Offer.ROLLBACK:
-            self._warn(f"the job has gone back: tierkeep abandons its steps from {step} on")
+            self.warn(f"the job has gone back: tierkeep abandons its steps from {step} on")
             self._driver.replace(step)
             self._replacing = step
             self._decided = None
@@ -285,7 +285,7 @@ class Run:
         for other in _others(manager):
             if other.has_offered or (is_first and other.newest_native() == manager.newest_native()):
                 self._needs_native = True
-                self._warn(
+                self.warn(
                     f"the manager of {other.folder} may hold a part of the training state, so "
                     f"tierkeep saves only the steps that {manager.folder} gets anyway. If that one "
                     "has the whole state, name it in the script: tierkeep.attach(RUN, folder=...)"
@@ -301,7 +301,8 @@ class Run:
             origin = f"its own step {loaded}" if is_native else f"step {loaded}"
         _attach.announce(manager.name, origin, self._plan.destination)
 
-    def _warn(self, text: str) -> None:
+    def warn(self, text: str) -> None:
+        """Logs each text once, on the first rank."""
         if self.ckpt.rank == 0 and text not in self._warned:
             self._warned.add(text)
             logger.warning("%s", text)

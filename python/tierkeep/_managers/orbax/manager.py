@@ -323,6 +323,7 @@ def construct(theirs: Any, native: Callable[[], None], inner: Callable[[], Any])
         _cleanup.mark(inner().directory, asked.destination)
         maxtext.patch()
         manager.join()
+        maxtext.meet(manager)
     theirs.tierkeep = manager
 
 
