@@ -52,7 +52,7 @@ pub(crate) fn run(cli: &Cli, out: &mut dyn Write) -> Result<i32, Failure> {
     match &cli.command {
         Command::Run(args) => match &args.folder {
             Some(path) => folder::run(cli, args, path),
-            None => folder::run_attached(cli, args),
+            None => folder::run_attached(cli, args, export::run),
         },
         Command::Put(args) => folder::put(cli, args, out),
         Command::Ls(args) => match &args.dest {

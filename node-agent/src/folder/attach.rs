@@ -31,6 +31,7 @@ use tierkeep::{
 
 use super::{
     child::{self, Child, Orphans},
+    last_model::Export,
     messages::{At, Result, error, warn},
     rank,
     results::Results,
@@ -47,7 +48,7 @@ const ADVICE: &str = "tierkeep attaches to Trainer.train of Transformers, Traine
     checkpoint managers of torchtitan and Orbax, in processes on this node that inherit PYTHONPATH. For \
     any other command, pass --folder with the folder of its checkpoints";
 
-pub(crate) fn run_attached(cli: &Cli, args: &Run) -> Result<i32> {
+pub(crate) fn run_attached(cli: &Cli, args: &Run, export: Export) -> Result<i32> {
     let job = &args.job;
     if job.nodes.is_some() || job.node_rank.is_some() || job.coordinator.is_some() {
         let why = "--nodes, --node-rank and --coordinator need --folder";
@@ -61,7 +62,7 @@ pub(crate) fn run_attached(cli: &Cli, args: &Run) -> Result<i32> {
     child::with_restarts(args.restarts, |restarts| {
         let tag = Id::random()?.to_string();
         let reports = Reports::create(&tag)?;
-        let mut results = Results::new(&config);
+        let mut results = Results::new(&config, export);
         let variables = variables(cli, args, &config, startup, &reports.dir);
         let child = Child::start(&args.command, &variables, &tag, Orphans::AfterFailureOrStop)?;
         let code = watch(args, &child, &reports, &mut results);

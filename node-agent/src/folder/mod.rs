@@ -21,6 +21,7 @@
 mod supervise;
 mod attach;
 mod results;
+mod last_model;
 mod manual;
 mod prepare;
 mod rollback;

@@ -8,10 +8,10 @@
 //! - Beside an installed agent, a job needs no access to its run, so the files go through the agent. If that
 //!   is too old, a lack of access is only a warning.
 //! - tierkeep leaves no note in the folder, because tools refuse or publish a folder with other files.
+//! - While the command runs, the folder gets only what the script itself wrote during training.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -24,10 +24,11 @@ use tierkeep::{
 };
 
 use super::{
+    last_model::{Export, LastModel},
     layout::Folder,
     listing::Entry,
     messages::{At, Result, error, failure, warn},
-    others::{Others, Output, Periods, Scope, Store, has_installed_agent, put_back},
+    others::{Others, Output, Periods, Scope, Store, Withheld, has_installed_agent, put_back},
     rank::{CLOSE, real_home},
 };
 
@@ -65,6 +66,8 @@ struct End {
     /// Their versions at the time of this message.
     #[serde(skip)]
     versions: Vec<Option<Entry>>,
+    /// If the folder has no model of this step: the small files that belong beside its weights.
+    model_extras: Option<PathBuf>,
 }
 
 impl End {
@@ -80,12 +83,74 @@ impl End {
     }
 }
 
+/// The output folder, from the beginning of training.
+struct Watched {
+    store: Arc<Store>,
+    others: Others,
+    scope: Scope,
+    withheld: Withheld,
+    last_model: Option<LastModel>,
+    /// Whether the folder existed at the end of training.
+    has_existed: bool,
+}
+
+impl Watched {
+    fn note_end(&mut self, end: &End, export: Export) {
+        let folder = &self.scope.folder.path;
+        if let Some(output) = &self.scope.output {
+            output.note_end_of_training(folder);
+        }
+        self.has_existed |= folder.is_dir();
+        let extras = end.model_extras.clone();
+        self.last_model = extras.map(|extras| LastModel::expect(export, folder, end.step, extras));
+    }
+
+    /// Completes the folder of a command that has succeeded.
+    fn finish(&mut self, end: End, config: &Config) {
+        let folder = self.scope.folder.path.clone();
+        self.scope.number = end.step;
+        self.scope.has_succeeded = true;
+        let mut output = end.into_output(&folder);
+        if let Some(earlier) = self.scope.output.take() {
+            output.after_training = earlier.after_training;
+        }
+        if self.has_existed && !folder.is_dir() {
+            warn(format_args!(
+                "the command has moved or deleted {}, so its final results are NOT stored: keep \
+                 the command's own copy, or get the model with `tierkeep export`",
+                folder.display()
+            ));
+        } else {
+            self.add_last_model(config, &mut output);
+            match self.withheld.put_back(&self.store, &folder) {
+                Ok(()) => output.after_training.withheld.clear(),
+                Err(e) => warn_of_no_restore(&e.why()),
+            }
+        }
+        self.scope.output = Some(output);
+    }
+
+    fn add_last_model(&mut self, config: &Config, output: &mut Output) {
+        let Some(model) = &self.last_model else { return };
+        output.kept.push(model.name());
+        match model.export_if_missing(config) {
+            Ok(()) => self.withheld.drop_exported_model(),
+            Err(e) => warn(format_args!(
+                "the last model is NOT exported: {}. If the command has saved it nowhere, use \
+                 `tierkeep export`, or add trainer.save_model() and start the job again",
+                e.why()
+            )),
+        }
+    }
+}
+
 /// The results of one start of the command.
 pub(super) struct Results {
     config: Config,
+    export: Export,
     started: Duration,
     /// `None`: no trainer on this node has named a folder, or this process cannot reach the run.
-    copy: Result<Option<(Others, Scope)>>,
+    copy: Result<Option<Watched>>,
     /// The store beside an old agent, if it has not accepted a write at the start.
     unwritable: Option<Arc<Store>>,
     end: Option<End>,
@@ -93,9 +158,10 @@ pub(super) struct Results {
 
 impl Results {
     /// Call this before the command starts.
-    pub(super) fn new(config: &Config) -> Self {
+    pub(super) fn new(config: &Config, export: Export) -> Self {
         Self {
             config: config.clone(),
+            export,
             started: SystemClock.monotonic(),
             copy: Ok(None),
             unwritable: None,
@@ -106,10 +172,18 @@ impl Results {
     pub(super) fn receive(&mut self, line: &str) {
         match serde_json::from_str(line) {
             Ok(Message::Begin(begin)) => {
+                if let Ok(Some(watched)) = &mut self.copy
+                    && let Some(output) = &mut watched.scope.output
+                {
+                    output.after_training.trains_again = true;
+                }
                 let _ = self.close(false); // torchrun has restarted its workers, or `fit` runs again.
                 self.copy = self.begin(begin);
             }
             Ok(Message::End(end)) => {
+                if let Ok(Some(watched)) = &mut self.copy {
+                    watched.note_end(&end, self.export);
+                }
                 let versions = end.replaceable.iter().map(|path| Entry::at(path)).collect();
                 self.end = Some(End { versions, ..end });
             }
@@ -120,7 +194,7 @@ impl Results {
         }
     }
 
-    fn begin(&mut self, begin: Begin) -> Result<Option<(Others, Scope)>> {
+    fn begin(&mut self, begin: Begin) -> Result<Option<Watched>> {
         self.config.destination = begin.destination;
         self.config.agent = begin.agent;
         if let Some((bucket, options)) = self.config.bucket.as_mut().zip(begin.storage_options) {
@@ -131,20 +205,32 @@ impl Results {
             warn_of_no_access(&begin.folder);
             return Ok(None);
         }
-        if fs::create_dir_all(&begin.folder).is_err() {
-            return Ok(None); // The command cannot write there either.
-        }
+        // The script may expect to create the folder itself.
+        let nearest = begin.folder.ancestors().find(|it| it.exists());
+        let Some(nearest) = nearest.filter(|it| it.is_dir()) else {
+            return Ok(None); // The command cannot write there.
+        };
         let mut folder = Folder::default();
-        folder.path = begin.folder.canonicalize().at("open", &begin.folder)?;
-        let periods = Periods::of_last(SystemClock.monotonic() - self.started, &folder.path);
+        folder.path = nearest.canonicalize().at("open", nearest)?;
+        folder.path.extend(begin.folder.components().skip(nearest.components().count()));
+        let periods = Periods::of_last(SystemClock.monotonic() - self.started, nearest);
         let mut start = Some(begin.attempt.to_string());
+        let mut withheld = Withheld::default();
         if begin.step > 0
-            && let Err(e) =
-                put_back(&store, &folder.path, begin.step, &begin.outdated, begin.is_finished)
+            && let Err(e) = put_back(
+                &store,
+                &folder.path,
+                begin.step,
+                &begin.outdated,
+                begin.is_finished,
+                &mut withheld,
+            )
         {
-            warn(format_args!("the files of earlier starts are NOT restored: {}", e.why()));
+            warn_of_no_restore(&e.why());
             start = None;
         }
+        let mut output = begin.output.without_run_in(&begin.folder);
+        output.after_training.withheld = withheld.names();
         let has_old_agent = has_installed_agent(&self.config) && !store.is_through_agent;
         if has_old_agent && !store.accepts_writes() {
             self.unwritable = Some(store.clone());
@@ -156,7 +242,7 @@ impl Results {
                 self.config.ram_root.canonicalize().unwrap_or_default(),
             ],
             periods,
-            output: Some(begin.output.without_run_in(&begin.folder)),
+            output: Some(output),
             attempt: begin.attempt,
             number: begin.step + 1,
             step: String::new(),
@@ -166,7 +252,8 @@ impl Results {
             has_ended: false,
             has_succeeded: false,
         };
-        Ok(Some((Others::start(store, start, scope.clone()), scope)))
+        let others = Others::start(store.clone(), start, scope.clone());
+        Ok(Some(Watched { store, others, scope, withheld, last_model: None, has_existed: false }))
     }
 
     /// Takes the last snapshot, and logs a failure.
@@ -174,18 +261,20 @@ impl Results {
         let end = self.end.take().filter(|_| has_succeeded);
         let copy = std::mem::replace(&mut self.copy, Ok(None));
         let copy = copy.inspect_err(|e| error(format_args!("results are NOT saved: {}", e.why())));
-        let Some((others, mut scope)) = copy? else { return Ok(()) };
+        let Some(mut watched) = copy? else { return Ok(()) };
+        if let Some(end) = end {
+            watched.finish(end, &self.config);
+        }
         if self.unwritable.take().is_some_and(|store| !store.accepts_writes()) {
-            warn_of_no_access(&scope.folder.path);
+            warn_of_no_access(&watched.scope.folder.path);
             return Ok(());
         }
-        if let Some(end) = end {
-            scope.number = end.step;
-            scope.output = Some(end.into_output(&scope.folder.path));
-            scope.has_succeeded = true;
-        }
-        others.save_last(scope, has_succeeded.then_some(CLOSE))
+        watched.others.save_last(watched.scope, has_succeeded.then_some(CLOSE))
     }
+}
+
+fn warn_of_no_restore(why: &str) {
+    warn(format_args!("the files of earlier starts are NOT restored: {why}"));
 }
 
 fn warn_of_no_access(folder: &Path) {

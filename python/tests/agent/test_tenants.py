@@ -59,11 +59,11 @@ with _attach.training(), tierkeep.Checkpointer(sys.argv[1], disk=sys.argv[2] or 
     step = found.step if found else 0
     results.begin(ckpt, step, out, results.Output([]))
     ckpt.save(step + 1, state)
-    results.end(step + 1, results.Output([]))
 print([file.read_text() for file in out.glob("*")], flush=True)
 sys.stdin.read()
 out.mkdir(exist_ok=True)
 (out / "final").write_text("weights")
+results.end(step + 1, results.Output([]))
 """
 
 #: Moves a trainer into a user namespace that has no user but its own.

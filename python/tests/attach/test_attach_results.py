@@ -12,8 +12,10 @@ from pathlib import Path
 
 import processes
 import pytest
+import torch
 from agents import COMMAND
 from comparison.starts import STAND_IN
+from safetensors.torch import load, load_file
 
 HEAD = """
 import json, os, pathlib, sys, torch
@@ -94,7 +96,17 @@ pathlib.Path("notes.txt").write_text("the user edits the project meanwhile")
 def start(run: Path, script: str, code: int = 0, *flags: str, **variables: str) -> str:
     """The script is forked with its trainer imported, and gets the environment of a stand-in."""
     pipe = subprocess.PIPE
-    command = [COMMAND, "run", run, *flags, "--", sys.executable, "-IS", "-c", STAND_IN]
+    command = [
+        COMMAND,
+        "run",
+        variables.get("URL", run),
+        *flags,
+        "--",
+        sys.executable,
+        "-IS",
+        "-c",
+        STAND_IN,
+    ]
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as launcher:
         given = json.loads(launcher.stdout.readline())
         variables["STARTUP"] = given["PYTHONPATH"].partition(os.pathsep)[0]
@@ -115,6 +127,10 @@ def stored(run: Path) -> Path:
 def models(folder: Path) -> dict[str, bytes]:
     files = folder.rglob("model.safetensors")
     return {str(file.parent.relative_to(folder)): file.read_bytes() for file in files}
+
+
+def tensors(files: dict[str, bytes]) -> dict[str, dict[str, torch.Tensor]]:
+    return {name: load(content) for name, content in files.items()}
 
 
 def undisturbed(run: Path, *steps: int) -> dict[str, bytes]:
@@ -156,6 +172,123 @@ def test_job_without_checkpoints_or_a_data_loader_ends_with_a_model(run: Path) -
     assert not list(run.with_name("out").glob("checkpoint-*"))  # A tool would resume from it.
 
 
+#: Lists what the script finds after training, and writes more.
+PUBLISHES = """
+seen = sorted(str(path.relative_to(out)) for path in out.rglob("*") if path.is_file())
+pathlib.Path("seen.json").write_text(json.dumps(seen))
+os.makedirs(out / "eval")
+(out / "eval" / get("REPORT", "first")).write_text("1")
+"""
+WITHOUT_CHECKPOINTS = '{"save_strategy": "no"}'
+
+
+def seen(run: Path) -> list[str]:
+    return json.loads(run.with_name("seen.json").read_text())
+
+
+def test_script_sees_neither_the_exported_model_nor_its_earlier_results(run: Path) -> None:
+    hooks = """
+class Ends(TrainerCallback):
+    def on_train_end(self, *_, **__):
+        os.makedirs(out / "end")
+        (out / "end/plot").write_text("1")
+
+trainer.add_callback(Ends())
+trainer.save_model = lambda *_, **__: os._exit(9)
+"""
+    script = TRAINER.replace('if get("STREAMS")', hooks + 'if get("STREAMS")') + PUBLISHES
+    expected = {"tierkeep-model-8": undisturbed(run, 8)["checkpoint-8"]}
+    for report in ("first", "second"):
+        assert "NOT" not in start(run, script, ARGS=WITHOUT_CHECKPOINTS, REPORT=report)
+        assert set(seen(run)) - {"hub.key"} == {"end/plot", "sample.json"}
+        for folder in (run.with_name("out"), stored(run)):
+            torch.testing.assert_close(tensors(models(folder)), tensors(expected), rtol=0, atol=0)
+            assert set(os.listdir(folder / "eval")) == {"first", report}
+        shutil.rmtree(run.with_name("out"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("script", [TRAINER, LIGHTNING], ids=["transformers", "lightning"])
+def test_results_outlast_failures_and_more_steps_on_new_machines(run: Path, script: str) -> None:
+    for report, (steps, code) in enumerate([(4, 3), (4, 0), (8, 3), (8, 0)]):
+        job = script.replace("max_steps=8", f"max_steps={steps}") + PUBLISHES + f"sys.exit({code})"
+        start(run, job, code, REPORT=str(report))
+        assert "sample.json" in seen(run)
+        shutil.rmtree(run.with_name("out"))
+    assert sorted(path.name for path in stored(run).rglob("eval/*")) == ["0", "1", "2", "3"]
+
+
+@pytest.mark.slow
+def test_file_from_between_two_fits_is_back_during_training(run: Path) -> None:
+    stages = """
+if not (out / "stage").exists():
+    (out / "stage").write_text(str(trainer.global_step))
+trainer.fit_loop.epoch_loop.max_steps = 12
+trainer.fit(net, torch.utils.data.DataLoader(rows, 8))
+"""
+    for _ in range(2):
+        start(run, LIGHTNING + stages)
+        assert (stored(run) / "out/stage").read_text() == "8"
+        shutil.rmtree(run.with_name("out"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "script",
+    [TRAINER, LIGHTNING.replace("logger=logger", "logger=False, default_root_dir=out")],
+    ids=["transformers", "lightning"],
+)
+def test_renamed_folder_gets_a_warning(run: Path, script: str) -> None:
+    log = start(run, script + "out.rename('published')", ARGS=WITHOUT_CHECKPOINTS)
+    assert "final results are NOT stored" in log
+    assert not run.with_name("out").exists()
+    assert not models(run.with_name("published"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_lora", [False, True])
+def test_exported_model_has_the_files_of_save_model(run: Path, has_lora: bool) -> None:
+    script = """
+import peft, tokenizers, transformers
+model = transformers.GPT2LMHeadModel(transformers.GPT2Config(n_embd=8, n_layer=1, n_head=1))
+if get("LORA"):
+    model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM"))
+words = tokenizers.Tokenizer(tokenizers.models.WordLevel({"a": 0}, "a"))
+trainer = transformers.Trainer(
+    model,
+    transformers.TrainingArguments("out", max_steps=2, save_strategy="no", report_to="none"),
+    train_dataset=[{"input_ids": [1, 2], "labels": [1, 2]}],
+    processing_class=transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="a"),
+)
+trainer.train()
+trainer.save_model("elsewhere")
+"""
+    print(start(run, script, LORA="1" * has_lora))
+    ours = stored(run) / "tierkeep-model-2"
+    theirs = run.with_name("elsewhere")
+    assert set(os.listdir(ours)) >= set(os.listdir(theirs)) - {"README.md"}
+    (file,) = theirs.glob("*.safetensors")
+    torch.testing.assert_close(load_file(ours / file.name), load_file(file), rtol=0, atol=0)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("setup", ["bucket", "disk", "agent"])
+def test_last_model_is_exported_from_a_bucket(
+    run: Path, setup: str, request: pytest.FixtureRequest
+) -> None:
+    if setup == "agent":
+        request.getfixturevalue("agent")
+    flags = [f"--disk={run.with_name('disk')}"] if setup == "disk" else []
+    log = start(run, TRAINER, 0, *flags, ARGS=WITHOUT_CHECKPOINTS, URL=run.as_uri())
+    assert list(models(stored(run))) == ["tierkeep-model-8"], log
+
+
+@pytest.mark.long
+def test_model_that_cannot_be_exported_gets_a_warning(run: Path) -> None:
+    log = start(run, TRAINER + "(out / 'tierkeep-model-8').touch()", ARGS=WITHOUT_CHECKPOINTS)
+    assert "the last model is NOT exported" in log
+
+
 def test_results_that_cannot_be_stored_fail_the_command(run: Path) -> None:
     run.with_name("out").mkdir()
     with (run.with_name("out") / "final.pt").open("wb"):  # Its writer outlives the command.
@@ -180,11 +313,12 @@ if not (out / "model.safetensors").exists():
 """
     found = []
     for steps in (8, 12):
-        start(run, TRAINER + merges, ARGS=json.dumps({"save_strategy": "no", "max_steps": steps}))
+        args = {"max_steps": steps, "save_steps": 100, "metric_for_best_model": None}
+        start(run, TRAINER + merges, ARGS=json.dumps(args))
         found.append(models(stored(run)))
         shutil.rmtree(run.with_name("out"))
-    assert found[0] == {".": undisturbed(run, 8)["checkpoint-8"]}
-    assert list(found[1]) == ["."] and found[1] != found[0]
+    assert found[0]["."] == undisturbed(run, 8)["checkpoint-8"]
+    assert found[1]["."] == found[1]["checkpoint-12"] != found[0]["."]
 
 
 @pytest.mark.long

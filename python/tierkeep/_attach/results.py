@@ -52,9 +52,21 @@ def begin(
     )
 
 
-def end(step: int, output: Output, replaceable: Sequence[Path] = ()) -> None:
-    """Reports what to store if the command succeeds: also `replaceable` files that change."""
-    _send("end", step=step, output=output._asdict(), replaceable=replaceable)
+def end(
+    step: int, output: Output, replaceable: Sequence[Path] = (), model_extras: Path | None = None
+) -> None:
+    """Reports what to store if the command succeeds: also `replaceable` files that change.
+
+    The first call marks the end of training, and the arguments of the last one count. With
+    `model_extras`, a command that writes no model gets an export of `step`, with the files there.
+    """
+    _send(
+        "end",
+        step=step,
+        output=output._asdict(),
+        replaceable=replaceable,
+        model_extras=model_extras,
+    )
 
 
 def names_in(folder: Path, paths: Iterable[str | Path | None]) -> list[str]:

@@ -5,16 +5,14 @@ their model from it.
 
 # Invariants
 
-- When training has finished, `output_dir` has the best checkpoint's model. It has the last step's
-  too, unless the Trainer's arguments ask only for the best.
-- A model that only tierkeep has asked for replaces no other, and goes if the tool writes one.
-  Otherwise it loses the name of a checkpoint at exit, because tools would try to resume from it.
-- A folder that the tool has created, changed or linked to is neither deleted nor renamed.
+- When training has finished, `output_dir` has the models of the best and the last checkpoint that
+  the Trainer's arguments ask for, also if they were lost with an earlier start's folder.
+- No other model is written while the script runs. If the command ends without one, the launcher
+  exports the last step (`node-agent/src/folder/last_model.rs`).
 """
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import logging
 import os
@@ -22,6 +20,9 @@ import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+
+import torch
+from transformers.trainer import TRAINING_ARGS_NAME
 
 from tierkeep import _attach
 from tierkeep._attach import results
@@ -47,7 +48,7 @@ _OUTDATED = (*_CHECKPOINTS, *_WEIGHTS, "model*.index.json", "pytorch_model*.inde
 
 
 class ResultsCallback(CheckpointCallback):
-    """Reports `output_dir`, and writes the models that it lacks in the end."""
+    """Reports `output_dir`, and replaces the checkpoints that it has lost."""
 
     #: The step of the newest checkpoint that the Trainer has written in this start.
     _written_step: int | None = None
@@ -63,7 +64,7 @@ class ResultsCallback(CheckpointCallback):
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **more: Any) -> None:
         super().on_log(args, state, control, logs, **more)
-        _replace_lost_best(self, self._trainer)
+        _after_log(self, self._trainer)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **more: Any) -> None:
         ckpt = self.ckpt
@@ -71,57 +72,57 @@ class ResultsCallback(CheckpointCallback):
         super().on_train_end(args, state, control, **more)
         if self._is_cut_short():
             return
-        missing = _of_first_rank(ckpt, self._missing_last(args, state) if ckpt.rank == 0 else None)
-        aside = self._aside(state)
-        is_ours = bool(missing) and (missing == str(aside) or not os.path.lexists(missing))
-        if missing:
-            _write_model(self._trainer, missing, is_ours)
+        last = folder_of(self._folder, state.global_step)
+        is_missing = ckpt.rank == 0 and self._lacks_last(args, state, last)
+        is_free = is_missing and not (_trainer_best.has_model(last) or is_abandoned(str(last)))
+        is_lost = is_free and self._was_due_earlier(args, state)
+        if lost := _of_first_rank(ckpt, str(last) if is_lost else None):
+            _write_model(self._trainer, lost)
         if ckpt.rank > 0:
             return
-        last = Path(missing or folder_of(self._folder, state.global_step))
-        final = last
-        if is_ours and last.exists():
-            final = last if self._replaces_checkpoint(args) else aside
-            before = _models_in(self._folder)
-            atexit.register(_tidy_up, last, final, _entries_in(last), before, os.getpid())
-        best = _bring_best(self._folder, state)
-        kept = results.names_in(self._folder, [best, last, final])
-        results.end(state.global_step, results.Output(_CHECKPOINTS, kept))
+        kept = [_bring_best(self._folder, state)]
+        extras = None
+        if is_missing and not is_lost:
+            extras = _write_extras(self._trainer)
+        if extras is None or is_free:
+            kept.append(last)
+        output = results.Output(_CHECKPOINTS, results.names_in(self._folder, kept))
+        results.end(state.global_step, output, model_extras=extras)
 
-    def _missing_last(self, args: Any, state: Any) -> str | None:
-        """The folder for the model of the last step, if that must still be written."""
+    def _lacks_last(self, args: Any, state: Any, last: Path) -> bool:
+        """Whether the last step's model is a result, and is not in its checkpoint `last`."""
         keeps_only_best = args.save_strategy == "best" or args.save_total_limit == 1
         if state.best_model_checkpoint and (args.load_best_model_at_end or keeps_only_best):
-            return None
+            return False
         if self._written_step == state.global_step:
-            return None
-        folder = folder_of(self._folder, state.global_step)
-        if not os.path.lexists(folder):
-            return str(folder)
-        if self._replaces_checkpoint(args) and not is_abandoned(str(folder)):
-            if not _trainer_best.has_model(folder):
-                return str(folder)
-            if _trainer_best.is_of_job(str(folder), state):
-                return None
-        return str(self._aside(state))
+            return False
+        if self._has_steps_left or args.save_strategy == "no" or is_abandoned(str(last)):
+            return True
+        return not _trainer_best.is_of_job(str(last), state)
 
-    def _replaces_checkpoint(self, args: Any) -> bool:
+    def _was_due_earlier(self, args: Any, state: Any) -> bool:
         """Whether the Trainer's checkpoint of the last step was due in an earlier start."""
-        return not self._has_steps_left and bool(args.save_strategy != "no")
+        if self._has_steps_left:
+            return False
+        if args.save_strategy != "steps":
+            return bool(args.save_strategy == "epoch")
+        is_scheduled = state.save_steps and state.global_step % state.save_steps == 0
+        return bool(is_scheduled or state.global_step >= state.max_steps)
 
-    def _aside(self, state: Any) -> Path:
-        return self._folder / f"tierkeep-model-{state.global_step}"
 
-
-def _replace_lost_best(keeper: CheckpointCallback, trainer: Any) -> None:
-    """After its last log, the Trainer fails if its best checkpoint does not exist."""
+def _after_log(keeper: CheckpointCallback, trainer: Any) -> None:
+    """The last log ends training. It comes before the script's own `on_train_end`."""
     state = trainer.state
+    if keeper.ckpt is None or not any("total_flos" in row for row in state.log_history[-1:]):
+        return
     lost = keeper._lost  # noqa: SLF001
-    is_last = any("total_flos" in row for row in state.log_history[-1:])
-    if is_last and lost and keeper.ckpt is not None and not trainer.args.load_best_model_at_end:
+    # The Trainer fails next if its best checkpoint does not exist.
+    if lost and not trainer.args.load_best_model_at_end:
         if _of_first_rank(keeper.ckpt, lost == state.best_model_checkpoint):
             state.best_model_checkpoint = _put_best_back(keeper, trainer, lost)
         keeper._lost = None  # noqa: SLF001
+    if keeper.ckpt.rank == 0 and not keeper._is_cut_short():  # noqa: SLF001
+        results.end(state.global_step, results.Output(_CHECKPOINTS))
 
 
 def _put_best_back(keeper: CheckpointCallback, trainer: Any, lost: str) -> str | None:
@@ -188,7 +189,7 @@ def beside_own(keeper: CheckpointCallback, trainer: Any) -> Iterator[None]:
 
     def log(original: Callable[..., Any], *args: Any, **more: Any) -> Any:
         control = original(*args, **more)
-        _replace_lost_best(keeper, trainer)
+        _after_log(keeper, trainer)
         return control
 
     with wrapped(keeper, "on_train_begin", begin), wrapped(keeper, "on_log", log):
@@ -201,16 +202,17 @@ def beside_own(keeper: CheckpointCallback, trainer: Any) -> Iterator[None]:
     results.end(state.global_step, results.Output(_CHECKPOINTS, results.names_in(folder, kept)))
 
 
-def _write_model(trainer: Any, folder: str, is_ours: bool) -> None:
+def _write_model(trainer: Any, folder: str) -> None:
     """All ranks call this. The folder gets no `trainer_state.json`, so no job resumes from it."""
     numbers = Rng().state_dict()
+    is_ours = not os.path.lexists(folder)
     trainer.accelerator.wait_for_everyone()
     try:
         trainer.save_model(folder, _internal_call=True)
         plugin = trainer.accelerator.state.fsdp_plugin if trainer.is_fsdp_enabled else None
         if plugin is not None and "FULL_STATE_DICT" not in str(plugin.state_dict_type):
             trainer._save_optimizer_and_scheduler(folder)  # noqa: SLF001  # It writes the shards.
-    except Exception as error:  # The script has not asked for it, and may save in its own way.
+    except Exception as error:  # The script may save in its own way.
         if is_ours:
             shutil.rmtree(folder, ignore_errors=True)
         logger.warning(
@@ -222,36 +224,19 @@ def _write_model(trainer: Any, folder: str, is_ours: bool) -> None:
     Rng().load_state_dict(numbers)
 
 
-def _models_in(folder: Path) -> set[tuple[Path, int]]:
-    """The weights in `folder` and one level below it, with their times."""
-    patterns = (*_WEIGHTS, *(f"*/{name}" for name in _WEIGHTS))
-    paths = (path for pattern in patterns for path in folder.glob(pattern))
-    files = (path for path in paths if not (path.is_symlink() or path.parent.is_symlink()))
-    return {(path, path.stat().st_mtime_ns) for path in files}
-
-
-def _entries_in(folder: Path) -> set[tuple[Path, int]]:
-    return {(path, path.lstat().st_mtime_ns) for path in folder.rglob("*")}
-
-
-def _tidy_up(
-    written: Path,
-    final: Path,
-    entries: set[tuple[Path, int]],
-    models: set[tuple[Path, int]],
-    pid: int,
-) -> None:
-    """Deletes the `written` model if the tool has added to `models`, or else renames it."""
-    if os.getpid() != pid:
-        return
-    if final != written:
-        shutil.rmtree(final, ignore_errors=True)  # It is from an earlier start.
-    folder = written.parent
-    links = (path for path in (*folder.glob("*"), *folder.glob("*/*")) if path.is_symlink())
-    is_linked = any(link.resolve().is_relative_to(written) for link in links)
-    if is_linked or _entries_in(written) != entries:
-        return
-    if _models_in(folder) - models:
-        shutil.rmtree(written, ignore_errors=True)
-    else:
-        shutil.move(written, final)
+def _write_extras(trainer: Any) -> Path:
+    """Gives the launcher what `save_model` writes beside the weights and their config."""
+    folder = _attach.reports() / "model"
+    if not folder.parent.exists():  # The launcher is on another node.
+        return folder
+    tokenizer = trainer.processing_class
+    if tokenizer is None:
+        tokenizer = getattr(trainer.data_collator, "tokenizer", None)
+    try:
+        folder.mkdir(exist_ok=True)
+        if tokenizer is not None:
+            tokenizer.save_pretrained(str(folder))
+        torch.save(trainer.args, folder / TRAINING_ARGS_NAME)
+    except Exception as error:  # The script has not asked for them.
+        logger.info("an exported model will lack its tokenizer or its arguments: %r", error)
+    return folder

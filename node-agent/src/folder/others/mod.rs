@@ -15,6 +15,7 @@ mod lookout;
 mod rewind;
 mod put_back;
 mod output;
+mod after_training;
 mod periods;
 mod restore;
 mod snapshot;
@@ -43,7 +44,7 @@ use self::{lookout::Lookout, select::LeftOut, snapshot::Recorder};
 pub(super) use self::{
     output::Output,
     periods::{CurrentPeriod, Periods},
-    put_back::put_back,
+    put_back::{EXPORTED, Withheld, put_back},
     restore::{restore, restore_unmarked},
     rewind::Rewind,
     select::{Scope, is_model},

@@ -8,6 +8,7 @@ use tierkeep::{
     util::glob,
 };
 
+use super::after_training::AfterTraining;
 use crate::folder::listing::is_below;
 
 /// All names and patterns are relative to the folder.
@@ -21,6 +22,8 @@ pub(in crate::folder) struct Output {
     shared: Vec<String>,
     /// The trainer's directories among those.
     own: Vec<String>,
+    #[serde(skip)]
+    pub(in crate::folder) after_training: AfterTraining,
 }
 
 pub(super) fn matches_any(patterns: &[String], name: &str) -> bool {
@@ -34,6 +37,10 @@ impl Output {
             self.checkpoints.extend([ATTEMPTS.into(), BAD.into(), "_*".into(), "[0-9]".repeat(20)]);
         }
         self
+    }
+
+    pub(in crate::folder) fn note_end_of_training(&self, folder: &Path) {
+        self.after_training.begin(folder, |name| self.is_foreign(name));
     }
 
     pub(super) fn keeps(&self, name: &str) -> bool {

@@ -150,6 +150,10 @@ impl Recorder {
                 && (next.start.is_none()
                     || (is_model(name) && scope.number == last_step && !scope.has_succeeded)
                     || scope.best.iter().any(|best| is_below(name, best))
+                    || scope
+                        .output
+                        .as_ref()
+                        .is_some_and(|it| it.after_training.withheld.contains(name))
                     || left.iter().any(is_held))
             {
                 next.files.insert(name.clone(), old.clone());
@@ -158,6 +162,9 @@ impl Recorder {
         if !self.lost.is_empty() {
             next.start = None;
             next.files.extend(self.lost.clone());
+        }
+        if let Some(output) = &scope.output {
+            next.after_training = output.after_training.names(&last, &next, |it| output.keeps(it));
         }
         // An unchanged snapshot serves later steps too, but not earlier ones.
         let is_new = next != last || scope.number < last_step;

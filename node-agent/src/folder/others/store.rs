@@ -67,6 +67,9 @@ pub(super) struct Snapshot {
     /// The values of `--rollback-to` that the run has carried out under `--folder`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) rollbacks: BTreeSet<String>,
+    /// The names that an attached script has created after its training had ended.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) after_training: BTreeSet<String>,
 }
 
 /// The folders in a snapshot that are named like steps, and have no marker.

@@ -1,0 +1,76 @@
+//! Records which files an attached script creates after training, such as its final model or an evaluation.
+//!
+//! Every start that gets so far runs that part of the script again, and may expect that these files do not
+//! exist yet. So `put_back` withholds them until the command has succeeded.
+
+use std::{
+    collections::{BTreeSet, HashSet},
+    fs,
+    path::{Path, PathBuf},
+    sync::{Arc, OnceLock},
+};
+
+use super::store::Snapshot;
+
+/// What one start knows about those files.
+#[derive(Clone, Default)]
+pub(in crate::folder) struct AfterTraining {
+    /// These stay in the snapshots, although the folder lacks them.
+    pub(in crate::folder) withheld: BTreeSet<String>,
+    /// The command trains further, so a later start could not create the same files again.
+    pub(in crate::folder) trains_again: bool,
+    /// The folder's files at the end of training. The thread that takes snapshots shares them.
+    at_end: Arc<OnceLock<HashSet<PathBuf>>>,
+}
+
+impl AfterTraining {
+    /// Only the first call counts.
+    pub(super) fn begin(&self, folder: &Path, is_foreign: impl Fn(&str) -> bool) {
+        self.at_end.get_or_init(|| files_in(folder, is_foreign));
+    }
+
+    /// The names that `next` records. A name stays recorded while no snapshot has its file.
+    pub(super) fn names(
+        &self,
+        last: &Snapshot,
+        next: &Snapshot,
+        is_checkpoint: impl Fn(&str) -> bool,
+    ) -> BTreeSet<String> {
+        let mut names = last.after_training.clone();
+        for (name, file) in &next.files {
+            let stored = last.files.get(name);
+            let Some(at_end) = self.at_end.get() else {
+                let is_changed_by_training = stored.is_some_and(|it| it.chunks != file.chunks);
+                if is_changed_by_training {
+                    names.remove(name);
+                }
+                continue;
+            };
+            if at_end.contains(Path::new(name)) || self.withheld.contains(name) {
+                continue;
+            }
+            if self.trains_again || is_checkpoint(name) {
+                names.remove(name);
+            } else if stored.is_none() {
+                names.insert(name.clone());
+            }
+        }
+        names
+    }
+}
+
+fn files_in(folder: &Path, is_foreign: impl Fn(&str) -> bool) -> HashSet<PathBuf> {
+    let mut found = HashSet::new();
+    let mut dirs = vec![PathBuf::new()];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(folder.join(&dir)).into_iter().flatten().flatten() {
+            let name = dir.join(entry.file_name());
+            let is_dir = entry.file_type().is_ok_and(|it| it.is_dir());
+            if is_dir && !is_foreign(&name.to_string_lossy()) {
+                dirs.push(name.clone());
+            }
+            found.insert(name);
+        }
+    }
+    found
+}
