@@ -9,6 +9,7 @@
 //!
 //! - A complete checkpoint of the lineage is held until this tier has a newer complete one.
 //! - A fact that cannot be read holds its checkpoint, and displaces no other one.
+//! - A start that leaves out a setting ends no hold that the setting gave to the steps of earlier starts.
 //! - Each tier ranks the checkpoints that it has, so a disk and a bucket may keep different ones.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -94,7 +95,8 @@ impl Hold {
 
 /// Whether `rules` give any hold that must arrive, besides pins and NaN. If not, a start seeks none.
 pub(crate) fn keeps_old_steps(rules: &Rules) -> bool {
-    rules.policy.keep_every.is_some() || rules.best.is_some()
+    let has_earlier = rules.earlier.keep_every.is_some() || rules.earlier.best.is_some();
+    rules.policy.keep_every.is_some() || rules.best.is_some() || has_earlier
 }
 
 /// The checkpoints that have at least one hold.
@@ -142,7 +144,8 @@ impl<'a> Facts<'a> {
     /// Reads the metrics and times that `rules` depend on.
     pub(crate) fn read(&mut self, tier: &dyn Tier, rules: &Rules, cache: &mut Metas) -> Result<()> {
         self.is_bucket = tier.kind() == TierKind::Object;
-        if rules.best.is_none() && rules.policy.keep_hours.is_none() {
+        let needs_times = rules.policy.keep_hours.is_some() || rules.earlier.keep_hours.is_some();
+        if rules.best.is_none() && !needs_times {
             return Ok(());
         }
         for (found, meta) in read_metas(tier, self.found, cache)? {
@@ -232,10 +235,10 @@ pub(crate) fn holds(rules: &Rules, facts: &Facts<'_>) -> Holds {
     }
     let mut last_period = None;
     for key in keys.clone() {
-        if policy.keep_every.is_some_and(|every| every > 0 && key.step.0.is_multiple_of(every)) {
+        if rules.keeps_as_multiple(key) {
             hold(key, Hold::Multiple);
         }
-        let Some(hours) = policy.keep_hours else { continue };
+        let Some(hours) = rules.keep_hours_for(key) else { continue };
         match facts.saved.get(key).map(|ms| ms / hours.saturating_mul(3_600_000).max(1)) {
             Some(period) if last_period.replace(period) == Some(period) => {}
             Some(_) => hold(key, Hold::FirstOfPeriod),
@@ -246,11 +249,11 @@ pub(crate) fn holds(rules: &Rules, facts: &Facts<'_>) -> Holds {
         let scores = facts.scores.iter().filter(|(key, _)| facts.lineage.contains(key));
         let certain = scores.clone().filter(|(key, _)| !facts.partial.contains(key));
         best.choose(scores).union(&best.choose(certain)).for_each(|key| hold(key, Hold::Best));
-    } else if !facts.is_gc
+    } else if let Some(last) = rules.earlier.best
         && facts.attempts.newest().is_some_and(|it| best_of(facts.attempts, &it.attempt).is_none())
     {
         // A start without the setting reads no metrics, so any of these may be the best.
-        keys.filter(|key| facts.ranking_of(key).is_some()).for_each(|key| hold(key, Hold::Best));
+        keys.filter(|key| key.attempt.number <= last).for_each(|key| hold(key, Hold::Best));
     }
     if let Some(mut child) = facts.attempts.newest().map(|record| record.attempt) {
         for parent in facts.attempts.ancestors(&child.clone()) {

@@ -114,9 +114,14 @@ impl Bucket {
     /// Whether `step` goes to the bucket and stays there for ever. With a schedule by time, a `keep_every`
     /// of 1 singles out no step: it keeps those that the clock chooses.
     pub(crate) fn keeps(&self, step: u64) -> bool {
+        self.keeps_with(self.keep_every, step)
+    }
+
+    /// The same by the `keep_every` of another start.
+    pub(crate) fn keeps_with(&self, keep_every: Option<u64>, step: u64) -> bool {
         let is_scheduled = self.every_minutes.is_none() && step.is_multiple_of(self.every);
-        super::retention::singles_out(self.keep_every, step)
-            || (self.keep_every == Some(1) && is_scheduled)
+        super::retention::singles_out(keep_every, step)
+            || (keep_every == Some(1) && is_scheduled)
     }
 
     /// Checks that the fields are valid together, and with `disk_every`.

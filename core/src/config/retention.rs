@@ -8,7 +8,7 @@ use super::{
     Config,
     best::{KeepBest, Mode},
 };
-use crate::format::manifest::Meta;
+use crate::format::{manifest::Meta, paths::CheckpointKey};
 
 /// The rules for which checkpoints stay.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -33,12 +33,51 @@ pub(crate) struct Rules {
     #[serde(flatten)]
     pub(crate) policy: Policy,
     pub(crate) best: Option<KeepBest>,
+    /// Filled by `Attempts::with_earlier`. A `gc` has none.
+    #[serde(default)]
+    pub(crate) earlier: Earlier,
+}
+
+/// The settings that keep steps for good, which earlier starts had and this one leaves out.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Earlier {
+    pub(crate) keep_every: Option<LastSet>,
+    pub(crate) keep_hours: Option<LastSet>,
+    /// The last attempt that had `keep_best`.
+    pub(crate) best: Option<u32>,
+}
+
+/// The last attempt that had a setting. The value stays in force for its steps, and for all older ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct LastSet {
+    pub(crate) attempt: u32,
+    pub(crate) value: u64,
+}
+
+impl LastSet {
+    fn value_for(self, key: &CheckpointKey) -> Option<u64> {
+        (key.attempt.number <= self.attempt).then_some(self.value)
+    }
 }
 
 impl Rules {
     pub(crate) fn new(keep_last: usize, every: u64, keep_every: Option<u64>) -> Self {
         let policy = Policy { keep_last, every, keep_every, keep_hours: None, abandoned: false };
-        Self { policy, best: None }
+        Self { policy, best: None, earlier: Earlier::default() }
+    }
+
+    /// The `keep_every` that applies to a checkpoint.
+    pub(crate) fn keep_every_for(&self, key: &CheckpointKey) -> Option<u64> {
+        self.policy.keep_every.or_else(|| self.earlier.keep_every?.value_for(key))
+    }
+
+    /// The `keep_hours` that applies to a checkpoint.
+    pub(crate) fn keep_hours_for(&self, key: &CheckpointKey) -> Option<u64> {
+        self.policy.keep_hours.or_else(|| self.earlier.keep_hours?.value_for(key))
+    }
+
+    pub(crate) fn keeps_as_multiple(&self, key: &CheckpointKey) -> bool {
+        self.keep_every_for(key).is_some_and(|every| every > 0 && key.step.0.is_multiple_of(every))
     }
 }
 

@@ -80,6 +80,7 @@ impl Planner<'_> {
         let is_regular =
             step.is_multiple_of(self.config.disk_every) && !self.kept.is_left_out(Lane::Disk, step);
         let is_special = self.config.singles_out(step)
+            || self.is_earlier_multiple(step)
             || self.parent == Some(step)
             || self.kept.is_due(Lane::Disk, step)
             || self.schedule.is_last(step);
@@ -98,6 +99,7 @@ impl Planner<'_> {
         let is_regular =
             step.is_multiple_of(bucket.every) && !self.kept.is_left_out(Lane::Bucket, step);
         let is_special = singles_out(bucket.keep_every, step)
+            || (self.is_earlier_multiple(step) && self.waited_at_start(step))
             || self.schedule.is_last(step)
             || self.kept.is_due(Lane::Bucket, step)
             // Ranks whose own disks have it already wait for the leader's choice.
@@ -137,7 +139,8 @@ impl Planner<'_> {
 impl Planner<'_> {
     /// Why `lane` must not skip `step`, if it must not. Steps for the bucket pass the disk first.
     pub(super) fn why_kept(self, lane: Lane, step: u64) -> Option<Reason> {
-        if self.stays_in_bucket(step) || (lane == Lane::Disk && self.stays_on_disk(step)) {
+        let is_for_disk = self.stays_on_disk(step) || self.is_earlier_multiple(step);
+        if self.stays_in_bucket(step) || (lane == Lane::Disk && is_for_disk) {
             return Some(Reason::Multiple);
         }
         let follows_clock = lane == Lane::Bucket && self.upload_minutes().is_some();
@@ -150,6 +153,12 @@ impl Planner<'_> {
 
     fn stays_in_bucket(self, step: u64) -> bool {
         self.config.bucket.as_ref().is_some_and(|bucket| bucket.keeps(step))
+            || (self.is_earlier_multiple(step) && self.waited_at_start(step))
+    }
+
+    /// This start may lack the setting that keeps a step of its backlog.
+    fn is_earlier_multiple(self, step: u64) -> bool {
+        self.earlier.get(step).is_some_and(|earlier| earlier.reason == Reason::Multiple)
     }
 
     fn waited_at_start(self, step: u64) -> bool {

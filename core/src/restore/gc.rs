@@ -14,7 +14,7 @@ use crate::{
         retention::{self, Collected, Grace, Policy, Victim},
         survey::{CheckpointListing, bad_marks, look_for_seals, survey},
     },
-    config::{best::KeepBest, retention::Rules},
+    config::{best::KeepBest, retention::{Earlier, Rules}},
     error::{Error, ErrorKind, Result},
     format::paths::{CheckpointKey, parse_step_dir},
     ids::{AttemptRef, Rank, Step},
@@ -128,7 +128,7 @@ pub fn plan_beside(reader: &Reader, policy: &Policy, best: Option<&KeepBest>) ->
     };
     // A job also writes the kept steps of its earlier attempts.
     let unsealed = found.iter().filter(|f| !f.sealed() && (is_own(f) || lineage.contains(&f.key)));
-    let rules = Rules { policy: policy.clone(), best: best.cloned() };
+    let rules = Rules { policy: policy.clone(), best: best.cloned(), earlier: Earlier::default() };
     let mut facts = Facts::new(&found, &lineage, &attempts);
     facts.is_gc = true;
     facts.read(disk, &rules, &mut Metas::new())?;
@@ -147,7 +147,11 @@ pub fn plan_beside(reader: &Reader, policy: &Policy, best: Option<&KeepBest>) ->
     }
     let (mut victims, held) = (Vec::new(), holds(&rules, &facts));
     let unheld = retention::victims(&rules, &facts, &held).into_iter();
-    for victim in unheld.filter(|victim| !held.contains_key(&victim.key)) {
+    let of_job = attempts.with_earlier(Rules::new(1, 1, None), disk.kind());
+    for mut victim in unheld.filter(|victim| !held.contains_key(&victim.key)) {
+        if lineage.contains(&victim.key) && of_job.keeps_as_multiple(&victim.key) {
+            victim.why.push_str("; the job's keep_every had kept it");
+        }
         let listing = found.iter().find(|f| f.key == victim.key).map(|f| &f.listings[0]);
         let sizes = spread.and_then(|view| view.sizes.get(&victim.key));
         let mut bytes: u64 = sizes.map_or(0, |all| all.values().sum());

@@ -66,7 +66,8 @@ impl Reader {
         let (attempts, kind) = (self.attempts().ok()?, self.home().kind());
         let start = attempts.start_info(&attempts.newest()?.attempt)?;
         let is_bucket = kind == TierKind::Object;
-        let rules = if is_bucket { &start.bucket_keeps } else { &start.disk_keeps }.as_ref()?;
+        let rules = if is_bucket { &start.bucket_keeps } else { &start.disk_keeps }.clone()?;
+        let rules = &attempts.with_earlier(rules, kind);
         let (steps, found): (Vec<_>, Vec<_>) =
             steps.iter().filter_map(|info| Some((info, listing(info, kind)?))).unzip();
         let lineage = attempts.lineage(steps.iter().filter(|it| it.in_lineage).map(|it| &it.key));

@@ -15,6 +15,7 @@
 //!   abandoned at once.
 
 pub(crate) mod backlog;
+mod changed_retention;
 mod choice;
 pub(crate) mod deleted;
 pub(crate) mod failure;

@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{AttemptRecord, Attempts, Lineage, read, store_once};
 use crate::{
-    config::{job::JobNames, retention::Rules},
+    config::{job::JobNames, retention::{LastSet, Rules}},
     error::{Error, Result},
     format::{paths::AttemptDir, record},
     ids::AttemptRef,
-    tier::Tier,
+    tier::{Tier, TierKind},
 };
 
 /// See the module's documentation.
@@ -27,7 +27,7 @@ pub(crate) struct StartInfo {
     /// The run's URL, if it has a bucket (`catalog::folder_owner`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) url: Option<String>,
-    /// The retention settings, for `tierkeep ls`.
+    /// The retention settings, for later starts and for `tierkeep ls`.
     pub(crate) disk_keeps: Option<Rules>,
     pub(crate) bucket_keeps: Option<Rules>,
     /// With other nodes: the newest attempts that the leader knew.
@@ -105,6 +105,30 @@ impl Attempts {
 
     pub(crate) fn start_info(&self, attempt: &AttemptRef) -> Option<&StartInfo> {
         self.starts.get(attempt)
+    }
+
+    /// Adds to the `rules` of a tier the settings that they leave out, as the last start that had each has
+    /// recorded it. Every start records the result, so it survives the pruning of old records.
+    pub(crate) fn with_earlier(&self, mut rules: Rules, tier: TierKind) -> Rules {
+        let earlier = &mut rules.earlier;
+        for (attempt, info) in &self.starts {
+            let recorded = if tier == TierKind::Object { &info.bucket_keeps } else { &info.disk_keeps };
+            let Some(then) = recorded else { continue };
+            let own = |value| LastSet { attempt: attempt.number, value };
+            if rules.policy.keep_every.is_none() {
+                let last = then.policy.keep_every.map(own).or(then.earlier.keep_every);
+                earlier.keep_every = earlier.keep_every.max(last);
+            }
+            if rules.policy.keep_hours.is_none() {
+                let last = then.policy.keep_hours.map(own).or(then.earlier.keep_hours);
+                earlier.keep_hours = earlier.keep_hours.max(last);
+            }
+            if rules.best.is_none() {
+                let last = then.best.as_ref().map(|_| attempt.number).or(then.earlier.best);
+                earlier.best = earlier.best.max(last);
+            }
+        }
+        rules
     }
 
     /// Whether `lineage` has left the last steps of `attempt` behind only because a start could not reach

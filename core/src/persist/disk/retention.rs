@@ -164,7 +164,7 @@ impl DiskLane {
                 facts.failed.insert(self.context.key_of(step));
             }
         }
-        let rules = self.context.config.disk_rules();
+        let rules = attempts.with_earlier(self.context.config.disk_rules(), disk.kind());
         self.add_ranking(&rules, &mut facts)?;
         let mut held = holds(&rules, &facts);
         self.drop_owed_if_full(&found, &mut held);

@@ -347,16 +347,18 @@ impl Folder {
         });
 
         facts.is_gc = false;
+        let of_job = Rules::new(rules.keep_last, rules.disk_every, rules.keep_every);
+        let of_job = attempts.with_earlier(of_job, TierKind::Disk);
         facts.hold(Hold::Best, rules.best.iter().flat_map(|best| best.keys.clone()));
         // This node may have missed the rules, the seal of a step that stays for ever, or the last ranking.
         let is_unknown = |key: &CheckpointKey| {
             rules.attempt == 0
-                || rules.keep_every.is_some_and(|every| key.step.0.is_multiple_of(every))
+                || of_job.keeps_as_multiple(key)
                 || rules.best.as_ref().is_some_and(|best| key.step.0 >= best.upto)
         };
         facts.hold(Hold::Unknown, here.iter().map(|it| it.key.clone()).filter(is_unknown));
         let expired =
-            plan(&Rules::new(rules.keep_last, rules.disk_every, rules.keep_every), &facts);
+            plan(&of_job, &facts);
         let unwanted = victims.iter().chain(&expired).map(|victim| victim.key.clone()).collect();
 
         let newest =

@@ -3,7 +3,7 @@
 //!
 //! # Invariants
 //!
-//! - The result follows from the settings, the pins and the checkpoints themselves, so it needs nothing that
+//! - The result follows from the recorded settings, the pins and the checkpoints themselves, so it needs nothing that
 //!   the earlier process knew.
 //! - Only steps of this start's lineage count, and only those that this start would not let a lane skip.
 //! - All ranks learn of each step that their disks would otherwise delete.
@@ -21,10 +21,10 @@ use std::{
 
 use crate::{
     catalog::{
-        attempt::{AttemptRecord, Attempts},
+        attempt::{self, AttemptRecord, Attempts, StartInfo},
         availability::{Availability, availability},
         commit::TierListing,
-        holds::{Hold, Holds, holds_if_stored, keeps_old_steps},
+        holds::{Hold, Holds, best_of, holds_if_stored, keeps_old_steps},
         notes::Notes,
         retention::pins,
         seal_notes::SealNotes,
@@ -34,6 +34,7 @@ use crate::{
         decisions::Decisions,
         inventory::{Inventory, PeersTier},
     },
+    config::retention::{Rules, singles_out},
     error::Result,
     format::{
         manifest::head::Head,
@@ -118,19 +119,20 @@ impl Search<'_> {
         let mut pinned = pins(&*storage.disk)?;
         pinned.extend(self.ask_bucket(pins).into_iter().flatten());
         let has_nan = self.parent_has_nan();
-        let mut all_rules = config.bucket_rules().into_iter().chain([config.disk_rules()]);
-        if !all_rules.any(|rules| keeps_old_steps(&rules)) && pinned.is_empty() && !has_nan {
+        let (of_disk, of_bucket) = self.rules();
+        if !of_bucket.iter().chain([&of_disk]).any(keeps_old_steps) && pinned.is_empty() && !has_nan {
             return Ok(Vec::new());
         }
         let attempts = Attempts::load(&self.tiers[..2])?;
         let candidates = self.candidates(&attempts)?;
-        let held = self.holds(&candidates, &attempts, has_nan)?;
+        let held = self.holds(&of_disk, &candidates, &attempts, has_nan)?;
         let mut backlog = Vec::new();
         for candidate @ (found, savers) in &candidates {
             let (key, step) = (&found.key, found.key.step.0);
-            let keeps = config.bucket.as_ref().is_some_and(|bucket| bucket.keeps(step));
+            let in_bucket = of_bucket.as_ref().and_then(|rules| rules.keep_every_for(key));
+            let keeps = config.bucket.as_ref().is_some_and(|it| it.keeps_with(in_bucket, step));
             let has = |hold| held.get(key).is_some_and(|all| all.contains(&hold));
-            let is_due = step.is_multiple_of(config.disk_every) || config.singles_out(step);
+            let is_due = step.is_multiple_of(config.disk_every) || singles_out(of_disk.keep_every_for(key), step);
             let is_promoted = held
                 .get(key)
                 .into_iter()
@@ -173,6 +175,15 @@ impl Search<'_> {
         let checked =
             try_parallel_map(PARALLEL, &backlog, |(found, step)| self.check(found, step))?;
         Ok(checked.into_iter().flatten().collect())
+    }
+
+    /// The rules of the disk and of the bucket. This start's record has the settings of earlier ones too.
+    fn rules(&self) -> (Rules, Option<Rules>) {
+        let config = &self.storage.config;
+        let stored = attempt::read(&self.tiers[..2], self.record.attempt.number).ok();
+        let info = stored.and_then(|(_, bytes)| StartInfo::of(&bytes)).unwrap_or_default();
+        let of_disk = info.disk_keeps.unwrap_or_else(|| config.disk_rules());
+        (of_disk, info.bucket_keeps.or_else(|| config.bucket_rules()))
     }
 
     /// Asks for the seal by name first, because the listing of a large job has many pages.
@@ -241,8 +252,14 @@ impl Search<'_> {
     }
 
     /// Why the disk would keep each of `candidates`, if it had them all.
-    fn holds(&self, candidates: &[Candidate], attempts: &Attempts, has_nan: bool) -> Result<Holds> {
-        let (rules, notes) = (self.storage.config.disk_rules(), Notes::of(&[&*self.storage.disk])?);
+    fn holds(&self, rules: &Rules, candidates: &[Candidate], attempts: &Attempts, has_nan: bool) -> Result<Holds> {
+        let notes = Notes::of(&[&*self.storage.disk])?;
+        // Without a ranking, every step of an earlier start would be copied as one of the best.
+        let mut rules = rules.clone();
+        if let Some(last) = rules.earlier.best.take() {
+            let attempt = attempts.newest_first().find(|it| it.number == last);
+            rules.best = attempt.and_then(|it| best_of(attempts, &it).cloned());
+        }
         let mut steps = BTreeMap::new();
         for (found, savers) in candidates {
             let mut head = Head::default();

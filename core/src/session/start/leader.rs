@@ -14,7 +14,7 @@ use std::{
 };
 
 use super::{
-    KnownReplicas,
+    KnownReplicas, changed_retention,
     choice::{Choice, Round, choose},
     revive::revive,
 };
@@ -90,6 +90,9 @@ pub(super) fn record_decision(
         notes(record.attempt).renew(&notes(previous.attempt), resumed.as_ref());
     }
     report(&round, &facts, &plan);
+    if let Err(e) = changed_retention::warn(storage, &round.sources().tiers, &facts.attempts, &record) {
+        tracing::warn!("could not list the steps that the changed retention deletes: {}", e.chain());
+    }
     if let Some(answers) = &round.answers
         && plan.is_deleted
     {
@@ -170,8 +173,8 @@ fn create_record(
     let info = StartInfo {
         job: plan.job.clone(),
         url: config.bucket.as_ref().map(|bucket| bucket.url.clone()),
-        disk_keeps: Some(config.disk_rules()),
-        bucket_keeps: config.bucket_rules(),
+        disk_keeps: Some(attempts.with_earlier(config.disk_rules(), TierKind::Disk)),
+        bucket_keeps: config.bucket_rules().map(|it| attempts.with_earlier(it, TierKind::Object)),
         knew: attempts.newest_first().take(known).collect(),
         took_newest: plan.takes_newest,
         without_bucket: storage.bucket.is_some() && bucket.is_none(),
