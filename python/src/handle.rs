@@ -390,24 +390,6 @@ impl Handle {
         Ok(Save::new(saved, config.rank, config.disk_every))
     }
 
-    /// Whether the newest save is that of `step`, and has this rank's part of `state`.
-    fn is_saved_as(&self, step: u64, state: &Bound<'_, PyAny>) -> PyResult<bool> {
-        let py = state.py();
-        self.check_pid(py)?;
-        let mut walked = self.walk(state, None, Purpose::Compare)?;
-        if !walked.on_device.is_empty() {
-            let saved = py.detach(|| self.core.saved_version(step));
-            if saved.is_none() || version_of(py, &walked.on_device) != saved {
-                return Ok(false);
-            }
-            sample_to_host(py, &mut walked)?;
-        }
-        let state = State { tree: walked.tree, tensors: walked.tensors };
-        let core = self.core();
-        // SAFETY: the other fields of `walked` keep the memory of every tensor alive until this returns.
-        Ok(py.detach(move || unsafe { core.is_saved_as(step, state) }))
-    }
-
     /// Waits until no copy runs in the background. Returns false if one still runs after `timeout_s`
     /// seconds.
     fn fence(&self, py: Python<'_>, timeout_s: f64) -> PyResult<bool> {

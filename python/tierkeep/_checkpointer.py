@@ -500,8 +500,9 @@ class Checkpointer:
         newest checkpoint without them. `busy="skip"` never skips a save with metrics or tags. In a
         single-process job, it does not skip a second save of a skipped step either: so
         `save(total, state)` after the loop always stores the last step.
-        But if `stop_requested` has ended a loop of `step` calls and no tensor has changed, a save
-        beyond the next step warns and returns the stop's `Save`, so that the job stays unfinished.
+
+        After `stop_requested` has ended a loop at a saved step, a later step that was not passed to
+        `step` may not have been trained. It is stored, but the run resumes from the stop's step.
 
         Args:
             step: completed training steps; must increase from save to save.

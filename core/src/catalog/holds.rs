@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     catalog::{
+        after_stop::{read_stopped_at, stopped_at},
         attempt::{Attempts, Lineage},
         commit::TierListing,
         notes::Notes,
@@ -54,6 +55,8 @@ pub(crate) enum Hold {
     Owed,
     /// It is outside the lineage, by the user's choice or by a fallback that the run has not made up for.
     Abandoned,
+    /// It was saved after a stop, and the run has neither reached its step nor made another such save.
+    AfterStop,
     /// A fact about it cannot be read.
     Unknown,
 }
@@ -73,6 +76,7 @@ impl Hold {
             Self::Copying => "copying",
             Self::Owed => "upload",
             Self::Abandoned => "branch",
+            Self::AfterStop => "after_stop",
             Self::Unknown => "unreadable",
         }
     }
@@ -88,6 +92,7 @@ impl Hold {
             | Self::Copying
             | Self::Owed
             | Self::Abandoned
+            | Self::AfterStop
             | Self::Unknown => false,
         }
     }
@@ -111,7 +116,7 @@ pub(crate) struct Facts<'a> {
     /// Oldest first.
     pub(crate) found: &'a [CheckpointListing],
     pub(crate) lineage: &'a Lineage,
-    attempts: &'a Attempts,
+    pub(super) attempts: &'a Attempts,
     /// Pins, and the holds that only the caller knows.
     given: Holds,
     /// Their copy to this tier has failed, and is not tried again.
@@ -122,6 +127,8 @@ pub(crate) struct Facts<'a> {
     pub(crate) scores: BTreeMap<CheckpointKey, Score>,
     /// These lack shards whose nodes may come back, so they displace none of the best.
     pub(crate) partial: BTreeSet<CheckpointKey>,
+    /// The stop's step, for checkpoints that were saved after a stop. They displace none of the best either.
+    stops: BTreeMap<CheckpointKey, u64>,
     pub(crate) is_bucket: bool,
     /// The rules are those of a `gc`, and not the settings of the last start.
     pub(crate) is_gc: bool,
@@ -133,8 +140,20 @@ impl<'a> Facts<'a> {
         lineage: &'a Lineage,
         attempts: &'a Attempts,
     ) -> Self {
-        let (given, failed, saved, scores, partial, is_bucket, is_gc) = Default::default();
-        Self { found, lineage, attempts, given, failed, saved, scores, partial, is_bucket, is_gc }
+        let (given, failed, saved, scores, partial, stops, is_bucket, is_gc) = Default::default();
+        Self {
+            found,
+            lineage,
+            attempts,
+            given,
+            failed,
+            saved,
+            scores,
+            partial,
+            stops,
+            is_bucket,
+            is_gc,
+        }
     }
 
     pub(crate) fn hold(&mut self, hold: Hold, keys: impl IntoIterator<Item = CheckpointKey>) {
@@ -154,6 +173,18 @@ impl<'a> Facts<'a> {
         Ok(())
     }
 
+    /// Reads whether the newest checkpoint was saved after a stop, from the first of `tiers` that has it.
+    pub(crate) fn read_stop(&mut self, tiers: &[&dyn Tier]) -> Result<()> {
+        let mut complete = self.found.iter().filter(|it| it.sealed() && !it.deleted());
+        if let Some(newest) = complete.rfind(|it| self.lineage.contains(&it.key))
+            && let Some(rank) = newest.listings.iter().flat_map(|it| &it.manifests).min()
+            && let Some(step) = read_stopped_at(tiers, &newest.key, *rank)?
+        {
+            self.stops.insert(newest.key.clone(), step);
+        }
+        Ok(())
+    }
+
     /// Adds the metrics and the time of a complete checkpoint. `None`: they cannot be read.
     pub(crate) fn add_meta(&mut self, rules: &Rules, of: &CheckpointListing, meta: Option<&Meta>) {
         match meta {
@@ -161,6 +192,7 @@ impl<'a> Facts<'a> {
                 let score = rules.best.as_ref().and_then(|it| it.score(meta, of.non_finite()));
                 self.scores.extend(score.map(|score| (of.key.clone(), score)));
                 self.saved.insert(of.key.clone(), meta.saved_unix_ms);
+                self.stops.extend(stopped_at(&of.key, meta).map(|step| (of.key.clone(), step)));
                 // A new name may be misspelt, and either mode may be the mistake.
                 if let (Some(now), Some(then)) = (&rules.best, self.ranking_of(&of.key))
                     && meta.metrics.contains_key(&then.metric)
@@ -197,6 +229,17 @@ impl<'a> Facts<'a> {
             && self.attempts.has_fallen_back_from(&key.attempt, self.lineage)
     }
 
+    /// Whether the run has reached the step of a save after a stop, or has left a later such save behind.
+    fn is_outdated_after_stop(&self, key: &CheckpointKey) -> bool {
+        let mut later = self.found.iter().filter(|it| it.key.attempt.number > key.attempt.number);
+        later.any(|it| {
+            let has_reached = self.lineage.contains(&it.key) && it.key.step >= key.step;
+            it.sealed()
+                && !it.deleted()
+                && (has_reached || self.attempts.is_left_after_stop(&it.key))
+        })
+    }
+
     /// Whether `found` is an upload that an earlier start left incomplete, and the run is past it.
     fn is_dead_upload(&self, found: &CheckpointListing, newest: &CheckpointKey) -> bool {
         let key = &found.key;
@@ -227,6 +270,11 @@ pub(crate) fn holds(rules: &Rules, facts: &Facts<'_>) -> Holds {
     for key in newest.into_iter().chain(scheduled).take(policy.keep_last.max(1)) {
         hold(key, Hold::Newest);
     }
+    if let Some(stop) = newest.and_then(|key| facts.stops.get(key))
+        && let Some(resumed) = keys.clone().rfind(|key| key.step.0 <= *stop)
+    {
+        hold(resumed, Hold::Parent);
+    }
     let last_finite = line.iter().rfind(|it| !it.non_finite());
     if let Some(finite) = last_finite
         && Some(&finite.key) != newest
@@ -247,7 +295,9 @@ pub(crate) fn holds(rules: &Rules, facts: &Facts<'_>) -> Holds {
     }
     if let Some(best) = &rules.best {
         let scores = facts.scores.iter().filter(|(key, _)| facts.lineage.contains(key));
-        let certain = scores.clone().filter(|(key, _)| !facts.partial.contains(key));
+        let certain = scores
+            .clone()
+            .filter(|(key, _)| !facts.partial.contains(key) && !facts.stops.contains_key(key));
         best.choose(scores).union(&best.choose(certain)).for_each(|key| hold(key, Hold::Best));
     } else if let Some(last) = rules.earlier.best
         && facts.attempts.newest().is_some_and(|it| best_of(facts.attempts, &it.attempt).is_none())
@@ -272,8 +322,13 @@ pub(crate) fn holds(rules: &Rules, facts: &Facts<'_>) -> Holds {
             let is_unwanted =
                 newest.is_some_and(|it| policy.abandoned || facts.is_dead_upload(found, it));
             let is_passed = last_finite.is_some_and(|it| facts.is_passed_branch(key, &it.key));
-            if !is_unwanted && !is_passed {
+            if is_unwanted || is_passed {
+                continue;
+            }
+            if !facts.attempts.is_left_after_stop(key) {
                 hold(key, Hold::Abandoned);
+            } else if !facts.is_outdated_after_stop(key) {
+                hold(key, Hold::AfterStop);
             }
         } else if !found.sealed() && newest.is_none_or(|newest| key.step >= newest.step) {
             hold(key, Hold::Copying);

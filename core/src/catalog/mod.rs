@@ -4,6 +4,7 @@
 //! checkpoints (`commit`), and metrics added after a save (`notes`). It does not own the bytes of
 //! checkpoints: `restore` reads them and `persist` writes them.
 
+pub(crate) mod after_stop;
 pub mod attempt;
 pub mod availability;
 pub(crate) mod bucket_lease;

@@ -107,6 +107,9 @@ pub(crate) fn victims(rules: &Rules, facts: &Facts<'_>, holds: &Holds) -> Vec<Vi
             Some(held) if !(found.deleted() && held.contains(&Hold::Pinned)) => return None,
             _ if found.deleted() => UNFINISHED.into(),
             _ if is_abandoned => format!("the run abandoned attempt {}", key.attempt.number),
+            _ if facts.attempts.is_left_after_stop(&key) => {
+                "it was saved after a stop, and the run has newer checkpoints".into()
+            }
             _ if found.sealed() && !facts.lineage.contains(&key) => {
                 "a fallback left it behind, and the run has passed it".into()
             }

@@ -120,8 +120,7 @@ impl Bucket {
     /// The same by the `keep_every` of another start.
     pub(crate) fn keeps_with(&self, keep_every: Option<u64>, step: u64) -> bool {
         let is_scheduled = self.every_minutes.is_none() && step.is_multiple_of(self.every);
-        super::retention::singles_out(keep_every, step)
-            || (keep_every == Some(1) && is_scheduled)
+        super::retention::singles_out(keep_every, step) || (keep_every == Some(1) && is_scheduled)
     }
 
     /// Checks that the fields are valid together, and with `disk_every`.

@@ -14,7 +14,10 @@ use crate::{
         retention::{self, Collected, Grace, Policy, Victim},
         survey::{CheckpointListing, bad_marks, look_for_seals, survey},
     },
-    config::{best::KeepBest, retention::{Earlier, Rules}},
+    config::{
+        best::KeepBest,
+        retention::{Earlier, Rules},
+    },
     error::{Error, ErrorKind, Result},
     format::paths::{CheckpointKey, parse_step_dir},
     ids::{AttemptRef, Rank, Step},
@@ -131,6 +134,7 @@ pub fn plan_beside(reader: &Reader, policy: &Policy, best: Option<&KeepBest>) ->
     let rules = Rules { policy: policy.clone(), best: best.cloned(), earlier: Earlier::default() };
     let mut facts = Facts::new(&found, &lineage, &attempts);
     facts.is_gc = true;
+    facts.read_stop(&[disk])?;
     facts.read(disk, &rules, &mut Metas::new())?;
     facts.hold(Hold::Pinned, retention::pins(disk)?);
     facts.hold(Hold::Copying, unsealed.filter(may_grow).map(|f| f.key.clone()));

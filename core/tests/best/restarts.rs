@@ -115,6 +115,26 @@ fn step_to_keep_long_term_still_reaches_disk_or_bucket_after_a_kill_and_restart(
 }
 
 #[test]
+fn step_in_ram_reaches_its_tier_although_the_next_start_lacks_the_setting() {
+    let Some(_time) = simulated_time() else { return };
+    for (slow, ranks) in
+        [(TierKind::Disk, (1, 2)), (TierKind::Disk, (2, 1)), (TierKind::Object, (2, 1))]
+    {
+        let configure = |places: &Places, config: &mut Config| {
+            let keep_every = (config.savers.len() == ranks.0 as usize).then_some(4);
+            if slow == TierKind::Disk {
+                (config.keep_every, config.disk_every) = (keep_every, 7);
+            } else {
+                let bucket = Bucket { keep_every, every: 7, ..bucket(places) };
+                config.destination = Config::new(Path::new(&bucket.url)).unwrap().destination;
+                config.bucket = Some(bucket);
+            }
+        };
+        assert_eq!(steps_after_a_kill(slow, ranks, configure, false), [4, 7], "{slow}, {ranks:?}");
+    }
+}
+
+#[test]
 fn resumed_step_to_keep_holds_its_slot_while_older_ones_are_written() {
     let Some(_time) = simulated_time() else { return };
     let (places, hangs) = (Places::new(), Arc::new(AtomicBool::new(true)));

@@ -281,6 +281,48 @@ fn each_long_term_checkpoint_lost_to_a_full_disk_is_logged() {
 }
 
 #[test]
+fn start_without_keep_every_leaves_both_copies_of_the_kept_steps() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&NODES);
+    for (resumed, keep_every) in [(0, Some(2)), (5, None)] {
+        let change = |config: &mut Config| (config.keep_last, config.keep_every) = (1, keep_every);
+        let job = start(&world, &["a"], resumed, change);
+        train(&job, resumed + 1..=resumed + 5, Level::Disk);
+        job.each(common::close);
+        settle();
+    }
+    assert_two_copies(&world, 1, &[2, 4, 10]);
+}
+
+#[test]
+fn job_resumes_from_its_stop_after_a_later_save_and_the_loss_of_any_node() {
+    let Some(_time) = simulated_time() else { return };
+    for (lost, nodes) in [("a", ["c", "b"]), ("b", ["a", "c"])] {
+        let world = World::new(&NODES);
+        let job = start(&world, &["a", "b"], 0, |config| config.keep_last = 1);
+        train(&job, [17], Level::Disk);
+        job.each(|ckpt| {
+            let model = Model::at(ckpt.config().rank, &SMALL, 100);
+            let mut request = model.request(100);
+            request.meta.tags.push("tierkeep.stopped_at:17".into());
+            // SAFETY: the memory is read only during the call.
+            wait(&unsafe { ckpt.save(request) }.unwrap(), Level::Disk);
+        });
+        job.each(common::close);
+        settle();
+        assert_two_copies(&world, 2, &[17, 100]);
+        cut_power(&world, Some(job), &[lost]);
+        for (resumed, next) in [(17, 20), (20, 100), (100, 101)] {
+            let job = start(&world, &nodes, resumed, |config| config.keep_last = 1);
+            train(&job, [next], Level::Disk);
+            job.each(common::close);
+        }
+        settle();
+        assert_two_copies(&world, 2, &[101]);
+    }
+}
+
+#[test]
 fn gc_on_one_node_deletes_both_copies_of_an_abandoned_step() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);

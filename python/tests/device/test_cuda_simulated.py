@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
-import signal
 import threading
 import time
 import types
@@ -485,17 +484,3 @@ def test_second_save_reports_changes_that_torch_does_not_count(run, caplog, chan
             model.weight.data.add_(1)
         ckpt.save(1, state, metrics={"loss": 0.1})
     assert ("saved already" in caplog.text) == (change != "nothing")
-
-
-@pytest.mark.parametrize("elements", [8, pytest.param(17 << 20, marks=pytest.mark.long)])
-@pytest.mark.parametrize("is_changed", [False, True])
-def test_save_after_a_stop_compares_tensors_on_the_device(run, is_changed, elements):
-    state = {"w": ramp(3, 5), "codes": torch.ones(elements, dtype=torch.uint8, device="cuda")}
-    with tierkeep.Checkpointer(run, check_state=False) as ckpt:
-        ckpt.stop_requested()
-        signal.raise_signal(signal.SIGTERM)
-        ckpt.step(1, state)
-        assert ckpt.stop_requested()
-        if is_changed:
-            state["w"].data.add_(1)
-        assert ckpt.save(9, state).step == (9 if is_changed else 1)

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import itertools
 import os
+import random
 import signal
+import subprocess
 import uuid
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 import torch
-from processes import ended, python, start
+from agents import COMMAND
+from processes import ended, python
+from seeds import SEED
 
 import tierkeep
-from tierkeep._run import _after_stop, _stop
+from tierkeep._run import _stop
 
 STATE = {"x": torch.arange(1000), "n": 1}
 
@@ -165,19 +168,24 @@ def stopped_loop(ckpt, body: str, stride: int, signalled_in: int) -> int:
 @pytest.mark.parametrize("stride", [1, 2, 5])
 @pytest.mark.parametrize("check", ["check", "rare_check"])
 @pytest.mark.parametrize("saving", ["step", "save"])
-def test_stopped_loop_saves_its_real_step_in_any_order_of_calls(run, saving, check, stride, caplog):
+def test_stopped_loop_skips_no_step_in_any_order_of_calls(run, saving, check, stride):
     for calls in itertools.permutations(["train", saving, check]):
         _stop.forget()
         with tierkeep.Checkpointer(run, every=100) as ckpt:
             step = stopped_loop(ckpt, " ".join(calls), stride, signalled_in=6)
             ckpt.save(step, {"step": step})
-        assert (tierkeep.latest_step(run), tierkeep.load(run)) == (step, {"step": step}), calls
-        assert "stopped at step" not in caplog.text, calls
+            ckpt.save(step + 1000, {"step": step})
+        # Training between `step` and the check is invisible, so that round is repeated.
+        is_unreported = f"step train {check}" in " ".join(calls * 2)
+        resumed = tierkeep.latest_step(run)
+        assert resumed in ((step - stride, step) if is_unreported else (step,)), calls
+        assert tierkeep.load(run) == {"step": resumed}, calls
 
 
 @pytest.mark.parametrize(
     ("body", "left", "stride"),
     [
+        ("train step check", 1, 1),
         ("train step check", 1, 5),
         *itertools.product(
             ["train step check", "check train step", "train step rare_check"], [2], [1, 5]
@@ -189,17 +197,9 @@ def test_final_save_after_a_stop_does_not_skip_the_remaining_steps(run, body, le
         _stop.forget()
         with tierkeep.Checkpointer(run, every=1) as ckpt:
             step = stopped_loop(ckpt, body, stride, signalled_in=6)
-            assert ckpt.save(step + left * stride, {"step": step}).step == step
+            ckpt.save(step + left * stride, {"step": step})
         assert tierkeep.latest_step(run) == step
         assert f"training has stopped at step {step}," in caplog.text
-
-
-def test_stopped_loop_may_save_the_same_state_as_the_next_step(run, caplog):
-    with tierkeep.Checkpointer(run, every=1) as ckpt:
-        step = stopped_loop(ckpt, "train step check", 1, signalled_in=6)
-        ckpt.save(step + 1, {"step": step})
-    assert tierkeep.latest_step(run) == step + 1
-    assert f"saves the same weights as step {step + 1}" in caplog.text
 
 
 def test_save_at_a_stop_is_stored_in_a_resumed_loop_that_rarely_calls_step(run, caplog):
@@ -219,84 +219,94 @@ def test_save_at_a_stop_is_stored_in_a_resumed_loop_that_rarely_calls_step(run, 
     assert not caplog.messages
 
 
-CHANGES = {
-    "nothing": lambda state: None,
-    "random numbers": lambda state: torch.rand(1),
-    "weight": lambda state: state["model"].weight.data[1, 2].add_(1),
-    "integer": lambda state: state["seen"][-1].add_(1),
-    "plain value": lambda state: state.update(epoch=1),
-    "long list": lambda state: state["order"].reverse(),
-}
+def stored(run) -> list[tuple[int, int]]:
+    return [(it.step, it.attempt) for it in tierkeep.steps(run, ram_dir="/nowhere") if it.complete]
 
 
-@pytest.mark.parametrize("change", CHANGES)
-def test_save_after_a_stop_is_stored_if_a_tensor_has_changed(run, change):
-    model = torch.nn.Linear(3, 2)
-    state = {"model": model, "optimizer": torch.optim.Adam(model.parameters()), "epoch": 0}
-    state |= {"rng": tierkeep.Rng(), "seen": torch.arange(9), "order": list(range(50_000))}
-    expected = 100 if change in ("weight", "integer") else 1
-    with tierkeep.Checkpointer(run, every=10, capture="overlap") as ckpt:
-        ckpt.guard(state["optimizer"])
-        ckpt.restore(state)
-        assert not ckpt.stop_requested()
-        model(torch.rand(3)).sum().backward()
-        state["optimizer"].step()
-        signal.raise_signal(signal.SIGTERM)
-        ckpt.step(1, state).staged()
-        assert ckpt.stop_requested()
-        CHANGES[change](state)
-        generator = torch.get_rng_state()
-        assert ckpt.save(100, state).wait("disk").step == expected
-        assert torch.equal(torch.get_rng_state(), generator)
-    assert tierkeep.latest_step(run) == expected
-
-
-@pytest.mark.parametrize("event", [None, 0, 1, "late"])
-def test_ranks_agree_on_a_save_after_a_stop(run, event, monkeypatch):
-    """`event`: the rank whose state changes, or each rank comes after the other's wait."""
-    options = {"world_size": 3, "ranks": [0, 1], "attempt_id": uuid.uuid4().hex}
-    ckpts = [tierkeep.Checkpointer(run, rank=n, replicated=["w"], **options) for n in range(3)]
-    states = [{"w": torch.ones(4), "own": torch.ones(4)} for _ in ckpts]
-    for ckpt in ckpts:
-        ckpt.restore(states[ckpt.rank])
+def job(run, stop: int | None, **options) -> int:
+    """Trains to step 30, and saves a changed state as that step. Returns the trained steps."""
+    _stop.forget()
+    state = {"w": torch.zeros(4), "evaluations": torch.zeros(1)}
+    with tierkeep.Checkpointer(run, every=7, keep_last=1, **options) as ckpt:
+        found = ckpt.restore(state)
         ckpt.stop_requested()
-    signal.raise_signal(signal.SIGTERM)
-    for step, ckpt in itertools.product((1, 2, 3), ckpts):
-        ckpt.step(step, states[ckpt.rank])
-        assert ckpt.stop_requested() == (step == 3)
-    if event == "late":
-        monkeypatch.setattr(_after_stop, "_WAIT_SECONDS", 0)
-    elif event is not None:
-        states[event]["own"] += 1
-    with ThreadPoolExecutor(1 if event == "late" else 3) as threads:
-        steps = set(threads.map(lambda ckpt: ckpt.save(100, states[ckpt.rank]).step, ckpts))
-    for ckpt in ckpts:
-        ckpt.close()
-    assert steps == {tierkeep.latest_step(run)} == {3 if event is None else 100}
+        for step in range(found.step + 1 if found else 1, 31):
+            state["w"] += 1
+            if step == stop:
+                signal.raise_signal(signal.SIGTERM)
+            ckpt.step(step, state, metrics={"loss": 5 if step == 7 else None})
+            if ckpt.stop_requested():
+                break
+        state["evaluations"] += 1
+        assert ckpt.save(30, state, metrics={"loss": 1 if stop else 9}).step == 30
+    return int(state["w"][0])
 
 
-IN_A_GROUP = """
-    import signal, sys, torch, tierkeep
-    import torch.distributed as dist
+@pytest.mark.parametrize("place", ["disk", "one slot", "agent", "bucket", "disk and bucket"])
+def test_stopped_job_trains_every_step(run, ram, tmp_path, place, request):
+    if place == "agent":
+        request.getfixturevalue("agent")
+    path = f"file://{run}" if "bucket" in place else run
+    stops = [*sorted(random.Random(SEED).sample(range(1, 29), 3)), 29, None]
+    for attempt, stop in enumerate(stops, 1):
+        options = {"slots": 1} if place == "one slot" else {}
+        if "bucket" in place:  # Each start has a new machine.
+            options = {"ram_dir": ram / str(attempt), "object_keep_last": 1}
+        if place == "disk and bucket":
+            options["disk"] = tmp_path / str(attempt)
+        trained = stop or 30
+        assert job(path, stop, **options) == trained == tierkeep.latest_step(path)
+        assert set(stored(path)) == {(trained, attempt), (30, attempt)}
+        assert tierkeep.load(path)["evaluations"] == (0 if stop else 1)
+        assert tierkeep.load(path, step=30)["evaluations"] == 1
 
-    dist.init_process_group("gloo")
-    for changed in (1, None):
-        state = {"w": torch.ones(4)}
-        with tierkeep.Checkpointer(f"{sys.argv[1]}/{changed}") as ckpt:
-            ckpt.restore(state)
+
+def test_save_after_a_stop_displaces_neither_the_best_step_nor_the_stop(run):
+    job(run, 17, keep_best=1, metric="loss", mode="min")
+    subprocess.run([COMMAND, "gc", run, "--keep-last=1"], check=True)
+    assert stored(run) == [(7, 1), (17, 1), (30, 1)]
+
+
+@pytest.mark.parametrize("step", [17, 30])
+def test_script_may_name_the_stop_or_the_save_after_it(run, step):
+    job(run, 17)
+    with tierkeep.Checkpointer(run, keep_last=1) as ckpt:
+        assert ckpt.restore({}, step=step, strict=False).step == step == tierkeep.latest_step(run)
+        ckpt.save(step + 1, {})
+    assert tierkeep.latest_step(run) == step + 1
+    assert ("after_stop" in subprocess.check_output([COMMAND, "ls", run], text=True)) == (
+        step == 17
+    )
+
+
+@pytest.mark.parametrize("saving", ["step", "save"])
+def test_loop_that_trains_on_after_a_stop_keeps_its_progress(run, saving, caplog):
+    with tierkeep.Checkpointer(run, every=4) as ckpt:
+        for step in range(1, 11):
+            getattr(ckpt, saving)(step, {})
             ckpt.stop_requested()
-            signal.raise_signal(signal.SIGUSR1)
-            for step in range(1, 100):
-                dist.barrier()
-                ckpt.step(step, state)
-                if ckpt.stop_requested():
-                    break
-            state["w"] += ckpt.rank == changed
-            print(ckpt.save(100, state).wait("disk").step == 100)
-"""
+            if step == 3:
+                signal.raise_signal(signal.SIGTERM)
+        ckpt.save(10, {})
+    assert tierkeep.latest_step(run) == 10
+    assert not caplog.messages
 
 
-def test_ranks_of_a_process_group_agree_on_a_save_after_a_stop(run):
-    results = [ended(rank) for rank in start(2, IN_A_GROUP, run)]
-    assert [result[:2] for result in results] == [(0, "True\nFalse\n")] * 2, results
-    assert not any(run.glob("*/_ranks"))
+def test_ranks_resume_from_the_stop_without_waiting_for_each_other(run):
+    for first in (0, 3):
+        _stop.forget()
+        options = {"world_size": 3, "ranks": [0, 1], "attempt_id": uuid.uuid4().hex, "keep_last": 1}
+        ckpts = [tierkeep.Checkpointer(run, rank=n, **options) for n in range(3)]
+        for ckpt in ckpts:
+            found = ckpt.restore({"n": 0})
+            assert (found.step if found else 0) == first
+            ckpt.stop_requested()
+        signal.raise_signal(signal.SIGTERM)
+        for step, ckpt in itertools.product(range(first + 1, first + 4), ckpts):
+            ckpt.step(step, {"n": step})
+            assert ckpt.stop_requested() == (step == first + 3)
+        for step, ckpt in itertools.product((100, 101, 102), ckpts):
+            assert ckpt.save(step, {"n": step}).step == step
+        for ckpt in ckpts:
+            ckpt.close()
+        assert [step for step, _ in stored(run)] == [first + 3, 102]

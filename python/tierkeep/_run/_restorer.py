@@ -29,6 +29,7 @@ from tierkeep._restore._plan import RestoreOptions, planned
 from tierkeep._restore._request import Request
 from tierkeep._restore._upload import Row
 from tierkeep._run import _early, _rollback
+from tierkeep._run._after_stop import AfterStop, stopped_at
 from tierkeep._run._beginning import begins_new, warn_of_newer, warn_of_other_tools
 from tierkeep._run._optimizer_guard import FENCE_SECONDS
 from tierkeep._run._rank_check import RankCheck
@@ -128,6 +129,7 @@ class Restorer:
         self._lacks_source = False
         #: The newest step that was restored, or given to `step` or `save`.
         self.newest_step = 0
+        self.after_stop = AfterStop()
         #: The step of a restore that has begun and not succeeded. `save` refuses while it is set.
         self.failed_step: int | None = None
         self.script = Script(session.rank, session.world_size)
@@ -344,10 +346,30 @@ class Restorer:
             self._session.check_own_folder()
         if how != "newest" or is_named:
             self.script.record_rollbacks(_rollback.inherited(self._session))
+        elif found is not None:
+            found = self._back_to_stop(found, accept_older)
         self.goes_back = False
         if rollback_to is not None:
             found = self._go_back_once(rollback_to, found, accept_older)
         self._resume_from(found)
+        return found
+
+    def _back_to_stop(self, found: Found, accept_older: bool | None) -> Found | None:
+        """The core skips a step that was saved after a stop, but agents up to 0.2.2 do not."""
+        session = self._session
+        stop = stopped_at(found.meta["tags"])
+        if stop is None:
+            return found
+        if session.handle.settings["agent"] is not None:
+            for info in session.reader().steps():
+                if info["complete"] and (info["step"], info["attempt"]) == (stop, found.attempt):
+                    return session.begin("rollback", stop, found.attempt, accept_older)
+        if session.rank == 0:
+            logger.warning(
+                "the run resumes from step %d, which was saved after training had stopped at step "
+                "%d: check whether the steps in between were trained",
+                *(found.step, stop),
+            )
         return found
 
     def _go_back_once(
@@ -377,6 +399,7 @@ class Restorer:
     def _resume_from(self, found: Found | None) -> None:
         self.has_begun, self._fresh = True, False
         self.newest_step = found.step if found else 0
+        self.after_stop = AfterStop()
         self._saves.resume_from(self.newest_step)
         self._saves.resumed_metrics = {} if found is None else found.meta["metrics"]
 

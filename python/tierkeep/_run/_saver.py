@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from tierkeep import _jax
 from tierkeep._run import _stop
-from tierkeep._run._after_stop import AfterStop
+from tierkeep._run._after_stop import stop_tag
 from tierkeep._run._best import BestSteps
 from tierkeep._run._keeping import RetentionCheck
 from tierkeep._run._optimizer_guard import Guarded
@@ -117,9 +117,6 @@ class Saver:
         self._saved_at = self._opened_at = time.monotonic()
         # How often `step` was called.
         self._steps = 0
-        # Whether `stop_requested` has let the loop continue after the newest step.
-        self._has_continued = False
-        self._after_stop: AfterStop | None = None
         # The step of the last call of `save`, even if that failed.
         self._attempted_step: int | None = None
         # Whether `step` was called with a smaller number than before. The warning comes only once.
@@ -195,9 +192,7 @@ class Saver:
         self, step: int, state: Any, metrics: Mapping[str, float | None] | None, tags: Iterable[str]
     ) -> Save:
         """See `Checkpointer.save`."""
-        if (last := self._save_at_stop(step, state)) is not None:
-            return last
-        number = self.note_step(step)
+        number, own_tags = self._note_save(step)
         self._saved_at = time.monotonic()
         self._attempted_step = number
         self._raise_if_failing()
@@ -209,7 +204,7 @@ class Saver:
         if not self._has_stall_begun:
             handle.will_save()
         self._has_stall_begun = False
-        metadata = (numbers(metrics), words("tags", tags))
+        metadata = (numbers(metrics), [*words("tags", tags), *own_tags])
         self.best.was_saved(number, metadata[0])
         may_skip = self._policy.busy == "skip" if self._policy.busy else self._is_asked
         self._is_asked = False
@@ -228,25 +223,39 @@ class Saver:
             self._publisher.look_at(state)
         return save
 
-    def _save_at_stop(self, step: int, state: Any) -> Save | None:
-        """The save at which the loop has stopped, if this one only gives it a later number."""
-        stop = self._after_stop
-        if stop is None or not self._session.is_usable:
-            return None
-        number = operator.index(step)
-        if number <= stop.last.step:
-            return None
-        return stop.last if stop.repeats(number, self._restorer.script.beside(state)) else None
+    def _note_save(self, step: int) -> tuple[int, list[str]]:
+        """`note_step` for a save. Also returns the tag of a step that may not have been trained."""
+        number = self._checked(step)
+        stop = self._restorer.after_stop
+        reached = self._restorer.newest_step
+        is_saved = self.saves.newest is not None and self.saves.newest.step == reached
+        if number > reached and is_saved and stop.is_at_stop() and self._session.is_usable:
+            stop.step = reached
+            self._keep_stop(reached, number)
+        if stop.step is None and number == reached:
+            stop.note_trained()  # The script confirms that its loop has got no further.
+        if stop.step is None or number <= stop.step:
+            return self.note_step(number), []
+        self._restorer.newest_step = max(number, reached)
+        return number, [stop_tag(stop.step)]
+
+    def _keep_stop(self, stop: int, later: int) -> None:
+        """No tier may skip the stop's step in favour of the `later` one."""
+        savers = self._session.settings["savers"]
+        if self._session.rank in savers:
+            self._promote(stop)
+        if self._session.rank == min(savers):
+            logger.warning(
+                "training has stopped at step %d, so the next start resumes from there, although "
+                "the script now saves step %d. Put a final save into the loop's `else`. If the "
+                "steps in between were trained, call step(%d, state) before the save",
+                *(stop, later, later),
+            )
 
     def stop_requested(self) -> bool:
         """See `Checkpointer.stop_requested`."""
         stops = self._ranks_stop()
-        if not stops:
-            self._has_continued = True
-        elif self._steps and not self._has_continued and self._after_stop is None:
-            last = self.saves.newest
-            if last is not None and last.step == self._restorer.newest_step:
-                self._after_stop = AfterStop(self._session, last)
+        self._restorer.after_stop.note_check(stops, calls_step=self._steps > 0)
         return stops
 
     def stops_soon(self) -> bool:
@@ -301,7 +310,8 @@ class Saver:
             raise
         if self._publisher is not None:
             if newest is not None and not newest.progress().skipped:
-                self._publisher.send(newest.step)
+                stop = self._restorer.after_stop.step
+                self._publisher.send(newest.step if stop is None else stop)
             self._publisher.close(left())
 
     def _close(self, timeout_s: float, left: Callable[[], float]) -> Save | None:
@@ -330,12 +340,15 @@ class Saver:
         elif session.rank in session.settings["savers"] and not (
             last.is_due_for_object if has_bucket else last.is_due_for_disk
         ):
-            try:
-                session.handle.promote(last.step)  # Rank 0 follows, even if it closes much later.
-            except FencedError:
-                pass  # The newer start stores its own steps.
-            except TierkeepError as error:
-                logger.warning("step %d, the last one, may stay in memory: %s", last.step, error)
+            self._promote(last.step)  # Rank 0 follows, even if it closes much later.
+
+    def _promote(self, step: int) -> None:
+        try:
+            self._session.handle.promote(step)
+        except FencedError:
+            pass  # The newer start stores its own steps.
+        except TierkeepError as error:
+            logger.warning("step %d, the last one, may stay in memory: %s", step, error)
 
     def warn_of_unsaved_steps(self) -> None:
         """Logs a warning, on one rank, if training has got further than the newest checkpoint."""
@@ -417,6 +430,15 @@ class Saver:
 
     def note_step(self, step: int) -> int:
         """Checks `step`, and records that training has reached it."""
+        number = self._checked(step)
+        if number > self._restorer.newest_step:
+            self._restorer.newest_step = number
+            self._restorer.after_stop.note_trained()
+            if (handle := self._session.opened) is not None and number < 2**64:
+                handle.note_step(number)
+        return number
+
+    def _checked(self, step: int) -> int:
         try:
             number = operator.index(step)
         except TypeError:
@@ -431,12 +453,6 @@ class Saver:
                 "continue the run, and a save would replace good checkpoints. Call restore again "
                 "with a state that fits, or start over at step 0 with Checkpointer(..., fresh=True)"
             )
-        if number > self._restorer.newest_step:
-            self._restorer.newest_step = number
-            self._has_continued = False
-            self._after_stop = None
-            if (handle := self._session.opened) is not None and number < 2**64:
-                handle.note_step(number)
         return number
 
     def _raise_if_failing(self) -> None:

@@ -9,11 +9,17 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{AttemptRecord, Attempts, Lineage, read, store_once};
+use super::{AttemptRecord, Attempts, Lineage, Parent, read, store_once};
 use crate::{
-    config::{job::JobNames, retention::{LastSet, Rules}},
+    config::{
+        job::JobNames,
+        retention::{LastSet, Rules},
+    },
     error::{Error, Result},
-    format::{paths::AttemptDir, record},
+    format::{
+        paths::{AttemptDir, CheckpointKey},
+        record,
+    },
     ids::AttemptRef,
     tier::{Tier, TierKind},
 };
@@ -39,6 +45,9 @@ pub(crate) struct StartInfo {
     /// The bucket did not answer, so it may have another attempt with this number.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) without_bucket: bool,
+    /// The stop whose later saves this start has left behind (`catalog::after_stop`).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) stop: Option<Parent>,
 }
 
 impl StartInfo {
@@ -112,7 +121,8 @@ impl Attempts {
     pub(crate) fn with_earlier(&self, mut rules: Rules, tier: TierKind) -> Rules {
         let earlier = &mut rules.earlier;
         for (attempt, info) in &self.starts {
-            let recorded = if tier == TierKind::Object { &info.bucket_keeps } else { &info.disk_keeps };
+            let recorded =
+                if tier == TierKind::Object { &info.bucket_keeps } else { &info.disk_keeps };
             let Some(then) = recorded else { continue };
             let own = |value| LastSet { attempt: attempt.number, value };
             if rules.policy.keep_every.is_none() {
@@ -129,6 +139,18 @@ impl Attempts {
             }
         }
         rules
+    }
+
+    /// Whether a start has left `key` behind because it was saved after a stop.
+    pub(crate) fn is_left_after_stop(&self, key: &CheckpointKey) -> bool {
+        let mut stops = self.starts.values().filter_map(|info| info.stop);
+        stops.any(|stop| key.attempt.is(&stop.attempt) && key.step.0 > stop.step)
+            && !self.is_parent(key)
+    }
+
+    /// Whether a start has resumed from `key`.
+    pub(crate) fn is_parent(&self, key: &CheckpointKey) -> bool {
+        self.outlines.values().any(|it| it.parent.is_some_and(|parent| parent.key() == *key))
     }
 
     /// Whether `lineage` has left the last steps of `attempt` behind only because a start could not reach

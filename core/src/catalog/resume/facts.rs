@@ -19,6 +19,7 @@ use super::{
 };
 use crate::{
     catalog::{
+        after_stop::read_stopped_at,
         attempt::{Attempts, Parent, has_records},
         last_start::LastStart,
         resume_point::{
@@ -29,7 +30,7 @@ use crate::{
     config::job::JobNames,
     error::Result,
     format::paths::CheckpointKey,
-    ids::{Id, Step},
+    ids::{Id, Rank, Step},
     tier::TierKind,
 };
 
@@ -77,6 +78,8 @@ pub(crate) struct Facts {
 pub(crate) struct Checked {
     pub(crate) parent: Option<Parent>,
     pub(crate) savers: Vec<u32>,
+    /// The stop's step, if it was saved after a stop and no start has resumed from it.
+    pub(super) stopped_at: Option<u64>,
     /// Newer ones that cannot be restored.
     pub(super) broken: Vec<BrokenStep>,
     /// Why there is none, although one was committed.
@@ -193,6 +196,11 @@ impl Facts {
         let place = parent.map(|parent| sources.place_of(&parent.key())).unwrap_or_default();
         let mut checked =
             Checked { parent, savers, broken, has_history, place, ..Checked::default() };
+        if let (Some(key), Some(&rank)) = (checked.key(), checked.savers.first())
+            && !attempts.is_parent(&key)
+        {
+            checked.stopped_at = read_stopped_at(&tiers, &key, Rank(rank))?;
+        }
         if let Some(starter) = sources.starter {
             checked.is_here = identity::is_here(sources, attempts, parent)?;
             if parent.is_none() && !target.goes_back() {

@@ -3,6 +3,7 @@
 //! # Invariants
 //!
 //! - A start resumes from the newest checkpoint that it can restore, and names what it leaves behind.
+//! - A step that was saved after a stop counts only if the user names it, or if no older one is left.
 //! - A fallback abandons nothing on purpose. A step that it has left behind counts again if it returns while
 //!   no later start has a checkpoint of its own.
 //! - A start waits only for what can come, and never after [`Waited::Long`].
@@ -48,6 +49,8 @@ pub(crate) struct Plan {
     pub(crate) warnings: Vec<(&'static str, Option<u64>, String)>,
     /// Nobody has chosen to give up a step.
     pub(crate) takes_newest: bool,
+    /// The stop whose later saves are left behind.
+    pub(crate) stop: Option<Parent>,
     /// The user has deleted the run.
     pub(crate) is_deleted: bool,
     /// The names for the new record.
@@ -135,7 +138,10 @@ pub(super) fn decide_without(
             return stop;
         }
     }
-    Verdict::Start(decision.plan).into()
+    match decision.back_to_stop() {
+        Ok(()) => Verdict::Start(decision.plan).into(),
+        Err(stop) => stop,
+    }
 }
 
 struct Decision<'a> {
@@ -245,7 +251,7 @@ impl<'a> Decision<'a> {
         {
             (self.plan.target, self.plan.found) =
                 (Target::Rollback(Named::of(key)), returned.clone());
-        } else if matches!(target, Target::Step(_)) {
+        } else if matches!(target, Target::Step(_)) && self.before_stop()?.is_none() {
             self.plan.found = self.checked(target)?.clone();
             self.head = self.plan.found.key();
             if let Some((named, newest)) = self.head.clone().zip(newest.key())
@@ -455,6 +461,32 @@ impl<'a> Decision<'a> {
         Ok(())
     }
 
+    /// Replaces a step that may not have been trained with the stop's step. This follows all rules, which
+    /// would otherwise take the later step for a lost one.
+    fn back_to_stop(&mut self) -> Result<(), Stop> {
+        let Some(before) = self.before_stop()? else { return Ok(()) };
+        let later = std::mem::replace(&mut self.plan.found, before.clone());
+        if let (Some(saved), Some(step)) = (later.parent, later.stopped_at) {
+            self.plan.takes_newest = false;
+            self.plan.stop = Some(Parent { step, ..saved });
+            self.plan.skipped.push(Skipped::Other(format!(
+                "{}, which was saved after training had stopped at step {step}",
+                saved.key()
+            )));
+        }
+        Ok(())
+    }
+
+    /// For a checkpoint that was saved after a stop: the newest one up to the stop, if the caller accepts it.
+    fn before_stop(&self) -> Result<Option<&'a Checked>, Stop> {
+        let Some(step) = self.plan.found.stopped_at else { return Ok(None) };
+        if self.request.target.goes_back() || self.plan.is_deleted {
+            return Ok(None);
+        }
+        let before = self.checked(Target::Replace(step + 1))?;
+        Ok(before.key().is_some_and(|key| self.request.target.accepts(&key)).then_some(before))
+    }
+
     /// The highest restorable step beyond `own` that later starts have left behind without meaning to.
     fn left_behind(
         &self,
@@ -474,7 +506,7 @@ impl<'a> Decision<'a> {
             {
                 let target = Target::Rollback(Named::of(key));
                 let found = checked.get(&target).ok_or(Stop::Try(target))?;
-                if found.parent.is_some() {
+                if found.parent.is_some() && found.stopped_at.is_none() {
                     return Ok(Some((key, found)));
                 }
             }

@@ -179,6 +179,7 @@ impl BucketLane {
         let read = facts.read(tier, &rules, &mut metas);
         locked(&self.state).metas = metas;
         read?;
+        facts.read_stop(&[&*self.context.ram, &*self.context.disk, tier])?;
         // A pin that only the disk has would be lost with it.
         let (pinned, on_disk) = (retention::pins(tier)?, retention::pins(&*self.context.disk)?);
         let mut missing = on_disk.difference(&pinned).filter(|key| keys.contains(key));

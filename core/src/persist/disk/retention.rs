@@ -165,6 +165,7 @@ impl DiskLane {
             }
         }
         let rules = attempts.with_earlier(self.context.config.disk_rules(), disk.kind());
+        facts.read_stop(&[&*self.context.ram, disk])?;
         self.add_ranking(&rules, &mut facts)?;
         let mut held = holds(&rules, &facts);
         self.drop_owed_if_full(&found, &mut held);

@@ -331,6 +331,7 @@ impl Folder {
         attempts.check_lineage(&lineage)?;
         let mut facts = Facts::new(&found, &lineage, &attempts);
         facts.hold(Hold::Pinned, retention::pins(&self.disk)?);
+        facts.read_stop(&[&self.disk])?;
         let plan = |rules: &Rules, facts: &Facts<'_>| {
             let mut victims = retention::victims(rules, facts, &holds(rules, facts));
             victims.retain(|victim| here.iter().any(|own| own.key == victim.key));
@@ -357,8 +358,7 @@ impl Folder {
                 || rules.best.as_ref().is_some_and(|best| key.step.0 >= best.upto)
         };
         facts.hold(Hold::Unknown, here.iter().map(|it| it.key.clone()).filter(is_unknown));
-        let expired =
-            plan(&of_job, &facts);
+        let expired = plan(&of_job, &facts);
         let unwanted = victims.iter().chain(&expired).map(|victim| victim.key.clone()).collect();
 
         let newest =

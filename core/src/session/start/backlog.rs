@@ -3,8 +3,8 @@
 //!
 //! # Invariants
 //!
-//! - The result follows from the recorded settings, the pins and the checkpoints themselves, so it needs nothing that
-//!   the earlier process knew.
+//! - The result follows from the recorded settings, the pins and the checkpoints themselves, so it needs
+//!   nothing that the earlier process knew.
 //! - Only steps of this start's lineage count, and only those that this start would not let a lane skip.
 //! - All ranks learn of each step that their disks would otherwise delete.
 //! - No failure here stops a start, and a bucket that does not answer delays it by seconds only.
@@ -120,7 +120,8 @@ impl Search<'_> {
         pinned.extend(self.ask_bucket(pins).into_iter().flatten());
         let has_nan = self.parent_has_nan();
         let (of_disk, of_bucket) = self.rules();
-        if !of_bucket.iter().chain([&of_disk]).any(keeps_old_steps) && pinned.is_empty() && !has_nan {
+        if !of_bucket.iter().chain([&of_disk]).any(keeps_old_steps) && pinned.is_empty() && !has_nan
+        {
             return Ok(Vec::new());
         }
         let attempts = Attempts::load(&self.tiers[..2])?;
@@ -132,7 +133,8 @@ impl Search<'_> {
             let in_bucket = of_bucket.as_ref().and_then(|rules| rules.keep_every_for(key));
             let keeps = config.bucket.as_ref().is_some_and(|it| it.keeps_with(in_bucket, step));
             let has = |hold| held.get(key).is_some_and(|all| all.contains(&hold));
-            let is_due = step.is_multiple_of(config.disk_every) || singles_out(of_disk.keep_every_for(key), step);
+            let is_due = step.is_multiple_of(config.disk_every)
+                || singles_out(of_disk.keep_every_for(key), step);
             let is_promoted = held
                 .get(key)
                 .into_iter()
@@ -252,7 +254,13 @@ impl Search<'_> {
     }
 
     /// Why the disk would keep each of `candidates`, if it had them all.
-    fn holds(&self, rules: &Rules, candidates: &[Candidate], attempts: &Attempts, has_nan: bool) -> Result<Holds> {
+    fn holds(
+        &self,
+        rules: &Rules,
+        candidates: &[Candidate],
+        attempts: &Attempts,
+        has_nan: bool,
+    ) -> Result<Holds> {
         let notes = Notes::of(&[&*self.storage.disk])?;
         // Without a ranking, every step of an earlier start would be copied as one of the best.
         let mut rules = rules.clone();

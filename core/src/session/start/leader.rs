@@ -90,8 +90,13 @@ pub(super) fn record_decision(
         notes(record.attempt).renew(&notes(previous.attempt), resumed.as_ref());
     }
     report(&round, &facts, &plan);
-    if let Err(e) = changed_retention::warn(storage, &round.sources().tiers, &facts.attempts, &record) {
-        tracing::warn!("could not list the steps that the changed retention deletes: {}", e.chain());
+    if let Err(e) =
+        changed_retention::warn(storage, &round.sources().tiers, &facts.attempts, &record)
+    {
+        tracing::warn!(
+            "could not list the steps that the changed retention deletes: {}",
+            e.chain()
+        );
     }
     if let Some(answers) = &round.answers
         && plan.is_deleted
@@ -177,6 +182,7 @@ fn create_record(
         bucket_keeps: config.bucket_rules().map(|it| attempts.with_earlier(it, TierKind::Object)),
         knew: attempts.newest_first().take(known).collect(),
         took_newest: plan.takes_newest,
+        stop: plan.stop,
         without_bucket: storage.bucket.is_some() && bucket.is_none(),
     };
     let may_stay_in_ram = storage.peers.is_some() && bucket.is_none() && !config.is_bucket_only();

@@ -1,0 +1,52 @@
+//! Saves that a script has made after its loop was stopped, such as `save(total)` after a `break`.
+//!
+//! Nobody knows whether such a step was trained. The trainer stores it with a tag that names the stop's step.
+//!
+//! # Invariants
+//!
+//! - The run resumes from the stop's step (`catalog::resume`), unless the user names the later one.
+//! - No tier deletes the stop's step because of the later one (`catalog::holds`).
+//! - The tag is in the manifests, so no crash and no lost node separates it from its checkpoint.
+
+use crate::{
+    error::{ErrorKind, Result},
+    format::{
+        manifest::{Meta, head::Head},
+        paths::CheckpointKey,
+    },
+    ids::Rank,
+    tier::{Tier, find_record},
+};
+
+const TAG: &str = "tierkeep.stopped_at:";
+
+/// The stop's step, if the checkpoint was saved after a stop.
+pub(crate) fn stopped_at(key: &CheckpointKey, meta: &Meta) -> Option<u64> {
+    let mut steps = meta.tags.iter().filter_map(|tag| tag.strip_prefix(TAG)?.parse().ok());
+    steps.find(|step| *step < key.step.0)
+}
+
+/// The same by the nearest readable manifest of `rank`.
+///
+/// # Errors
+/// There is none, and a tier did not answer.
+pub(crate) fn read_stopped_at(
+    tiers: &[&dyn Tier],
+    key: &CheckpointKey,
+    rank: Rank,
+) -> Result<Option<u64>> {
+    let mut result = Ok(None);
+    for tier in tiers {
+        match find_record(*tier, &key.manifest(rank)) {
+            Ok(Some(bytes)) => {
+                let head = Head::of(&bytes);
+                if head != Head::default() {
+                    return Ok(stopped_at(key, &head.meta));
+                }
+            }
+            Err(e) if e.kind() == ErrorKind::Unavailable => result = Err(e),
+            Ok(None) | Err(_) => {}
+        }
+    }
+    result
+}
