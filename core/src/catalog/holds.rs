@@ -9,12 +9,14 @@
 //!
 //! - A complete checkpoint of the lineage is held until this tier has a newer complete one.
 //! - A fact that cannot be read holds its checkpoint, and displaces no other one.
+//! - A start that leaves out a setting ends no hold that the setting gave to the steps of earlier starts.
 //! - Each tier ranks the checkpoints that it has, so a disk and a bucket may keep different ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     catalog::{
+        after_stop::{read_stopped_at, stopped_at},
         attempt::{Attempts, Lineage},
         commit::TierListing,
         notes::Notes,
@@ -53,6 +55,8 @@ pub(crate) enum Hold {
     Owed,
     /// It is outside the lineage, by the user's choice or by a fallback that the run has not made up for.
     Abandoned,
+    /// It was saved after a stop, and the run has neither reached its step nor made another such save.
+    AfterStop,
     /// A fact about it cannot be read.
     Unknown,
 }
@@ -72,6 +76,7 @@ impl Hold {
             Self::Copying => "copying",
             Self::Owed => "upload",
             Self::Abandoned => "branch",
+            Self::AfterStop => "after_stop",
             Self::Unknown => "unreadable",
         }
     }
@@ -87,6 +92,7 @@ impl Hold {
             | Self::Copying
             | Self::Owed
             | Self::Abandoned
+            | Self::AfterStop
             | Self::Unknown => false,
         }
     }
@@ -94,7 +100,8 @@ impl Hold {
 
 /// Whether `rules` give any hold that must arrive, besides pins and NaN. If not, a start seeks none.
 pub(crate) fn keeps_old_steps(rules: &Rules) -> bool {
-    rules.policy.keep_every.is_some() || rules.best.is_some()
+    let has_earlier = rules.earlier.keep_every.is_some() || rules.earlier.best.is_some();
+    rules.policy.keep_every.is_some() || rules.best.is_some() || has_earlier
 }
 
 /// The checkpoints that have at least one hold.
@@ -109,7 +116,7 @@ pub(crate) struct Facts<'a> {
     /// Oldest first.
     pub(crate) found: &'a [CheckpointListing],
     pub(crate) lineage: &'a Lineage,
-    attempts: &'a Attempts,
+    pub(super) attempts: &'a Attempts,
     /// Pins, and the holds that only the caller knows.
     given: Holds,
     /// Their copy to this tier has failed, and is not tried again.
@@ -120,6 +127,8 @@ pub(crate) struct Facts<'a> {
     pub(crate) scores: BTreeMap<CheckpointKey, Score>,
     /// These lack shards whose nodes may come back, so they displace none of the best.
     pub(crate) partial: BTreeSet<CheckpointKey>,
+    /// The stop's step, for checkpoints that were saved after a stop. They displace none of the best either.
+    stops: BTreeMap<CheckpointKey, u64>,
     pub(crate) is_bucket: bool,
     /// The rules are those of a `gc`, and not the settings of the last start.
     pub(crate) is_gc: bool,
@@ -131,8 +140,20 @@ impl<'a> Facts<'a> {
         lineage: &'a Lineage,
         attempts: &'a Attempts,
     ) -> Self {
-        let (given, failed, saved, scores, partial, is_bucket, is_gc) = Default::default();
-        Self { found, lineage, attempts, given, failed, saved, scores, partial, is_bucket, is_gc }
+        let (given, failed, saved, scores, partial, stops, is_bucket, is_gc) = Default::default();
+        Self {
+            found,
+            lineage,
+            attempts,
+            given,
+            failed,
+            saved,
+            scores,
+            partial,
+            stops,
+            is_bucket,
+            is_gc,
+        }
     }
 
     pub(crate) fn hold(&mut self, hold: Hold, keys: impl IntoIterator<Item = CheckpointKey>) {
@@ -142,11 +163,24 @@ impl<'a> Facts<'a> {
     /// Reads the metrics and times that `rules` depend on.
     pub(crate) fn read(&mut self, tier: &dyn Tier, rules: &Rules, cache: &mut Metas) -> Result<()> {
         self.is_bucket = tier.kind() == TierKind::Object;
-        if rules.best.is_none() && rules.policy.keep_hours.is_none() {
+        let needs_times = rules.policy.keep_hours.is_some() || rules.earlier.keep_hours.is_some();
+        if rules.best.is_none() && !needs_times {
             return Ok(());
         }
         for (found, meta) in read_metas(tier, self.found, cache)? {
             self.add_meta(rules, found, meta.as_ref());
+        }
+        Ok(())
+    }
+
+    /// Reads whether the newest checkpoint was saved after a stop, from the first of `tiers` that has it.
+    pub(crate) fn read_stop(&mut self, tiers: &[&dyn Tier]) -> Result<()> {
+        let mut complete = self.found.iter().filter(|it| it.sealed() && !it.deleted());
+        if let Some(newest) = complete.rfind(|it| self.lineage.contains(&it.key))
+            && let Some(rank) = newest.listings.iter().flat_map(|it| &it.manifests).min()
+            && let Some(step) = read_stopped_at(tiers, &newest.key, *rank)?
+        {
+            self.stops.insert(newest.key.clone(), step);
         }
         Ok(())
     }
@@ -158,6 +192,7 @@ impl<'a> Facts<'a> {
                 let score = rules.best.as_ref().and_then(|it| it.score(meta, of.non_finite()));
                 self.scores.extend(score.map(|score| (of.key.clone(), score)));
                 self.saved.insert(of.key.clone(), meta.saved_unix_ms);
+                self.stops.extend(stopped_at(&of.key, meta).map(|step| (of.key.clone(), step)));
                 // A new name may be misspelt, and either mode may be the mistake.
                 if let (Some(now), Some(then)) = (&rules.best, self.ranking_of(&of.key))
                     && meta.metrics.contains_key(&then.metric)
@@ -194,6 +229,17 @@ impl<'a> Facts<'a> {
             && self.attempts.has_fallen_back_from(&key.attempt, self.lineage)
     }
 
+    /// Whether the run has reached the step of a save after a stop, or has left a later such save behind.
+    fn is_outdated_after_stop(&self, key: &CheckpointKey) -> bool {
+        let mut later = self.found.iter().filter(|it| it.key.attempt.number > key.attempt.number);
+        later.any(|it| {
+            let has_reached = self.lineage.contains(&it.key) && it.key.step >= key.step;
+            it.sealed()
+                && !it.deleted()
+                && (has_reached || self.attempts.is_left_after_stop(&it.key))
+        })
+    }
+
     /// Whether `found` is an upload that an earlier start left incomplete, and the run is past it.
     fn is_dead_upload(&self, found: &CheckpointListing, newest: &CheckpointKey) -> bool {
         let key = &found.key;
@@ -224,6 +270,11 @@ pub(crate) fn holds(rules: &Rules, facts: &Facts<'_>) -> Holds {
     for key in newest.into_iter().chain(scheduled).take(policy.keep_last.max(1)) {
         hold(key, Hold::Newest);
     }
+    if let Some(stop) = newest.and_then(|key| facts.stops.get(key))
+        && let Some(resumed) = keys.clone().rfind(|key| key.step.0 <= *stop)
+    {
+        hold(resumed, Hold::Parent);
+    }
     let last_finite = line.iter().rfind(|it| !it.non_finite());
     if let Some(finite) = last_finite
         && Some(&finite.key) != newest
@@ -232,10 +283,10 @@ pub(crate) fn holds(rules: &Rules, facts: &Facts<'_>) -> Holds {
     }
     let mut last_period = None;
     for key in keys.clone() {
-        if policy.keep_every.is_some_and(|every| every > 0 && key.step.0.is_multiple_of(every)) {
+        if rules.keeps_as_multiple(key) {
             hold(key, Hold::Multiple);
         }
-        let Some(hours) = policy.keep_hours else { continue };
+        let Some(hours) = rules.keep_hours_for(key) else { continue };
         match facts.saved.get(key).map(|ms| ms / hours.saturating_mul(3_600_000).max(1)) {
             Some(period) if last_period.replace(period) == Some(period) => {}
             Some(_) => hold(key, Hold::FirstOfPeriod),
@@ -244,13 +295,15 @@ pub(crate) fn holds(rules: &Rules, facts: &Facts<'_>) -> Holds {
     }
     if let Some(best) = &rules.best {
         let scores = facts.scores.iter().filter(|(key, _)| facts.lineage.contains(key));
-        let certain = scores.clone().filter(|(key, _)| !facts.partial.contains(key));
+        let certain = scores
+            .clone()
+            .filter(|(key, _)| !facts.partial.contains(key) && !facts.stops.contains_key(key));
         best.choose(scores).union(&best.choose(certain)).for_each(|key| hold(key, Hold::Best));
-    } else if !facts.is_gc
+    } else if let Some(last) = rules.earlier.best
         && facts.attempts.newest().is_some_and(|it| best_of(facts.attempts, &it.attempt).is_none())
     {
         // A start without the setting reads no metrics, so any of these may be the best.
-        keys.filter(|key| facts.ranking_of(key).is_some()).for_each(|key| hold(key, Hold::Best));
+        keys.filter(|key| key.attempt.number <= last).for_each(|key| hold(key, Hold::Best));
     }
     if let Some(mut child) = facts.attempts.newest().map(|record| record.attempt) {
         for parent in facts.attempts.ancestors(&child.clone()) {
@@ -269,8 +322,13 @@ pub(crate) fn holds(rules: &Rules, facts: &Facts<'_>) -> Holds {
             let is_unwanted =
                 newest.is_some_and(|it| policy.abandoned || facts.is_dead_upload(found, it));
             let is_passed = last_finite.is_some_and(|it| facts.is_passed_branch(key, &it.key));
-            if !is_unwanted && !is_passed {
+            if is_unwanted || is_passed {
+                continue;
+            }
+            if !facts.attempts.is_left_after_stop(key) {
                 hold(key, Hold::Abandoned);
+            } else if !facts.is_outdated_after_stop(key) {
+                hold(key, Hold::AfterStop);
             }
         } else if !found.sealed() && newest.is_none_or(|newest| key.step >= newest.step) {
             hold(key, Hold::Copying);

@@ -25,7 +25,7 @@ use crate::{
         holds::{Facts, Hold, Holds, Metas, holds, read_metas},
         survey::{CheckpointListing, lost_payloads},
     },
-    config::retention::Rules,
+    config::retention::{Earlier, Rules},
     error::Result,
     format::{
         paths::{
@@ -94,7 +94,7 @@ pub fn plan(policy: &Policy, known: &RetentionFacts<'_>) -> Vec<Victim> {
     (facts.failed, facts.saved) = (known.given_up.clone(), known.saved.clone());
     facts.is_gc = true;
     facts.hold(Hold::Copying, known.pins | known.in_flight);
-    let rules = Rules { policy: policy.clone(), best: None };
+    let rules = Rules { policy: policy.clone(), best: None, earlier: Earlier::default() };
     victims(&rules, &facts, &holds(&rules, &facts))
 }
 
@@ -107,6 +107,9 @@ pub(crate) fn victims(rules: &Rules, facts: &Facts<'_>, holds: &Holds) -> Vec<Vi
             Some(held) if !(found.deleted() && held.contains(&Hold::Pinned)) => return None,
             _ if found.deleted() => UNFINISHED.into(),
             _ if is_abandoned => format!("the run abandoned attempt {}", key.attempt.number),
+            _ if facts.attempts.is_left_after_stop(&key) => {
+                "it was saved after a stop, and the run has newer checkpoints".into()
+            }
             _ if found.sealed() && !facts.lineage.contains(&key) => {
                 "a fallback left it behind, and the run has passed it".into()
             }
@@ -447,7 +450,7 @@ mod tests {
             let gone: BTreeSet<CheckpointKey> =
                 plan(&policy, &known).into_iter().map(|v| v.key).collect();
             // The deleters' way to the same plan.
-            let rules = Rules { policy, best: keep_best };
+            let rules = Rules { policy, best: keep_best, earlier: Earlier::default() };
             let mut facts = Facts::new(&found, &lineage, &attempts);
             facts.hold(Hold::Copying, &pins | &in_flight);
             facts.failed = given_up;

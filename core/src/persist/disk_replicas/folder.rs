@@ -331,6 +331,7 @@ impl Folder {
         attempts.check_lineage(&lineage)?;
         let mut facts = Facts::new(&found, &lineage, &attempts);
         facts.hold(Hold::Pinned, retention::pins(&self.disk)?);
+        facts.read_stop(&[&self.disk])?;
         let plan = |rules: &Rules, facts: &Facts<'_>| {
             let mut victims = retention::victims(rules, facts, &holds(rules, facts));
             victims.retain(|victim| here.iter().any(|own| own.key == victim.key));
@@ -347,16 +348,17 @@ impl Folder {
         });
 
         facts.is_gc = false;
+        let of_job = Rules::new(rules.keep_last, rules.disk_every, rules.keep_every);
+        let of_job = attempts.with_earlier(of_job, TierKind::Disk);
         facts.hold(Hold::Best, rules.best.iter().flat_map(|best| best.keys.clone()));
         // This node may have missed the rules, the seal of a step that stays for ever, or the last ranking.
         let is_unknown = |key: &CheckpointKey| {
             rules.attempt == 0
-                || rules.keep_every.is_some_and(|every| key.step.0.is_multiple_of(every))
+                || of_job.keeps_as_multiple(key)
                 || rules.best.as_ref().is_some_and(|best| key.step.0 >= best.upto)
         };
         facts.hold(Hold::Unknown, here.iter().map(|it| it.key.clone()).filter(is_unknown));
-        let expired =
-            plan(&Rules::new(rules.keep_last, rules.disk_every, rules.keep_every), &facts);
+        let expired = plan(&of_job, &facts);
         let unwanted = victims.iter().chain(&expired).map(|victim| victim.key.clone()).collect();
 
         let newest =
