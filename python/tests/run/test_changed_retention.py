@@ -49,6 +49,13 @@ def test_only_an_explicit_change_deletes_kept_steps(run, place, caplog, request)
         assert named == ", ".join(map(str, sorted(before - kept)))
 
 
+def test_lower_keep_best_names_the_steps_that_go(run, caplog):
+    train(run, 5, keep_best=3, metric="loss", mode="min")
+    train(run, 2, keep_best=1, metric="loss", mode="min")
+    assert "from 3 to 1, so retention will delete these steps from the disk: 2, 3." in caplog.text
+    assert stored(run) == {1, 7}
+
+
 SETTINGS = {
     "keep_every": ({"keep_every": 2}, 2),
     "keep_hours": ({"object_keep_hours": 10**6}, 1),

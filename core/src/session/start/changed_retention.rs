@@ -3,7 +3,7 @@
 use crate::{
     catalog::{
         attempt::{AttemptRecord, Attempts},
-        holds::{Facts, Hold, Metas, holds},
+        holds::{Facts, Hold, Metas, best_of, holds},
         retention::pins,
         survey::survey,
     },
@@ -29,8 +29,15 @@ pub(super) fn warn(
     for (kind, rules) in [(TierKind::Disk, of_disk), (TierKind::Object, config.bucket_rules())] {
         let Some(rules) = rules else { continue };
         let is_bucket = kind == TierKind::Object;
-        let before = attempts.with_earlier(Rules::new(1, 1, None), kind);
+        let mut before = attempts.with_earlier(Rules::new(1, 1, None), kind);
         let now = attempts.with_earlier(rules, kind);
+        let last_best = before.earlier.best.take();
+        let ranking_start = attempts.newest_first().find(|it| Some(it.number) == last_best);
+        before.best = ranking_start.and_then(|it| best_of(attempts, &it).cloned());
+        // Another metric or mode deletes none of the earlier best steps (`catalog::holds`).
+        before.best = before.best.filter(|old| {
+            now.best.as_ref().is_some_and(|new| (&new.metric, new.mode) == (&old.metric, old.mode))
+        });
         let changes = changes(&before, &now, if is_bucket { "object_" } else { "" });
         let mut tiers = tiers.to_vec();
         tiers.retain(|tier| (tier.kind() == TierKind::Object) == is_bucket);
@@ -71,6 +78,11 @@ fn changes(before: &Rules, now: &Rules, prefix: &str) -> Vec<String> {
             changes.push(format!("{prefix}{name} has changed from {} to {new}", old.value));
         }
     }
+    if let (Some(old), Some(new)) = (&before.best, &now.best)
+        && new.count < old.count
+    {
+        changes.push(format!("keep_best has changed from {} to {}", old.count, new.count));
+    }
     changes
 }
 
@@ -78,7 +90,9 @@ fn no_longer_kept(before: &Rules, now: &Rules, facts: &Facts<'_>) -> Vec<u64> {
     let held_now = holds(now, facts);
     let mut steps = Vec::new();
     for (key, held) in holds(before, facts) {
-        let was_kept = held.contains(&Hold::Multiple) || held.contains(&Hold::FirstOfPeriod);
+        let was_kept = held
+            .iter()
+            .any(|hold| matches!(hold, Hold::Multiple | Hold::FirstOfPeriod | Hold::Best));
         let mut left = held_now.get(&key).into_iter().flatten();
         if was_kept && left.all(|hold| matches!(hold, Hold::Newest | Hold::Parent)) {
             steps.push(key.step.0);
