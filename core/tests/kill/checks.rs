@@ -80,8 +80,9 @@ pub fn resumes_from(places: &Places, promised: Promised) -> u64 {
     step
 }
 
-/// What one life of the job, under its own settings, leaves behind.
-pub fn life_kept_its_settings(places: &Places, settings: &Settings, reports: &RankReports) {
+/// What one life of the job, under its own settings, leaves behind. They are the last of `starts`.
+pub fn life_kept_its_settings(places: &Places, starts: &[Settings], reports: &RankReports) {
+    let settings = starts.last().expect("a start");
     let Some(disk) = open(places, false) else { return };
     let (found, _, lineage) = disk.survey().expect("survey");
     let kept: BTreeSet<u64> = found
@@ -102,7 +103,7 @@ pub fn life_kept_its_settings(places: &Places, settings: &Settings, reports: &Ra
         .filter(|path| path.extension().is_some_and(|e| e == "slot" || e == "safetensors"))
         .collect();
     // Slots of an earlier start that had more stay while their kept steps wait, which delays the first save.
-    let may_have_more = settings.keep_every.is_some() && reports.ram.is_empty();
+    let may_have_more = starts.iter().any(|it| it.keep_every.is_some()) && reports.ram.is_empty();
     for rank in reports.begun.iter().filter(|_| !may_have_more) {
         let own = |path: &&std::path::PathBuf| {
             path.file_name().unwrap().to_string_lossy().starts_with(&format!("rank-{rank:06}-"))

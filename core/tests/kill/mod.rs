@@ -140,6 +140,7 @@ impl Run {
     fn follows_from_earlier_starts(&self, event: &str) -> bool {
         is_no_progress_from(event, self.newest)
             || self.is_kept_too_late(event)
+            || event.contains("not_kept: keep_every has changed")
             || (self.has_lost_all && self.newest == 0 && event.contains("no_checkpoint_left"))
     }
 
@@ -159,7 +160,8 @@ impl Run {
         self.places.settle();
         let reports = RankReports::of(logged_lines(&self.place, WORLD));
         // A step that one rank passed over because its agent was away is not complete on the others.
-        let away = [": agent_", "could not reach the agent", ": incomplete: "];
+        // On a busy machine, a rank may also be without an agent for so long that the others report it.
+        let away = [": agent_", "could not reach the agent", ": incomplete: ", ": waiting: "];
         let away = if self.agents.is_some() { &away[..] } else { &[] };
         let expected = |e: &str| e.contains(SKIPPED) || away.iter().any(|part| e.contains(part));
         let strange = reports.events.iter().filter(|e| !expected(e));
@@ -170,7 +172,7 @@ impl Run {
         assert!(right, "resumed from {:?}, step {} is the newest", reports.resumed, self.newest);
         self.promised.ram = self.promised.ram.max(reports.ram.last().copied().unwrap_or(0));
         self.promised.disk = self.promised.disk.max(reports.disk.last().copied().unwrap_or(0));
-        checks::life_kept_its_settings(&self.places, &trial.settings, &reports);
+        checks::life_kept_its_settings(&self.places, &self.settings, &reports);
         self.newest = checks::resumes_from(&self.places, self.promised);
         if trial.wiped {
             self.places.wipe_ram();

@@ -67,6 +67,8 @@ class Run(RuleBasedStateMachine):
         self.trainer = None
         # The model: the content of each step, and the steps that are on disk or pinned.
         self.contents, self.on_disk, self.pinned = {}, set(), set()
+        # The steps that some start has kept as a multiple of its keep_every.
+        self.multiples = set()
         self.saves = 0
 
     def teardown(self):
@@ -108,6 +110,7 @@ class Run(RuleBasedStateMachine):
         self.options, step = options, max(self.contents, default=None)
         expected = step and (step, self.contents[step], {self.contents[step]})
         assert self.call("start", request, fresh=fresh, **options) == expected
+        self.note_multiples()
         if step and step not in self.on_disk:
             self.write(step)
 
@@ -116,14 +119,19 @@ class Run(RuleBasedStateMachine):
     def keep(self, steps):
         self.contents = {step: self.contents[step] for step in self.contents if step in steps}
         self.on_disk, self.pinned = self.on_disk & set(steps), self.pinned & set(steps)
+        self.multiples &= set(steps)
+
+    def note_multiples(self):
+        if every := self.options["keep_every"]:
+            self.multiples = {step for step in self.contents if step % every == 0}
 
     def write(self, newest):
         """A new step on disk lets retention delete older ones."""
         self.on_disk.add(newest)
-        every, last, multiple = map(self.options.get, ("disk_every", "keep_last", "keep_every"))
+        every, last = map(self.options.get, ("disk_every", "keep_last"))
         counted = sorted(step for step in self.on_disk if step == newest or step % every == 0)
-        multiples = {step for step in self.on_disk if multiple and step % multiple == 0}
-        self.keep({*counted[-last:], *multiples, *self.pinned})
+        self.note_multiples()
+        self.keep({*counted[-last:], *self.multiples, *self.pinned})
 
     def some_step(self, data):
         return data.draw(st.sampled_from(sorted(self.on_disk)))

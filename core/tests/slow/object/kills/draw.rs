@@ -74,7 +74,7 @@ impl Settings {
             object_every: 1,
             keep_last: 1,
             object_keep_last: 1,
-            object_keep_every: None,
+            object_keep_every: Some(1_000_000), // Only a new value lets earlier kept steps go.
             requests: 8,
             lockstep: true,
             step_micros: 0,
