@@ -7,6 +7,7 @@ A folder has the name of the commit whose wheel wrote it. Never write it again: 
 open it as it is.
 Each run is an archive, because git stores no empty folders or hard links, and one run has
 thousands of files.
+Runs record the host name. To keep yours out, first run `unshare --uts` and `hostname golden`.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from typing import Any
 
 import folder_jobs
 import numpy as np
+from golden import training
 from lab import lab
 from test_disk_replicas import run_job
 
@@ -263,6 +265,29 @@ def write_disk_replicas(out: Path, ram: Path) -> None:
             shutil.copytree(node.root / "disk/run", out / node.name, symlinks=True)
 
 
+def write_loop(out: Path, ram: Path) -> None:
+    """A loop in the middle of its second epoch, and the steps of one that ran for three."""
+    (out / "undisturbed.json").write_text(json.dumps(training.run(training.LOOP, ram, 15, 1)))
+    training.run(training.LOOP, out, 7, 1)
+
+
+def write_ddp(out: Path, ram: Path) -> None:
+    """Two ranks that have stored one copy of their model."""
+    training.run_ddp(out, 2)
+
+
+def write_manager(out: Path, ram: Path) -> None:
+    """A step beside Orbax's manager, and the path that the manager's folder had."""
+    training.run(training.MANAGER, out, 3)
+    (out / "folder.txt").write_text(str((out / "orbax").resolve()))
+
+
+def write_results(out: Path, ram: Path) -> None:
+    """A finished Trainer under `tierkeep run`, whose output folder is lost."""
+    training.run_trainer(out, 2)
+    shutil.rmtree(out / "out")
+
+
 def _without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
     member.uid = member.gid = member.mtime = 0
     member.uname = member.gname = ""
@@ -280,6 +305,10 @@ WRITERS = {
     "folder": write_folder,
     "other_files": write_other_files,
     "disk_replicas": write_disk_replicas,
+    "loop": write_loop,
+    "ddp": write_ddp,
+    "manager": write_manager,
+    "results": write_results,
 }
 
 if __name__ == "__main__":
@@ -290,6 +319,7 @@ if __name__ == "__main__":
             tempfile.TemporaryDirectory() as out,
             tempfile.TemporaryDirectory(dir="/dev/shm") as ram,
         ):
+            os.environ["TIERKEEP_RAM_DIR"] = ram
             WRITERS[name](Path(out), Path(ram))
             with tarfile.open(folder / f"{name}.tar.xz", "x:xz") as archive:
                 for path in sorted(Path(out).iterdir()):

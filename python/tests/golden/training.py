@@ -1,0 +1,122 @@
+"""Training jobs whose first start is stored as a golden run, and whose second start is a test.
+
+Their arithmetic is exact on every processor.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import launching
+import processes
+
+#: An epoch has five steps. Prints the rows and a random number of each step.
+LOOP = """
+import json, sys, torch, tierkeep
+
+total, seed = map(int, sys.argv[1:])
+torch.manual_seed(seed)
+loader = torch.utils.data.DataLoader(range(20), batch_size=4, shuffle=True)
+state = {"visits": torch.zeros(20, dtype=torch.int64)}
+steps = []
+with tierkeep.Checkpointer("run", every=100) as ckpt:
+    loop = ckpt.loop(state, total, data=loader)
+    for step, rows in loop:
+        state["visits"][rows] += 1
+        steps.append([step, loop.epoch, rows.tolist(), torch.randint(1000, ()).item()])
+print(json.dumps({"steps": steps, "visits": state["visits"].tolist()}))
+"""
+
+#: Each start adds every weight's index to it. Prints what it has restored.
+DDP = """
+import json, os, sys, torch, torch.distributed as dist, tierkeep.torch
+
+dist.init_process_group("gloo")
+net = torch.nn.Sequential(*(torch.nn.Linear(48, 48, bias=False) for _ in range(3)))
+for weight in net.parameters():
+    weight.data.zero_()
+model = torch.nn.parallel.DistributedDataParallel(net)
+own = torch.zeros(())
+state = tierkeep.torch.training_state(model, torch.optim.SGD(net.parameters(), 1), own=own)
+with tierkeep.Checkpointer(sys.argv[1]) as ckpt:
+    found = ckpt.restore(state)
+    step = found.step if found else 0
+    weights = torch.nn.utils.parameters_to_vector(net.parameters()).tolist()
+    print(json.dumps({"step": step, "weights": weights, "own": own.item()}), flush=True)
+    for weight, indices in zip(net.parameters(), torch.arange(len(weights)).view(3, 48, 48)):
+        weight.data += indices
+    own += dist.get_rank() + 1
+    ckpt.save(step + 1, state)
+dist.barrier()
+os._exit(0)
+"""
+
+#: Orbax itself saves no step.
+MANAGER = """
+import json, os, sys, jax.numpy as jnp, orbax.checkpoint as ocp, tierkeep
+
+tierkeep.attach("run", every=3)
+args = ocp.args
+options = ocp.CheckpointManagerOptions(should_save_fn=lambda step, latest: False)
+with ocp.CheckpointManager(os.path.abspath("orbax"), options=options) as manager:
+    state, data = {"w": jnp.zeros(4, jnp.int32)}, {"rows": 0}
+    start = manager.latest_step() or 0
+    if start:
+        items = args.Composite(state=args.StandardRestore(state), data=args.JsonRestore())
+        found = manager.restore(start, args=items)
+        state, data = found.state, found.data
+    for step in range(start + 1, int(sys.argv[1]) + 1):
+        state, data = {"w": state["w"] + jnp.arange(4)}, {"rows": data["rows"] + 8}
+        items = args.Composite(state=args.StandardSave(state), data=args.JsonSave(data))
+        manager.save(step, args=items)
+print(json.dumps({"start": start, "w": state["w"].tolist(), **data}))
+"""
+
+#: Each step adds 1 to every weight. It leaves its last model to `tierkeep run`.
+TRAINER = """
+import json, os, sys, launching, torch, transformers
+
+launching.enter(sys.argv[1])
+os.chdir(sys.argv[3])
+trained = []
+
+class Model(torch.nn.Linear):
+    def forward(self, x):
+        trained.append(trainer.state.global_step + 1)
+        return {"loss": -super().forward(x).mean()}
+
+model = Model(4, 1, bias=False)
+model.weight.data.zero_()
+args = transformers.TrainingArguments(
+    "out", max_steps=int(sys.argv[2]), optim="sgd", learning_rate=1.0, max_grad_norm=0,
+    lr_scheduler_type="constant", save_strategy="no", report_to="none", use_cpu=True,
+)
+trainer = transformers.Trainer(model, args, train_dataset=[{"x": torch.ones(4)}] * 64)
+trainer.train()
+if trained:
+    with open("out/log.txt", "a") as log:
+        log.writelines(f"{step} " for step in trained)
+print(json.dumps({"trained": trained, "weights": model.weight.tolist()}))
+"""
+
+
+def _printed(code: int, output: str, errors: str) -> Any:
+    assert code == 0, errors
+    return json.loads(output.splitlines()[-1])
+
+
+def run(script: str, folder: Path, *arguments: object) -> Any:
+    return _printed(*processes.ended(processes.python(script, *arguments, cwd=folder)))
+
+
+def run_ddp(folder: Path, ranks: int) -> list[Any]:
+    return [_printed(*processes.ended(it)) for it in processes.start(ranks, DDP, folder / "run")]
+
+
+def run_trainer(folder: Path, steps: int) -> Any:
+    def fork(link: str) -> processes.Process:
+        return processes.python(TRAINER, link, steps, folder)
+
+    return _printed(*launching.run(["run"], fork, folder))

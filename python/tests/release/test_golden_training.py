@@ -1,0 +1,80 @@
+"""Training jobs that an earlier release has begun continue. `golden/training.py` has the jobs."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+import safetensors.numpy
+from golden import training
+from test_golden_features import command, unpack
+from versions import needs
+
+import tierkeep
+
+pytestmark = pytest.mark.usefixtures("ram")
+
+#: A run belongs to the real path of its manager's folder. This stands in for a mount at that path.
+SAME_FOLDER = """
+import os, sys
+
+def realpath(path, original=os.path.realpath, **options):
+    found = original(path, **options)
+    return sys.argv[2] if found == original("orbax") else found
+
+os.path.realpath = realpath
+"""
+
+
+def test_stored_loop_resumes_on_its_next_batch(tmp_path: Path) -> None:
+    command("verify", unpack("loop", tmp_path))
+    undisturbed = json.loads((tmp_path / "undisturbed.json").read_text())
+    another_seed = 2
+    resumed = training.run(training.LOOP, tmp_path, 15, another_seed)
+    assert resumed == {"steps": undisturbed["steps"][7:], "visits": [3] * 20}
+
+
+@pytest.mark.parametrize("ranks", [2, 1])
+def test_ddp_model_that_was_stored_once_resumes(tmp_path: Path, ranks: int) -> None:
+    run = unpack("ddp", tmp_path)
+    indices = list(range(3 * 48 * 48))
+    shards = [safetensors.numpy.load_file(it) for it in run.glob("0*/*/*.safetensors")]
+    sizes = [sum(it.size for name, it in shard.items() if "model/" in name) for shard in shards]
+    assert sum(sizes) == len(indices) > max(sizes), "each rank has stored a part"
+    command("verify", run)
+    expected = [{"step": 1, "weights": indices, "own": rank + 1} for rank in range(ranks)]
+    assert training.run_ddp(tmp_path, ranks) == expected
+    assert tierkeep.load(run, 2)["model"]["2.weight"][-1, -1] == 2 * indices[-1]
+
+
+@pytest.mark.slow
+@needs("orbax-checkpoint", "0.12", "the handlers that wrote this run")
+def test_stored_step_of_a_manager_resumes(tmp_path: Path) -> None:
+    run = unpack("manager", tmp_path)
+    assert not list(tmp_path.glob("orbax/[0-9]*")), "only tierkeep has the step"
+    command("verify", run)
+    folder = (tmp_path / "folder.txt").read_text()
+    resumed = training.run(SAME_FOLDER + training.MANAGER, tmp_path, 6, folder)
+    assert resumed == {"start": 3, "w": [0, 6, 12, 18], "rows": 48}
+    assert tierkeep.Checkpointer(run).steps()[-1].step == 6
+
+
+def test_stored_results_are_fetched(tmp_path: Path) -> None:
+    run = unpack("results", tmp_path)
+    command("verify", run, "--deep")
+    command("restore", run, "--results", "--to", tmp_path / "copy")
+    assert (tmp_path / "copy/log.txt").read_text() == "1 2 "
+    model = safetensors.numpy.load_file(tmp_path / "copy/tierkeep-model-2/model.safetensors")
+    assert model["weight"].tolist() == [[2] * 4]
+
+
+@pytest.mark.slow
+@needs("transformers", "5.27", "the Trainer's state that this run has")
+@pytest.mark.parametrize(("steps", "trained", "log"), [(2, [], "1 2 "), (3, [3], "1 2 3 ")])
+def test_job_with_stored_results_starts_on_a_new_machine(
+    tmp_path: Path, steps: int, trained: list[int], log: str
+) -> None:
+    unpack("results", tmp_path)
+    assert training.run_trainer(tmp_path, steps) == {"trained": trained, "weights": [[steps] * 4]}
+    assert (tmp_path / "out/log.txt").read_text() == log
