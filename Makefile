@@ -38,7 +38,10 @@
 #+   make test-upgrade
 #+                 build the first and the last release from git, and upgrade their agents under a job; as root
 #+   make test-released
-#+                 the last release's tests of the public API, taken from git, against this build
+#+                 compare-releases, and the last release's tests of the public API against this build
+#+   make compare-releases
+#+                 stop and restart the last release's examples and guides on it and on this build, and compare;
+#+                 RELEASE=COMMIT takes another one, PROGRAMS="readme orbax" runs some, FRESH=1 ignores stored results
 #+   make semver   compare the Rust API with that of the releases
 #+   make test-machines
 #+                 boot emulated machines for cgroup v2, NFS, systemd and power cuts; minutes, as root
@@ -154,7 +157,7 @@ MKDOCS := $(DOCS_VENV)/bin/mkdocs
 REPORTS := build/reports
 CONSTRAINTS := python/constraints.txt
 # The releases whose API must keep working, oldest first.
-RELEASED := 68616a9 295e7d79 4e5b677e
+RELEASED := 68616a9 295e7d79 4e5b677e e4a5f9e4
 FIRST_RELEASE := 68090fc
 
 # Without stored bytecode, every process would compile torch again.
@@ -228,7 +231,7 @@ PYTHON_PATHS := python examples charts scripts docs/site $(wildcard benches)
 	test test-rust test-python test-system is-root system-tools system-rust system-python \
 	test-long long-rust long-python test-newest test-packages test-arm arm-tools \
 	test-oldest test-between quick-oldest quick-between install-oldest install-between \
-	semver test-released test-delays sim test-upgrade test-hosts test-tools test-pretraining \
+	semver test-released released-python compare-releases test-delays sim test-upgrade test-hosts test-tools test-pretraining \
 	zoo compare compare-loop compare-managers gameday soak fuzz sanitize \
 	lab lab-tools test-machines machine-tools kube kube-tools faketime slurm browser chart-tools prometheus \
 	bench-package bench bench-lost-time bench-managers bench-nodes bench-object bench-compress clean
@@ -521,7 +524,12 @@ semver:
 			--package tierkeep --package tierkeep-agent --package tierkeep-proto || exit 1; \
 	done
 
-test-released: $(SETUP) develop
+test-released: compare-releases released-python
+
+compare-releases: $(SETUP) develop
+	$(LAB_PYTHON) -m comparison.releases $(or $(RELEASE),$(lastword $(RELEASED))) $(PROGRAMS) $(if $(FRESH),--fresh)
+
+released-python: $(SETUP) develop
 	$(BIN)/python python/tests/labs/released.py $(lastword $(RELEASED)) --numprocesses 3 --dist loadfile \
 		--junitxml $(abspath $(REPORTS))/python-released.xml $(PYTEST_ARGS)
 
