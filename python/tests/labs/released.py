@@ -48,7 +48,9 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 def public_files(tests: Path) -> list[str]:
     tier_of_file = runpy.run_path(str(next(tests.rglob("tiers.py"))))["tier_of_file"]
     files = {file.stem: file.relative_to(tests) for file in tests.rglob("test_*.py")}
-    names = {name for name, file in files.items() if tier_of_file(tests / file) in ("default", "slow")}
+    names = {
+        name for name, file in files.items() if tier_of_file(tests / file) in ("default", "slow")
+    }
     names = names - OF_THE_REPOSITORY - OF_PRIVATE_CODE
     return [str(files[name]) for name in sorted(names)]
 
