@@ -296,7 +296,7 @@ def test_jax_script_that_bypasses_loop_state_is_noticed(run, caplog):
 
 
 @pytest.mark.parametrize(("read_only", "newest"), [("false", 2), ("0", 2), ("true", None)])
-def test_read_only_as_text_means_what_it_says(run, read_only, newest):
+def test_read_only_as_text_is_parsed(run, read_only, newest):
     with tierkeep.Checkpointer(run) as ckpt:
         assert list(ckpt.loop({}, 2, read_only=read_only)) == [1, 2]
     assert tierkeep.latest_step(run) == newest
