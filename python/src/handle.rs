@@ -390,24 +390,6 @@ impl Handle {
         Ok(Save::new(saved, config.rank, config.disk_every))
     }
 
-    /// Whether the newest save is that of `step`, and has this rank's part of `state`.
-    fn is_saved_as(&self, step: u64, state: &Bound<'_, PyAny>) -> PyResult<bool> {
-        let py = state.py();
-        self.check_pid(py)?;
-        let mut walked = self.walk(state, None, Purpose::Compare)?;
-        if !walked.on_device.is_empty() {
-            let saved = py.detach(|| self.core.saved_version(step));
-            if saved.is_none() || version_of(py, &walked.on_device) != saved {
-                return Ok(false);
-            }
-            sample_to_host(py, &mut walked)?;
-        }
-        let state = State { tree: walked.tree, tensors: walked.tensors };
-        let core = self.core();
-        // SAFETY: the other fields of `walked` keep the memory of every tensor alive until this returns.
-        Ok(py.detach(move || unsafe { core.is_saved_as(step, state) }))
-    }
-
     /// Waits until no copy runs in the background. Returns false if one still runs after `timeout_s`
     /// seconds.
     fn fence(&self, py: Python<'_>, timeout_s: f64) -> PyResult<bool> {
@@ -446,6 +428,21 @@ impl Handle {
     /// `stop_requested` for a caller that can save any step.
     fn stop_requested_soon(&self, py: Python<'_>, step: u64, every: u64, asked: bool) -> bool {
         py.detach(|| self.core.stop_requested_soon(step, every, asked))
+    }
+
+    /// Whether the last answer of one of these three may differ from that of other ranks.
+    fn misses_plans(&self, py: Python<'_>) -> bool {
+        py.detach(|| self.core.misses_plans())
+    }
+
+    /// The same for `stop_requested`.
+    fn may_miss_stop(&self, py: Python<'_>) -> bool {
+        py.detach(|| self.core.may_miss_stop())
+    }
+
+    /// A name for the running attempt, which is the same on all ranks and differs between runs.
+    fn attempt_name(&self, py: Python<'_>) -> Option<String> {
+        py.detach(|| self.core.attempt_name())
     }
 
     /// Records for the report that training has completed `step`.

@@ -9,6 +9,8 @@
 //! - Ranks that call with the same steps save the same steps for the same tiers. Clocks and measurements only
 //!   shape proposals, and no rank waits for another one.
 //! - A rank that cannot read a plan warns, saves only the multiples of `keep_every`, and catches up later.
+//!   A caller whose saves wait for other ranks must then agree with them in another way (`misses_plans`).
+//! - The timers of the durable tiers continue across starts, so a job on short-lived machines makes progress.
 //! - A step without a plan costs no request. Only the monotonic clock is used.
 //! - A save that no plan has asked for goes to all tiers, and so does the newest one when the job closes.
 
@@ -25,6 +27,7 @@ use self::{
 };
 use super::{Checkpointer, Inner};
 use crate::{
+    catalog::timeline::experience::LostWork,
     cluster::decisions::plans::{Depth, Intervals, Plan},
     error::{Error, ErrorKind, Result},
     persist::save::Save,
@@ -48,6 +51,14 @@ enum Purpose {
     Nothing,
 }
 
+/// The warnings that a start logs only once.
+#[derive(Default)]
+struct Warned {
+    of_missed_saves: bool,
+    of_late_plan: bool,
+    of_limit: bool,
+}
+
 /// The schedule of one start on one rank. Times are seconds since `began`.
 pub(super) struct AutoSchedule {
     began: Duration,
@@ -65,8 +76,9 @@ pub(super) struct AutoSchedule {
     last_step: Option<u64>,
     /// Set after a plan could not be read.
     retry_at: Option<f64>,
-    has_missed: bool,
-    has_been_late: bool,
+    warned: Warned,
+    /// The lost work when the leader last sent its intervals.
+    shared_lost_work: LostWork,
     /// The time, the intervals and the number of known failures of the last log line.
     logged: Option<(f64, Intervals, u32)>,
 }
@@ -89,8 +101,8 @@ impl AutoSchedule {
             is_asked_to_stop: false,
             last_step: None,
             retry_at: None,
-            has_missed: false,
-            has_been_late: false,
+            warned: Warned::default(),
+            shared_lost_work: LostWork::default(),
             logged: None,
         }
     }
@@ -99,7 +111,7 @@ impl AutoSchedule {
         context.clock.monotonic().saturating_sub(self.began).as_secs_f64()
     }
 
-    /// For the leader: chooses the intervals. Returns them if they have changed.
+    /// For the leader: chooses the intervals. Returns them if the other ranks need an update.
     fn choose(&mut self, context: &SessionContext, now: f64) -> Option<Intervals> {
         let (config, sums) = (&context.config, &context.event_log.counters);
         // The answer to the first plan brings the earlier starts.
@@ -130,8 +142,16 @@ impl AutoSchedule {
             self.logged = Some((now, steady, failures));
             context.event_log.info("schedule", None, self.estimates.explain(config, now));
         }
+        if !self.warned.of_limit
+            && let Some(text) = self.estimates.limit_warning(config, now)
+        {
+            self.warned.of_limit = true;
+            context.event_log.warn("schedule_limited", None, text);
+        }
         let new = self.estimates.current(config, now);
-        let has_changed = self.planner.intervals.is_none_or(|old| differ(&old, &new, 1.05));
+        let has_changed = self.planner.intervals.is_none_or(|old| differ(&old, &new, 1.05))
+            || self.shared_lost_work != self.planner.lost_work;
+        self.shared_lost_work = self.planner.lost_work;
         (has_changed || self.retry_at.is_some()).then(|| *self.planner.intervals.insert(new))
     }
 
@@ -139,6 +159,7 @@ impl AutoSchedule {
     fn advance(&mut self, inner: &Inner, step: u64, may_save: bool) -> Result<()> {
         let (context, config) = (inner.context(), &inner.context().config);
         let now = self.now(context);
+        let is_after_outage = self.retry_at.is_some();
         while self.planner.needs_plan(config, step, now) && self.retry_at.is_none_or(|at| now >= at)
         {
             inner.owner.check_open(false)?;
@@ -157,7 +178,12 @@ impl AutoSchedule {
                     self.estimates.earlier = reply.experience;
                     self.estimates.has_spare_memory = reply.has_spare_memory;
                     self.planner.intervals = reply.intervals.or(self.planner.intervals);
-                    self.follow(context, &*running, &reply.plan.unwrap_or(proposal), (step, now));
+                    self.planner.lost_work = reply.lost_work.unwrap_or(self.planner.lost_work);
+                    let plan = reply.plan.unwrap_or(proposal);
+                    if !is_after_outage {
+                        self.warn_if_behind(context, &plan, step);
+                    }
+                    self.follow(context, &*running, &plan, (step, now));
                 }
                 Err(e) if e.kind() == ErrorKind::Invalid && self.planner.number == 0 => {
                     return Err(Error::invalid(
@@ -173,8 +199,8 @@ impl AutoSchedule {
             }
         }
         let warns = config.leads() && self.purpose == Purpose::SavesAndStop;
-        if warns && !self.has_been_late && self.planner.is_late(step, now) {
-            self.has_been_late = true;
+        if warns && !self.warned.of_late_plan && self.planner.is_late(step, now) {
+            self.warned.of_late_plan = true;
             let text = format!(
                 "every=\"auto\": steps have become much slower, and the ranks have agreed to decide \
                  next at step {}. Until then they neither save automatically nor stop on request. If \
@@ -186,20 +212,13 @@ impl AutoSchedule {
         Ok(())
     }
 
-    fn follow(
-        &mut self,
-        context: &SessionContext,
-        running: &dyn RunningAttempt,
-        plan: &Plan,
-        (step, now): (u64, f64),
-    ) {
-        let is_missed =
-            plan.step < step && plan.save.is_some() && self.saved.is_none_or(|it| it.0 < plan.step);
-        if is_missed && context.config.saves() {
-            running.give_up(&[plan.step]);
-        }
-        let is_behind = is_missed || plan.number > self.planner.number;
-        if is_behind && !self.has_missed && self.purpose == Purpose::SavesAndStop {
+    fn has_missed(&self, plan: &Plan, step: u64) -> bool {
+        plan.step < step && plan.save.is_some() && self.saved.is_none_or(|it| it.0 < plan.step)
+    }
+
+    fn warn_if_behind(&mut self, context: &SessionContext, plan: &Plan, step: u64) {
+        let is_behind = self.has_missed(plan, step) || plan.number > self.planner.number;
+        if is_behind && !self.warned.of_missed_saves && self.purpose == Purpose::SavesAndStop {
             let text = format!(
                 "every=\"auto\": this rank is at step {step} and has missed saves of the other ranks, whose \
                  schedule is at step {}: call step() with the same numbers on all ranks",
@@ -207,7 +226,19 @@ impl AutoSchedule {
             );
             context.event_log.warn("schedule_missed", Some(step), text);
         }
-        self.has_missed |= is_behind;
+        self.warned.of_missed_saves |= is_behind;
+    }
+
+    fn follow(
+        &mut self,
+        context: &SessionContext,
+        running: &dyn RunningAttempt,
+        plan: &Plan,
+        (step, now): (u64, f64),
+    ) {
+        if self.has_missed(plan, step) && context.config.saves() {
+            running.give_up(&[plan.step]);
+        }
         if plan.step > step {
             (self.planner.number, self.planner.next) = (plan.number, plan.step);
             return;
@@ -256,6 +287,13 @@ impl Checkpointer {
         let is_due =
             auto.due.is_some_and(|it| it.0 == step) || kept_in(self.config(), step).is_some();
         Ok(is_due && auto.saved.is_none_or(|it| it.0 < step))
+    }
+
+    /// Whether this rank could not read the last plan, so that other ranks may save or stop without it.
+    #[must_use]
+    pub fn misses_plans(&self) -> bool {
+        let misses = |it: &AutoSchedule| it.retry_at.is_some() && it.purpose != Purpose::Nothing;
+        self.inner.context().is_ours() && locked(&self.inner.auto).as_ref().is_some_and(misses)
     }
 
     /// For a caller with its own schedule: keeps `step` out of the last tier, unless it is promoted. All
@@ -311,7 +349,10 @@ impl Inner {
         if auto.saved.is_some_and(|it| it.0 >= step) || save.progress().skipped.is_some() {
             return;
         }
-        let depth = auto.due.filter(|it| it.0 == step).map_or(Depth::Bucket, |it| it.1);
+        // A plan that this rank could not read may keep the step in RAM.
+        let may_be_planned = auto.retry_at.is_some() && auto.purpose == Purpose::SavesAndStop;
+        let otherwise = if may_be_planned { Depth::Ram } else { Depth::Bucket };
+        let depth = auto.due.filter(|it| it.0 == step).map_or(otherwise, |it| it.1);
         auto.saved = Some((step, depth));
         auto.planner.was_saved(step, depth, auto.now(context));
         auto.estimates.bytes = bytes.unwrap_or(auto.estimates.bytes);
