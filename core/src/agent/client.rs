@@ -110,7 +110,7 @@ struct State {
     published: BTreeSet<u64>,
     record: Option<AttemptRecord>,
     decisions: u32,
-    /// The answer to `Begin`, from its arrival until `begin` has applied it. The agent may go away in between.
+    /// The answer to `Begin`, until `begin` has applied it. The agent may go away before that.
     begun: Option<wire::Begun>,
     stop_after: Option<u64>,
     /// The last step that the automatic schedule has kept off the disk.
