@@ -175,11 +175,38 @@ def test_stopped_loop_skips_no_step_in_any_order_of_calls(run, saving, check, st
             step = stopped_loop(ckpt, " ".join(calls), stride, signalled_in=6)
             ckpt.save(step, {"step": step})
             ckpt.save(step + 1000, {"step": step})
-        # Training between `step` and the check is invisible, so that round is repeated.
+        # Without an optimizer, training between `step` and the check is invisible, and is repeated.
         is_unreported = f"step train {check}" in " ".join(calls * 2)
         resumed = tierkeep.latest_step(run)
         assert resumed in ((step - stride, step) if is_unreported else (step,)), calls
         assert tierkeep.load(run) == {"step": resumed}, calls
+
+
+@pytest.mark.parametrize(
+    "body", list(itertools.permutations(["train", "step", "check"])), ids="-".join
+)
+@pytest.mark.parametrize("saved_as", ["trained", "next", "total"])
+def test_stopped_loop_with_an_optimizer_repeats_no_step_that_it_saves(run, body, saved_as, caplog):
+    weight = torch.nn.Parameter(torch.zeros(()))
+    weight.grad = torch.tensor(-1.0)
+    state = {"weight": weight, "optimizer": torch.optim.SGD([weight], lr=1)}
+    with tierkeep.Checkpointer(run, every=1) as ckpt:
+        ckpt.restore(state)
+        for call in itertools.cycle(body):
+            if call == "train":
+                state["optimizer"].step()
+                if weight == 6:
+                    signal.raise_signal(signal.SIGTERM)
+            elif call == "step":
+                ckpt.step(int(weight), state)
+            elif ckpt.stop_requested():
+                break
+        trained = int(weight)
+        ckpt.save({"trained": trained, "next": trained + 1, "total": 100}[saved_as], state)
+    resumed = tierkeep.latest_step(run)
+    assert tierkeep.load(run)["weight"] == resumed
+    if saved_as == "trained":
+        assert (resumed, caplog.messages) == (trained, [])
 
 
 @pytest.mark.parametrize(

@@ -7,11 +7,12 @@ Such a save is stored with a tag that names the stop's step, and the core resume
 
 - The tag depends only on the order of calls, so all ranks agree without waiting for each other.
 - A step that was passed to `step` never gets it, and neither does the first save of a stopped loop.
+- Nor does the next number, if the optimizer has stepped between `step` and the check for a stop.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 _TAG = "tierkeep.stopped_at:"
 
@@ -28,9 +29,13 @@ def stopped_at(tags: Iterable[str]) -> int | None:
 
 
 class AfterStop:
-    """Follows the calls of one attempt."""
+    """Follows the calls of one attempt. `updates` returns how often the optimizer has stepped."""
 
-    def __init__(self) -> None:
+    def __init__(self, updates: Callable[[], int]) -> None:
+        self._updates = updates
+        self._updates_at_step = 0
+        # Whether the loop had trained after its newest step when it checked for a stop.
+        self._is_ahead = False
         self._is_stopped = False
         # Whether the loop may have run further rounds since the newest step.
         self._has_continued = True
@@ -39,6 +44,8 @@ class AfterStop:
 
     def note_check(self, stops: bool, calls_step: bool) -> None:
         """After `stop_requested`. Without calls of `step`, the next save shows where a loop is."""
+        if stops and not self._is_stopped:
+            self._is_ahead = self._updates() > self._updates_at_step
         self._is_stopped = stops
         if not stops or not calls_step:
             self._has_continued = True
@@ -46,9 +53,13 @@ class AfterStop:
 
     def note_trained(self) -> None:
         """Training has reached a new step."""
+        self._updates_at_step = self._updates()
+        self._is_ahead = False
         self._has_continued = False
         self.step = None
 
-    def is_at_stop(self) -> bool:
-        """Whether the loop was stopped at its newest step, and no later one is saved yet."""
+    def may_be_untrained(self, ahead: int) -> bool:
+        """Whether a save `ahead` steps after the newest one is the first that follows a stop."""
+        if ahead <= 0 or (ahead == 1 and self._is_ahead):
+            return False
         return self._is_stopped and not self._has_continued and self.step is None

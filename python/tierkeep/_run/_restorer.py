@@ -129,11 +129,11 @@ class Restorer:
         self._lacks_source = False
         #: The newest step that was restored, or given to `step` or `save`.
         self.newest_step = 0
-        self.after_stop = AfterStop()
         #: The step of a restore that has begun and not succeeded. `save` refuses while it is set.
         self.failed_step: int | None = None
         self.script = Script(session.rank, session.world_size)
         self.left_out = LeftOut(session.changes)
+        self.after_stop = AfterStop(self.left_out.updates)
         self.missing = MissingState()
         self.rank_check = RankCheck(session, self.script)
 
@@ -399,7 +399,7 @@ class Restorer:
     def _resume_from(self, found: Found | None) -> None:
         self.has_begun, self._fresh = True, False
         self.newest_step = found.step if found else 0
-        self.after_stop = AfterStop()
+        self.after_stop = AfterStop(self.left_out.updates)
         self._saves.resume_from(self.newest_step)
         self._saves.resumed_metrics = {} if found is None else found.meta["metrics"]
 

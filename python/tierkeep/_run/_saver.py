@@ -243,7 +243,7 @@ class Saver:
         stop = self._restorer.after_stop
         reached = self._restorer.newest_step
         is_saved = self.saves.newest is not None and self.saves.newest.step == reached
-        if number > reached and is_saved and stop.is_at_stop() and self._session.is_usable:
+        if is_saved and stop.may_be_untrained(number - reached) and self._session.is_usable:
             stop.step = reached
             self._keep_stop(reached, number)
         if stop.step is None and number == reached:

@@ -113,6 +113,10 @@ class LeftOut:
         """Whether a save now would be between a backward pass and the optimizer's step."""
         return self._gradients is not None and self._gradients.are_waiting()
 
+    def updates(self) -> int:
+        """How often the state's optimizer has stepped. It stays 0 unless there is exactly one."""
+        return 0 if self._gradients is None else self._gradients.updates
+
     def report(self, step: int, state: Any) -> None:
         """Called with each state that is saved."""
         for keys, identity in self._copies:
@@ -161,6 +165,7 @@ class _Gradients:
         #: Its gradient that the last step used, and the version.
         self._used: tuple[weakref.ref[Any], int] | None = None
         self._reads = self._saves = 0
+        self.updates = 0
         known = weakref.ref(self)
 
         def note(optimizer: Any, *_: object) -> None:
@@ -171,6 +176,7 @@ class _Gradients:
             add_hook(changes, optimizer.register_step_post_hook, uncompiled(note))
 
     def note(self, optimizer: Any) -> None:
+        self.updates += 1
         gradient = self._gradient()
         if gradient is None:
             params = (param for group in optimizer.param_groups for param in group["params"])
