@@ -6,7 +6,7 @@
 set -eu
 venv=$1
 shift
-constraints=python/constraints.txt
+constraints=python/requirements/locked/newest.txt
 quiet=$([ -t 2 ] || echo --quiet)
 
 # once STAMP COMMAND...: runs the command if the stamp is missing.

@@ -30,7 +30,7 @@ jobs:
           path: |
             ~/.cache/uv
             .mypy_cache
-          key: python-${{ runner.arch }}-${{ hashFiles('python/constraints*.txt') }}
+          key: python-${{ runner.arch }}-${{ hashFiles('python/requirements/locked/*.txt') }}
       - run: make test
       - run: make test-slow
       - if: failure()

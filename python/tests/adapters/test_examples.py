@@ -79,7 +79,7 @@ def test_documented_count_of_added_lines_matches_each_example() -> None:
 
 def test_make_demo_installs_all_that_the_demo_imports() -> None:
     root = EXAMPLES.parents[1]
-    listed = (root / "python" / "requirements-demo.txt").read_text().splitlines()
+    listed = (root / "python" / "requirements" / "demo.txt").read_text().splitlines()
     installed = {re.split(r"[<>=]", line)[0] for line in listed if line and line[0] != "#"}
     scripts = list((root / "examples" / "demo").glob("*.py"))
     imported = set()

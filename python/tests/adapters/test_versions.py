@@ -19,11 +19,12 @@ PYTHON = ROOT / "python"
 
 
 def locked(name: str) -> dict[str, str]:
-    return dict(re.findall(r"^([\w-]+)==(\S+)", (PYTHON / name).read_text(), re.M))
+    text = (PYTHON / "requirements" / "locked" / f"{name}.txt").read_text()
+    return dict(re.findall(r"^([\w-]+)==(\S+)", text, re.M))
 
 
 def test_declared_versions_are_the_tested_and_documented_ones() -> None:
-    sets = [locked(f"constraints{suffix}.txt") for suffix in ("-oldest", "-between", "")]
+    sets = [locked(name) for name in ("oldest", "between", "newest")]
     page = (PYTHON.parent / "docs" / "reference" / "support.md").read_text()
     for package, declared in OLDEST.items():
         oldest, between, newest = (versions[package] for versions in sets)

@@ -19,6 +19,7 @@ import servers
 from agents import COMMAND, Agent
 from chart import ROOT, helm
 from prometheus import until
+from repository import makefiles
 
 import tierkeep
 
@@ -121,7 +122,7 @@ def test_documented_helm_commands_work_with_the_chart() -> None:
 
 
 def test_documented_make_targets_and_files_exist() -> None:
-    targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.M))
+    targets = set(re.findall(r"^([a-z-]+):", makefiles(), re.M))
     commands = lines("make ")
     assert len(commands) >= 3
     for page, line in commands:

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import yaml
 from chart import ROOT
+from repository import makefiles
 
 import tierkeep
 
@@ -43,7 +44,7 @@ def test_release_workflow_calls_existing_make_targets(name: str) -> None:
     steps = [step.get("run", "") for job in jobs.values() for step in job.get("steps", [])]
     called = set(re.findall(r"^make ([\w-]+)", "\n".join(steps), re.M))
     assert called == TARGETS[name]
-    makefile = (ROOT / "Makefile").read_text()
+    makefile = makefiles()
     assert all(re.search(rf"^{target}:", makefile, re.M) for target in called)
 
 
@@ -89,7 +90,7 @@ def test_the_version_is_the_same_everywhere() -> None:
 
 
 def test_each_released_commit_has_its_own_version_in_the_changelog() -> None:
-    (released,) = re.findall(r"^RELEASED := (.*)", (ROOT / "Makefile").read_text(), re.M)
+    (released,) = re.findall(r"^RELEASED := (.*)", makefiles(), re.M)
     changelog = (ROOT / "CHANGELOG.md").read_text()
     commits = dict(re.findall(r"^## ([\d.]+)\n\nCommit (\w+)", changelog, re.M))
     assert set(released.split()) <= set(commits.values())

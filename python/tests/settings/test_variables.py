@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 from agents import COMMAND
-from repository import ROOT
+from repository import ROOT, makefiles
 
 import tierkeep
 from tierkeep._settings._address import keeping
@@ -68,8 +68,8 @@ def test_known_variables_are_those_that_the_repository_names(ram):
     suffixes = (".md", ".py", ".rs", ".sh", ".tpl", ".yaml", ".sbatch")
     files = [path for name in folders for path in (ROOT / name).rglob("*")]
     named = set()
-    for path in [ROOT / "Makefile", *(path for path in files if path.suffix in suffixes)]:
-        named.update(re.findall(rf"\b{PREFIX}([A-Z0-9_]*[A-Z0-9])\b", path.read_text()))
+    for text in [makefiles(), *(path.read_text() for path in files if path.suffix in suffixes)]:
+        named.update(re.findall(rf"\b{PREFIX}([A-Z0-9_]*[A-Z0-9])\b", text))
     assert unknown_to_the_command(dict.fromkeys([*named, "DISK"], "1")) == ["DISK"]
     source = (ROOT / "core/src/config/variables.rs").read_text()
     listed = " ".join(re.findall(r'&str = "\n([^"]+)"', source)).split()

@@ -13,3 +13,9 @@ def python_path(*more: str | Path) -> dict[str, str]:
     """The variable with which a new interpreter finds the helpers, the labs and `more`."""
     folders = [SUPPORT, LABS, *more, os.environ.get("PYTHONPATH")]
     return {"PYTHONPATH": os.pathsep.join(str(folder) for folder in folders if folder)}
+
+
+def makefiles() -> str:
+    """The text of the Makefile and of the files that it includes."""
+    paths = [ROOT / "Makefile", *sorted((ROOT / "scripts" / "make").glob("*.mk"))]
+    return "".join(path.read_text() for path in paths)

@@ -19,7 +19,7 @@ from zoo.verdicts import CONTAINERS, Result, compare
 
 def run(patterns: Sequence[str]) -> list[Result]:
     """Returns a result for each container of each object whose name matches a pattern."""
-    # `make zoo` installs requirements-zoo.txt into the second folder.
+    # `make zoo` installs requirements/zoo.txt into the second folder.
     paths = [Path(__file__).parents[1], Path(sys.prefix, "zoo"), os.environ.get("PYTHONPATH")]
     with tempfile.TemporaryDirectory(prefix="tierkeep-zoo-", dir="/dev/shm") as folder:
         env = os.environ | {

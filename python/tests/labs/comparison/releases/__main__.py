@@ -53,7 +53,7 @@ def compare(name: str, release: str, tree: Path, fresh: bool) -> bool:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("release", help="a commit, spelled as in the Makefile's RELEASED")
+    parser.add_argument("release", help="a commit, spelled as in make's RELEASED")
     parser.add_argument("programs", nargs="*", help="default: all that the release has")
     parser.add_argument("--fresh", action="store_true", help="ignore the stored observations")
     args = parser.parse_intermixed_args()
