@@ -8,8 +8,7 @@ import contextlib
 import json
 import signal
 import subprocess
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +17,7 @@ import pytest
 import servers
 from agents import COMMAND, Agent
 from api_server import ApiServer
+from polling import until
 
 import tierkeep
 
@@ -28,13 +28,6 @@ HELD = {
     "karpenter.sh/do-not-disrupt": "true",
     "tierkeep.dev/held": "it has state of a training run that no bucket has",
 }
-
-
-def until(what: str, so: Callable[[], bool], within: float = 40) -> None:
-    end = time.monotonic() + within
-    while not so():
-        assert time.monotonic() < end, f"{what}: not within {within:.0f} s"
-        time.sleep(0.05)
 
 
 class Node:
@@ -101,18 +94,18 @@ def test_cordoned_node_flushes_the_newest_step_and_recovers_on_uncordon(
     assert node.leaving() is None
     assert (node.rank()["disk_step"], node.rank()["object_step"]) == (None, None)
     node.api.spec(unschedulable=True)
-    until("it leaves", lambda: node.leaving() == "it is cordoned")
-    until("the bucket has it", lambda: node.rank()["object_step"] == 1)
+    until(lambda: node.leaving() == "it is cordoned", "it leaves")
+    until(lambda: node.rank()["object_step"] == 1, "the bucket has it")
     save(ckpt, 2)
-    until("the bucket has the next one", lambda: node.rank()["object_step"] == 2)
+    until(lambda: node.rank()["object_step"] == 2, "the bucket has the next one")
     ask = [COMMAND, "status", "--agent", str(agent.socket)]
     assert "leaving the cluster: it is cordoned\n" in subprocess.check_output(ask, text=True)
     node.api.spec()
-    until("it stays", lambda: node.leaving() is None)
+    until(lambda: node.leaving() is None, "it stays")
     node.api.taint("example.com/other", "karpenter.sh/disrupted")
-    until("Karpenter", lambda: "Karpenter takes it down" in (node.leaving() or ""))
+    until(lambda: "Karpenter takes it down" in (node.leaving() or ""), "Karpenter")
     node.api.delete()
-    until("it was deleted", lambda: node.leaving() == "its Node was deleted")
+    until(lambda: node.leaving() == "its Node was deleted", "it was deleted")
     ckpt.close()
     assert agent.stop(signal.SIGTERM) == 0
 
@@ -128,12 +121,12 @@ def test_agent_on_a_terminating_node_uploads_the_last_save(
     save(ckpt, 1)
     if sign.startswith("karpenter"):
         node.api.taint(sign)
-        until("it leaves", lambda: node.leaving() is not None)
+        until(lambda: node.leaving() is not None, "it leaves")
         agent.process.send_signal(signal.SIGTERM)
     else:  # The kubelet stops all pods and reports that at the same moment.
         agent.process.send_signal(signal.SIGTERM)
         node.api.shut_down()
-    until("it says why it stays", lambda: "which may save once more" in agent.log.read_text())
+    until(lambda: "which may save once more" in agent.log.read_text(), "it says why it stays")
     save(ckpt, 2)
     assert agent.process.poll() is None
     ckpt.close()
@@ -146,7 +139,7 @@ def test_agent_upgrade_on_a_cordoned_node_does_not_wait_for_trainers(node: Node)
     agent = node.start()
     save(node.open(), 1)
     node.api.spec(unschedulable=True)
-    until("it leaves", lambda: node.leaving() == "it is cordoned")
+    until(lambda: node.leaving() == "it is cordoned", "it leaves")
     assert agent.stop(signal.SIGTERM) == 0
     assert "the agent stops when the trainers have ended" not in agent.log.read_text()
 
@@ -154,13 +147,13 @@ def test_agent_upgrade_on_a_cordoned_node_does_not_wait_for_trainers(node: Node)
 def test_api_server_outage_changes_nothing_and_later_updates_apply(node: Node) -> None:
     agent = node.start()
     node.api.spec(unschedulable=True)
-    until("it leaves", lambda: node.leaving() is not None)
+    until(lambda: node.leaving() is not None, "it leaves")
     node.api.stop()
-    until("it was noticed", lambda: "could not learn from the API server" in agent.log.read_text())
+    until(lambda: "could not learn from the API server" in agent.log.read_text(), "it was noticed")
     assert node.leaving() == "it is cordoned"
     node.api.spec()
     node.api.start()
-    until("it stays", lambda: node.leaving() is None)
+    until(lambda: node.leaving() is None, "it stays")
     assert agent.log.read_text().count("could not learn from the API server") == 1
 
 
@@ -171,7 +164,7 @@ def test_untrusted_api_server_is_rejected(node: Node, tmp_path: Path) -> None:
     settings = node.api.settings()
     settings[settings.index(node.api.url)] = other.url
     node.agent = agent = Agent(node.ram, *settings)
-    until("it was refused", lambda: "certificate" in agent.log.read_text())
+    until(lambda: "certificate" in agent.log.read_text(), "it was refused")
     assert node.leaving() is None
     assert (other.asked, other.strangers) == ({}, 0)
 
@@ -198,9 +191,9 @@ def test_node_topology_comes_from_labels_and_survives_an_agent_restart(
 
     assert member()["labels"] == {"zone": "a", "rack": "mine"}, "what was given counts more"
     node.api.label(topology__zone="b")
-    until("it moved", lambda: member()["labels"]["zone"] == "b")
+    until(lambda: member()["labels"]["zone"] == "b", "it moved")
     node.api.taint("ToBeDeletedByClusterAutoscaler")
-    until("others hear of it", lambda: "autoscaler" in (member()["leaving"] or ""))
+    until(lambda: "autoscaler" in (member()["leaving"] or ""), "others hear of it")
     node.api.stop()
     agent.stop(signal.SIGTERM)
     agent.start()
@@ -214,36 +207,36 @@ def test_node_removal_is_blocked_while_a_checkpoint_is_not_uploaded(node: Node) 
     mine = {"karpenter.sh/do-not-disrupt": "true"}
     ckpt = node.open(object_every=1000)
     save(ckpt, 1)
-    until("it is held", lambda: node.api.annotations() == HELD)
+    until(lambda: node.api.annotations() == HELD, "it is held")
     node.api.spec(unschedulable=True)  # All that is there goes to the bucket.
-    until("the bucket has it", lambda: node.rank()["object_step"] == 1)
+    until(lambda: node.rank()["object_step"] == 1, "the bucket has it")
     assert node.api.annotations() == HELD, "it trains: the next step is not there yet"
     ckpt.close()
-    until("it is let go", lambda: node.api.annotations() == mine)
+    until(lambda: node.api.annotations() == mine, "it is let go")
     node.api.spec()
-    until("it stays", lambda: node.leaving() is None)
+    until(lambda: node.leaving() is None, "it stays")
     ckpt = node.open(object_every=1000)
     ckpt.restore({"x": numpy.zeros(100_000, int)})
     save(ckpt, 2)
-    until("it is held again", lambda: node.api.annotations() == HELD)
+    until(lambda: node.api.annotations() == HELD, "it is held again")
     agent = node.agent
     assert agent is not None
     agent.stop(signal.SIGTERM)
     assert node.api.annotations() == mine, "nobody would take it back after an uninstall"
     agent.start()
-    until("the next agent holds it", lambda: node.api.annotations() == HELD)
+    until(lambda: node.api.annotations() == HELD, "the next agent holds it")
 
 
 def test_node_removal_block_expires_and_respects_annotations_set_by_others(node: Node) -> None:
     agent = node.start("--node-hold", "4s")
     ckpt = node.open(object_every=1000)
     save(ckpt, 1)
-    until("it is held", lambda: node.api.annotations() == HELD)
-    until("nothing moves", lambda: node.api.annotations() == {})
+    until(lambda: node.api.annotations() == HELD, "it is held")
+    until(lambda: node.api.annotations() == {}, "nothing moves")
     key = "cluster-autoscaler.kubernetes.io/scale-down-disabled"
     node.api.annotate(key, "false")
     save(ckpt, 2)
-    until("it was told", lambda: "another client has set" in agent.log.read_text())
+    until(lambda: "another client has set" in agent.log.read_text(), "it was told")
     assert node.api.annotations() == {key: "false"}
 
 
@@ -252,7 +245,7 @@ def test_agent_never_blocks_node_removal_if_the_time_limit_for_that_is_zero(node
     save(node.open(object_every=1000), 1)
     # With a hold time, an agent would now keep an earlier agent's annotation and add the others.
     node.api.annotate("tierkeep.dev/held", HELD["tierkeep.dev/held"], manager="tierkeep-agent")
-    until("it withdraws the annotation", lambda: node.api.annotations() == {})
+    until(lambda: node.api.annotations() == {}, "it withdraws the annotation")
     assert node.rank()["object_step"] is None
     patches = [count for what, count in node.api.asked.items() if what.startswith("PATCH")]
     assert patches == [1], node.api.asked

@@ -9,7 +9,8 @@ import threading
 
 import pytest
 from agents import Agent
-from test_node import Node, node, save, until
+from polling import until
+from test_node import Node, node, save
 
 import tierkeep
 
@@ -52,7 +53,7 @@ class Metadata(http.server.ThreadingHTTPServer):
 
     def is_asked_again(self):
         before = self.requests
-        until("the agent asks again", lambda: self.requests >= before + 3)
+        until(lambda: self.requests >= before + 3, "the agent asks again")
 
 
 class Handler(http.server.BaseHTTPRequestHandler):
@@ -106,7 +107,7 @@ def test_preemption_notice_arriving_with_sigterm_saves_the_last_step(
     assert node.leaving() is None
     metadata.items[f"GET {item}"] = text
     agent.process.send_signal(signal.SIGTERM)
-    until("it says why it stays", lambda: "which may save once more" in agent.log.read_text())
+    until(lambda: "which may save once more" in agent.log.read_text(), "it says why it stays")
     assert why in node.leaving()
     save(ckpt, 2)
     ckpt.close()
@@ -121,17 +122,17 @@ def test_node_drains_while_the_notice_file_exists(node, tmp_path):
     save(node.open(disk_every=1000, object_every=1000), 1)
     assert node.rank()["object_step"] is None
     file.touch()
-    until("the bucket has it", lambda: node.rank()["object_step"] == 1)
+    until(lambda: node.rank()["object_step"] == 1, "the bucket has it")
     assert node.leaving() == f"the file {file} exists"
     file.unlink()
-    until("it stays", lambda: node.leaving() is None)
+    until(lambda: node.leaving() is None, "it stays")
     assert agent.stop(signal.SIGTERM) == 0, "an upgrade waits for no trainer"
 
 
 def test_failing_metadata_service_keeps_the_preemption_notice_and_logs_once(node, metadata):
     metadata.items[f"GET {SPOT}"] = "{}"
     agent = start(node, f"aws={metadata.url}")
-    until("it leaves", lambda: node.leaving() is not None)
+    until(lambda: node.leaving() is not None, "it leaves")
     metadata.is_broken = True
     metadata.is_asked_again()
     assert node.leaving() is not None
@@ -146,11 +147,11 @@ def test_preemption_notice_overrides_a_cordon_and_is_reported_on_the_node(node, 
     def held():
         return node.api.annotations().get("tierkeep.dev/held", "")
 
-    until("it is held", lambda: "that no bucket has" in held())
+    until(lambda: "that no bucket has" in held(), "it is held")
     node.api.spec(unschedulable=True)
-    until("it is cordoned", lambda: node.leaving() == "it is cordoned")
+    until(lambda: node.leaving() == "it is cordoned", "it is cordoned")
     file.touch()
-    until("the Node says it", lambda: "it is leaving" in held())
+    until(lambda: "it is leaving" in held(), "the Node says it")
     assert node.leaving() == f"the file {file} exists"
     file.unlink()
-    until("the cordon is left", lambda: node.leaving() == "it is cordoned")
+    until(lambda: node.leaving() == "it is cordoned", "the cordon is left")

@@ -18,7 +18,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from test_node import Node, until
+from polling import until
+from test_node import Node
 
 import tierkeep
 
@@ -115,7 +116,7 @@ def drain_of_aks(node: Doomed) -> None:
     node.api.spec(unschedulable=True, taints=[taint])
     node.ends(node.trainer)
     step = node.place / f"bucket/run/{node.last:020}"  # `latest_step` would also look in RAM.
-    until("it is in the bucket", lambda: any(step.glob("*/CHECKPOINT.json")))
+    until(lambda: any(step.glob("*/CHECKPOINT.json")), "it is in the bucket")
     node.agent.kill()
     node.agent.wait()
 

@@ -6,9 +6,8 @@
 from __future__ import annotations
 
 import signal
-import time
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +18,7 @@ import servers
 from agents import Agent
 from browser import Tab, chromium
 from playwright.sync_api import Browser, expect
+from polling import until
 
 import tierkeep
 
@@ -40,7 +40,7 @@ def served(ram: Path, *settings: str) -> tuple[Agent, str]:
     agent = Agent(ram, "--http", f"127.0.0.1:{port}", *settings)
     url = f"http://127.0.0.1:{port}/"
     try:
-        until(f"{url} answers", lambda: answers(url + "readyz"))
+        until(lambda: answers(url + "readyz"), f"{url} answers")
     except BaseException:
         agent.stop(signal.SIGKILL)
         raise
@@ -53,13 +53,6 @@ def answers(url: str) -> bool:
             return bool(answer.status == 200)
     except OSError:
         return False
-
-
-def until(what: str, so: Callable[[], bool]) -> None:
-    end = time.monotonic() + 60
-    while not so():
-        assert time.monotonic() < end, what
-        time.sleep(0.05)
 
 
 def state(step: int) -> dict[str, Any]:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import os
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
@@ -12,6 +11,7 @@ import pytest
 from lab import Lab, Node
 from lab_jobs import needs_lab
 from lab_readers import User, stop
+from polling import until
 from tokens import Cluster
 
 import tierkeep
@@ -35,13 +35,6 @@ def lab() -> Iterator[Lab]:
             start_agent(node)
         made.gathered(made.nodes)
         yield made
-
-
-def until(condition: Callable[[], bool]) -> None:
-    end = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.05)
 
 
 def power_off(node: Node) -> None:

@@ -7,13 +7,12 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 import numpy
 import pytest
 from agents import COMMAND, Agent
+from polling import until
 
 import tierkeep
 
@@ -49,13 +48,6 @@ def output(*args: object) -> str:
     return subprocess.check_output([COMMAND, *map(str, args)], text=True, timeout=60)
 
 
-def wait_until(condition: Callable[[], bool]) -> None:
-    end = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.02)
-
-
 @pytest.mark.parametrize("world", [1, 2])
 def test_deleted_step_stays_deleted(
     run: Path, world: int, owner: Agent | None, caplog: pytest.LogCaptureFixture
@@ -65,14 +57,14 @@ def test_deleted_step_stays_deleted(
     if owner:  # A new agent writes the steps that it finds only in RAM.
         owner.stop(signal.SIGKILL)
         owner.start()
-        wait_until(lambda: owner.log.read_text().count("recovered rank") == world)
+        until(lambda: owner.log.read_text().count("recovered rank") == world)
         output("agent", "drain", "--agent", owner.socket)
     ranks = [tierkeep.Checkpointer(run, rank=rank, world_size=world) for rank in range(world)]
     for ckpt in ranks:
         state = {"w": numpy.zeros(4)}
         ckpt.restore(state)
         assert state["w"][0] == 2
-    wait_until(lambda: "step 3 was deleted" in caplog.text)
+    until(lambda: "step 3 was deleted" in caplog.text)
     for ckpt in ranks:
         ckpt.close()
     assert not (run / f"{3:020}").exists()
@@ -90,9 +82,7 @@ def test_gc_lists_and_deletes_a_temporary_file_left_by_a_crash(run: Path) -> Non
     train(run, 1, "crash")
     (left,) = run.glob("_staging/free-*")
     size = left.stat().st_size
-    wait_until(
-        lambda: json.loads(output("gc", run, "--dry-run", "--json"))["retired_bytes"] == size
-    )
+    until(lambda: json.loads(output("gc", run, "--dry-run", "--json"))["retired_bytes"] == size)
     assert "would delete 1 file in _staging" in output("gc", run, "--dry-run")
     assert "deleted 1 file in _staging" in output("gc", run)
     assert not left.exists()
@@ -113,6 +103,6 @@ def test_failed_wait_names_the_storage_that_the_step_did_not_reach(
         }.items():
             with pytest.raises(tierkeep.UnavailableError, match=f"^step 1 did not reach {tier}: "):
                 save.wait(level)  # type: ignore[arg-type]
-        wait_until(lambda: "step 1 did not reach the disk" in caplog.text)
+        until(lambda: "step 1 did not reach the disk" in caplog.text)
         ckpt.save(2, state).wait("disk")
     assert "was not saved" not in caplog.text

@@ -18,7 +18,7 @@ import pytest
 import servers
 from agents import COMMAND, Agent
 from chart import ROOT, helm
-from prometheus import until
+from polling import until
 from repository import makefiles
 
 import tierkeep
@@ -171,7 +171,7 @@ def test_agents_set_up_as_in_the_install_guide_can_replicate_to_each_other(
             output = subprocess.run(status, capture_output=True, text=True, check=True).stdout
             return {member["name"] for member in json.loads(output)["members"]}
 
-        until("both agents see each other", lambda: members() == {"n0", "n1"})
+        until(lambda: members() == {"n0", "n1"}, "both agents see each other")
         # Only then do the certificates count.
         state = {"weights": np.ones(1000, np.float32)}
         with tierkeep.Checkpointer(tmp_path / "run", agent=str(agents[0].socket)) as ckpt:

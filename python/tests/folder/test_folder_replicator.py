@@ -10,7 +10,8 @@ import sys
 import ports
 import pytest
 from folder_jobs import Wrapper, aside, end, read, start, write
-from nodes_job import cluster, until
+from nodes_job import cluster
+from polling import until
 
 FLAG = "--replicator"
 

@@ -3,12 +3,12 @@
 import contextlib
 import itertools
 import json
-import time
 from pathlib import Path
 
 import servers
 from lab import HUB, Lab
 from lab_jobs import needs_lab
+from polling import until
 from processes import python_on_node
 
 #: The destination, the disk, and whether the nodes have a folder in common.
@@ -34,13 +34,6 @@ def cluster(nodes):
 
 def store(lab):
     return servers.s3(lab.root / "s3", ip=HUB, within=("ip", "netns", "exec", lab.hub))
-
-
-def until(is_so, what):
-    end = time.monotonic() + 90
-    while not is_so():
-        assert time.monotonic() < end, what
-        time.sleep(0.05)
 
 
 def agents(node):

@@ -1,7 +1,8 @@
 """DCP and Orbax load a step before their first save. Three nodes, because each of two has all."""
 
 import pytest
-from nodes_job import Job, agents, cluster, until
+from nodes_job import Job, agents, cluster
+from polling import until
 
 LONG = pytest.mark.long
 

@@ -8,7 +8,8 @@ import sys
 
 import pytest
 from lab import COMMAND
-from nodes_job import Job, agents, assert_nothing_is_left, cluster, store, until
+from nodes_job import Job, agents, assert_nothing_is_left, cluster, store
+from polling import until
 from servers import BUCKET
 
 import tierkeep

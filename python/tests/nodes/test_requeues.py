@@ -17,7 +17,8 @@ from typing import Any
 import numpy as np
 import pytest
 from lab import Lab, Node
-from nodes_job import PLACES, Job, cluster, store, until
+from nodes_job import PLACES, Job, cluster, store
+from polling import until
 from seeds import SEED
 from servers import BUCKET
 

@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 from lab import Node
-from nodes_job import assert_nothing_is_left, cluster, until
+from nodes_job import assert_nothing_is_left, cluster
+from polling import until
 from repository import ROOT
 
 pytestmark = [pytest.mark.heartbeats, pytest.mark.system]

@@ -7,9 +7,8 @@ import glob
 import shutil
 import subprocess
 import sys
-import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +17,7 @@ import pytest
 from agents import COMMAND, Agent
 from lab import Lab, Node, lab
 from lab_jobs import needs_lab
+from polling import until
 
 import tierkeep
 from tierkeep._checkpointer import driver
@@ -54,13 +54,6 @@ def save(ranks: list[tierkeep.Checkpointer], step: int) -> None:
 
 def command(*words: str | Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run([COMMAND, *words], capture_output=True, text=True)
-
-
-def wait_until(is_done: Callable[[], object]) -> None:
-    end = time.monotonic() + 60
-    while not is_done():
-        assert time.monotonic() < end
-        time.sleep(0.05)
 
 
 def payloads(folder: Path, step: int, rank: int = 1) -> list[Path]:
@@ -107,7 +100,7 @@ def test_a_restart_rewrites_a_lost_payload_from_ram(
     if not is_replaced:
         monkeypatch.delenv("TIERKEEP_EXTRA_DISKS")
     with job(run, 1):
-        wait_until(lambda: payloads(run, 1))
+        until(lambda: payloads(run, 1))
     assert payloads(run, 1)[0].is_symlink() == is_replaced
     assert command("verify", run).returncode == 0
 
@@ -117,7 +110,7 @@ def test_an_unmounted_drive_is_reported_and_nothing_is_deleted(
 ) -> None:
     with job(run, 0) as ranks:
         save(ranks, 1)
-    wait_until(lambda: not glob.glob(f"{agent.socket.parent}/**/*.safetensors", recursive=True))
+    until(lambda: not glob.glob(f"{agent.socket.parent}/**/*.safetensors", recursive=True))
     away = drive.rename(drive.with_name("away"))
     status = command("status", "--json", "--agent", agent.socket).stdout
     assert "no reachable node has rank 1" in status
@@ -141,7 +134,7 @@ def test_retention_continues_if_a_drive_returns_errors(run: Path, drive: Path) -
         shutil.rmtree(folder)
         folder.symlink_to(folder)  # Each access fails, even for root.
         save(ranks, 2)
-        wait_until(lambda: not (run / folder.name).exists())
+        until(lambda: not (run / folder.name).exists())
 
 
 RANK = """
@@ -175,7 +168,7 @@ def test_agents_repair_the_shards_of_a_lost_drive() -> None:
         [link] = node.root.glob("disk/run/*/*/rank-000001-*.safetensors")
         assert link.is_symlink()
         shutil.rmtree(node.root / "disk/nvme")
-        wait_until(lambda: not link.is_symlink())
+        until(lambda: not link.is_symlink())
         node.run(node.program, "verify", f"{made.here}/disk/run")
 
 

@@ -13,10 +13,10 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from polling import until
 from shared_memory import RAM_PARENT
 
 import tierkeep
-from tierkeep._nodes.group import until
 
 RANK = """
 import logging, sys, numpy, tierkeep
@@ -128,7 +128,7 @@ def test_holder_that_may_still_write_is_not_displaced(
 def test_bucket_alone_protects_a_live_job_and_fences_a_frozen_one(run, start):
     old, new = (start(node, scheme="file://") for node in "ab")
     assert old.ask("restore(), save(2, 'object')") == "(0, 2)"
-    assert until(lambda: list(run.glob("attempts/*.live")), 60)
+    until(lambda: list(run.glob("attempts/*.live")))
     assert f"live job whose leader is on node {socket.gethostname()}" in new.ask("restore()")
     assert old.ask("save(4, 'object')") == "4"
     old.freeze()
@@ -137,7 +137,7 @@ def test_bucket_alone_protects_a_live_job_and_fences_a_frozen_one(run, start):
     assert old.ask("save(8, 'object')").startswith("fenced:")
     assert new.ask("save(6, 'object'), ckpt.close()") == "(6, None)"
     assert not list(run.glob("0*8"))
-    assert until(lambda: not list(run.glob("attempts/*.live")), 60)
+    until(lambda: not list(run.glob("attempts/*.live")))
 
 
 @pytest.mark.parametrize("node", ["a", "b"])
@@ -146,7 +146,8 @@ def test_replacement_logs_its_wait_and_resumes_from_the_last_step(run, start, sc
     old = start("a", scheme=scheme)
     new = start(node, wait=None, scheme=scheme)
     assert old.ask("restore()") == "0"
-    assert not scheme or until(lambda: list(run.glob("attempts/*.live")), 60)
+    if scheme:
+        until(lambda: list(run.glob("attempts/*.live")))
     print("restore()", file=new.stdin, flush=True)
     assert "60 s for it to end" in new.stdout.readline()
     assert old.ask("save(2, 'ram'), ckpt.close()") == "(2, None)"

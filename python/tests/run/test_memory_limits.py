@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from agents import COMMAND
 from kube import cgroups
-from nodes_job import until
+from polling import until
 from processes import ended, python
 from repository import SUPPORT
 

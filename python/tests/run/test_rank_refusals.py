@@ -7,9 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
+from polling import until
 
 import tierkeep
-from tierkeep._nodes.group import until
 
 CAUSE = r"(?s)rank \d could not restore \(MismatchError\).*experts"
 
@@ -66,7 +66,7 @@ def test_leader_without_a_common_id_stays_for_a_late_rank(launch, run):
     leader, late = launch(has_id=False)
     with ThreadPoolExecutor() as pool:
         refused = pool.submit(refuse, leader)
-        assert until(lambda: list(run.glob("_decisions/*/refusa?")), 60)
+        until(lambda: list(run.glob("_decisions/*/refusa?")))
         with pytest.raises(tierkeep.InvalidError, match=CAUSE), late:
             late.restore(state())
         refused.result()

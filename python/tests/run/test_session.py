@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 import torch
 from agents import Agent
+from polling import until
 from processes import Process, python
 
 import tierkeep
-from tierkeep._nodes.group import until
 
 STATE = {"x": torch.ones(100)}
 
@@ -54,7 +54,7 @@ def frozen(process: Process) -> Iterator[None]:
 
     process.send_signal(signal.SIGSTOP)
     try:
-        assert until(has_stopped, 60)
+        until(has_stopped)
         yield
     finally:
         process.send_signal(signal.SIGCONT)

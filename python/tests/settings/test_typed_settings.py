@@ -15,7 +15,7 @@ import ports
 import pytest
 from agents import COMMAND, Agent
 from folder_jobs import tierkeep as command
-from nodes_job import until
+from polling import until
 
 import tierkeep
 

@@ -24,7 +24,8 @@ from typing import Any
 import servers
 from agents import Agent
 from chart import EVERYTHING, NAMESPACE, render, the
-from prometheus import Prometheus, until
+from polling import until
+from prometheus import Prometheus
 
 #: Names as a cluster has them, except where pods' names follow from the release's.
 VALUES = {key: EVERYTHING[key] for key in ("podMonitor", "prometheusRule", "dashboard")}
@@ -148,26 +149,26 @@ def played(place: Path) -> Iterator[Story]:
             ranks = {"rank": rank, "world_size": 2, "attempt_id": "0a" * 16}
             train(gpt, rank, runs, replicas=2, every=2, object_every=8, **ranks)
         first = train(probe, 2, runs, replicas=1, every=5)
-        until("the bucket has steps of both", lambda: has("min(tierkeep_step{tier='object'})", 10))
+        until(lambda: has("min(tierkeep_step{tier='object'})", 10), "the bucket has steps of both")
         story = Story(server, dashboard, rules, time.time() - 3)
         first.terminate()
         assert first.wait(60) == 0
         train(probe, 0, place / "team-b" / "trainer", replicas=1, every=5)
         fetched = "sum(tierkeep_object_fetched_bytes_total)"
-        until("it goes on from the bucket", lambda: has(fetched, 1))
+        until(lambda: has(fetched, 1), "it goes on from the bucket")
         tiers = "count(tierkeep_step{run=~'.*/team-b/.*'})"
-        until("it is in all tiers", lambda: has(tiers, 4))
-        until("there are samples", lambda: time.time() - story.began > HEALTHY)
-        until("nothing is wrong", lambda: not server.alerts())
+        until(lambda: has(tiers, 4), "it is in all tiers")
+        until(lambda: time.time() - story.began > HEALTHY, "there are samples")
+        until(lambda: not server.alerts(), "nothing is wrong")
         story.healthy = time.time()
         # A sample has the time at which its scrape began, even if the kill then fails that scrape.
-        until("later scrapes have ended", lambda: has("min(timestamp(up))", story.healthy + 0.01))
+        until(lambda: has("min(timestamp(up))", story.healthy + 0.01), "later scrapes have ended")
 
         agents[2].stop(signal.SIGKILL)
         bucket.close()
         stack.enter_context(refusing(int(options["aws_endpoint"].rsplit(":", 1)[1])))
         awaited = {f"Tierkeep{name}" for name in PROVOKED}
-        until("alerts", lambda: awaited <= {a["labels"]["alertname"] for a in server.alerts()})
-        until("there are samples", lambda: time.time() - story.healthy > ILL)
+        until(lambda: awaited <= {a["labels"]["alertname"] for a in server.alerts()}, "alerts")
+        until(lambda: time.time() - story.healthy > ILL, "there are samples")
         story.ended = time.time()
         yield story

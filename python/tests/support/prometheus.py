@@ -7,16 +7,16 @@ import os
 import shutil
 import subprocess
 import sys
-import time
 import urllib.error
 import urllib.parse
 import urllib.request
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import pytest
 import servers
+from polling import until
 
 Labels = Mapping[str, str]
 #: Labels, and (time, value) pairs.
@@ -38,13 +38,6 @@ def tool(name: str) -> str:
 def promtool(*words: str, cwd: Path) -> subprocess.CompletedProcess[str]:
     command = [tool("promtool"), *words]
     return subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=120)
-
-
-def until(what: str, so: Callable[[], object], within: float = 90) -> None:
-    end = time.monotonic() + within
-    while not so():
-        assert time.monotonic() < end, what
-        time.sleep(0.1)
 
 
 class Prometheus:
@@ -72,7 +65,7 @@ class Prometheus:
 
     def __enter__(self) -> Prometheus:
         try:
-            until("prometheus is ready", self._is_ready)
+            until(self._is_ready, "prometheus is ready")
         except BaseException:
             self.__exit__()
             raise
