@@ -1,26 +1,29 @@
-"""Runs targets of the Makefile in order, then prints their times and the slowest tests.
+"""Runs targets of the Makefile in order, then prints their times, and what the tests have cost.
 
 Targets that are joined by `+` run at the same time. The first one prints as it runs, and the
 others' output follows, except with --interleave. No target is made twice, and nothing starts after
-a failure. The tests' times come from the JUnit reports that the targets leave in build/reports.
+a failure. The figures of the tests come from the reports that the targets leave in build/reports.
 
     python scripts/stages.py lint build+docs test-rust
 """
 
 import argparse
 import os
+import re
 import shutil
 import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 from xml.etree import ElementTree
 
 REPORTS = Path("build/reports")
-SLOWEST = 10
+SHOWN_TESTS = 10
 
 
 class Stage(NamedTuple):
@@ -63,13 +66,45 @@ def make_together(targets: list[str], *, interleave: bool, done: list[str]) -> l
         return made
 
 
-def slowest_tests() -> list[tuple[float, str]]:
-    tests = [
-        (float(case.get("time", 0)), f"{case.get('classname')} {case.get('name')}")
-        for report in REPORTS.glob("*.xml")
-        for case in ElementTree.parse(report).iter("testcase")
-    ]
-    return sorted(tests, reverse=True)[:SLOWEST]
+def costs() -> list[tuple[float, str]]:
+    """The CPU seconds and the name of each test, the most expensive first."""
+    found = []
+    for case in cases():
+        for used in case.iterfind("properties/property[@name='cpu_seconds']"):
+            found.append(
+                (float(used.attrib["value"]), f"{case.get('classname')} {case.get('name')}")
+            )
+    for report in REPORTS.glob("*.cpu"):
+        # The shell also writes a line if a signal has ended a test.
+        for user, system, name in re.findall(r"^([\d.]+) ([\d.]+) (.*)", report.read_text(), re.M):
+            found.append((float(user) + float(system), name))
+    return sorted(found, reverse=True)
+
+
+def cases() -> Iterator[ElementTree.Element]:
+    for report in REPORTS.glob("*.xml"):
+        yield from ElementTree.parse(report).iter("testcase")
+
+
+def skips() -> Counter[str]:
+    """How many tests were skipped, or have failed as expected, for each reason."""
+    skipped = (skip for case in cases() for skip in case.iter("skipped"))
+    return Counter(skip.get("message", "no reason") for skip in skipped)
+
+
+def print_tests() -> None:
+    measured = costs()
+    if not measured:
+        return
+    (REPORTS / "costs.txt").write_text("".join(f"{cpu:7.2f}  {name}\n" for cpu, name in measured))
+    print(f"\n    CPU  most expensive tests (all are in {REPORTS}/costs.txt)")
+    for cpu, name in measured[:SHOWN_TESTS]:
+        print(f"{cpu:7.1f}  {name}")
+    print(f"{sum(cpu for cpu, _ in measured):7.1f}  all {len(measured)} measured tests")
+    reasons = skips()
+    print(f"\n{reasons.total():7}  skipped tests, not counting those of other tiers")
+    for reason, count in reasons.most_common():
+        print(f"{count:7}  {reason}")
 
 
 def main(groups: list[str], *, interleave: bool) -> int:
@@ -87,11 +122,7 @@ def main(groups: list[str], *, interleave: bool) -> int:
         stages += made
         if code := max(abs(stage.code) for stage in made):
             break
-    slowest = slowest_tests()
-    if slowest:
-        print("\nseconds  slowest tests")
-    for seconds, name in slowest:
-        print(f"{seconds:7.1f}  {name}")
+    print_tests()
     total = f"{time.monotonic() - start:7.0f} {'':7}  total"
     print("\nseconds     CPU  stage", *stages, total, sep="\n")
     return code

@@ -21,6 +21,7 @@ from pathlib import Path
 os.environ["OMP_NUM_THREADS"] = "1"
 os.environ.setdefault("DS_ACCELERATOR", "cpu")  # DeepSpeed reads it on import.
 
+import costs
 import old_torch  # noqa: F401
 import pytest
 import tiers
@@ -36,6 +37,7 @@ from tierkeep._run import _atexit, _stop
 
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
+    pluginmanager.register(costs)
     pluginmanager.register(tiers)
     pluginmanager.register(workers)
 

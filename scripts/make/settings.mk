@@ -82,13 +82,15 @@ HOSTED_TESTS := bad_input device edge_cases guarantees races ranks replicas resh
 # The small test brings in the agent's libraries. Without them, cargo would compile the core again.
 CORE_TESTS := --test core --test corpus
 
-# $(call rust-tests,REPORT,CARGO'S ARGUMENTS,THE TESTS' ARGUMENTS). nextest adds time limits and a report.
+# $(call rust-tests,REPORT,CARGO'S ARGUMENTS,THE TESTS' ARGUMENTS). nextest adds time limits and the reports.
 # Many tests wait for another process, so three a core keep the cores busy. The limit is for memory.
 RUST_TESTS_A_CORE ?= 3
 RUST_THREADS := $(shell count=$$(($(RUST_TESTS_A_CORE) * $$(nproc))); echo $$((count < 12 ? count : 12)))
 ifneq ($(shell cargo nextest --version 2>/dev/null),)
-rust-tests = $(CARGO) nextest run $(CARGO_FLAGS) $(subst --profile,--cargo-profile,$(2)) \
-	--test-threads $(RUST_THREADS) $(CARGO_TEST_ARGS) -- $(3); code=$$?; mkdir -p $(REPORTS); \
+rust-tests = mkdir -p $(REPORTS); rm -f $(REPORTS)/$(1).cpu; CPU_REPORT="$(abspath $(REPORTS))/$(1).cpu" \
+	$(CARGO) nextest run $(CARGO_FLAGS) $(subst --profile,--cargo-profile,$(2)) \
+	--config "target.'cfg(unix)'.runner = ['$(CURDIR)/scripts/cpu-time.sh']" \
+	--test-threads $(RUST_THREADS) $(CARGO_TEST_ARGS) -- $(3); code=$$?; \
 	mv target/nextest/$${NEXTEST_PROFILE:-default}/junit.xml $(REPORTS)/$(1).xml; exit $$code
 else
 rust-tests = $(CARGO) test --quiet --no-fail-fast $(CARGO_FLAGS) $(2) $(CARGO_TEST_ARGS) -- \
