@@ -8,8 +8,8 @@
 ##   make docs-serve   serve the manual at http://127.0.0.1:8000; needs no Rust
 ##
 ##   make test-slow    all other tests that need no root
-##   make test-system  those, and nodes, mounts, Slurm and Kubernetes; needs root
-##   make test-long    fresh seeds, many kills, other releases; needs root, hours
+##   make test-system  those, and nodes, mounts and object stores; needs root
+##   make test-long    fresh seeds, Slurm, Kubernetes, other releases; root, hours
 ##
 ##   make wheel        install the optimised build into .venv, as pip makes it
 ##   make bench        measure tierkeep beside a copy and other tools
@@ -62,21 +62,18 @@ docs-serve: $(MKDOCS)
 	NO_MKDOCS_2_WARNING=1 $(MKDOCS) serve
 
 test-slow: can-test $(TOOLS)
-	@$(BIN)/python scripts/stages.py compile+setup develop slow-python+slow-rust quick-oldest
+	@$(BIN)/python scripts/stages.py compile+setup develop slow-python+slow-rust
 
 # A test whose tool is missing fails here: a skip would hide that it broke.
-test-system test-long system-python long-python: export TIERKEEP_LAB := require
+test-system test-long system-python long-python test-slurm test-kube: export TIERKEEP_LAB := require
 
 test-system: is-root can-test $(TOOLS)
-	@$(BIN)/python scripts/stages.py compile+setup develop slow-rust+system-tools system-rust+quick-oldest system-python
+	@$(BIN)/python scripts/stages.py compile+setup develop slow-rust+system-tools system-rust system-python
 
 test-long: $(TOOLS)
 	@seed=$(if $(filter file,$(origin TIERKEEP_TEST_SEED)),$$(od -An -N3 -tu4 /dev/urandom | tr -d ' '),$(TIERKEEP_TEST_SEED)); \
 	echo "to repeat this run: make test-long TIERKEEP_TEST_SEED=$$seed" >&2; \
-	TIERKEEP_TEST_SEED=$$seed $(BIN)/python scripts/stages.py \
-		system-tools semver test-released long-rust wheel long-python test-upgrade gameday test-newest test-hosts \
-		test-tools test-pretraining compare-loop compare-managers test-oldest test-between \
-		test-machines test-packages test-arm test-ordinary
+	TIERKEEP_TEST_SEED=$$seed $(BIN)/python scripts/stages.py $(or $(STAGES),$(LONG_STAGES))
 
 wheel: can-build $(WHEEL)
 

@@ -62,7 +62,7 @@ trainer() {
 
 for tool; do
     case $tool in
-    lab) scripts/apt-install.sh "a lab of several nodes" iproute2 iperf3 util-linux openssl bindfs ;;
+    lab) scripts/apt-install.sh "a lab of several nodes" iproute2 iperf3 util-linux openssl bindfs libseccomp2 ;;
     faketime) scripts/apt-install.sh "moving the clocks of agents" libfaketime ;;
     slurm) # On a machine with systemd, these packages also start Slurm's daemons.
         scripts/apt-install.sh "the test of the Slurm script" munge slurmctld slurmd slurm-client

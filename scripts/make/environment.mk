@@ -69,7 +69,7 @@ is-root:
 	@[ "$$(id -u)" = 0 ] || { echo "error: the system tests need root, for namespaces and mounts" >&2; exit 1; }
 
 system-tools: is-root
-	@$(MAKE) $(SYSTEM) lab-tools faketime slurm browser kube-tools prometheus
+	@$(MAKE) $(SYSTEM) lab-tools faketime browser chart-tools prometheus
 	@$(INSTALL_TOOLS) azurite stores
 
 lab-tools faketime slurm browser prometheus kube-tools:

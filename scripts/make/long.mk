@@ -1,6 +1,12 @@
 # Long checks of today's code, and clusters to play with.
 
 #+ Long checks and labs:
+#+   make test-long STAGES="test-slurm semver"
+#+                 only these stages of test-long; LONG_STAGES in scripts/make/long.mk lists all
+#+   make test-slurm
+#+                 the Slurm script under real Slurm daemons; as root
+#+   make test-kube
+#+                 the chart and the example jobs on real kubelets; as root, with micromamba or conda
 #+   make test-ordinary
 #+                 `make demo test` in a fresh copy, under the limits of a small container; needs root
 #+   make test-delays
@@ -33,8 +39,22 @@
 #+                 minutes; OBJECTS='timm/*' runs some of them
 #+
 
-.PHONY: test-delays long-rust long-python test-ordinary sim test-machines test-hosts test-tools test-pretraining \
-	zoo compare compare-loop compare-managers gameday soak fuzz sanitize lab kube
+.PHONY: test-slurm test-kube test-delays long-rust long-python test-ordinary sim test-machines test-hosts \
+	test-tools test-pretraining zoo compare compare-loop compare-managers gameday soak fuzz sanitize lab kube
+
+# Each is a target that also runs by itself.
+LONG_STAGES := semver test-released long-rust long-python test-slurm test-kube test-upgrade gameday test-newest \
+	test-hosts test-tools test-pretraining compare-loop compare-managers test-oldest test-between test-machines \
+	test-packages test-arm test-ordinary
+
+SLURM_TESTS := $(call test-files,slurm)
+KUBE_TESTS := $(call test-files,kube kube_faults)
+
+test-slurm: is-root $(SYSTEM) lab-tools slurm develop
+	$(BIN)/pytest $(SLURM_TESTS) --junitxml $(REPORTS)/python-slurm.xml $(PYTEST_ARGS)
+
+test-kube: is-root $(SYSTEM) kube-tools compile develop
+	$(BIN)/pytest $(KUBE_TESTS) --junitxml $(REPORTS)/python-kube.xml $(PYTEST_ARGS)
 
 test-delays: $(SETUP) develop
 	$(CC) -O -shared -fPIC -o build/delays.so scripts/delays.c
@@ -54,7 +74,7 @@ long-python: system-tools $(ZOO) compile wheel
 	$(call python-tests,default,--tier slow --numprocesses 3 --dist loadfile)
 	TIERKEEP_NODE_KILLS=40 $(call python-tests,system,--timeout 3600)
 	$(call python-tests,long,$(addprefix --ignore ,python/tests/cluster/test_machines.py $(TOOL_TESTS) \
-		$(PRETRAINING_TESTS)))
+		$(PRETRAINING_TESTS) $(SLURM_TESTS) $(KUBE_TESTS)))
 
 test-ordinary: is-root $(SETUP)
 	$(LAB_PYTHON) -m ordinary_machine $(if $(PYTHON),--python $(PYTHON)) make demo test

@@ -16,7 +16,7 @@ from kube.jobs import Example, Job
 from kube.release import NAMESPACE, Release, resource
 from lab import LabUnavailableError
 
-pytestmark = [pytest.mark.heartbeats, pytest.mark.system]
+pytestmark = [pytest.mark.heartbeats, pytest.mark.long]
 
 __all__ = ["release", "shared_release"]
 
@@ -122,7 +122,6 @@ def test_chart_upgrade_refuses_values_that_would_hide_the_runs(
             release.helm("upgrade", str(CHART), "--reuse-values", f"--set={value}")
 
 
-@pytest.mark.long
 def test_chart_upgrade_fails_no_save_and_no_starting_pod(
     cluster: Cluster, release: Release
 ) -> None:
@@ -153,7 +152,6 @@ def test_chart_upgrade_fails_no_save_and_no_starting_pod(
     job.resumes(step)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("manifest", ["jobset-torch.yaml", "jobset-jax.yaml"])
 def test_example_kubernetes_jobs_resume_from_ram_after_their_pods_are_killed(
     cluster: Cluster, release: Release, manifest: str

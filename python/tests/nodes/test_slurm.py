@@ -18,7 +18,7 @@ from slurm_cluster import Slurm, why_not
 
 import tierkeep
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.long
 
 TRAIN = """
 import os, sys, time
@@ -106,7 +106,7 @@ def documented_with(command: str) -> str:
     return re.sub(r"(?s)torchrun.*train.py", command, documented())
 
 
-@pytest.mark.parametrize("is_released", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize("is_released", [False, True])
 def test_preempted_job_saves_its_last_step_and_resumes_from_it(
     slurm: Slurm, tmp_path: Path, is_released: bool
 ) -> None:
@@ -129,7 +129,6 @@ def test_preempted_job_saves_its_last_step_and_resumes_from_it(
     slurm.until(lambda: job.state() == "", "a job that is cancelled stays so")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("slurm", ["defaults"], indirect=True)
 @pytest.mark.parametrize(
     ("event", "launcher", "code"),
@@ -167,7 +166,6 @@ def test_job_saves_under_slurms_defaults_and_is_requeued_unless_it_was_cancelled
     assert re.findall(r"stopped after (\d+)", job.output()) == [str(stored)] * 2
 
 
-@pytest.mark.long
 def test_job_that_ends_by_itself_keeps_its_exit_code(slurm: Slurm, tmp_path: Path) -> None:
     for code in (0, 1):
         text = documented_with(f"sh -c 'exit {code}'")
@@ -176,7 +174,6 @@ def test_job_that_ends_by_itself_keeps_its_exit_code(slurm: Slurm, tmp_path: Pat
         assert f" ExitCode={code}:0" in slurm.ask("scontrol", "show", "job", job.number)
 
 
-@pytest.mark.long
 def test_job_that_is_cancelled_during_its_stop_stays_so(slurm: Slurm, tmp_path: Path) -> None:
     text = documented_with("sh -c 'echo training; sleep 600'")
     text = text.replace("timeout 240", "echo stopping; timeout 240")
@@ -188,7 +185,6 @@ def test_job_that_is_cancelled_during_its_stop_stays_so(slurm: Slurm, tmp_path: 
     assert job.wait_for_end() == ""
 
 
-@pytest.mark.long
 def test_job_that_ignores_the_signal_is_requeued_too(slurm: Slurm, tmp_path: Path) -> None:
     text = documented_with("sh -c 'echo training; sleep 600'").replace("timeout 240", "timeout 2")
     job = slurm.submit(script(tmp_path, text, tmp_path / "run"), "--nodes=2")
