@@ -372,6 +372,20 @@ impl AgentSession {
         wait_for_late_ranks(context, record.as_ref(), &*self.tiers[1], has_connected_agent);
     }
 
+    /// How long a close waits for the next agent. An agent answers before it records a failed save, so
+    /// its death can leave the other ranks waiting for this one's last step.
+    fn wait_for_next_agent(&self, how: CloseMode) -> Option<Duration> {
+        let config = &self.shared.context.config;
+        let state = locked(&self.shared.state);
+        let last_has_failed =
+            state.saves.keys().next_back().is_some_and(|step| state.failed.contains_key(step));
+        drop(state);
+        if how != CloseMode::Done || config.world == 1 || !last_has_failed {
+            return None;
+        }
+        config.agent_wait().min(AWAY_MAX).checked_sub(self.connection.away().unwrap_or_default())
+    }
+
     fn repair_service(&self) -> Arc<dyn RepairService> {
         Arc::new(AgentRepair { connection: self.connection.clone() })
     }
@@ -523,7 +537,11 @@ impl Session for AgentSession {
         let taken_over = self.shared.check_fenced().is_err();
         if !taken_over || self.connection.away().is_none() {
             let close = Call::Close(wire::Close { clean: how == CloseMode::Done });
-            if let Err(e) = self.connection.ask_now(close, SHORT) {
+            let sent = match self.wait_for_next_agent(how) {
+                Some(wait) => self.connection.ask_long(close, SHORT, wait),
+                None => self.connection.ask_now(close, SHORT),
+            };
+            if let Err(e) = sent {
                 let text =
                     format!("could not notify the agent that this rank is done: {}", e.chain());
                 self.shared.context.event_log.warn("stop_failed", None, text);

@@ -1,8 +1,10 @@
 //! Starts in which one rank is behind the others, because it is slow or has lost its agent's answer.
-//! Every rank must resume, and all in the same attempt.
+//! Every rank must resume, and all in the same attempt. None waits for a rank that has left.
 
 use std::{
+    fs::DirEntry,
     net::Shutdown,
+    ops::RangeInclusive,
     os::{
         fd::{AsFd, OwnedFd},
         unix::net::{UnixListener, UnixStream},
@@ -128,6 +130,16 @@ fn save_and_close(ranks: &[Checkpointer; 2], step: u64) {
     }
     for ckpt in ranks {
         close(ckpt);
+    }
+}
+
+fn expect_skips(ckpt: &Checkpointer, steps: RangeInclusive<u64>) {
+    for step in steps {
+        let model = Model::at(ckpt.config().rank, &SMALL, step);
+        // SAFETY: the save does not overlap, so it has copied the model when it returns.
+        let save = unsafe { ckpt.save(SaveRequest { skip_if_busy: true, ..model.request(step) }) };
+        let is_skipped = save.unwrap().poll(Level::Ram, false, 5 * A_WHILE).is_err();
+        assert!(is_skipped, "step {step}");
     }
 }
 
@@ -272,16 +284,7 @@ fn leader_of_a_finished_job_stays_for_a_slow_rank() {
 #[test]
 fn leader_that_has_skipped_all_saves_without_its_agent_stays_for_a_slow_rank() {
     let Some(_time) = simulated_time() else { return };
-    let train = |ckpt: &Checkpointer| {
-        for step in 2..=24 {
-            let model = Model::at(ckpt.config().rank, &SMALL, step);
-            // SAFETY: the save does not overlap, so it has copied the model when it returns.
-            let save =
-                unsafe { ckpt.save(SaveRequest { skip_if_busy: true, ..model.request(step) }) };
-            let is_skipped = save.unwrap().poll(Level::Ram, false, 5 * A_WHILE).is_err();
-            assert!(is_skipped, "step {step}");
-        }
-    };
+    let train = |ckpt: &Checkpointer| expect_skips(ckpt, 2..=24);
     in_each_set_up(|mut start| {
         let leader = resumed(start.config(0));
         start.restart_agent_of(0, || {
@@ -296,4 +299,31 @@ fn leader_that_has_skipped_all_saves_without_its_agent_stays_for_a_slow_rank() {
             close(&other);
         });
     });
+}
+
+#[test]
+fn nobody_waits_for_a_rank_that_has_skipped_its_last_save_and_closes_between_two_agents() {
+    let Some(_time) = simulated_time() else { return };
+    let mut start = Start::new(Nodes::One, Launch::WithId);
+    let [leader, other] = [0, 1].map(|rank| resumed(start.config(rank)));
+    start.restart_agent_of(1, || {
+        std::thread::sleep(A_WHILE);
+        expect_skips(&other, 2..=2);
+        assert!(!other.close(Duration::ZERO, false).unwrap(), "no agent knows of the skip");
+    });
+    std::thread::sleep(A_WHILE);
+    let decisions = start.config(1).destination.join("_decisions");
+    std::thread::scope(|scope| {
+        start.restart_agent_of(1, || {
+            // An agent answers before it records a skip, so a kill can leave no record.
+            let record = |dir: DirEntry| dir.path().join(format!("ram-{:020}", 2));
+            let records = decisions.read_dir().unwrap().flatten().map(record);
+            assert_eq!(records.filter(|path| std::fs::remove_file(path).is_ok()).count(), 1);
+            scope.spawn(|| close(&other));
+            std::thread::sleep(A_WHILE);
+        });
+    });
+    let save = Model::at(0, &SMALL, 2).save(&leader, 2).unwrap();
+    assert!(save.poll(Level::Ram, false, 3 * A_WHILE).is_err());
+    close(&leader);
 }
