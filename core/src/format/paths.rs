@@ -126,6 +126,13 @@ pub const RESET: &str = "reset-";
 pub const BAD: &str = "bad";
 /// In a run's folder: the root of the RAM tier of a single process that has no room in memory.
 pub(crate) const SLOTS_ON_DISK: &str = "_memory";
+/// In a run's RAM tier: the directory with one file for each rank that an agent owns.
+pub(crate) const AGENT_RANKS: &str = "_agent";
+
+/// The file that shows that an agent owns this rank's slots.
+pub(crate) fn agent_rank_file(rank: u32) -> String {
+    format!("{AGENT_RANKS}/{rank:06}")
+}
 
 /// The directory of a step, as in `00000000000000001000`.
 #[must_use]

@@ -17,7 +17,7 @@ use crate::{
     },
     config::Config,
     error::Result,
-    format::paths::{CheckpointKey, parse_payload_name},
+    format::paths::{CheckpointKey, agent_rank_file, parse_payload_name},
     ids::Rank,
     tier::{Tier, memory::slots::SLOTS},
     util::lock::{Ownership, live_lock, rank_lock},
@@ -62,8 +62,9 @@ fn try_to_clear_moved(context: &PersistContext) -> Result<bool> {
     };
     for rank in ranks_in(ram)?.into_iter().filter(|rank| rank.0 != config.rank) {
         let lock = live_lock(&context.ram_dir, rank);
-        // A rank without this file belongs to an agent.
-        if !lock.exists() {
+        // An agent does not take this lock, whose file may be left from an earlier start.
+        let has_agent = !lock.exists() || context.ram_dir.join(agent_rank_file(rank.0)).exists();
+        if has_agent {
             continue;
         }
         if let Some(_lock) = Ownership::if_free(&lock)?

@@ -27,7 +27,7 @@ use tierkeep_proto::trainer::{Reply, reply::Answer};
 
 use crate::{
     agent::world::{Hosted, far},
-    common::{Model, Places, SMALL, close, resume, settings, time::simulated_time, wait},
+    common::{Model, Places, SMALL, close, files, resume, settings, time::simulated_time, wait},
     peers::world::World,
 };
 
@@ -326,4 +326,31 @@ fn nobody_waits_for_a_rank_that_has_skipped_its_last_save_and_closes_between_two
     let save = Model::at(0, &SMALL, 2).save(&leader, 2).unwrap();
     assert!(save.poll(Level::Ram, false, 3 * A_WHILE).is_err());
     close(&leader);
+}
+
+/// Such a job has started while its agent was being replaced.
+#[test]
+fn rank_without_an_agent_leaves_the_memory_of_a_rank_with_one_alone() {
+    let Some(_time) = simulated_time() else { return };
+    let places = Places::new();
+    let without_agent = |rank| Config { agent: None, disk_every: 2, ..places.config_of(rank, 2) };
+    let first = [0, 1].map(|rank| Checkpointer::open(without_agent(rank)).unwrap());
+    for ckpt in &first {
+        assert_eq!(resume(ckpt, &SMALL).unwrap(), 0);
+    }
+    let save = |ckpt: &Checkpointer| Model::at(ckpt.config().rank, &SMALL, 1).save(ckpt, 1);
+    for save in first.each_ref().map(save) {
+        wait(&save.unwrap(), Level::Ram);
+    }
+    drop(first);
+
+    let _agent = Hosted::new(settings(places.ram()));
+    let ranks = [without_agent(0), far(&places.destination(), places.ram(), 1, 2)].map(resumed);
+    std::thread::sleep(A_WHILE);
+    let has = |dir: &Path, part: &str| {
+        files(dir).iter().any(|path| path.to_string_lossy().contains(part))
+    };
+    assert!(has(&places.destination(), "CHECKPOINT.json"), "rank 0 frees memory after a seal");
+    assert!(has(places.ram(), "/rank-000001-"));
+    save_and_close(&ranks, 2);
 }

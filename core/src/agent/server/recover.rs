@@ -33,18 +33,13 @@ use crate::{
     catalog::attempt::{self, Attempts},
     cluster::RunLocation,
     error::{Context, Error, Result},
+    format::paths::{AGENT_RANKS, agent_rank_file},
     ids::{AttemptRef, Rank},
     util::{files::write_note, notify::locked},
 };
 
-const DIR: &str = "_agent";
-
 /// Such a file has some hundred bytes. No agent writes a longer one.
 const BYTES_MAX: u64 = 1 << 20;
-
-pub(super) fn name(rank: u32) -> String {
-    format!("{DIR}/{rank:06}")
-}
 
 /// A rank that could not be recovered, because the agent of its leader was not back yet.
 #[derive(Debug)]
@@ -63,7 +58,7 @@ impl HostedRank {
         let open = Some(self.open.clone());
         let kept = wire::Kept { open, pid: peer.pid, started: peer.started };
         self.forget()?;
-        storage.ram.create(&name(storage.config.rank), &kept.encode_to_vec()).map(drop)
+        storage.ram.create(&agent_rank_file(storage.config.rank), &kept.encode_to_vec()).map(drop)
     }
 
     /// Replaces the file: the trainer is done, although its process may live on. The next agent recovers the
@@ -76,20 +71,20 @@ impl HostedRank {
     /// The path of the file that `remember` writes. The file may still name the rank's earlier trainer.
     pub(super) fn words(&self) -> PathBuf {
         let config = &self.session.storage.config;
-        config.ram_dir().join(name(config.rank))
+        config.ram_dir().join(agent_rank_file(config.rank))
     }
 
     /// Deletes the file that `remember` has written, because nobody owns the slots any more.
     pub(super) fn forget(&self) -> Result<()> {
         let storage = &self.session.storage;
-        storage.ram.delete(&name(storage.config.rank))
+        storage.ram.delete(&agent_rank_file(storage.config.rank))
     }
 }
 
 impl NodeState {
     /// Whether a trainer of an earlier agent may still come back for this rank.
     pub(super) fn may_reconnect(&self, location: &RunLocation, rank: Rank) -> bool {
-        let Ok(bytes) = read_words(&self.ram_dir(location).join(name(rank.0))) else {
+        let Ok(bytes) = read_words(&self.ram_dir(location).join(agent_rank_file(rank.0))) else {
             return false;
         };
         let is_alive =
@@ -102,8 +97,10 @@ impl NodeState {
     pub(super) fn may_have_trainer(&self, location: &RunLocation) -> bool {
         let dir = crate::config::real(&location.destination);
         let hosted = |rank: u32| self.entry_at(&(dir.clone(), rank))?.seen();
-        let files =
-            std::fs::read_dir(self.ram_dir(location).join(DIR)).into_iter().flatten().flatten();
+        let files = std::fs::read_dir(self.ram_dir(location).join(AGENT_RANKS))
+            .into_iter()
+            .flatten()
+            .flatten();
         let mut noted = files.filter_map(|file| file.file_name().to_str()?.parse().ok());
         let has_trainer = |rank: u32| hosted(rank).is_some_and(|hosted| hosted.trainer().is_some());
         self.rank_entries().iter().any(|(place, _)| place.0 == dir && has_trainer(place.1))
@@ -129,7 +126,7 @@ impl NodeState {
 impl AgentServer {
     /// Recovers the ranks of earlier agents, each on a thread of its own.
     pub(super) fn recover_ranks(self: &Arc<Self>) {
-        for file in files_in(&self.node, DIR) {
+        for file in files_in(&self.node, AGENT_RANKS) {
             self.start_recovery(file);
         }
     }

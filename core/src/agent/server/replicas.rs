@@ -30,6 +30,7 @@ use crate::{
         replica_owner::{self, NOTES, Note},
     },
     error::{Error, Result},
+    format::paths::agent_rank_file,
     ids::Rank,
     persist::stale_slots::ranks_in,
     restore::origin::Origin,
@@ -255,7 +256,7 @@ impl Replicas {
             return Err(Error::damaged(name, "it is stored in the wrong directory"));
         }
         let lock = lock::rank_lock(&self.node.home(&location), rank);
-        if ram_dir.join(recover::name(rank.0)).exists() || lock::is_held(&lock)? {
+        if ram_dir.join(agent_rank_file(rank.0)).exists() || lock::is_held(&lock)? {
             return Ok(()); // The rank is on this node now, and owns the slots.
         }
         let (_, replica_store) = self.store(&location, rank)?;
