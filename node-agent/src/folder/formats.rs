@@ -12,6 +12,7 @@ use crate::text::strict_json;
 
 /// The most that is read of a pickle, a zip directory or a safetensors header.
 const METADATA_BYTES_MAX: u64 = 256 << 20;
+const ZIP_START: &[u8] = b"PK\x03\x04";
 const ZIP_END: &[u8] = b"PK\x05\x06";
 const ZIP_END_BYTES: usize = 22;
 const NPY: &[u8] = b"\x93NUMPY";
@@ -25,7 +26,7 @@ pub(super) fn is_dcp(name: &str) -> bool {
 pub(super) fn is_complete(path: &Path) -> io::Result<Option<bool>> {
     let file = File::open(path)?;
     let (len, head) = (file.metadata()?.len(), read(&file, 0, 10)?);
-    Ok(if head.starts_with(b"PK\x03\x04") {
+    Ok(if head.starts_with(ZIP_START) {
         Some(zip_entries(&file).is_some_and(|entries| {
             has_all_storages(&file, &entries) && !ends_in_short_array(&file, &entries)
         }))
@@ -209,14 +210,19 @@ fn ends_in_short_array(file: &File, entries: &[ZipEntry]) -> bool {
 
 /// The directory at the end of a zip file. `None` if it is missing. Several calls of `torch.save` on one
 /// file, as DCP makes them, write several archives in a row: this is then the directory of the last.
+/// Like the readers of zip files, this ignores up to 64 KiB of other bytes at the end.
 fn zip_entries(file: &File) -> Option<Vec<ZipEntry>> {
     let tail_at = file.metadata().ok()?.len().saturating_sub(65 << 10);
     let tail = read(file, tail_at, 65 << 10).ok()?;
     let last = tail.len().checked_sub(ZIP_END_BYTES)?;
     let end = (0..=last).rev().find(|&at| {
         tail[at..].starts_with(ZIP_END)
-            && little_endian(&tail, at + 20, 2) == Some((last - at) as u64)
+            && little_endian(&tail, at + 20, 2) <= Some((last - at) as u64)
     })?;
+    let trailer = &tail[end + ZIP_END_BYTES + little_endian(&tail, end + 20, 2)? as usize..];
+    if trailer.starts_with(ZIP_START) || !trailer.is_empty() && ZIP_START.starts_with(trailer) {
+        return None; // The next archive is unfinished.
+    }
     let zip64 = end.checked_sub(76).filter(|at| tail[*at..].starts_with(b"PK\x06\x06"));
     let (size, at) = match zip64 {
         Some(zip64) => (little_endian(&tail, zip64 + 40, 8)?, little_endian(&tail, zip64 + 48, 8)?),
