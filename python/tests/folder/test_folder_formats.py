@@ -1,11 +1,13 @@
 """Models beside the steps, from their real writers: each comes back as one complete version."""
 
+import contextlib
 import json
 import os
 import pickle
 import random
 import shutil
 import signal
+import subprocess
 import time
 import zipfile
 
@@ -14,6 +16,7 @@ import pytest
 import safetensors.torch
 import torch
 import torch.distributed.checkpoint as dcp
+from agents import COMMAND
 from folder_jobs import DONE, end, read, start, step, tierkeep, write
 from seeds import SEED
 
@@ -49,6 +52,15 @@ def save_shards(state, path):
 def save_zip(state, path):
     with zipfile.ZipFile(path, "w") as archive, archive.open("inner.pt", "w") as file:
         torch.save(state, file)
+
+
+def with_trailer(writer, trailer):
+    def save_with_trailer(state, path):
+        writer(state, path)
+        with path.open("ab") as file:
+            file.write(trailer)
+
+    return save_with_trailer
 
 
 def many(state):
@@ -179,3 +191,149 @@ def test_leftovers_do_not_keep_later_models_from_the_run(run, out, tmp_path):
     run_with(run, out, new, code=1)
     expected = {k: v for k, v in read(out).items() if not k.startswith(("all/half", "all/1.pt"))}
     assert not differences(restored(run, tmp_path), expected)
+
+
+def test_a_zip_file_with_trailing_bytes_is_complete(run, out, tmp_path):
+    writers = {
+        "signed/model.pt": with_trailer(torch.save, b"signature\n"),
+        "padded/w.npz": with_trailer(lambda state, path: np.savez(path, **state), bytes(4096)),
+    }
+    new = tmp_path / "new"
+    for version in (1, 2):
+        save(new, version, writers)
+        assert "left out" not in run_with(run, out, new, code=0)
+    copy = restored(run, tmp_path)
+    assert torch.load(copy / "signed/model.pt")["w3"][0, 0] == 2
+    with np.load(copy / "padded/w.npz") as arrays:
+        assert arrays["w3"][0, 0] == 2
+
+
+@pytest.mark.parametrize("length", [1, 100])
+def test_the_beginning_of_another_archive_is_no_trailer(run, out, tmp_path, length):
+    new = tmp_path / "new"
+    save(new, 1, {"row/model.pt": save_in_a_row})
+    beginning = (new / "row/model.pt").read_bytes()[:length]
+    run_with(run, out, new, code=0)
+    save(new, 2, {"row/model.pt": with_trailer(torch.save, beginning)})
+    assert "truncated" in run_with(run, out, new, code=0, is_saved=False)
+
+
+MIXED = "may be from different saves"
+
+
+def save_models(out, version, *names):
+    for name in names:
+        writer = safetensors.torch.save_file if name.endswith(".safetensors") else torch.save
+        (out / name).parent.mkdir(parents=True, exist_ok=True)
+        writer(tensors(version), out / name)
+
+
+def finish_step(job, number):
+    # File times are coarse, and those of this step must be later than all others.
+    (last := job.folder.with_name("last")).touch()
+    earlier = last.stat().st_mtime_ns
+    while last.stat().st_mtime_ns == earlier:
+        last.touch()
+    write(job.folder, step(number))
+    job.expect(f"saved step-{number}")
+
+
+def snapshots(run):
+    for path in run.glob("_files/0/*.json"):
+        with contextlib.suppress(FileNotFoundError):
+            yield json.loads(path.read_text())["files"]
+
+
+def restart_elsewhere(run, out, resumes):
+    """The log of a start on a new machine. It must get the files that the old one had."""
+    expected = {name: text for name, text in read(out).items() if not name.startswith("step-")}
+    shutil.rmtree(out)
+    (job,) = start(run, [out], *DONE, resumes=resumes)
+    assert expected.items() <= read(out).items()
+    return job
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ("best/encoder.pt", "best/decoder.pt"),
+        ("best/model.safetensors", "best/optimizer.pt"),
+        ("best_gpt2.pt", "best_head.pt"),
+    ],
+)
+def test_a_crash_between_two_models_is_reported_until_both_are_rewritten(
+    run, out, tmp_path, first, second
+):
+    (job,) = start(run, [out], *DONE)
+    save_models(out, 1, first, second)
+    finish_step(job, 1)
+    save_models(out, 2, first)
+    end(job, code=1)
+    words = [COMMAND, "restore", run, "--to", tmp_path / "copy"]
+    assert MIXED in subprocess.run(words, capture_output=True, text=True, check=True).stderr
+
+    job = restart_elsewhere(run, out, "step-1")
+    assert f"rewritten {first}, but not {second}" in job.log
+    finish_step(job, 2)
+    end(job, code=1)
+    job = restart_elsewhere(run, out, "step-2")
+    assert MIXED in job.log
+    save_models(out, 3, first, second)
+    end(job, code=1)
+    end(job := restart_elsewhere(run, out, "step-2"))
+    assert MIXED not in job.log
+
+
+@pytest.mark.parametrize("is_renamed", [False, True])
+def test_a_directory_that_is_created_again_is_stored_as_one_version(run, out, tmp_path, is_renamed):
+    (job,) = start(run, [out], *DONE)
+    save_models(out, 1, "best/1.pt", "best/optimizer.pt")
+    finish_step(job, 1)
+    expected = read(out)
+    shutil.rmtree(out / "best")
+    if is_renamed:
+        save_models(out, 2, "best/2.pt")
+        while not any("best/2.pt" in it for it in snapshots(run)):
+            assert job.process.poll() is None
+    save_models(out, 2, "best/optimizer.pt")
+    write(out, log := {"best/train.log": "new"})
+    end(job, code=1)
+    expected |= read(out) if is_renamed else log
+    assert not differences(restored(run, tmp_path), expected)
+
+
+def test_a_start_reports_a_new_model_beside_one_that_it_has_restored(run, out):
+    (job,) = start(run, [out], *DONE)
+    save_models(out, 1, "encoder.pt", "decoder.pt")
+    finish_step(job, 1)
+    job.process.send_signal(signal.SIGSTOP)
+    save_models(out, 2, "encoder.pt", "decoder.pt")
+    os.truncate(out / "decoder.pt", 500)
+    job.kill()
+    end(job := start(run, [out], *DONE, resumes="step-1")[0])
+    assert "rewritten encoder.pt, but not decoder.pt" in job.log
+
+
+def test_models_that_change_independently_are_stored_at_once_without_a_warning(run, out):
+    (job,) = start(run, [out], *DONE)
+    save_models(out, 1, "a/best.pt", "a/last.pt", "b/epoch1.pt", "b/model.pt")
+    save_models(out, 1, "c/model.pt", "c/ema.pt", "d/teacher.pt")
+    finish_step(job, 1)
+    save_models(out, 2, "c/model.pt", "d/student.pt")
+    finish_step(job, 2)  # This shows that a save without `ema.pt` is complete.
+    save_models(out, 3, "c/model.pt", "c/ema.pt")
+    finish_step(job, 3)
+    save_models(out, 4, "a/last.pt", "b/model.pt", "c/model.pt", "d/student.pt")
+    end(job, code=1)
+    end(job := restart_elsewhere(run, out, "step-3"))
+    assert MIXED not in job.log
+
+
+def test_a_command_that_succeeds_has_finished_its_save(run, out):
+    (job,) = start(run, [out], *DONE)
+    save_models(out, 1, "best/encoder.pt", "best/decoder.pt")
+    finish_step(job, 1)
+    save_models(out, 2, "best/encoder.pt")
+    end(job)
+    end(job := restart_elsewhere(run, out, "step-1"))
+    assert MIXED not in job.log

@@ -1,5 +1,6 @@
 """How the files beside the steps travel: in parallel, past the limits, and behind no step."""
 
+import hashlib
 import os
 import shutil
 import threading
@@ -7,6 +8,7 @@ import time
 
 import boto3
 import pytest
+import torch
 from folder_jobs import DONE, end, read, start, step, tierkeep, write
 from moto.server import create_backend_app
 from werkzeug.serving import make_server
@@ -98,6 +100,40 @@ def test_a_step_passes_a_large_upload_and_a_start_reports_its_loss(bucket, out):
     shutil.rmtree(out)
     end(job := start(bucket.url, [out], *DONE, resumes="step-2")[0])
     assert "in an earlier version: best.pt" in job.log and read(out)["best.pt"] == "old"
+
+
+@pytest.mark.parametrize("directory", ["best", "."])
+def test_a_model_waits_for_one_that_changes_during_its_upload(bucket, out, tmp_path, directory):
+    names = [f"{directory}/encoder.pt", f"{directory}/decoder.pt"]
+    for version in ("old", "new"):
+        (tmp_path / version / directory).mkdir(parents=True)
+        for name in names:
+            torch.save({name: version}, tmp_path / version / name)
+    old = read(tmp_path / "old")
+    chunks = [hashlib.sha256((tmp_path / "new" / it).read_bytes()).hexdigest() for it in names]
+    reached = threading.Event()
+    released = threading.Event()
+
+    def continue_the_save(method, path):
+        if path.endswith(chunks[0]) and (tmp_path / "new" / names[1]).exists():
+            (tmp_path / "new" / names[1]).touch()
+            (tmp_path / "new" / names[1]).replace(out / names[1])
+        elif path.endswith(chunks[1]):
+            reached.set()
+            released.wait()
+
+    (job,) = start(bucket.url, [out], *DONE)
+    write(out, old | step(1))
+    job.expect("saved step-1")
+    bucket.before = continue_the_save
+    (tmp_path / "new" / names[0]).touch()
+    (tmp_path / "new" / names[0]).replace(out / names[0])
+    reached.wait()
+    job.kill()
+    released.set()
+    shutil.rmtree(out)
+    end(*start(bucket.url, [out], *DONE, resumes="step-1"))
+    assert read(out) == old | step(1)
 
 
 def test_the_limit_on_files_drops_no_model(run, out, tmp_path):

@@ -11,10 +11,7 @@ use tierkeep::{
     },
 };
 
-use super::{
-    restore::write_all,
-    store::{Snapshot, Store},
-};
+use super::{groups::warn_of_mixed_saves, restore::write_all, store::Store};
 use crate::{
     exit::Failure,
     folder::{
@@ -42,10 +39,10 @@ pub(crate) fn restore_other_files(
     let (step, mut is_found) = (key.map_or(0, |key| key.step.0), false);
     let mut last_end = None;
     for (node, store) in key.map_or_else(|| Store::all(run), |key| stores(run, key))? {
-        let Snapshot { files, succeeded_at, .. } = store.snapshot(step)?.unwrap_or_default();
-        last_end = last_end.max(succeeded_at);
+        let snapshot = store.snapshot(step)?.unwrap_or_default();
+        last_end = last_end.max(snapshot.succeeded_at);
         let mut wanted = Vec::new();
-        for (name, file) in &files {
+        for (name, file) in &snapshot.files {
             match Entry::at(&folder.join(name)) {
                 None => wanted.push((name.clone(), file, None)),
                 Some(found) if found == file.entry => {}
@@ -53,7 +50,8 @@ pub(crate) fn restore_other_files(
             }
         }
         write_all(&store, folder, &wanted)?;
-        is_found |= !files.is_empty();
+        warn_of_mixed_saves(&snapshot, folder, None);
+        is_found |= !snapshot.files.is_empty();
     }
     if let Some(end) = last_end.filter(|end| *end < step) {
         warn(format_args!(

@@ -11,6 +11,7 @@
 //! - Every entry of the folder belongs to a step, is in the snapshot, or is logged as left out (`select`).
 
 mod commands;
+mod groups;
 mod lookout;
 mod rewind;
 mod put_back;

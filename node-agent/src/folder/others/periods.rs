@@ -64,6 +64,11 @@ impl Periods {
         self.contains(written) && self.contains(changed)
     }
 
+    /// Whether this time is after the beginning of the current start, and so after its restore.
+    pub(super) fn is_current(&self, time: i64) -> bool {
+        self.running_since.is_some_and(|since| time > since)
+    }
+
     fn contains(&self, time: i64) -> bool {
         self.running_since.is_some_and(|since| time >= since)
             || self.ended.iter().any(|(since, until)| (*since..=*until).contains(&time))

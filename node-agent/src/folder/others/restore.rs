@@ -19,6 +19,7 @@ use std::{
 };
 
 use super::{
+    groups::warn_of_mixed_saves,
     listed,
     select::{is_model, may_be_model},
     snapshot::earlier_log,
@@ -110,7 +111,9 @@ pub(in crate::folder) fn restore(
         };
         wanted.push((name.clone(), file, replaces));
     }
-    write_all(store, folder, &wanted)
+    write_all(store, folder, &wanted)?;
+    warn_of_mixed_saves(&snapshot, folder, step.map(|(_, name)| name));
+    Ok(())
 }
 
 /// The stored files that an interrupted save has replaced or deleted in the folder, each with the reason

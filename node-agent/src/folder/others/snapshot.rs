@@ -5,12 +5,16 @@
 //! - A file whose size and time are unchanged is not read. A chunk of the last snapshot is not sent.
 //! - A file that is being written, or is truncated, never replaces its stored version. A log does,
 //!   unless it is empty. The files that were saved with it keep their stored versions too (`versions`).
+//! - A directory that the command has deleted and created again keeps its stored version while it has
+//!   only some of the stored models, until the next step.
+//! - If a model changes during a snapshot, the command is saving. The other models of its directory then
+//!   keep their stored versions until the next snapshot, unless a later step has finished.
 //! - A deletion is recorded only while the newest step is in the folder, so a wipe is not one. That of a
 //!   model waits for the next step or for success, because the command may be replacing it.
 //! - Files that a wipe has taken stay in the snapshots until they are written again.
 
 use std::{
-    collections::{BTreeMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     path::Path,
     sync::{Arc, Mutex, OnceLock},
     time::Duration,
@@ -22,11 +26,12 @@ use tierkeep::{
 };
 
 use super::{
+    groups::next_groups,
     listed,
     select::{LeftOut, Scope, Selection, is_log, is_model, may_be_model},
     store::{CHUNK_BYTES, References, Snapshot, Store, StoredFile, hash},
     unmarked::Copies,
-    versions::{Inspector, is_same_model, is_same_tree, shard_set},
+    versions::{Inspector, created_since_step, is_same_model, is_same_tree, shard_set},
     wipe::TopLevel,
 };
 use crate::folder::{
@@ -55,6 +60,8 @@ pub(super) struct Recorder {
     began_ns: i64,
     /// The last snapshot and its step, once the store has answered.
     last: Option<(Snapshot, u64)>,
+    /// When that step was written, if this start has taken the snapshot.
+    last_step_ns: i64,
     uncollected: usize,
     references: References,
     top_level: TopLevel,
@@ -76,12 +83,77 @@ fn hold(held: &mut Held, cause: &str, names: &[String], is_tied: impl Fn(&str) -
     }
 }
 
+/// Holds the stored files of each directory that the command has deleted, and has only partly written again.
+fn hold_new_directories(held: &mut Held, scope: &Scope, differing: &[String], stored: &Files) {
+    let mut missing = BTreeMap::new();
+    for name in differing {
+        if is_model(name) && Entry::at(&scope.folder.path.join(name)).is_none() {
+            missing.entry(parent(name)).or_insert(name);
+        }
+    }
+    for (dir, cause) in missing {
+        let Some(created) = created_since_step(scope, dir) else { continue };
+        let is_old = |name: &str| {
+            stored.get(name).is_some_and(|file| file.entry.modified_ns() < Some(created))
+        };
+        // A model with a new name may be the successor of the missing one.
+        let mut names = differing.iter().chain(stored.keys());
+        if !names.any(|name| is_below(name, dir) && is_model(name) && !is_old(name)) {
+            hold(held, cause, differing, |name| {
+                is_below(name, dir) && is_old(name) && !is_log(name)
+            });
+        }
+    }
+}
+
+/// Holds the new versions in `files` that are beside a model which has changed since it was listed.
+fn hold_during_save(
+    held: &mut Held,
+    scope: &Scope,
+    differing: &[String],
+    files: &Files,
+    stored: &Files,
+) {
+    let mut replaced = HashMap::<_, Vec<_>>::new();
+    let mut unchanged = Vec::new();
+    for (name, file) in files {
+        let Some(old) = stored.get(name) else { continue };
+        if !may_be_model(name, file.entry.bytes()) {
+            continue;
+        }
+        if old.entry == file.entry {
+            unchanged.push((name, file.entry.modified_ns()));
+        } else if file.entry.modified_ns() >= Some(scope.step_modified_ns) {
+            replaced.entry(parent(name)).or_default().push(name);
+        }
+    }
+    // A model that had changed before the listing is no cause, or a busy one could delay others for ever.
+    for (cause, listed_ns) in unchanged {
+        let Some(names) = replaced.get(parent(cause)) else { continue };
+        let found = Entry::at(&scope.folder.path.join(cause));
+        if found.is_some_and(|it| it.modified_ns() != listed_ns) {
+            hold(held, cause, differing, |other| names.iter().any(|it| is_same_model(it, other)));
+            replaced.remove(parent(cause));
+        }
+    }
+}
+
 impl Recorder {
     pub(super) fn new(store: Arc<Store>, start: Option<String>, scope: &Scope) -> Self {
         let began_ns = (SystemClock.unix_ms() - CLOCK_TICK_MS).cast_signed() * 1_000_000;
         let (top_level, lost) = (TopLevel::of(&scope.folder.path), Files::new());
         let references = References::default();
-        Self { store, start, began_ns, last: None, uncollected: 0, references, top_level, lost }
+        Self {
+            store,
+            start,
+            began_ns,
+            last: None,
+            last_step_ns: 0,
+            uncollected: 0,
+            references,
+            top_level,
+            lost,
+        }
     }
 
     /// Returns what is left out.
@@ -169,6 +241,8 @@ impl Recorder {
         }
         if let Some(output) = &scope.output {
             next.after_training = output.after_training.names(&last, &next, |it| output.keeps(it));
+        } else {
+            next.groups = next_groups(scope, &last, &next, self.began_ns, self.last_step_ns);
         }
         // An unchanged snapshot serves later steps too, but not earlier ones.
         let is_new = next != last || scope.number < last_step;
@@ -194,6 +268,7 @@ impl Recorder {
             }
         }
         self.last = Some((next, scope.number));
+        self.last_step_ns = scope.step_modified_ns;
         Ok(left)
     }
 
@@ -287,6 +362,10 @@ impl Recorder {
                 }
             }
         }
+        // An attached trainer's files are restored while it runs, so their directories are new too.
+        if !scope.has_succeeded && scope.output.is_none() {
+            hold_new_directories(&mut held, scope, &differing, &last.files);
+        }
         changed.retain(|(name, ..)| !held.contains_key(*name));
         self.announce(scope, &changed, last)?;
         for ((name, entry, access), chunks) in
@@ -310,6 +389,9 @@ impl Recorder {
         for name in &busy {
             let is_tied = |other: &str| other != *name && is_same_model(name, other);
             hold(&mut held, name, &differing, is_tied);
+        }
+        if !scope.has_ended {
+            hold_during_save(&mut held, scope, &differing, &files, &last.files);
         }
         for (name, cause) in held {
             files.remove(&name);

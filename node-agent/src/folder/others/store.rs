@@ -70,6 +70,18 @@ pub(super) struct Snapshot {
     /// The names that an attached script has created after its training had ended.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) after_training: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) groups: Vec<Group>,
+}
+
+/// Models that the command has always written together.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Group {
+    /// Those that its latest save has written.
+    pub(super) written: BTreeSet<String>,
+    /// The others. That save is not known to be finished.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) unwritten: BTreeSet<String>,
 }
 
 /// The folders in a snapshot that are named like steps, and have no marker.

@@ -11,12 +11,12 @@ use std::{
 };
 
 use super::{
-    select::{METADATA, WITH_METADATA, is_log, is_model, matches},
+    select::{METADATA, Scope, WITH_METADATA, is_log, is_model, matches},
     store::StoredFile,
 };
 use crate::folder::{
     formats::{DCP_METADATA, dcp_lengths, is_complete, is_dcp},
-    listing::{Entry, base_name, is_below, is_empty_marker, parent},
+    listing::{Entry, base_name, created_ns, is_below, is_empty_marker, parent},
 };
 
 /// A name that all files of one sharded model share: those of DCP, or `model-00001-of-00002.safetensors`.
@@ -44,6 +44,16 @@ pub(super) fn is_same_model(name: &str, other: &str) -> bool {
 pub(super) fn is_same_tree(name: &str, other: &str, step: &str) -> bool {
     let mut dirs = name.match_indices('/').map(|(at, _)| &name[..at]);
     dirs.find(|dir| !is_below(step, dir)).is_some_and(|top| is_below(other, top)) && !is_log(other)
+}
+
+/// When the command has created `dir`, if that was after the newest step. `None` after a wipe, and without
+/// steps, because nothing would then end a wait for the directory's other files.
+pub(super) fn created_since_step(scope: &Scope, dir: &str) -> Option<i64> {
+    let folder = &scope.folder.path;
+    let created = created_ns(&folder.join(dir))?;
+    let has_step = !scope.step.is_empty() && folder.join(&scope.step).exists();
+    let is_recent = created >= scope.step_modified_ns && scope.periods.is_current(created);
+    (has_step && is_recent).then_some(created)
 }
 
 /// Finds the files that a save has left unfinished.
