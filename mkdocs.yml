@@ -4,7 +4,7 @@ site_description: Fast, fault-tolerant checkpointing for PyTorch and JAX
 site_dir: build/site
 use_directory_urls: false
 hooks: [docs/site/hooks.py]
-watch: [README.md, python/tierkeep]
+watch: [README.md]
 
 validation:
   links: {absolute_links: warn, anchors: warn, unrecognized_links: warn}
@@ -35,23 +35,6 @@ markdown_extensions:
 
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [python]
-          options:
-            allow_inspection: false # Read the source and the stubs; import nothing.
-            docstring_options: {warn_missing_types: false, returns_named_value: false}
-            docstring_section_style: list
-            extensions: [docs/site/docstrings.py]
-            filters: ["!^_"]
-            line_length: 100
-            members_order: source
-            merge_init_into_class: true
-            separate_signature: true
-            show_bases: false
-            show_root_heading: true
-            show_source: false
 
 nav:
   - Home: README.md
@@ -103,7 +86,18 @@ nav:
       - Troubleshooting: docs/reference/troubleshooting.md
       - Settings: docs/reference/settings.md
       - Python API: docs/reference/python.md
-      - Integrations API: docs/reference/integrations.md
+      - Integrations API:
+          - Overview: docs/reference/integrations.md
+          - PyTorch: docs/reference/integrations/torch.md
+          - Transformers: docs/reference/integrations/transformers.md
+          - Accelerate: docs/reference/integrations/accelerate.md
+          - Lightning: docs/reference/integrations/lightning.md
+          - DeepSpeed: docs/reference/integrations/deepspeed.md
+          - Megatron Core: docs/reference/integrations/megatron.md
+          - Orbax: docs/reference/integrations/orbax.md
+          - torch_checkpointing: docs/reference/integrations/torch_checkpointing.md
+          - fsspec: docs/reference/integrations/fsspec.md
+      - Patches: docs/reference/patches.md
       - Exceptions: docs/reference/exceptions.md
       - Command line: docs/reference/command.md
       - JSON output: docs/reference/json.md

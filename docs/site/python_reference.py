@@ -1,4 +1,4 @@
-"""Generates the references of the Python API and of the exceptions from their docstrings.
+"""Generates the references of the Python API, the integrations and the exceptions from docstrings.
 
 It parses the source and the extension's stub, so it needs no build of tierkeep.
 """
@@ -30,8 +30,37 @@ NAMES = (
 )
 #: Only tierkeep calls the methods of these classes.
 WITHOUT_MEMBERS = {"Rng"}
+#: The contents of each integration's page, in order. Frameworks call the other methods.
+INTEGRATIONS = {
+    "torch": ("training_state", "OptimizerState", "StorageWriter", "StorageReader"),
+    "transformers": (
+        "CheckpointCallback",
+        "CheckpointCallback.newest",
+        "CheckpointCallback.stopped",
+    ),
+    "accelerate": (
+        "Keeper",
+        "Keeper.restore",
+        "Keeper.step",
+        "Keeper.save",
+        "Keeper.stop_requested",
+        "Keeper.close",
+    ),
+    "lightning": (
+        "CheckpointCallback",
+        "CheckpointCallback.checkpointer",
+        "CheckpointCallback.stopped",
+        "CheckpointIO",
+        "load_from_checkpoint",
+    ),
+    "deepspeed": ("attach", "resume", "export", "CheckpointEngine"),
+    "megatron": ("save", "load"),
+    "orbax": ("Save", "Restore", "Handler", "PyTreeHandler", "context", "close_all"),
+    "torch_checkpointing": ("configured", "newest"),
+    "fsspec": ("FileSystem",),
+}
 #: The sections of a docstring that have one `name: text` entry for each item, and their titles.
-LISTS = {"Args:": "Arguments", "Attributes:": "Attributes", "Raises:": "Raises"}
+LISTS = {"Args": "Arguments", "Attributes": "Attributes", "Raises": "Raises"}
 LINE_LENGTH = 100
 
 Definition = ast.ClassDef | ast.FunctionDef
@@ -46,6 +75,20 @@ def api() -> str:
             continue
         for member in members(definition):
             parts += [f"### {name}.{member.name}", *describe(member, member.name)]
+    return "\n\n".join(parts)
+
+
+def integration(module: str) -> str:
+    parts = []
+    for entry in INTEGRATIONS[module]:
+        name, _, method = entry.partition(".")
+        path = f"tierkeep.{module}.{name}"
+        definition = find(path)
+        if method:
+            [member] = [node for node in members(definition) if node.name == method]
+            parts += [f"### {entry}", *describe(member, method)]
+        else:
+            parts += [f"## {path}", *describe(definition, path)]
     return "\n\n".join(parts)
 
 
@@ -76,7 +119,7 @@ def parse(module: str) -> ast.Module:
 def find(path: str) -> Definition:
     """The definition of a dotted name, which its module may have imported from another one."""
     module, _, name = path.rpartition(".")
-    for node in parse(module).body:
+    for node in reversed(parse(module).body):  # As in Python, the last binding of a name wins.
         if isinstance(node, Definition) and node.name == name:
             return node
         if isinstance(node, ast.ImportFrom) and name in [alias.name for alias in node.names]:
@@ -145,14 +188,17 @@ def paragraphs(definition: Definition) -> Iterator[str]:
     blocks = re.findall(r"(?m)^ .*(?:\n+ .*)*|^\S.*(?:\n.+)*", ast.get_docstring(definition) or "")
     for block in blocks:
         title, _, body = block.partition("\n")
-        if title in LISTS:
+        # A section's title may have a remark, as in "Raises (at `fit`):".
+        section = re.fullmatch(r"(\w+)( \(.*\))?:", title)
+        if section and section[1] in LISTS:
             entries = re.split(r"\n(?=\S)", textwrap.dedent(body))
-            yield f"**{LISTS[title]}**"
+            yield f"**{LISTS[section[1]]}**{section[2] or ''}"
             yield "\n".join(map(list_item, entries))
         elif title == "Returns:":
             yield "**Returns**"
             yield escaped(textwrap.dedent(body))
-        elif block.startswith(" "):
+        # An example loses its indentation if it is all that follows the summary.
+        elif block.startswith(" ") or body.startswith(" "):
             yield code(textwrap.dedent(block))
         else:
             yield escaped(block)

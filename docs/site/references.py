@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import command_reference
@@ -13,6 +14,10 @@ GENERATORS = {
     "command.md": command_reference.markdown,
     "python.md": python_reference.api,
     "exceptions.md": python_reference.exceptions,
+    **{
+        f"integrations/{module}.md": partial(python_reference.integration, module)
+        for module in python_reference.INTEGRATIONS
+    },
 }
 
 

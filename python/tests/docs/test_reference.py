@@ -43,6 +43,12 @@ def test_python_reference_has_every_public_name() -> None:
     assert set(re.findall(r"^### Checkpointer\.(\w+)", pages, re.M)) == members
 
 
+def test_every_integration_has_a_reference_page() -> None:
+    modules = {path.stem for path in (ROOT / "python" / "tierkeep").glob("[a-z]*")}
+    pages = {path.stem for path in (DOCS / "reference" / "integrations").glob("*.md")}
+    assert pages == modules - {"errors", "progress", "py"}
+
+
 def test_generated_references_are_current(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(DOCS / "site")
     pages = runpy.run_path(str(DOCS / "site" / "references.py"))["pages"]()
