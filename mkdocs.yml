@@ -48,6 +48,7 @@ nav:
       - Caveats: docs/start/caveats.md
   - Add it to a job:
       - Your own loop: docs/guides/loop.md
+      - Convert a script: docs/guides/convert.md
       - PyTorch: docs/guides/pytorch.md
       - JAX: docs/guides/jax.md
       - Fine-tuning commands: docs/guides/run.md

@@ -24,6 +24,7 @@ pytestmark = pytest.mark.slow
 GUIDES = sorted((ROOT / "docs" / "guides").glob("*.md"))
 #: These import a framework, or start new interpreters with PyTorch.
 SLOW = {
+    "convert",
     "folder",
     "frameworks",
     "jax",
