@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import subprocess
+import sys
 from pathlib import Path
 
 import processes
@@ -94,3 +95,11 @@ def test_jax_loop_resumes_with_its_weights(ram: Path, tmp_path: Path) -> None:
     script += "print(loop.start or None, loop.state['params']['w'].tolist())\n"
     first, second = run(script + script, tmp_path).splitlines()
     assert second == first.replace("None", "200")
+
+
+@pytest.mark.long
+def test_jax_loop_passes_a_rehearsal(ram: Path, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(code("guides/jax.md")[0])
+    command = [COMMAND, "rehearse", "--", sys.executable, "train.py"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
