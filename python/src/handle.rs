@@ -390,6 +390,12 @@ impl Handle {
         Ok(Save::new(saved, config.rank, config.disk_every))
     }
 
+    /// Lets the waits of `save` end as soon as `why_skipped()` returns a reason.
+    #[staticmethod]
+    fn watch_skips(save: &Save, why_skipped: Py<PyAny>) {
+        save.watch_skips(why_skipped);
+    }
+
     /// Waits until no copy runs in the background. Returns false if one still runs after `timeout_s`
     /// seconds.
     fn fence(&self, py: Python<'_>, timeout_s: f64) -> PyResult<bool> {

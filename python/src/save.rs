@@ -1,9 +1,13 @@
 //! `Save`: the progress of one save, for Python.
 
+use std::{sync::OnceLock, time::Duration};
+
 use pyo3::prelude::*;
 use tierkeep::{
     Error, Result,
+    ids::Step,
     persist::save::{self, Level},
+    util::clock::{Deadline, SystemClock},
 };
 
 use crate::{
@@ -13,6 +17,8 @@ use crate::{
 
 /// The limit for a wait without a timeout. Every tier reports a failure of its own in less than an hour.
 const TIMEOUT_SECONDS: f64 = 3600.0;
+/// How often a wait for other ranks checks whether one of them has skipped the step.
+const SKIP_CHECK: Duration = Duration::from_millis(500);
 
 /// The progress of one save at the time of the call.
 #[pyclass(module = "tierkeep", frozen, get_all)]
@@ -80,11 +86,19 @@ pub(crate) struct Save {
     rank: u32,
     disk_every: u64,
     pid: u32,
+    /// See [`Self::watch_skips`].
+    why_skipped: OnceLock<Py<PyAny>>,
 }
 
 impl Save {
     pub(crate) fn new(core: save::Save, rank: u32, disk_every: u64) -> Self {
-        Self { core, rank, disk_every, pid: std::process::id() }
+        Self { core, rank, disk_every, pid: std::process::id(), why_skipped: OnceLock::new() }
+    }
+
+    /// While a wait lacks the shards of other ranks, it calls `why_skipped`, and raises an error if that
+    /// returns a reason.
+    pub(crate) fn watch_skips(&self, why_skipped: Py<PyAny>) {
+        let _ = self.why_skipped.set(why_skipped);
     }
 
     fn check_pid(&self, py: Python<'_>) -> PyResult<()> {
@@ -101,8 +115,18 @@ impl Save {
         self.check_pid(py)?;
         let timeout = wait::seconds(py, "timeout_s", timeout_s.unwrap_or(TIMEOUT_SECONDS))?;
         let core = self.core.clone();
-        if wait::poll(py, timeout, |slice| core.poll(level, own, slice))? {
-            return Ok(());
+        let deadline = Deadline::after(&SystemClock, timeout);
+        loop {
+            let left = deadline.left(&SystemClock).unwrap_or_default();
+            if wait::poll(py, left.min(SKIP_CHECK), |slice| core.poll(level, own, slice))? {
+                return Ok(());
+            }
+            if left <= SKIP_CHECK {
+                break;
+            }
+            if !own && level != Level::Staged {
+                self.check_other_ranks(py)?;
+            }
         }
         let missing = Some(self.core.waiting_for()).filter(|who| !who.is_empty());
         let error = Error::Deadline {
@@ -117,9 +141,21 @@ impl Save {
         Err(exception(py, &error))
     }
 
+    /// Raises an error if the step lacks the shard of a rank that has skipped it.
+    fn check_other_ranks(&self, py: Python<'_>) -> PyResult<()> {
+        let Some(why_skipped) = self.why_skipped.get() else { return Ok(()) };
+        if self.now(Level::Ram).raise(py)? {
+            return Ok(());
+        }
+        match why_skipped.bind(py).call0()?.extract::<Option<String>>()? {
+            Some(why) => Err(exception(py, &Error::Skipped { step: Step(self.core.step()), why })),
+            None => Ok(()),
+        }
+    }
+
     /// Whether the save has reached `level`. Never waits.
     pub(crate) fn now(&self, level: Level) -> Result<bool> {
-        self.core.poll(level, false, std::time::Duration::ZERO)
+        self.core.poll(level, false, Duration::ZERO)
     }
 }
 

@@ -3,7 +3,7 @@ this one.
 """
 
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Literal, final
 
 from typing_extensions import Self
@@ -373,6 +373,8 @@ class Handle:
         skip_if_busy: bool,
         guarded: list[Any] | None,
     ) -> Save: ...
+    @staticmethod
+    def watch_skips(save: Save, why_skipped: Callable[[], str | None]) -> None: ...
     def fence(self, timeout_s: float) -> bool: ...
     def fence_host(self, timeout_s: float) -> bool: ...
     def stop_requested(self, step: int, every: int, asked: bool) -> bool: ...

@@ -271,6 +271,23 @@ def test_ranks_save_and_stop_together_while_one_node_lacks_the_file_server(
     assert list(lab.root.glob(f"server/gpt/{step:020}/*/CHECKPOINT.json"))
 
 
+def test_wait_ends_if_a_node_without_the_file_server_skips_the_step(lab: Lab) -> None:
+    mount(lab, "attr_timeout=0,entry_timeout=0")
+    job = Job(lab.nodes)
+    assert job.restore(lab.run, slots=2) == 0
+    job.save(1, "disk")
+    job.save(2, "disk")
+    with outage(lab, 1, seconds_max=120):
+        for step in itertools.count(3):
+            if job.each(f"rank == 1 and ckpt.step({step}, state).is_skipped_by_outage")[1]:
+                break
+        job.each(f"rank == 0 and ckpt.step({step}, state).step")
+        errors = job.errors("ckpt._saves.newest.wait('ram', 60)")
+    assert "rank 1 has skipped it" in errors[0]
+    job.each("ckpt.save(1000, state, tags=['last']).wait('disk', 60) and None")
+    job.close()
+
+
 @pytest.mark.long
 def test_slots_in_files_are_skipped_in_an_outage_and_a_pin_logs_its_wait(lab: Lab) -> None:
     mount(lab, "attr_timeout=0,entry_timeout=0")

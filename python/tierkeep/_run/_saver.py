@@ -26,6 +26,7 @@ from tierkeep._run._saves import (
     with_way_out,
 )
 from tierkeep._run._session import IDLE_SECONDS, Session
+from tierkeep._run._skips import Skips
 from tierkeep._settings import _auto
 from tierkeep._settings._checks import (
     at_least_one,
@@ -110,6 +111,7 @@ class Saver:
             _auto.check_tiers(session.settings)
         self.guarded = Guarded(session)
         self._agreement = Agreement(session)
+        self._skips = Skips(session)
         # The attempt and the step for which `every="auto"` has last asked for a save.
         self._auto_saved: tuple[int | None, int] | None = None
         self._keeping = RetentionCheck(session.settings, policy.every)
@@ -212,6 +214,7 @@ class Saver:
         self._raise_if_failing()
         self._session.place_near(state)
         self._restorer.begin_if_new()
+        self._skips.before_save(number)
         handle, stager = self._session.handle, self._session.stager
         if handle.shard_rank == self._session.rank:
             stager.wait_for_training(state, may_overlap=self._policy.capture == "overlap")
@@ -229,7 +232,7 @@ class Saver:
         self._session.nodes.will_save()
         with _jax.after_training(handle.will_save):
             save = handle.save(number, beside, metadata, may_skip, guarded)
-        self.saves.add(save)
+        self.saves.add(save, self._skips.after_save(save, may_skip=may_skip))
         stager.raise_wrong_copy()
         self._restorer.missing.check(number, state)
         self._restorer.rank_check.after_step(number, state, is_saved=True)

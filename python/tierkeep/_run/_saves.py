@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from tierkeep._events import Callback, Event
 from tierkeep._notes import add_note
+from tierkeep._run._skips import Watch
 from tierkeep._tierkeep import Save
 from tierkeep.errors import DeadlineError, TierkeepError, UnavailableError
 
@@ -38,6 +39,7 @@ class Saves:
         self._saved_step = self.resumed_step = 0
         self.resumed_metrics: dict[str, float] = {}
         self.newest: Save | None = None
+        self._newest_watch: Watch | None = None
         self.last_error: TierkeepError | None = None
 
     @property
@@ -53,10 +55,11 @@ class Saves:
             save.is_skipped_by_outage and not self._accepts_skips
         )
 
-    def add(self, save: Save) -> None:
+    def add(self, save: Save, watch: Watch | None) -> None:
         with self._lock:
             self._open.append(_Open(save))
             self.newest = save
+            self._newest_watch = watch
 
     def resume_from(self, step: int) -> None:
         """Records that the checkpoint of `step` is the newest one, whatever was saved before."""
@@ -104,13 +107,20 @@ class Saves:
         """Waits until the newest save has reached `level` and all older ones are done."""
         end = time.monotonic() + timeout_s
         newest = self.newest
+        watch = self._newest_watch
         for save in [one.save for one in self._open]:
             if save is not newest:
                 # Failures of older saves are already logged. Only the newest save counts now.
                 with contextlib.suppress(UnavailableError):
                     _wait(save, level, end)
-        if newest is not None and self.is_expected(newest):
+        if newest is None or not self.is_expected(newest):
+            return
+        try:
             _wait(newest, level, end)
+        except UnavailableError:
+            # `busy="skip"` accepts the skip of another rank too.
+            if not (self._accepts_skips and watch is not None and watch.has_found):
+                raise
 
 
 def _wait(save: Save, level: str, end: float) -> None:
