@@ -221,7 +221,9 @@ class Storage(host.Storage):
             }
             ckpt = _runs.handle(at.run, *who, None, options, explicit=False, adapter=__name__).ckpt
             _runs.make_room(ckpt, at.run, at.step, _runs.newest_seen(at.run, at.step))
-            save = ckpt.save(at.step, {_FILES: {n: _tensor(data) for n, data in files.items()}})
+            tensors = {name: _tensor(data) for name, data in files.items()}
+            # All ranks wait for this step, and no rank skips a save with a tag.
+            save = ckpt.save(at.step, {_FILES: tensors}, tags=[__name__])
             level = self._config.level or _runs.default_level(save)
             save.wait(level, timeout_s)
             _runs.note(at.run, [at.step])

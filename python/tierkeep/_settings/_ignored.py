@@ -25,11 +25,12 @@ STORAGE = {
 }
 METRICS = {"keep_best": "its saves have no metrics. Let the framework keep the best, or pin them"}
 OVERLAP = {"capture": "the framework may change the tensors right after a save"}
+SKIPS = {"busy": "the framework waits for each save, so none is skipped"}
 MODEL = {"publish": "its checkpoints have no entry `model`. Use `tierkeep export`"}
 
 
 def warn(adapter: str, rank: int, options: Mapping[str, Any], ignored: Mapping[str, str]) -> None:
     """Warns, on rank 0, of each of the `ignored` settings that is in `options` or a variable."""
     for name, why in ignored.items() if rank == 0 else ():
-        if setting(name, options.get(name), "") not in ("", "now"):
+        if setting(name, options.get(name), "") not in ("", "now", "wait"):
             logger.warning("%s has no effect with %s: %s", name, adapter, why)

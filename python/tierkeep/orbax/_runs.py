@@ -286,7 +286,8 @@ def _for_saving(run: str, at: _places.Place, how: HandlerSettings) -> Open:
     level = _levels.of(run, how.level, how.options)
     ckpt = Checkpointer(run, **_levels.for_every_step(run, level, how.options))
     known = _open[key] = Open(ckpt, at, how)
-    ignored = _ignored.STORAGE | _ignored.METRICS | _levels.overruled(level, how.options)
+    ignored = _ignored.STORAGE | _ignored.METRICS | _ignored.SKIPS
+    ignored |= _levels.overruled(level, how.options)
     _ignored.warn("Orbax", ckpt.rank, how.options, ignored)
     if ckpt.rank == 0 and level is None:
         logger.warning("%s", _levels.risk(run, how.options))

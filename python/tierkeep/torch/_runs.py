@@ -129,7 +129,9 @@ def handle(
     reading.settle(run)
     ckpt = Checkpointer(run, rank=rank, world_size=world, attempt_id=start, **options)
     ignored = _ignored.STORAGE | _ignored.METRICS | _ignored.OVERLAP
-    _ignored.warn(adapter, rank, options, ignored | ({} if adapter == "DCP" else _ignored.MODEL))
+    if adapter != "DCP":
+        ignored |= _ignored.MODEL | _ignored.SKIPS
+    _ignored.warn(adapter, rank, options, ignored)
     _open[run_key(run)] = Open(ckpt, who, start)
     return _open[run_key(run)]
 

@@ -20,6 +20,7 @@ from torch.distributed.checkpoint.storage import WriteResult
 from torch.futures import Future
 
 from tierkeep._checkpointer import driver
+from tierkeep._run._saves import failure
 from tierkeep._settings._broadcast import broadcast
 from tierkeep._settings._names import is_place, place
 from tierkeep._tierkeep import Save
@@ -252,9 +253,10 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
             before = decision.before if decision and is_new else self._before(run, step)
             _runs.make_room(known.ckpt, run, step, before, overwrite=self._overwrite)
             self._save = known.ckpt.save(step, _items.tree(plan, planner))
-        if self._save.is_skipped_by_outage:
-            # This raises, and DCP tells all ranks. Otherwise `finish` would wait for this shard.
-            self._save.wait("ram", 0)
+        error = failure(self._save, "ram")
+        if error is not None:
+            # DCP raises this on all ranks. Otherwise `finish` would wait for this shard.
+            raise error
         _runs.note(run, [self._save.step])
         self.save_id = _runs.save_id(self._save.step, driver(known.ckpt).attempt)
         known.kept = keep(plan, planner)
