@@ -18,6 +18,7 @@ import orbax.checkpoint as ocp
 import pytest
 from agents import COMMAND
 from orbax.checkpoint import v1
+from outages import skipping
 from versions import needs
 
 import tierkeep
@@ -527,3 +528,14 @@ def test_only_maxtext_inputs_that_cannot_follow_get_a_warning():
     remote = {"colocated_python_data_input": True, "enable_single_controller": True}
     assert warned(None, None, **remote) == {"grain"}
     assert not warned(None, None, **remote, grain_use_elastic_iterator=True)
+
+
+def test_outage_does_not_skip_the_save_for_a_preemption_that_jax_reports(
+    run, start, folder, monkeypatch
+):
+    """Otherwise the other ranks would wait for this one before they exit."""
+    monkeypatch.setattr(ocp.multihost, "reached_preemption", lambda step: step == 2)
+    with start(), skipping(), pytest.raises(SystemExit), old(folder) as manager:
+        for step in (1, 2):
+            manager.save(step, args=args.StandardSave(tree(step)))
+    assert tierkeep.latest_step(run) == 2

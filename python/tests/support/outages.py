@@ -38,11 +38,17 @@ class _Skipped:
 def skipping(*, fails: bool = False) -> Iterator[None]:
     """In this block, the core skips every save that it is allowed to skip, or `fails` it."""
     real = Handle.save
+    real_end_with = Handle.end_with
+    last_steps = set()
+
+    def end_with(handle: Handle, step: int) -> None:
+        last_steps.add(step)
+        real_end_with(handle, step)
 
     def save(handle: Handle, step: int, state: Any, meta: Any, may_skip: bool, guarded: Any) -> Any:
-        if may_skip and not any(meta):
+        if may_skip and not any(meta) and step not in last_steps:
             return _Skipped(step, fails)
         return real(handle, step, state, meta, may_skip, guarded)
 
-    with mock.patch.object(Handle, "save", save):
+    with mock.patch.multiple(Handle, save=save, end_with=end_with):
         yield

@@ -165,7 +165,10 @@ class Run:
             # A stop needs all managers. With several, it stays the framework's job.
             self._is_listening |= not self._needs_native
             if self._is_listening:
-                self._stops = self._driver.stops_soon() or manager.is_preempted(step)
+                self._stops = self._driver.stops_soon()
+                if not self._stops and manager.is_preempted(step):
+                    self._stops = True
+                    self._driver.end_with(step)  # All ranks wait for it, so none may skip it.
         return self._is_due or self._stops
 
     def save(
