@@ -11,6 +11,7 @@ which does not depend on the tier that is away.
 - A repeated save is never skipped. So a rank that repeats a save expects the same of the others,
   and ignores their reports.
 - The store is used only after a skip, and by waits that have lacked a shard for half a second.
+- Only background threads use the store, because the outage may have cut its host off too.
 - Without a store, ranks have no collective to wait in, and rely on the core's report.
 """
 
@@ -18,7 +19,10 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import functools
+import threading
 import time
+from collections.abc import Callable
 
 from tierkeep._nodes.group import store_of
 from tierkeep._run._session import Session
@@ -41,10 +45,16 @@ class Watch:
         self._rank = rank
         self._world_size = world_size
         self._seen_at: float | None = None
+        self._report: str | None = None
+        self._reader: threading.Thread | None = None
 
     def why_skipped(self) -> str | None:
         """The reason for the wait's error, or None if the wait continues."""
-        report = self._report()
+        if not self.is_on:
+            return None
+        if self._reader is None or not self._reader.is_alive():
+            self._reader = _start(self._read)
+        report = self._report
         if report is None:
             self._seen_at = None
             return None
@@ -55,15 +65,13 @@ class Watch:
         self.has_found = True
         return f'{report}. Call save() for this step on all ranks, or pass busy="wait"'
 
-    def _report(self) -> str | None:
-        if not self.is_on:
-            return None
+    def _read(self) -> None:
         try:
             store = store_of(self._rank, self._world_size)
-            return None if store is None else store.get(self.key)
+            if store is not None:
+                self._report = store.get(self.key)
         except RuntimeError:  # The store may have ended with rank 0.
             self.is_on = False
-            return None
 
 
 class Skips:
@@ -71,6 +79,10 @@ class Skips:
 
     def __init__(self, session: Session) -> None:
         self._session = session
+        self._lock = threading.Lock()
+        # One thread at a time sends these, in order. Only that thread uses `_reported`.
+        self._requests: collections.deque[Callable[[], None]] = collections.deque()
+        self._is_sending = False
         self._reported: collections.deque[str] = collections.deque()
         # That of the newest save that could be skipped.
         self._watch: Watch | None = None
@@ -81,9 +93,7 @@ class Skips:
         if watch is None or watch.key != self._key(step):
             return
         watch.is_on = False
-        if watch.key in self._reported:
-            self._reported.remove(watch.key)
-            self._delete(watch.key)
+        self._send(functools.partial(self._withdraw, watch.key))
 
     def after_save(self, save: Save, *, may_skip: bool) -> Watch | None:
         """Reports a skip of `save`. Otherwise returns what its waits use to notice one."""
@@ -96,7 +106,8 @@ class Skips:
         self._watch = Watch(key, session.rank, session.world_size)
         now = save.progress()
         if now.skipped:
-            self._report(key, f"rank {session.rank} has skipped it ({now.skipped})")
+            text = f"rank {session.rank} has skipped it ({now.skipped})"
+            self._send(functools.partial(self._report, key, text))
         if now.skipped or now.error:
             return None
         session.handle.watch_skips(save, self._watch.why_skipped)
@@ -105,16 +116,44 @@ class Skips:
     def _key(self, step: int) -> str:
         return f"tierkeep/{self._session.handle.attempt_name()}/skipped-{step}"
 
-    def _report(self, key: str, text: str) -> None:
-        with contextlib.suppress(RuntimeError):  # The store may have ended with rank 0.
-            store = store_of(self._session.rank, self._session.world_size)
-            if store is not None and store.put_if_absent(key, text) == text:
-                self._reported.append(key)
-        if len(self._reported) > _REPORTS_KEPT:
-            self._delete(self._reported.popleft())
+    def _send(self, request: Callable[[], None]) -> None:
+        with self._lock:
+            self._requests.append(request)
+            if not self._is_sending:
+                self._is_sending = _start(self._send_all) is not None
 
-    def _delete(self, key: str) -> None:
-        with contextlib.suppress(RuntimeError):
-            store = store_of(self._session.rank, self._session.world_size)
-            if store is not None:
-                store.delete(key)
+    def _send_all(self) -> None:
+        while True:
+            with self._lock:
+                if not self._requests:
+                    self._is_sending = False
+                    return
+                request = self._requests.popleft()
+            with contextlib.suppress(RuntimeError):  # The store may have ended with rank 0.
+                request()
+
+    def _report(self, key: str, text: str) -> None:
+        store = store_of(self._session.rank, self._session.world_size)
+        if store is None:
+            return
+        if store.put_if_absent(key, text) == text:
+            self._reported.append(key)
+        if len(self._reported) > _REPORTS_KEPT:
+            store.delete(self._reported.popleft())
+
+    def _withdraw(self, key: str) -> None:
+        if key not in self._reported:
+            return
+        self._reported.remove(key)
+        store = store_of(self._session.rank, self._session.world_size)
+        if store is not None:
+            store.delete(key)
+
+
+def _start(work: Callable[[], None]) -> threading.Thread | None:
+    thread = threading.Thread(target=work, name="tierkeep-skips", daemon=True)
+    try:
+        thread.start()
+    except RuntimeError:  # The interpreter is ending and starts no thread.
+        return None
+    return thread
