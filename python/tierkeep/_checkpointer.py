@@ -69,110 +69,173 @@ class Checkpointer:
             for step, batch in ckpt.loop(state, total, data=loader):
                 train(state, batch)
 
-    `loop` restores, saves and stops. For a loop of another shape, use `restore`, `step` and `save`.
-    A `step` is a number of completed training steps. The state is any tree of tensors (torch, JAX,
-    numpy), plain values, and objects with `state_dict` and `load_state_dict`: put in the objects
-    themselves. A save copies the state to RAM (files in /dev/shm, which survive the process). From
-    there tierkeep copies it to disk and to a bucket while training continues; with an agent on the
-    node, even after this process died.
+    The method `loop` restores the newest checkpoint, saves while you train, and stops the job after
+    a signal. If your training loop has another shape, call `restore`, `step` and `save` yourself.
 
-    Many arguments default to an environment variable, such as `TIERKEEP_EVERY`. The manual's page
-    "Settings" lists them. Others have none, such as `disk`, `fresh` and `init_from`.
+    The state is everything that you want to save. It can be any tree, such as nested dicts and
+    lists, of tensors (torch, JAX or numpy), plain values, and objects that have `state_dict` and
+    `load_state_dict`. Put such an object itself into the state, and not its `state_dict()`. A
+    checkpoint is identified by its step, which is the number of completed training steps. It
+    consists of one shard from each rank (training process) that saves. A run is one experiment with
+    all its checkpoints, and every launch or restart of its job is called a start.
+
+    A save copies the state to files in /dev/shm, which are in RAM and survive a crash of the
+    process. While training continues, tierkeep copies the checkpoint from there to the other tiers
+    of storage that the run has: the RAM of other nodes, a disk, and a bucket. If the node has an
+    agent, which is a background process of tierkeep, this copying continues even after the training
+    process has died. In the API, the tiers are named `"ram"`, `"peer"` (another node's RAM),
+    `"disk"` and `"object"` (the bucket).
+
+    Many arguments take their default from an environment variable, such as `TIERKEEP_EVERY` for
+    `every`. The manual's page "Settings" lists these variables. Some arguments have no variable,
+    such as `disk`, `fresh` and `init_from`.
 
     Args:
-        destination: the run's directory, which may be shared or on each node's own disk; or a
-            bucket URL, as in `s3://bucket/root/run` (`gs://`, `az://`, `file://`).
-        disk: only for a destination in a bucket: a directory on this node. Checkpoints go to
-            `<disk>/<run>` first, or beside it if another URL has that folder. Default: none.
-        storage_options: settings of the bucket, under the names that Rust's `object_store` uses, as
-            in `{"aws_endpoint": "http://host:9000"}`. They add to AWS_*, GOOGLE_* or AZURE_* in the
-            environment.
-        every: `step` saves the steps that are divisible by this number; default: 1. With `"auto"`,
-            tierkeep chooses the steps for each tier from the cost of a save and the failure rate.
-        disk_bytes_per_day_max, object_bytes_per_day_max: limits for `"auto"`; default: 1 TB a rank.
-        every_minutes: `step` saves at most one of those steps every N minutes, the same on all
-            ranks. Default: no limit. The ranks coordinate at every step divisible by `every`:
-            choose `every` so that these steps are seconds apart.
-        rank, world_size: the number of this process and the number of processes in the job.
-            Default: from torch.distributed or jax.distributed if initialised; else from torchrun,
-            mpirun, srun, Kubeflow or an indexed Job; else a single process.
-        ranks: the ranks that save, the same list on all ranks; default: all. If all ranks have the
-            same state, you can use `[0]`. On the other ranks `save` copies nothing, and the
-            `Save` that it returns follows the checkpoint of the ranks that save. Such a rank
-            restores the state of the nearest saving rank below it, or else of the first. It logs a
-            warning if its own state differs from that one.
-        replicated: CPU tensors that are identical on several ranks. Pass the same value on all
-            ranks. Each such tensor is stored once, and the ranks divide the work. Every save
-            compares their checksums, and fails with the tensor's name if they differ. Pass True for
-            all tensors on all saving ranks; path patterns, as in `["model/*"]`; a list of ranks or
-            a process group; or a mapping from patterns to one of these. In a mapping, the first
-            match applies, and False marks per-rank tensors such as BatchNorm's running statistics
-            and RNG states. Each rank always stores its own plain values. By default,
-            `training_state` finds such tensors under DDP, on any device; False turns that off.
-        job: a name that the job keeps over restarts; the run of another job is not resumed.
-        attempt_id: 32 hex digits that name this start of the job (an "attempt"): new at each start,
-            the same on all ranks. Default: sent over the process group, else found on the host.
-        agent: the socket of the node's agent, which owns the RAM tier and outlives this process;
-            `"job"`: the job starts its own agents; False: none. Default: the agent that listens on
-            this node; else `"job"` on several nodes that share no folder or want `replicas`.
-        ram_dir: the directory of the RAM tier, on a tmpfs; several jobs may share it. Default:
-            /dev/shm/tierkeep-<uid>. With an agent, the agent's settings decide.
-        ram_bytes_max: limit of all files below `ram_dir`, as in `"64GiB"`. Default: a share of the
-            free memory.
-        replicas: how many other nodes hold a copy of each rank's shard in RAM, so that this many
-            nodes can be lost at once; at most 16. Default: 1 with connected agents, else none.
-        redundancy: `"copies"` (default), or `"xor:8"`: groups of 8 nodes hold parity in place of
-            copies. That takes 2.3 times the state in RAM, not 4; each group can lose one node.
-        slots: how many snapshots RAM holds for this rank. With 1, saves wait for the disk.
-        disk_every: steps divisible by this number go to disk.
-        disk_replicas: also write those steps to another node's disk. Default: on, if the run has
-            replicas and no shared folder.
-        keep_last, keep_every: keep the newest `keep_last` checkpoints on disk (default: 2), and all
-            steps that are multiples of `keep_every`. Without a disk, both apply to the bucket.
-        keep_best, metric, mode: also keep this many of the best checkpoints, on disk and in the
-            bucket, regardless of `disk_every` and `object_every`. `metric` is the name of a number
-            in `save(metrics=)`; `mode` is `"min"` if small values are good (a loss), `"max"` if
-            large ones are (an accuracy). With several ranks, the lowest rank's metric is used.
-        object_every: steps divisible by this number are uploaded to the bucket, one at a time: a
-            slow bucket gets fewer checkpoints, each of them complete. Default: `disk_every`.
-        object_every_minutes: upload at most one checkpoint every N minutes. Default: no limit.
-        object_keep_last, object_keep_every: retention in the bucket, as on disk; default: 3, none.
-        object_keep_hours: also keep the first checkpoint of every N hours in the bucket.
-        object_bytes_per_second_max: the upload rate limit of this rank.
-        object_compress: compress floats losslessly for the upload, if that saves space.
-        capture: `"now"` (the default): `save` returns after everything is copied. `"overlap"`:
-            tierkeep copies the tensors of optimizers given to `guard` in the background, and the
-            next step of these optimizers waits for the copy.
-        busy: what a save does while every slot is in use: `"wait"`, or `"skip"` the step, unless it
-            is a multiple of `keep_every`. If rank 0 waits, all ranks do. Default: wait, but `step`
-            skips while a node or a tier does not answer.
-        fresh: start over at step 0, and abandon the checkpoints that are there, at every start.
-            `restore(rollback_to=0)` does so once.
-        init_from: what `restore` loads at step 0 if this run has no checkpoint yet: another run's
-            newest checkpoint (in a bucket too, with the same `storage_options`), `hf://org/model`,
-            a model's folder, a safetensors or `torch.save` file, or a step of DCP or Orbax. After
-            the first checkpoint of this run, tierkeep ignores it. See `restore`.
-        resume_from: like `init_from`, but keeps the optimizer and the step: a `torch.save` file, a
-            step of DCP, Orbax or the Transformers Trainer, or a folder of these for the newest.
-        resume_step: the step of `resume_from`. Default: the one in its content or its name.
-        max_failures: after this many failed saves in a row, the next save raises the last error.
-        check_state: False turns off the first save's warning about objects that the state lacks.
-        stop_signals: the signals for `loop` and `stop_requested`, as in `["SIGUSR1"]`. Default:
-            SIGTERM, and SIGUSR1 and SIGUSR2 (which Slurm and submitit send before the end) unless
-            the script handles them itself. `loop` adds SIGINT.
-        threads: the number of copy threads. By default, it depends on the size and the cores.
-        publish: a repository of the Hugging Face Hub, as in `"hf://org/model"`. The lowest rank
-            uploads the `model` of each pinned step and of the last step, which `close` waits for. A
-            failed upload is logged, and does not affect training.
-        allow_pickle: `module:Name` of types whose instances tierkeep may pickle and unpickle.
-        timeouts_s: seconds by name, in place of the defaults: `lock_wait_s`, `attempt_wait_s`,
-            `slot_wait_s`, `peer_wait_s`, `disk_wait_s`, `object_wait_s`, `object_grace_s`.
+        destination: Where the run is stored. This is either a directory or a bucket URL, such as
+            `s3://bucket/root/run`. The directory may be shared by all nodes, or be on each node's
+            own disk. A URL may also begin with `gs://`, `az://` or `file://`.
+        disk: A directory on this node, which you can pass only if `destination` is a bucket URL.
+            Checkpoints are then written to `<disk>/<run>` before they are uploaded, where `<run>`
+            is the last part of the URL. If a run with another URL already uses that folder,
+            tierkeep chooses a folder beside it. By default, a run in a bucket uses no disk.
+        storage_options: Settings for the connection to the bucket, as in
+            `{"aws_endpoint": "http://host:9000"}`. The keys are those of the Rust library
+            `object_store`. They apply in addition to the environment variables `AWS_*`, `GOOGLE_*`
+            or `AZURE_*`.
+        every: The number of steps between two saves. The methods `loop` and `step` save each step
+            that is a multiple of this number. The default is 1. With `"auto"`, tierkeep chooses the
+            steps for each tier itself, based on the cost of a save and on how often failures occur.
+        disk_bytes_per_day_max, object_bytes_per_day_max: With `every="auto"`, these limit how much
+            each rank writes per day to the disk and to the bucket. The default for both is 1 TB.
+        every_minutes: Of the steps that are multiples of `every`, save at most one every N minutes.
+            All ranks save the same step. To agree on it, they coordinate at every multiple of
+            `every`, so choose `every` such that these steps are seconds apart. By default, there is
+            no such limit.
+        rank, world_size: The number of this process, and the number of processes in the job. By
+            default, tierkeep takes them from torch.distributed or jax.distributed, if one of these
+            is initialized. Otherwise it takes them from the launcher: torchrun, mpirun, srun,
+            Kubeflow or an indexed Kubernetes Job. Without any of these, it assumes a single
+            process.
+        ranks: The ranks that save. Pass the same list on all ranks. By default, all ranks save, but
+            if they all have the same state, you can pass `[0]`. On a rank that is not in the list,
+            `save` copies nothing, and returns a `Save` that tracks the checkpoint of the saving
+            ranks. Such a rank restores the state of the nearest saving rank with a lower number, or
+            of the first saving rank if there is no lower one. It logs a warning if its own state
+            differs from that rank's state.
+        replicated: Declares which CPU tensors are identical on several ranks. tierkeep stores each
+            such tensor only once, and divides that work among the ranks. Every save compares the
+            ranks' checksums, and fails with the tensor's name if they differ. Pass the same value
+            on all ranks. True means that all tensors are identical on all saving ranks. A list of
+            path patterns, such as `["model/*"]`, names the identical tensors. A list of ranks or a
+            process group names the ranks on which the tensors are identical. You can also pass a
+            mapping from patterns to one of these values, in which the first matching pattern
+            applies. In a mapping, use False for tensors that differ between ranks, such as
+            BatchNorm's running statistics and RNG states. Plain values are always stored by each
+            rank. By default, if you have built the state with `tierkeep.torch.training_state` under
+            DDP, tierkeep finds the identical tensors itself, on any device. Pass False to turn that
+            off.
+        job: A name for the job that stays the same across restarts. tierkeep does not resume a run
+            that belongs to a job with another name. By default, it derives the name from the
+            scheduler or the launcher, if it can.
+        attempt_id: 32 hexadecimal digits that identify this start of the job, which the API calls
+            an attempt. They must be new at each start, and the same on all ranks. By default, rank
+            0 sends an ID over the process group. Without a process group, the other ranks find rank
+            0's attempt on the host.
+        agent: The agent to use. An agent manages the node's checkpoints in RAM, and outlives this
+            process. Pass the path of an agent's socket, `"job"` to make the job start agents of its
+            own, or False to use no agent. By default, tierkeep uses the agent that listens on this
+            node. If there is none, a job on several nodes starts its own agents if the nodes share
+            no folder, or if you have asked for `replicas`.
+        ram_dir: The directory for the checkpoints in RAM, which should be on a tmpfs. Several jobs
+            may share it. The default is `/dev/shm/tierkeep-<uid>`. If the job uses an agent, the
+            agent's settings determine the directory.
+        ram_bytes_max: How much memory all files under `ram_dir` may use together, as in `"64GiB"`.
+            The default is a share of the free memory.
+        replicas: How many other nodes keep a copy of each rank's shard in their RAM. A checkpoint
+            survives the loss of this many nodes at once. The maximum is 16. The default is 1 if the
+            nodes have agents that are connected to each other, and 0 otherwise.
+        redundancy: How other nodes protect a shard. With `"copies"`, the default, they keep full
+            copies. With `"xor:8"`, groups of 8 nodes keep the XOR of their shards (parity) instead,
+            and each group can lose one node. A node then needs RAM for 2.3 times the size of its
+            state, instead of 4 times.
+        slots: How many copies of its shard this rank keeps in RAM. Each copy occupies one slot,
+            which a later save reuses. With only one slot, a save has to wait until the previous
+            checkpoint is on disk.
+        disk_every: A saved step is written to disk if it is a multiple of this number. The default
+            is 1.
+        disk_replicas: Whether the steps that go to disk are also written to another node's disk. By
+            default, they are if the run has replicas and no shared folder.
+        keep_last, keep_every: Which checkpoints stay on disk. tierkeep keeps the newest `keep_last`
+            checkpoints, which is 2 by default, and all steps that are multiples of `keep_every`. If
+            the run has no disk, both arguments apply to the bucket.
+        keep_best, metric, mode: In addition, keep the `keep_best` best checkpoints. They are stored
+            on disk and in the bucket, regardless of `disk_every` and `object_every`. `metric` names
+            the value to compare, which is a key of the `metrics` that you pass to `save`. Set
+            `mode` to `"min"` if small values are good, as for a loss, or to `"max"` if large values
+            are good, as for an accuracy. With several ranks, the lowest rank's value is used.
+        object_every: A saved step is uploaded to the bucket if it is a multiple of this number. The
+            default is the value of `disk_every`. tierkeep uploads one checkpoint at a time, so a
+            slow bucket gets fewer checkpoints, but each of them is complete.
+        object_every_minutes: Upload at most one checkpoint every N minutes. By default, there is no
+            such limit.
+        object_keep_last, object_keep_every: These do for the bucket what `keep_last` and
+            `keep_every` do for the disk. By default, the bucket keeps the newest 3 checkpoints, and
+            no multiples.
+        object_keep_hours: In addition, the bucket keeps the first checkpoint of every N hours.
+        object_bytes_per_second_max: The highest rate at which this rank uploads to the bucket.
+        object_compress: If True, floating-point tensors are compressed without loss for the upload,
+            provided that this saves space.
+        capture: When the state is copied to RAM. With `"now"`, the default, `save` returns after it
+            has copied everything. With `"overlap"`, tierkeep copies some tensors in the background
+            while training continues: the parameters and state of the optimizers that you have
+            passed to `guard`. The next step of these optimizers waits for that copy.
+        busy: What a save does if all slots in RAM are in use. With `"wait"`, it waits for a free
+            slot. With `"skip"`, the step is not saved, unless it is a multiple of `keep_every`. If
+            rank 0 waits for a slot, the other ranks wait too. By default, a save waits, with one
+            exception: the method `step` skips the save during an outage, that is, while a node or a
+            tier does not answer.
+        fresh: If True, the job starts over at step 0, and abandons the run's existing checkpoints,
+            so that it will not resume from them. This happens at every start, also at a restart
+            after a crash. To start over only once, use `restore(rollback_to=0)`.
+        init_from: The weights that a new run starts from, at step 0. `restore` loads them if this
+            run has no checkpoint yet, and ignores them once it has one. You can pass a model on the
+            Hugging Face Hub (`hf://org/model`), a model's folder, a safetensors or `torch.save`
+            file, or a checkpoint of Orbax or of PyTorch Distributed Checkpoint (DCP). You can also
+            pass another tierkeep run, whose newest checkpoint is then loaded. If that run is in a
+            bucket, it is read with the same `storage_options`. See `restore` for the details.
+        resume_from: Another tool's checkpoint that a new run continues from. This works like
+            `init_from`, but also takes over the optimizer's state and the step. You can pass a
+            `torch.save` file, or a checkpoint of DCP, Orbax or the Transformers Trainer. If you
+            pass a folder with several of these, tierkeep loads the newest.
+        resume_step: The step at which the checkpoint in `resume_from` was saved. By default,
+            tierkeep reads it from that checkpoint's content or name.
+        max_failures: After this many saves in a row have failed, the next save raises the last
+            error. By default, there is no such limit.
+        check_state: By default, the first save warns about objects that you seem to have left out
+            of the state. Pass False to turn this warning off.
+        stop_signals: The signals that make `loop` and `stop_requested` stop the job, as in
+            `["SIGUSR1"]`. The default is SIGTERM, SIGUSR1 and SIGUSR2. Slurm and submitit send the
+            last two before they end a job, and the default leaves these two out if the script
+            handles them itself. `loop` also stops on SIGINT (Ctrl-C).
+        threads: The number of threads that copy the state. By default, it depends on the size of
+            the state and on the number of cores.
+        publish: A repository on the Hugging Face Hub, as in `"hf://org/model"`. The lowest rank
+            uploads the state's entry `model` to it, for each step that you `pin` and for the last
+            step. `close` waits for the upload of the last step. A failed upload is logged, and does
+            not affect training.
+        allow_pickle: The types whose instances tierkeep may pickle and unpickle. Write each type as
+            `"module:Name"`.
+        timeouts_s: Timeouts that replace the defaults, as a mapping from a name to a number of
+            seconds. The names are `lock_wait_s`, `attempt_wait_s`, `slot_wait_s`, `peer_wait_s`,
+            `disk_wait_s`, `object_wait_s` and `object_grace_s`. The manual's page "Settings"
+            explains each of them.
 
-    tierkeep leaves no file and takes no lock before `restore` or the first save: a process that
-    only reads (`steps`, `latest_step`, `restore(read_only=True)`) does not affect a running job.
+    A Checkpointer leaves no file and takes no lock until you call `restore` or save for the first
+    time. So another process can read the run with `steps`, `latest_step` or
+    `restore(read_only=True)` without affecting the job that is training.
 
     Raises:
-        InvalidError: an argument is wrong; the message says what it must be.
+        InvalidError: An argument is wrong. The message explains what it must be.
     """
 
     def __init__(
@@ -268,17 +331,19 @@ class Checkpointer:
 
     @property
     def world_size(self) -> int:
-        """How many processes the job has."""
+        """The number of processes in the job."""
         return self._ranks.world_size
 
     @property
     def settings(self) -> dict[str, Any]:
-        """The effective settings, including defaults and environment variables."""
+        """The settings in effect, including those from defaults and environment variables."""
         return self._session.settings
 
     @property
     def every(self) -> int:
-        """`step` saves the steps that are divisible by this number. It is 1 with `every="auto"`."""
+        """The number of steps between two saves: the method `step` saves each multiple of it. With
+        `every="auto"`, this property is 1.
+        """
         return self._policy.every
 
     @every.setter
@@ -287,7 +352,7 @@ class Checkpointer:
 
     @property
     def last_error(self) -> TierkeepError | None:
-        """The error of the last save that failed, if one has."""
+        """The error of the most recent save that failed, or None if no save has failed."""
         if self._session.is_ours:
             self._saves.settle()
         return self._saves.last_error
@@ -320,30 +385,39 @@ class Checkpointer:
         accumulate: int | None = None,
         **restore: Any,
     ) -> Loop:
-        """Restores `state`, and returns the remaining steps of 1 to `total`. Call it on all ranks.
+        """Restores `state`, and returns a `Loop` over the steps that remain to be trained. Steps
+        are numbered from 1 to `total`. Call this method on all ranks.
 
             for step, batch in ckpt.loop(state, total, data=loader):
                 train(state, batch)
 
-        When a step ends, the loop saves it if that is due, and always the last one. It adds the
-        global random number generators and the position in the data. A `break` or an exception
-        saves nothing, so the next start goes on; `Loop.finish` ends a run early for good.
+        At the end of each step, the loop saves the state if a save is due. It always saves the last
+        step. Along with your state, it saves the global random number generators and the position
+        in the data. If you leave the loop with `break` or an exception, it does not save, and the
+        next start continues training from the newest checkpoint. To end a run early and for good,
+        call `Loop.finish`.
 
-        After a stop signal or a first Ctrl-C, all ranks save one step within seconds, whatever
-        `every` is. The loop then closes the Checkpointer, and exits with 128 plus the signal's
-        number. In a notebook, Ctrl-C saves and then raises `KeyboardInterrupt`.
+        After one of the `stop_signals` or a first Ctrl-C, all ranks save the same step within
+        seconds, regardless of `every`. The loop then closes the Checkpointer, and exits the process
+        with the code 128 plus the signal's number. In a notebook, Ctrl-C saves and then raises
+        `KeyboardInterrupt`.
 
         Args:
-            state: as for `restore`. With JAX, read and assign `Loop.state` in each step.
-            total: the number of steps in the whole run, such as `epochs * len(loader)`.
-            data: a `DataLoader`, or any iterable of batches. The loop repeats it, and calls its
-                `set_epoch`, or that of its sampler and data set. Without it, the loop yields only
-                the numbers of the steps.
-            accumulate: each step gets a list of so many batches, which may span two epochs.
-            restore: the arguments of `restore`. With `read_only=True`, the loop saves nothing.
+            state: The state to restore and to save, as for `restore`. JAX arrays cannot be changed
+                in place, so with JAX, read the state from `Loop.state` in each step, and assign the
+                new state to it.
+            total: The number of steps in the whole run, such as `epochs * len(loader)`.
+            data: A `DataLoader`, or any other iterable of batches. The loop iterates over it again
+                for each epoch, and calls `set_epoch` on it, or on its sampler and data set. If you
+                pass no data, the loop yields only the step numbers.
+            accumulate: The number of batches in each step, for gradient accumulation. The loop then
+                yields a list of this many batches, which may come from two epochs.
+            restore: Other keyword arguments are passed to the method `restore`. With
+                `read_only=True`, the loop saves nothing.
 
         Raises:
-            InvalidError: as `restore` and `save`; or, in the loop, the data has no more batches.
+            InvalidError: It is raised for the same reasons as in `restore` and `save`. The loop
+                also raises it if the data yields no more batches.
         """
         check_options(restore, inspect.signature(self.restore), inspect.signature(Checkpointer))
         if total is None:
@@ -358,7 +432,9 @@ class Checkpointer:
     # -- reading -------------------------------------------------------------------------------
 
     def counters(self) -> dict[str, float]:
-        """Returns counts of saves, bytes, seconds and failures since the first restore or save."""
+        """Returns statistics by name: counts of saves, bytes, seconds and failures. The counting
+        begins with this Checkpointer's first restore or save.
+        """
         return self._session.counters()
 
     def steps(self) -> list[StepInfo]:
@@ -366,11 +442,13 @@ class Checkpointer:
         return self._session.steps()
 
     def latest_step(self) -> int | None:
-        """Returns the step that `restore` would load now, or None if there is none."""
+        """Returns the step that `restore` would load now, or None if the run has no checkpoint."""
         return self._session.reader().latest_step()
 
     def on_event(self, callback: Callback) -> Callback:
-        """Calls `callback` with each `Event`, on a background thread. Usable as a decorator."""
+        """Registers `callback`, which tierkeep then calls with each `Event`, on a background
+        thread. You can also use this method as a decorator.
+        """
         self._session.callbacks.append(callback)
         return callback
 
@@ -392,60 +470,86 @@ class Checkpointer:
         cast: bool = False,
         grow: Iterable[str] = (),
     ) -> Restored | None:
-        """Restores the newest complete checkpoint into `state`, from the nearest tier.
+        """Restores the newest complete checkpoint into `state`, from the nearest tier that has it.
 
-        tierkeep reads the bytes straight into the tensors of `state`, creates what does not exist
-        yet (a new optimizer's moments), and loads objects by their `load_state_dict`. It checks all
-        names, shapes and dtypes first: if anything differs, `state` stays unchanged. Call `restore`
-        on all ranks, before the first save: it also registers this start of the job.
+        Call `restore` on all ranks before the first save, because it also registers this start of
+        the job with the run.
 
-        If the run has no checkpoint and `init_from` was given, `restore` loads weights from there:
-        torch modules as their library would, and the tensors and JAX arrays in `state`. A partly
-        filled model is an error, but a counter or a new module beside a complete one is not. With
-        `strict=False`, all tensors that are missing or of another shape keep the script's values; a
-        warning names them. Use this for a new head or adapter. Optimizers, other objects and plain
-        values stay unchanged, unless the source is a run and `include` names them. `include`
-        applies to every restore, so remove it once this run has its own checkpoints.
+        tierkeep first compares all names, shapes and dtypes with those in the checkpoint. If
+        anything differs, it raises an error and leaves `state` unchanged. Otherwise it reads the
+        bytes directly into the tensors of `state`, and loads objects with their `load_state_dict`.
+        It also creates the tensors that do not exist yet, such as the moments of a new optimizer.
+
+        If the run has no checkpoint and you have passed `init_from` to the Checkpointer, `restore`
+        loads the weights from that source. It loads each torch module as the module's own library
+        would, and also fills the tensors and JAX arrays in `state`. It is an error if the source
+        has only some of a model's tensors. But once one model is filled completely, the state may
+        have other entries that the source lacks, such as a counter or a new module. If your model
+        has a new head or adapter, pass `strict=False`. All tensors that the source lacks, or has in
+        another shape, then keep the values that your script gave them, and a warning names them.
+
+        `init_from` does not change optimizers, other objects or plain values, unless the source is
+        a tierkeep run and you name them in `include`. Remove that `include` once this run has its
+        own checkpoints, because it would limit what is restored from those too.
 
         Args:
-            state: the same tree that you pass to `save`.
-            step: restore this step instead of the newest. An older step also needs `rollback=True`
-                or `read_only=True`.
-            attempt: the number of the attempt that saved the step, if several did.
-            rollback: abandon the checkpoints that are newer than `step`, at every call.
-            rollback_to: go back to this step once, and keep the settings of torch optimizers that
-                the script has changed, such as the learning rate. 0 starts over. Later starts
-                resume as usual. To go back to the same step again, add a new label: `"500:again"`.
-            read_only: take no lock and write nothing. This is safe while the job is training.
-            accept_older: if a node or a tier with a newer step is away, False raises. The default
-                falls back with a warning, and True does so however old the step is.
-            strict: if False, skip names that only one side has and cast floats of another dtype,
-                and log both. If `"state"`, skip only names that the state lacks; this is the
-                default if a different set of ranks saved the checkpoint.
-            include: glob patterns over paths, as in `["model/*"]`: restore only what matches.
-            exclude: glob patterns for values that must stay unchanged, also inside objects, as in
+            state: The same tree that you pass to `save`.
+            step: The step to restore instead of the newest one. To restore an older step, you must
+                also pass `rollback=True` or `read_only=True`.
+            attempt: If several starts of the job have saved this step, the number of the start
+                whose checkpoint you want. `steps` lists these numbers.
+            rollback: If True, abandon the checkpoints that are newer than `step`, so that the run
+                continues from `step`. This happens at every call, so a restart goes back again
+                unless you remove the argument.
+            rollback_to: Go back to this step, but only once: later starts resume from the newest
+                checkpoint, even if they still pass this argument. If your script has changed
+                settings of a torch optimizer, such as the learning rate, the rollback keeps the new
+                values. Pass 0 to start over. To go back to the same step a second time, add a label
+                that you have not used before, as in `"500:again"`.
+            read_only: If True, take no lock and write nothing. Such a restore is safe while another
+                job is training the run.
+            accept_older: Whether to fall back to an older step if a newer one is on a node or a
+                tier that cannot be reached. By default, `restore` falls back with a warning, but
+                raises an error if too much progress would be lost. With True, it falls back however
+                old the step is. With False, it raises an error instead of falling back.
+            strict: What to do if the state and the checkpoint have different names. With True, a
+                name that only one of them has is an error. With False, `restore` skips such names,
+                casts floats that have another dtype, and logs both. With `"state"`, it skips only
+                the names that are in the checkpoint but not in the state. If a different set of
+                ranks saved the checkpoint, True acts like `"state"`.
+            include: Restore only the values whose paths match one of these glob patterns, as in
+                `["model/*"]`. A path consists of the keys that lead to a value, joined by `/`.
+            exclude: Leave the values unchanged whose paths match one of these glob patterns. A
+                pattern can also reach inside an object, as in
                 `["optim/param_groups/*/lr", "sched/base_lrs"]`.
-            rename: maps saved paths to those in `state`: a dict, or a function that gets each
-                tensor's path.
-            cast: cast floats to the dtype that the state has; this is logged.
-            grow: glob patterns for tensors that may have more rows than were saved, such as
-                `["model/*embed_tokens.weight", "model/lm_head.weight"]` after the vocabulary has
-                grown. The new rows keep the script's values; this is logged. The optimizer's
-                moments of such a tensor do not fit: `exclude` them.
+            rename: Translates the paths in the checkpoint to those in `state`. Pass either a dict
+                from old to new paths, or a function that gets each tensor's saved path and returns
+                the new one.
+            cast: If True, cast saved floats to the dtype that they have in `state`, and log this.
+            grow: Glob patterns for the tensors that may have more rows now than in the checkpoint.
+                After you have enlarged the vocabulary, for example, pass
+                `["model/*embed_tokens.weight", "model/lm_head.weight"]`. The new rows keep the
+                values that your script gave them, and tierkeep logs this. The optimizer's saved
+                moments for such a tensor no longer fit, so list them in `exclude`.
 
         Returns:
-            The step and the restored state, or None if the run has no checkpoint. If `init_from`
-            fills an immutable state, such as a `TrainState`, the result has the new one at step 0.
+            A `Restored` with the step and the restored state, or None if the run has no checkpoint.
+            There is one special case: `init_from` cannot fill an immutable state, such as a Flax
+            `TrainState`, in place. `restore` then returns a `Restored` whose `step` is 0, and whose
+            `state` is a new state with the loaded weights. Train with that new state.
 
         Raises:
-            MismatchError: the checkpoint does not fit `state`; `differences` lists every reason.
-            CheckpointNotFoundError: the run has no such step.
-            CorruptError: no tier has an intact copy. If `restore` finds this while it reads, the
-                tensors of `state` are left with a mix of old and new bytes.
-            UnavailableError: a tier that may have a newer checkpoint does not answer.
-            FencedError: another live process owns this rank of the run; the message has its pid.
-            InvalidError: the state cannot be saved, because it contains an unsupported value or
-                exceeds the memory budget.
+            MismatchError: The checkpoint does not fit `state`. The error's attribute `differences`
+                lists every reason.
+            CheckpointNotFoundError: The run does not have the step that you asked for.
+            CorruptError: No tier has an intact copy of the checkpoint. If `restore` discovers this
+                while it is reading, the tensors of `state` are left with a mix of old and new
+                bytes.
+            UnavailableError: A tier that may have a newer checkpoint does not answer.
+            FencedError: Another running process is using the run as this rank. The message has its
+                process ID.
+            InvalidError: tierkeep would not be able to save this state later, because it contains
+                an unsupported value or exceeds the memory budget.
         """
         grow = (grow,) if isinstance(grow, str) else tuple(grow)
         rollback, read_only, accept_older = map(flag, (rollback, read_only, accept_older))
@@ -482,11 +586,18 @@ class Checkpointer:
         metrics: Mapping[str, float | None] | None = None,
         tags: Iterable[str] = (),
     ) -> Save | None:
-        """Saves `state` if `step`, or a step since the last call, is divisible by `every`, or if
-        `every="auto"` chooses it or `keep_best` needs it; else returns None at once.
+        """Saves `state` if a save is due at this step. Call it after every training step.
+
+        A save is due if `step` is a multiple of `every`, or if the step number has jumped over such
+        a multiple since the last call. It is also due if `every="auto"` chooses this step, or if
+        `keep_best` needs it. The arguments are those of `save`.
+
+        Returns:
+            The `Save`, or None if no save was due. In that case, the method returns at once.
 
         Raises:
-            InvalidError: as `save`, but at the first call already, even if no save is due.
+            InvalidError: It is raised for the same reasons as in `save`. The first call already
+                raises it, even if no save is due yet.
         """
         if self._saver.wants(step, metrics):
             return self.save(step, state, metrics=metrics, tags=tags)
@@ -503,43 +614,61 @@ class Checkpointer:
     ) -> Save:
         """Saves `state` as the state after `step` completed training steps.
 
-        Returns after the state is copied to RAM. With `capture="overlap"` it returns after all but
-        the tensors of guarded optimizers are copied (on CUDA: the current stream waits for the
-        copy, not the CPU). If a save fails later, training continues: tierkeep logs the error at
-        ERROR, keeps it in `last_error`, and raises it in `wait` of the returned `Save`.
+        The method returns once the state has been copied to RAM. With `capture="overlap"`, it does
+        not wait for the tensors of the optimizers that you have passed to `guard`. On CUDA, it is
+        then the current stream, and not the CPU, that waits for the copy of the other tensors.
 
-        A second save of the same step returns the first one and adds new metrics and tags, as those
-        of a late evaluation. It does not store weights that have changed since, and logs that at
-        ERROR. tierkeep warns at the first NaN or infinity in the weights, and always keeps the
-        newest checkpoint without them. `busy="skip"` never skips a save with metrics or tags. In a
-        single-process job, it does not skip a second save of a skipped step either: so
-        `save(total, state)` after the loop always stores the last step.
+        If a save fails after this method has returned, training continues. tierkeep logs the error
+        at the level ERROR, and keeps it in `last_error`. If you call `wait` on the returned `Save`,
+        that call raises the error.
 
-        After `stop_requested` has ended a loop at a saved step, a later step that was not passed to
-        `step` may not have been trained. It is stored, but the run resumes from the stop's step.
+        If you save the same step a second time, you get the first `Save` back, and any new metrics
+        and tags are added to the checkpoint. You can use this to record an evaluation that ran
+        after the save. If the weights have changed in between, the new weights are not stored, and
+        tierkeep logs that at the level ERROR.
+
+        tierkeep warns when it first finds NaN or infinity in the weights, and it always keeps the
+        newest checkpoint that has no such values.
+
+        Even with `busy="skip"`, a save that has metrics or tags is never skipped. In a
+        single-process job, a step that was skipped is not skipped again if you save it a second
+        time. So in such a job, `save(total, state)` after the loop always stores the last step.
+
+        Suppose that `stop_requested` has ended your loop early at a saved step, and that your
+        script then saves a later step, as `save(total, state)` after the loop does. Unless you have
+        passed that later step to the method `step`, tierkeep cannot know that it was trained. It
+        stores the checkpoint, but the next start resumes from the step at which the loop stopped.
 
         Args:
-            step: completed training steps; must increase from save to save.
-            state: the same tree each time.
-            metrics: numbers to store with the checkpoint, by name; None values are left out.
-            tags: strings to store with the checkpoint.
+            step: The number of completed training steps. It must increase from one save to the
+                next.
+            state: The state to save. Pass the same tree each time.
+            metrics: Numbers to store with the checkpoint, by name. Entries whose value is None are
+                left out.
+            tags: Strings to store with the checkpoint.
 
         Raises:
-            InvalidError: something in the state cannot be stored (the message has its path); or the
-                run has checkpoints, and you have called neither `restore` nor used `fresh=True`; or
-                the last `restore` failed, so this state does not continue the run.
-            FencedError: a newer start of the job has taken over, another live process has this rank
-                (the message has its pid), or this is a forked child.
-            TierkeepError: the last `max_failures` saves have failed.
+            InvalidError: There are three causes. A value in the state cannot be stored, and the
+                message has its path. Or the run already has checkpoints, and you have neither
+                called `restore` nor passed `fresh=True`. Or the last `restore` failed, so this
+                state does not continue the run.
+            FencedError: This process may not save to the run. Either a newer start of the job has
+                taken over, or this process is a forked child, or another running process is using
+                the run as this rank. In the last case, the message has its process ID.
+            TierkeepError: The last `max_failures` saves have all failed.
         """
         return self._saver.save(step, state, metrics, tags)
 
     def prepare(self, state: Any) -> None:
-        """Reserves RAM for saves of `state` in the background, so that the first save does not wait
-        for it. `restore` does this too. An optimizer has its full size only after its first step.
+        """Reserves RAM for the saves of `state` in the background, so that the first save does not
+        have to wait for memory.
+
+        `restore` does this too. However, a new optimizer creates its moments only in its first
+        step, so the state is still smaller before then. To reserve the full size, call `prepare`
+        after the optimizer's first step.
 
         Raises:
-            InvalidError: the memory budget is too small, or a value in the state cannot be stored.
+            InvalidError: The memory budget is too small, or a value in the state cannot be stored.
         """
         self._session.place_near(state)
         self._session.handle.prepare(self._session.store_once.expected(state))
@@ -547,26 +676,29 @@ class Checkpointer:
     def guard(self, *optimizers: Any) -> None:
         """Makes `optimizers` wait for the copy that `capture="overlap"` takes in the background.
 
-        tierkeep may copy their parameters and state while forward and backward run; an optimizer
-        waits for the copy before it steps or loads a state. On CUDA its stream waits, not the CPU.
-        Call `fence` yourself before you write to these tensors in place, before you capture a CUDA
-        graph, and before you replay one that changes them.
+        tierkeep may then copy the parameters and state of these optimizers while the forward and
+        backward passes run. Each optimizer waits for that copy before it steps or loads a state. On
+        CUDA, the optimizer's stream waits, and the CPU does not.
+
+        Other code does not wait automatically. Call `fence` before you write to these tensors in
+        place yourself, before you capture a CUDA graph, and before you replay a graph that changes
+        these tensors.
 
         Args:
-            optimizers: PyTorch optimizers, or others with `register_step_pre_hook`.
+            optimizers: PyTorch optimizers, or other objects that have `register_step_pre_hook`.
 
         Raises:
-            InvalidError: one of them has no such hook.
+            InvalidError: One of the optimizers has no `register_step_pre_hook`.
         """
         for optimizer in optimizers:
             self._saver.guarded.add(optimizer)
 
     def fence(self, timeout_s: float = FENCE_SECONDS) -> None:
-        """Waits for the background copy of `capture="overlap"`. Afterwards, you may change any
-        tensor in place, or capture a CUDA graph.
+        """Waits until the background copy of `capture="overlap"` has finished. Afterwards, you may
+        change any tensor in place, or capture a CUDA graph.
 
         Raises:
-            DeadlineError: the copy took longer than `timeout_s` seconds.
+            DeadlineError: The copy took longer than `timeout_s` seconds.
         """
         self._session.wait_for_copy(timeout_s)
         if self._session.is_ours:
@@ -575,10 +707,11 @@ class Checkpointer:
     # -- pins, waits, stops ------------------------------------------------------------------
 
     def pin(self, step: int) -> None:
-        """Keeps the checkpoint of `step` for ever. One rank or all ranks may call it.
+        """Pins the checkpoint of `step`, so that tierkeep never removes it when it deletes old
+        checkpoints. You may call this on one rank or on all ranks.
 
         Raises:
-            CheckpointNotFoundError: there is no complete checkpoint of that step.
+            CheckpointNotFoundError: There is no complete checkpoint of that step.
         """
         count("step", step)
         self._session.handle.pin(step, True)
@@ -586,58 +719,74 @@ class Checkpointer:
             self._publisher.send(step)
 
     def unpin(self, step: int) -> None:
-        """Undoes `pin`: retention may delete the checkpoint of `step` again."""
+        """Undoes `pin`, so that rules such as `keep_last` may delete the checkpoint of `step`."""
         count("step", step)
         self._session.handle.pin(step, False)
 
     def wait_all(self, level: Level | None = None, timeout_s: float = _CLOSE_SECONDS) -> None:
-        """Waits until all saves are done and the newest one has reached `level`; default: the most
-        durable tier that it goes to.
+        """Waits until all saves are done, and the newest one has reached the tier `level`.
+
+        `level` is `"ram"`, `"peer"`, `"disk"` or `"object"`. By default, the method waits for the
+        most durable tier that the newest save goes to.
 
         Raises:
-            DeadlineError: this took longer than `timeout_s` seconds.
-            TierkeepError: the newest save failed.
+            DeadlineError: The wait took longer than `timeout_s` seconds.
+            TierkeepError: The newest save failed.
         """
         levels = ("ram", "peer", "disk", "object")[: 3 + ("object" in self.settings)]
         seconds("timeout_s", timeout_s)
         self._saves.wait_all(one_of("level", level or levels[-1], levels), timeout_s)
 
     def stop_requested(self) -> bool:
-        """True if the training loop must end now, because the job got one of `stop_signals`.
+        """Returns True if the training loop must end now, because the job has received one of the
+        `stop_signals`.
 
             ckpt.step(step + 1, state)
             if ckpt.stop_requested():
                 break
 
-        Call it after each step. A single process stops after the next step that `step` can save,
-        whatever `every` is. Several ranks stop after the same step, and no rank waits for another:
-        a rank with the signal proposes, at the next step divisible by `every`, the step two times
-        `every` later. The first proposal counts, even if its rank dies, and the others find it at
-        such a step. So the job stops after up to three times `every` steps, at one that `step`
-        saves. This save goes to disk regardless of `disk_every`, and is never skipped.
+        Call it after each step, as in the example. In a single-process job, the first call of
+        `step` after the signal saves, regardless of `every`, and the loop then ends. If gradients
+        are still being accumulated, this is put off until the next step that can be saved.
 
-        Ranks that drift apart by `every` steps or more may find the proposal too late: they stop at
-        once, and a warning names both steps. If the run's directory does not answer, tierkeep logs
-        this, and training continues. Several ranks cannot agree before `restore` or the first save:
-        until then it returns False.
+        In a job with several ranks, all ranks stop after the same step, and they agree on it
+        without waiting for each other. A rank that has received the signal continues to the next
+        multiple of `every`. There it proposes to stop `2 * every` steps later. The other ranks look
+        for a proposal at each multiple of `every`. The first proposal counts, even if the rank that
+        made it dies. So the job stops at most `3 * every` steps after the signal, at a step that
+        the method `step` saves. This last save goes to disk regardless of `disk_every`, and is
+        never skipped.
 
-        The first call installs signal handlers, which end with `close`. They also call the script's
-        own handler for SIGTERM, or for a signal that `stop_signals` names. A second SIGTERM, more
-        than a second later, ends the process at once. If the loop runs in another thread, call
-        this once on the main thread first: otherwise it cannot see signals, and logs a warning.
+        If the ranks drift apart by `every` steps or more, a rank may find the proposal too late. It
+        then stops at once, and logs a warning that names both its own step and the proposed one. If
+        the run's directory does not answer, tierkeep logs this, and training continues. Several
+        ranks can agree on a stop only after `restore` or the first save, so until then this method
+        returns False.
+
+        The first call installs signal handlers, and `close` removes them. If your script has its
+        own handler for SIGTERM, or for a signal that you have named in `stop_signals`, tierkeep
+        calls that handler too. A second SIGTERM ends the process at once if it comes more than a
+        second after the first. If your loop runs in a thread other than the main one, call this
+        method once on the main thread first. Otherwise it cannot see signals, and logs a warning.
         """
         return self._saver.stop_requested()
 
     # -- closing -----------------------------------------------------------------------------
 
     def close(self, timeout_s: float | None = None) -> None:
-        """Waits until the newest checkpoint is on disk and in the bucket, whatever their schedules
-        say. Then releases the rank. Logs a warning if the last steps were trained but not saved.
+        """Waits until the newest checkpoint is on disk and in the bucket, and then releases the
+        run, so that another process can use it as this rank.
+
+        The newest checkpoint goes to these tiers even if settings such as `disk_every` and
+        `object_every` would leave it out. `close` logs a warning if the last steps were trained but
+        not saved.
 
         Raises:
-            DeadlineError: `timeout_s` has passed, or by default 30 minutes without progress. The
-                checkpoint stays in the tiers it has reached.
-            TierkeepError: the newest save failed, or was skipped in an outage.
+            DeadlineError: The wait took longer than `timeout_s` seconds. If you pass no timeout,
+                this is raised after 30 minutes without any progress. The checkpoint stays in the
+                tiers that it has reached.
+            TierkeepError: The newest save failed, or was skipped because a node or a tier did not
+                answer.
         """
         self._saver.close(None if timeout_s is None else seconds("timeout_s", timeout_s))
 
@@ -658,7 +807,9 @@ class Checkpointer:
         self._saver.abort()
 
     def at_exit(self) -> None:
-        """Called by `_atexit` at the end of the process, if nobody has closed this Checkpointer."""
+        """Closes this Checkpointer at the end of the process, if your script has not closed it.
+        tierkeep calls this method itself, so you do not need to.
+        """
         if not self._session.is_usable:
             return
         if getattr(sys, "last_exc", None) or getattr(sys, "last_value", None):

@@ -26,14 +26,16 @@ _SECONDS = 1.0
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One event of a run: a restore, a repair, a failed or skipped save, ...
+    """Something that has happened in a run, such as a restore, a repair, or a failed or skipped
+    save. To receive events, register a callback with `Checkpointer.on_event`.
 
     Attributes:
-        severity: `"info"`, `"warning"` or `"error"`.
-        kind: a stable identifier, such as `"restored"`, `"repaired"` or `"save_failed"`.
-        text: the message.
-        step: the step of the checkpoint that the event is about.
-        rank: the rank that reports the event.
+        severity: One of `"info"`, `"warning"` and `"error"`.
+        kind: A stable identifier for the type of event, such as `"restored"`, `"repaired"` or
+            `"save_failed"`.
+        text: The message that describes the event.
+        step: The step of the checkpoint that the event is about, or None.
+        rank: The rank that reports the event.
     """
 
     severity: Literal["info", "warning", "error"]

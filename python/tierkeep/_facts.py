@@ -8,15 +8,20 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """A checkpoint that has been restored.
+    """The result of `Checkpointer.restore`, which describes the checkpoint that was restored.
 
     Attributes:
-        step: completed training steps.
-        attempt: number of the start of the job that saved it; 0 if it is not from this run.
-        tier: `"ram"`, `"peer"`, `"disk"` or `"object"`: where most of its bytes came from.
-        state: the restored tree. It reuses the containers and tensors that you passed to `restore`.
-        meta: `metrics` (dict of float), `tags` (tuple of str), `saved_unix_ms` (int).
-        damaged: a message for each corrupt copy that `restore` skipped and repaired.
+        step: The checkpoint's step, which is the number of completed training steps.
+        attempt: The number of the start of the job that saved the checkpoint. It is 0 if the state
+            came from `init_from` or `resume_from`, and not from this run.
+        tier: The tier that most of the bytes were read from: `"ram"`, `"peer"` (another node's
+            RAM), `"disk"` or `"object"` (the bucket).
+        state: The restored state. It reuses the containers and tensors that you passed to
+            `restore`.
+        meta: A dict with three keys. `metrics` is a dict of floats and `tags` is a tuple of
+            strings, both from the call of `save`. `saved_unix_ms` is the time of the save, as an
+            integer number of milliseconds since the Unix epoch.
+        damaged: One message for each corrupt copy that `restore` has skipped and repaired.
     """
 
     step: int
@@ -29,18 +34,22 @@ class Restored:
 
 @dataclass(frozen=True, slots=True)
 class StepInfo:
-    """Information about one checkpoint, which may be incomplete.
+    """Information about one checkpoint, which may be incomplete. `steps` returns a list of these.
 
     Attributes:
-        step: completed training steps.
-        attempt: number of the start of the job that saved it.
-        complete: every rank's shard can be read.
-        sealed: it is committed on disk.
-        in_lineage: `restore` may choose it: no later start has abandoned it.
-        pinned: retention never deletes it.
-        tiers: the tiers that hold a part of it, nearest first.
-        metrics: the metrics passed to `save`. With several ranks, those of the lowest rank.
-        tags: the tags passed to `save` on that rank.
+        step: The checkpoint's step, which is the number of completed training steps.
+        attempt: The number of the start of the job that saved the checkpoint.
+        complete: True if the shards of all ranks can be read.
+        sealed: True if all shards are on disk or in the bucket, and a marker file there records
+            this.
+        in_lineage: True if `restore` may choose this checkpoint. It is False if a later start has
+            abandoned the checkpoint, for example by a rollback.
+        pinned: True if the checkpoint is pinned, so that rules such as `keep_last` never delete it.
+        tiers: The tiers that hold at least a part of the checkpoint, with the nearest one first.
+        metrics: The metrics that were passed to `save`. With several ranks, these are the lowest
+            rank's metrics.
+        tags: The tags that were passed to `save`. With several ranks, these are the lowest rank's
+            tags.
     """
 
     step: int

@@ -37,37 +37,43 @@ def load(
     threads: int | None = None,
     storage_options: Mapping[str, str] | None = None,
 ) -> Any:
-    """Reads a checkpoint into new memory on the CPU.
+    """Reads a checkpoint into newly allocated CPU memory, and returns the saved state.
 
-    `load` takes no lock and writes nothing, so the job may be running. It returns objects as the
-    dicts of their `state_dict()`, and tensors of torch or numpy as they were saved; without torch,
-    all tensors are numpy arrays, if numpy has the dtype.
+    `load` takes no lock and writes nothing, so you can call it while the job is running. An object,
+    such as a model, is returned as the dict that its `state_dict()` gave. Tensors are returned as
+    torch tensors or numpy arrays, depending on which of the two was saved. Without torch, all
+    tensors are returned as numpy arrays, provided that numpy has their dtype.
 
-    If several ranks saved, `load` merges their shards and returns unsharded tensors. A key that
-    only some ranks have, such as a pipeline stage, comes from the lowest of those ranks. So does a
-    value that differs between ranks, such as an RNG state, and a warning lists those paths.
+    If several ranks saved the checkpoint, `load` merges their shards and returns unsharded tensors.
+    If only some ranks have a key, as with the stages of a pipeline, its value comes from the lowest
+    of those ranks. If a value differs between ranks, as an RNG state does, it also comes from the
+    lowest rank, and a warning lists the paths of such values.
 
     Args:
-        destination: the run, `<root>/<run>`: a directory, or a bucket URL such as
-            `s3://bucket/root/run` (`gs://`, `az://`; `file://` for a shared directory).
-        step: completed training steps; default: the newest complete checkpoint.
-        attempt: the number of the attempt that saved the step, if several did.
-        include: glob patterns over paths, as in `["model/*"]`: read only what matches. Items of
-            lists and tuples that do not match are None.
-        rank: read only the state that this rank would restore.
-        ram_dir: as in `Checkpointer`.
-        allow_pickle: `module:Name` of types that tierkeep may unpickle.
-        threads: the number of copy threads. By default, it depends on the size and the cores.
-        storage_options: settings of the bucket, under the names that Rust's `object_store` uses, as
-            in `{"aws_endpoint": "http://host:9000"}`. They add to AWS_*, GOOGLE_* or AZURE_* in the
-            environment.
+        destination: The run's directory, or its bucket URL, such as `s3://bucket/root/run`. A URL
+            may also begin with `gs://` or `az://`, or with `file://` for a shared directory.
+        step: The step to read. By default, `load` reads the newest complete checkpoint.
+        attempt: If several starts of the job have saved this step, the number of the start whose
+            checkpoint you want. `steps` lists these numbers.
+        include: Read only the values whose paths match one of these glob patterns, as in
+            `["model/*"]`. In a list or a tuple, the items that do not match are returned as None.
+        rank: Read only the state that the rank with this number would restore.
+        ram_dir: The directory of the checkpoints in RAM, as for `Checkpointer`.
+        allow_pickle: The types that tierkeep may unpickle. Write each type as `"module:Name"`.
+        threads: The number of threads that copy the data. By default, it depends on the size of the
+            data and on the number of cores.
+        storage_options: Settings for the connection to the bucket, as in
+            `{"aws_endpoint": "http://host:9000"}`. The keys are those of the Rust library
+            `object_store`. They apply in addition to the environment variables `AWS_*`, `GOOGLE_*`
+            or `AZURE_*`.
 
     Raises:
-        CheckpointNotFoundError: there is no such run or step.
-        UnavailableError: the bucket does not answer, or the step needs a node that was not reached.
-        CorruptError: no tier has a good copy.
-        InvalidError: a pattern matches nothing.
-        MismatchError: the ranks' slices do not cover a tensor.
+        CheckpointNotFoundError: The run or the step does not exist.
+        UnavailableError: The bucket does not answer, or a part of the checkpoint is on a node that
+            could not be reached.
+        CorruptError: No tier has an intact copy of the checkpoint.
+        InvalidError: A pattern in `include` matches nothing.
+        MismatchError: The slices that the ranks have saved of a tensor do not cover all of it.
     """
     reader = _reader(destination, ram_dir, storage_options)
     how = (rank, include, frozenset(allow_pickle), threads)
@@ -93,9 +99,10 @@ def steps(
     ram_dir: str | os.PathLike[str] | None = None,
     storage_options: Mapping[str, str] | None = None,
 ) -> list[StepInfo]:
-    """Lists a run's checkpoints, oldest first, including incomplete ones. Empty without a run.
+    """Lists a run's checkpoints, oldest first, including incomplete ones. If the run does not
+    exist, the list is empty.
 
-    Takes no lock and writes nothing. The arguments are those of `load`.
+    This function takes no lock and writes nothing. Its arguments mean the same as in `load`.
     """
     try:
         reader = _reader(destination, ram_dir, storage_options, lists=True)
@@ -112,7 +119,7 @@ def latest_step(
 ) -> int | None:
     """Returns the step that a job would resume from now, or None if the run has no checkpoint.
 
-    Takes no lock and writes nothing. The arguments are those of `load`.
+    This function takes no lock and writes nothing. Its arguments mean the same as in `load`.
     """
     try:
         reader = _reader(destination, ram_dir, storage_options, lists=True)

@@ -22,15 +22,20 @@ _OFFSET_BYTES = 8
 
 
 class Rng:
-    """Saves and restores the process-wide random number generators: of Python and, if the script
-    has imported them, of numpy and torch (on the CPU and every CUDA device).
+    """Saves and restores the global random number generators of the process. These are Python's
+    generator and, if the script has imported these libraries, the generators of numpy and torch (on
+    the CPU and on every CUDA device).
 
-    Put one into the state, as in `{"model": model, "rng": tierkeep.Rng()}`. Your own generators
-    (`torch.Generator`, `numpy.random.Generator`) are not included, so add their state separately.
-    tierkeep restores it last, after all that may draw random numbers. If more ranks save now than
-    saved the checkpoint, a new rank gets its own numbers, derived from the saved ones and its rank.
-    So does a rank that never saves, if the script has given it a seed of its own (`manual_seed`).
-    Otherwise it continues the saving rank's sequence, on whichever CUDA device it uses.
+    Put an `Rng` into the state, as in `{"model": model, "rng": tierkeep.Rng()}`. tierkeep restores
+    it last, because restoring other objects may draw random numbers. It does not include generators
+    that you have created yourself (`torch.Generator`, `numpy.random.Generator`), so add their state
+    separately.
+
+    A rank may have no generators of its own in the checkpoint. If the job now has more saving ranks
+    than the checkpoint has, each new rank gets its own random sequence, which is derived from the
+    saved generators and from its rank number. A rank that never saves gets its own sequence in the
+    same way, if the script has given it a seed of its own with `manual_seed`. Without such a seed,
+    it continues the sequence of the saving rank, even if it uses another CUDA device.
     """
 
     def state_dict(self) -> dict[str, Any]:

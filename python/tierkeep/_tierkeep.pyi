@@ -68,24 +68,25 @@ __version__: str
 
 @final
 class Progress:
-    """The progress of one save, at the moment of the call.
+    """The progress of one save, at the moment when `Save.progress` was called.
 
     Attributes:
-        step: completed training steps.
-        rank: this process.
-        bytes: bytes of this rank's shard.
-        peer_bytes: sent to other nodes so far, all copies together.
-        disk_bytes: bytes written to disk so far.
-        object_bytes: bytes sent to the bucket so far.
-        staged: the state may be changed again.
-        ram: the whole checkpoint survives a crash of the process.
-        peer: the whole checkpoint survives the loss of nodes: others hold copies of every shard.
-        disk: the whole checkpoint survives a reboot.
-        object: the whole checkpoint survives the loss of the cluster: it is committed in the
-            bucket.
-        skipped: why the step was skipped, if it was.
-        error: the first failure, with its causes.
-        done: nothing more will change.
+        step: The step that is being saved, which is the number of completed training steps.
+        rank: The rank of this process.
+        bytes: The size of this rank's shard, in bytes.
+        peer_bytes: The bytes sent to other nodes so far, summed over all copies.
+        disk_bytes: The bytes written to disk so far.
+        object_bytes: The bytes sent to the bucket so far.
+        staged: True once the state has been copied, so that you may change it again.
+        ram: True once the complete checkpoint is in RAM, where it survives a crash of the process.
+        peer: True once other nodes have copies of every shard, so that the complete checkpoint
+            survives the loss of nodes.
+        disk: True once the complete checkpoint is on disk, where it survives a reboot.
+        object: True once the complete checkpoint is in the bucket and is marked as complete there,
+            so that it survives the loss of the cluster.
+        skipped: The reason why the step was skipped, or None if it was not skipped.
+        error: The first failure of this save, with its causes, or None if nothing has failed.
+        done: True once the save has ended, so that none of these values will change any more.
     """
 
     @property
@@ -119,16 +120,17 @@ class Progress:
 
 @final
 class Save:
-    """One save, which `Checkpointer.save` returns: waits for it, and shows its progress.
+    """A handle on one save, which `Checkpointer.save` returns. Use it to wait for the save, or to
+    check its progress.
 
-    Until `staged` returns, tensors of guarded optimizers must not be changed in place. Until
-    `wait("disk")` returns, a reboot of the machine loses this checkpoint, but never an older one
-    that is on disk.
+    If you use `capture="overlap"`, do not change the tensors of the optimizers that you have passed
+    to `Checkpointer.guard` in place until `staged` has returned. Until `wait("disk")` has returned,
+    a reboot of the machine loses this checkpoint, but never an older one that is already on disk.
     """
 
     @property
     def step(self) -> int:
-        """Completed training steps."""
+        """The step that is being saved, which is the number of completed training steps."""
 
     @property
     def is_due_for_disk(self) -> bool:
@@ -143,11 +145,12 @@ class Save:
         """Whether this step was skipped because a tier or the agent did not answer."""
 
     def staged(self, timeout_s: float | None = None) -> Self:
-        """Waits until the state is copied: after this you may change it in place.
+        """Waits until the state has been copied to RAM. After that, you may change it in place.
 
         Raises:
-            DeadlineError: not within `timeout_s` seconds (None: an hour).
-            TierkeepError: the save failed.
+            DeadlineError: The copy did not finish within `timeout_s` seconds, or within an hour if
+                `timeout_s` is None.
+            TierkeepError: The save failed.
         """
 
     def wait(
@@ -156,22 +159,27 @@ class Save:
         timeout_s: float | None = None,
         scope: Literal["checkpoint", "shard"] | str = "checkpoint",
     ) -> Self:
-        """Waits until the checkpoint (every rank's shard) has reached the tier `level`; with
-        `scope="shard"`, only this rank's shard. A rank that does not save has no shard: it always
-        waits for the checkpoint.
+        """Waits until the checkpoint has reached the tier `level`.
+
+        The tiers are `"ram"`, `"peer"` (another node's RAM), `"disk"` and `"object"` (the bucket).
+        By default, the method waits for the shards of all ranks. With `scope="shard"`, it waits
+        only for this rank's shard. A rank that does not save has no shard, so it always waits for
+        the complete checkpoint.
 
         Raises:
-            DeadlineError: not within `timeout_s` seconds (None: an hour); it names the ranks that
-                were missing.
-            UnavailableError: the step was skipped or has failed, or there is no bucket. For
-                `"peer"` it is raised at once without other nodes or with `replicas=0`. If too few
-                nodes are alive, it is raised after `peer_wait_s`.
-            InvalidError: there is no such tier, or the step does not go to disk.
-            TierkeepError: the save failed.
+            DeadlineError: The tier was not reached within `timeout_s` seconds, or within an hour if
+                `timeout_s` is None. The message names the ranks that were missing.
+            UnavailableError: The step was skipped or has failed, or you wait for `"object"` in a
+                run without a bucket. A wait for `"peer"` raises this at once if there are no other
+                nodes, or with `replicas=0`. If there are other nodes, but too few of them are
+                alive, it raises this after the timeout `peer_wait_s`.
+            InvalidError: `level` is not the name of a tier, or you wait for the disk although this
+                step does not go to disk.
+            TierkeepError: The save failed.
         """
 
     def progress(self) -> Progress:
-        """The progress at this moment. Never waits."""
+        """Returns the progress of this save at this moment, without waiting."""
 
 @final
 class ResumedSlot:

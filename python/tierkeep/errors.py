@@ -25,19 +25,21 @@ class TierkeepError(Exception):
 
 
 class CheckpointNotFoundError(TierkeepError, FileNotFoundError):
-    """There is no such run, step or tensor."""
+    """The run, step or tensor that you asked for does not exist."""
 
 
 class CorruptError(TierkeepError, OSError):
-    """The checksums do not match in any tier that has the data."""
+    """The data is damaged: none of its copies, in any tier, matches its checksums."""
 
 
 class FencedError(TierkeepError, PermissionError):
-    """A newer start of the job, or another live process, has taken over this run. Stop this one."""
+    """A newer start of the job, or another running process, has taken over this run. The process
+    that gets this error can no longer save, so you should stop it.
+    """
 
 
 class InvalidError(TierkeepError, ValueError):
-    """An argument, the state or the order of calls is wrong. The message has the fix."""
+    """An argument, the state or the order of calls is wrong. The message explains how to fix it."""
 
 
 class OldAgentError(InvalidError):
@@ -45,9 +47,11 @@ class OldAgentError(InvalidError):
 
 
 class MismatchError(InvalidError):
-    """The checkpoint does not fit the state of the script, which stays unchanged.
+    """The checkpoint does not fit the state that your script wants to restore. That state is left
+    unchanged.
 
-    `differences` has one sentence for each name, shape or dtype that differs.
+    The attribute `differences` is a list with one sentence for each name, shape or dtype that
+    differs.
     """
 
     def __init__(self, message: str = "", differences: Sequence[str] = ()) -> None:
@@ -59,7 +63,9 @@ class MismatchError(InvalidError):
 
 
 class UnavailableError(TierkeepError, OSError):
-    """A tier is unreachable, or a save failed. The same call may succeed later."""
+    """A tier of storage, such as the bucket or another node, cannot be reached, or a save has
+    failed. The same call may succeed later.
+    """
 
 
 class DeadlineError(UnavailableError, TimeoutError):
@@ -67,4 +73,4 @@ class DeadlineError(UnavailableError, TimeoutError):
 
 
 class BugError(TierkeepError, RuntimeError):
-    """A bug in tierkeep. Please report it."""
+    """You have run into a bug in tierkeep. Please report it."""

@@ -20,17 +20,22 @@ def bar(
     disable: bool | None = None,
     timeout_s: float = 3600.0,
 ) -> Save:
-    """Draws a progress bar until `save` has reached every tier that it goes to, or has failed.
+    """Waits until `save` has reached every tier that it goes to, or has failed, and draws a
+    progress bar in the meantime.
 
-    It draws only on a terminal and only on rank 0; elsewhere it waits silently. The environment
-    variable `TIERKEEP_PROGRESS` (1 or 0) overrides both. This function does not raise the error of
-    a failed save: `save.wait` does.
+    By default, it draws only on rank 0, and only if the output is a terminal. Otherwise it waits
+    silently. To make every rank draw, or none, set the environment variable `TIERKEEP_PROGRESS` to
+    1 or 0. This variable also overrides `disable`.
+
+    If the save fails, this function does not raise the error. Call `save.wait` if you want it
+    raised.
 
     Args:
-        save: what `Checkpointer.save` returned.
-        file: where to draw; default: standard error.
-        disable: True: never draw. False: draw, terminal or not.
-        timeout_s: seconds after which it returns in any case.
+        save: The `Save` that `Checkpointer.save` has returned.
+        file: The stream to draw on. The default is standard error.
+        disable: Pass True to hide the bar. Pass False to draw it on any rank, even if the output is
+            not a terminal. With None, the default rule above applies.
+        timeout_s: After this many seconds, the function returns even if the save is not done.
     """
     out = sys.stderr if file is None else file
     now = save.progress()

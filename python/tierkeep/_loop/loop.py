@@ -54,12 +54,14 @@ class _Phase(enum.Enum):
 
 
 class Loop:
-    """The remaining steps of a run, as `Checkpointer.loop` returns them. `len` counts them.
+    """An iterable over the steps that remain to be trained, which `Checkpointer.loop` returns.
+    `len(loop)` is the number of these steps.
 
     Attributes:
-        start: the number of steps that earlier starts have completed; 0 in a new run.
-        total: the number of the last step.
-        restored: what `restore` has returned.
+        start: The number of steps that earlier starts of the job have completed. It is 0 in a new
+            run.
+        total: The number of the run's last step.
+        restored: The result of `Checkpointer.restore`, which is a `Restored` or None.
     """
 
     def __init__(
@@ -105,7 +107,9 @@ class Loop:
 
     @property
     def state(self) -> Any:
-        """The restored state, which the loop saves. With JAX, assign the new one in each step."""
+        """The state that the loop has restored, and that it saves. With JAX, assign your updated
+        state to this property in each step.
+        """
         self._must_be_read = False
         return self._state
 
@@ -120,13 +124,15 @@ class Loop:
 
     @property
     def epoch(self) -> int:
-        """The epoch of this rank's newest batch, counted from 0."""
+        """The epoch that this rank's most recent batch belongs to. The first epoch is 0."""
         return self._progress.data.epoch if self._progress.data else 0
 
     def report(self, metrics: Mapping[str, float | None] | None = None, /, **named: Any) -> None:
-        """Saves this step when it ends, with these metrics, as in `loop.report(val_loss=0.3)`.
+        """Records metrics for the current step, as in `loop.report(val_loss=0.3)`. When the step
+        ends, the loop saves it with these metrics, even if no save was due.
 
-        Call it after an evaluation, on every rank. `keep_best` compares the lowest rank's value.
+        Call this method after an evaluation, on every rank. `keep_best` compares the values that
+        the lowest rank has reported.
         """
         if metrics is None and isinstance(named.get("metrics"), Mapping):
             metrics = named.pop("metrics")  # As in `save`. A number may have that name too.
@@ -135,8 +141,10 @@ class Loop:
             self._save()
 
     def finish(self) -> None:
-        """Ends the run for good, as for early stopping: saves the state now, as that of the current
-        step. No step follows, in this start or a later one. Call it on every rank.
+        """Ends the run for good, for example for early stopping. Call it on every rank.
+
+        The method saves the state at once, as the checkpoint of the current step. The loop yields
+        no further step, neither now nor when you start the job again.
         """
         if self._phase is not _Phase.FINISHED:
             self._save_last([_FINISHED])

@@ -19,24 +19,30 @@ def attach(
     folder: str | os.PathLike[str] | None = None,
     **options: Any,
 ) -> None:
-    """Adds all tiers to the checkpoint manager of torchtitan or Orbax, as `tierkeep run` does.
+    """Makes the checkpoint manager of torchtitan or Orbax also save to all of tierkeep's tiers. The
+    command `tierkeep run` does the same without a change to the script.
 
         import orbax.checkpoint as ocp
 
         tierkeep.attach("gs://bucket/llama")
         manager = ocp.CheckpointManager(...)
 
-    Call it on all ranks, after the framework is imported and before its manager is created. The
-    manager goes on writing its own checkpoints, and a start resumes from the newer of the two.
-    After SIGTERM, the manager's `save` stores the step and exits with 143.
+    Call it on all ranks, after you have imported the framework and before its manager is created.
+    The manager still writes its own checkpoints too. At each start, the job resumes from the
+    manager's newest checkpoint or from tierkeep's, whichever is newer. After SIGTERM, the manager's
+    `save` stores the current step, and exits the process with the code 143.
 
     Args:
-        destination: the run, as for `Checkpointer`. It must not be the manager's own folder.
-        folder: the folder of the manager that has the whole training state, if there are several.
-        options: passed to `Checkpointer`. The defaults are `every="auto"` and `replicas=1`.
+        destination: The run's directory or bucket URL, as for `Checkpointer`. It must not be the
+            manager's own folder.
+        folder: If the script has several managers, pass the folder of the one that saves the full
+            training state.
+        options: Other keyword arguments are passed to `Checkpointer`. Here, the defaults are
+            `every="auto"` and `replicas=1`.
 
     Raises:
-        InvalidError: neither framework is imported, or its release is not supported.
+        InvalidError: Neither torchtitan nor Orbax has been imported, or tierkeep does not support
+            the imported version.
     """
     from tierkeep._managers import plan
 
