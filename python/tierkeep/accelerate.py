@@ -70,27 +70,33 @@ logger = logging.getLogger("tierkeep")
 class Keeper:
     """Saves and restores everything that an `Accelerator` has prepared.
 
-    To restore the position in the data too, use torchdata's loaders, with a seed if they shuffle:
+    To restore the position in the data too, let Accelerate use torchdata's stateful loaders, and
+    give them a seed if they shuffle. Both are settings of
     `DataLoaderConfiguration(use_stateful_dataloader=True, use_seedable_sampler=True)`. For other
-    loaders tierkeep knows only the epoch: find the place with `accelerator.skip_first_batches`. The
-    random numbers then differ from those of a run without interruption.
+    loaders, tierkeep restores only the epoch, so skip the batches that were already trained with
+    `accelerator.skip_first_batches`. With those loaders, the random numbers after a resume differ
+    from those of an uninterrupted run.
 
-    If all ranks have the same model (DistributedDataParallel), the first rank saves it, as in
-    Accelerate. If it is sharded (FSDP2, ZeRO, tensor parallelism), every rank saves its part.
+    If all ranks have the same model (DistributedDataParallel), only the first rank saves it, as
+    Accelerate itself does. If the model is sharded (FSDP2, ZeRO, tensor parallelism), every rank
+    saves its own part.
 
-    With `capture="overlap"` the prepared optimizers wait for the copy before they step. Call
-    `keeper.ckpt.fence()` before the script itself writes to parameters in place after a save (to
-    evaluate an average of the weights, or to load the best weights at the end).
+    With `capture="overlap"`, the state is copied in the background, and the prepared optimizers
+    wait for that copy before they step. If your script itself writes to parameters in place after a
+    save, call `keeper.ckpt.fence()` first. A script does that, for example, to evaluate an average
+    of the weights, or to load the best weights at the end.
 
     Args:
-        accelerator: call its `prepare` and `register_for_checkpointing` before the first restore or
-            save.
-        destination, every, options: passed to the `tierkeep.Checkpointer`, which is available as
-            `keeper.ckpt`. The accelerator's `total_limit` is the default for `keep_last`.
-        trainable_only: as in `tierkeep.torch.training_state`.
+        accelerator: Your `Accelerator`. Call its `prepare` and `register_for_checkpointing` before
+            the first restore or save.
+        destination, every, options: These are passed to `tierkeep.Checkpointer`, and the resulting
+            object is available as `keeper.ckpt`. If the accelerator's project configuration has a
+            `total_limit`, that is the default for `keep_last`.
+        trainable_only: If True, frozen parameters are left out of the checkpoints, as described for
+            `tierkeep.torch.training_state`.
 
     Raises:
-        InvalidError: the accelerator uses Megatron-LM or FSDP1, which are not supported.
+        InvalidError: The accelerator uses Megatron-LM or FSDP1. tierkeep supports neither here.
     """
 
     def __init__(
@@ -130,8 +136,10 @@ class Keeper:
         cast: bool = False,
         grow: Iterable[str] = (),
     ) -> Restored | None:
-        """Restores the newest complete checkpoint, or `step`. See `Checkpointer.restore`. Call it
-        on all ranks, after everything is prepared and before the loops over loaders begin.
+        """Restores the newest complete checkpoint, or the checkpoint of `step` if you pass one.
+
+        Call it on all ranks, after the accelerator has prepared everything and before you begin to
+        iterate over the data loaders. See `Checkpointer.restore` for the arguments and the result.
         """
         for trouble in _without_place(self.accelerator._dataloaders):
             logger.warning("%s", trouble)
@@ -164,10 +172,11 @@ class Keeper:
     def step(
         self, step: int, *, metrics: Mapping[str, float] | None = None, tags: Iterable[str] = ()
     ) -> Save | None:
-        """Saves if `step` is due by `every`; else returns None at once.
+        """Saves if a save is due at `step`, according to `every`. Otherwise it returns None at
+        once.
 
-        With gradient accumulation, call it after a step of the optimizer
-        (`accelerator.sync_gradients`), because tierkeep does not save gradients.
+        tierkeep does not save gradients. So with gradient accumulation, call this method only after
+        the optimizer has stepped, which is when `accelerator.sync_gradients` is true.
         """
         return (
             self.save(step, metrics=metrics, tags=tags)
@@ -178,7 +187,7 @@ class Keeper:
     def save(
         self, step: int, *, metrics: Mapping[str, float] | None = None, tags: Iterable[str] = ()
     ) -> Save:
-        """Saves now. See `Checkpointer.save`."""
+        """Saves now, regardless of `every`. See `Checkpointer.save` for the details."""
         held = self._all()
         if self._hooks.savers and driver(self.ckpt).has_begun:
             driver(self.ckpt).begin_stall()
@@ -186,11 +195,15 @@ class Keeper:
         return self.ckpt.save(step, held.saved, metrics=metrics, tags=tags)
 
     def stop_requested(self) -> bool:
-        """True if the loop must end now (SIGTERM). See `Checkpointer.stop_requested`."""
+        """Returns True if the training loop must end now, because the job has received a stop
+        signal such as SIGTERM. See `Checkpointer.stop_requested` for the details.
+        """
         return self.ckpt.stop_requested()
 
     def close(self) -> None:
-        """Waits until the newest checkpoint is on disk. See `Checkpointer.close`."""
+        """Waits until the newest checkpoint is on disk and in the bucket, if the run has these
+        tiers, and then releases the run. See `Checkpointer.close` for the details.
+        """
         self.ckpt.close()
 
     def __enter__(self) -> Self:

@@ -46,11 +46,12 @@ class _NotRemoved(InvalidError, NotImplementedError):
 
 
 class FileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no types
-    """A read-only file system with the checkpoints of runs.
+    """A read-only fsspec file system that shows the checkpoints of tierkeep runs as files.
 
     Args:
-        ram_dir: as in `tierkeep.load`.
-        run_options: the `storage_options` of `tierkeep.load`, for a run in a bucket.
+        ram_dir: The directory of the checkpoints in RAM, as for `tierkeep.load`.
+        run_options: Settings for the connection to the bucket, if the run is in one. They are the
+            same as the `storage_options` of `tierkeep.load`.
     """
 
     protocol = "tierkeep"

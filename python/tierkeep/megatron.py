@@ -31,13 +31,14 @@ expect_names("megatron-core", torch_dist, "_get_filesystem_reader", effect="`loa
 
 
 def save(sharded_state_dict: dict[str, Any], path: str | os.PathLike[str], **options: Any) -> None:
-    """Saves a sharded state dict as a step of a run. Call it on all ranks.
+    """Saves a sharded state dict as one checkpoint of a tierkeep run. Call it on all ranks.
 
     Args:
-        sharded_state_dict: as for `dist_checkpointing.save`.
-        path: `<run>/iter_0000100`, or another name that ends in the step.
-        options: passed to `tierkeep.torch.StorageWriter`. With `level="ram"` the call returns after
-            the copy into RAM, which replaces Megatron's asynchronous save.
+        sharded_state_dict: The state to save, as for Megatron's `dist_checkpointing.save`.
+        path: The run, followed by a name that ends in the step number, as in `<run>/iter_0000100`.
+        options: Other keyword arguments are passed to `tierkeep.torch.StorageWriter`. With
+            `level="ram"`, the call returns as soon as the state has been copied to RAM. Use that
+            setting in place of Megatron's asynchronous save.
     """
     sharded, common = serialization.save_preprocess(sharded_state_dict)
     sharded[_COMMON] = _common(common)
@@ -52,18 +53,21 @@ def save(sharded_state_dict: dict[str, Any], path: str | os.PathLike[str], **opt
 def load(
     sharded_state_dict: dict[str, Any], path: str | os.PathLike[str], **options: Any
 ) -> dict[str, Any]:
-    """Fills the tensors of a sharded state dict. Call it on all ranks.
+    """Loads a checkpoint into the tensors of a sharded state dict. Call it on all ranks.
 
-    As with Megatron's own files, Megatron unpickles all values that are not tensors.
+    Megatron unpickles all values that are not tensors, just as it does with its own files.
 
     Args:
-        sharded_state_dict: as for `dist_checkpointing.load`. With `{}`, only the values that are
-            not sharded are read, as by Megatron's `load_common_state_dict`.
-        path: as for `save`; `tierkeep.latest_step(run)` gives the newest step.
-        options: passed to `tierkeep.torch.StorageReader`.
+        sharded_state_dict: The state to fill, as for Megatron's `dist_checkpointing.load`. If you
+            pass `{}`, only the values that are not sharded are read, which is what Megatron's
+            `load_common_state_dict` does.
+        path: The checkpoint's path, as for `save`. To find the newest step, call
+            `tierkeep.latest_step(run)`.
+        options: Other keyword arguments are passed to `tierkeep.torch.StorageReader`.
 
     Returns:
-        The state for `load_state_dict`, with the values that are not sharded.
+        The loaded state, which you can pass to `load_state_dict`. It also contains the values that
+        are not sharded.
     """
     serialization.force_all_tensors_to_non_fp8(sharded_state_dict)
     sharded, not_stored, factories = serialization.load_preprocess(sharded_state_dict)

@@ -54,11 +54,21 @@ _HUGE_PAGE = 2 << 20
 def configured(
     config: CheckpointManager.Config | None = None, /, **options: Any
 ) -> CheckpointManager.Config:
-    """Returns `config` with tierkeep's storage and barrier.
+    """Returns a copy of `config` that makes a `CheckpointManager` save to a tierkeep run, and load
+    from it. The copy has tierkeep's storage, and tierkeep's barrier, at which the ranks wait until
+    the checkpoint is complete.
+
+    The manager never skips a save. If you pass `busy="skip"`, tierkeep warns that the setting has
+    no effect. Each of the manager's saves has the tag `tierkeep.torch_checkpointing`.
 
     Args:
-        config: the manager's configuration. If omitted, its default one.
-        options: passed to `StorageConfig`: `level=`, and the arguments of `tierkeep.Checkpointer`.
+        config: The manager's configuration. If you omit it, the manager's default configuration is
+            used.
+        options: Keyword arguments for this module's `StorageConfig`. It accepts the arguments of
+            `tierkeep.Checkpointer`, and `level`, which is the tier that a save waits for: `"ram"`,
+            `"peer"` (another node's RAM), `"disk"` or `"object"` (the bucket). By default, a save
+            waits for the disk. If the step does not go to disk, the save waits for the most durable
+            tier that the step does go to.
     """
     config = config or CheckpointManager.Config()
     storage = StorageConfig(**options)
@@ -73,7 +83,9 @@ def newest(
     ram_dir: str | os.PathLike[str] | None = None,
     storage_options: Mapping[str, str] | None = None,
 ) -> str | None:
-    """Returns the path of the newest complete checkpoint, for `manager.load`, or None."""
+    """Returns the path of the run's newest complete checkpoint, which you can pass to
+    `manager.load`. If the run has no complete checkpoint, it returns None.
+    """
     storage = StorageConfig(ram_dir=ram_dir, storage_options=storage_options).create_storage()
     steps = storage.ls(Path(run))
     return f"{os.fsdecode(run)}/{steps[-1]}" if steps else None

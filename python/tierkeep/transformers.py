@@ -86,36 +86,48 @@ logger = logging.getLogger("tierkeep")
 
 
 class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
-    """Saves the full training state every `every` steps. Training waits only for a copy to RAM.
+    """Saves the Trainer's full training state at the interval `every`. Training waits only while
+    the state is copied to RAM.
 
-    The state is the model, optimizer, scheduler, gradient scaler, each rank's random numbers, the
-    `TrainerState` with the state of stateful callbacks, the seed for the order of the rows, and the
-    sums that are not logged yet. If all ranks have the same model (DistributedDataParallel), the
-    first rank saves it, as in the Trainer. If it is sharded (FSDP2, DeepSpeed), every rank saves
-    its part. Files that a subclass of the Trainer adds to its checkpoints are saved too. To get
-    them, the Trainer writes a checkpoint at each save, and training waits for that.
+    The saved state consists of the model, the optimizer, the scheduler, the gradient scaler, each
+    rank's random number generators, the `TrainerState` with the state of stateful callbacks, the
+    seed that determines the order of the data, and the running sums, such as the loss, that the
+    Trainer has not logged yet. If all ranks have the same model (DistributedDataParallel), only the
+    first rank saves it, as the Trainer itself does. If the model is sharded (FSDP2, DeepSpeed),
+    every rank saves its own part.
 
-    After SIGTERM all ranks save the same step and stop within seconds, whatever `every` is, and
-    `train` returns. The process then writes no final model and exits with 143, unless
-    the script reads `stopped`. If it trains again with this keeper, only another signal stops it.
+    If a subclass of the Trainer adds files to its checkpoints, tierkeep saves these files too. To
+    get them, it has the Trainer write one of its own checkpoints at each save, and training waits
+    for that as well.
 
-    A finished job that is started again does not train. A job is finished at its limit, after
-    `EarlyStoppingCallback` has stopped it, or if the callback that stops it sets
-    `self.tierkeep_finished = True`. After any other stop it continues.
+    After SIGTERM, all ranks save the same step and stop within seconds, regardless of `every`, and
+    `train` returns. Unless your script reads the property `stopped`, the process then writes no
+    final model and exits with the code 143. If the script calls `train` again with the same
+    callback, the earlier signal no longer counts, and only a new one stops the training.
 
-    With `keep_best`, each evaluated step is saved with its metric. `load_best_model_at_end` sets
-    `keep_best=1` by default, and loads the best model from the run if `output_dir` has lost it.
+    If you start a finished job again, it does not train. A job counts as finished if it has reached
+    its limit of steps or epochs, if `EarlyStoppingCallback` has stopped it, or if the callback that
+    stopped it has set `self.tierkeep_finished = True`. After any other stop, the next start
+    continues training.
 
-    With `capture="overlap"` the optimizer waits for the copy before it steps. So does the end of an
-    epoch, because other weights may follow (`load_best_model_at_end`). A callback that writes to
-    parameters in place between the beginning of a step and its optimizer must call
-    `keeper.ckpt.fence()` first.
+    With `keep_best`, each step that has an evaluation is saved with its metric. If you use the
+    Trainer's `load_best_model_at_end`, `keep_best` defaults to 1, and the best model is loaded from
+    the run if it is no longer in `output_dir`.
+
+    With `capture="overlap"`, the state is copied in the background, and the optimizer waits for
+    that copy before it steps. The Trainer also waits for it at the end of each epoch, because other
+    weights may be loaded afterwards, as `load_best_model_at_end` does. If one of your callbacks
+    writes to parameters in place between the beginning of a step and the optimizer's update, it
+    must call `keeper.ckpt.fence()` first.
 
     Args:
-        destination, every, options: passed to the `tierkeep.Checkpointer`, which is available as
-            `keeper.ckpt` from `newest` until training ends. With `fresh=True`, training starts
-            over, or from the Trainer checkpoint that you pass to `resume_from_checkpoint`.
-        trainable_only: as in `tierkeep.torch.training_state`. With PEFT, it saves the adapters.
+        destination, every, options: These are passed to `tierkeep.Checkpointer`. The resulting
+            object is available as `keeper.ckpt`, from your call of `newest` until training ends.
+            With `fresh=True`, training starts over. If you also pass one of the Trainer's own
+            checkpoints as `resume_from_checkpoint`, it starts from that checkpoint.
+        trainable_only: If True, frozen parameters are left out of the checkpoints, as described for
+            `tierkeep.torch.training_state`. With PEFT, this means that the adapters are saved
+            without the base model.
     """
 
     #: Whether the best checkpoint is kept even if the Trainer does not load it.
@@ -168,8 +180,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
 
     @property
     def stopped(self) -> bool:
-        """Whether a signal has ended the training. A script that reads this after `train` decides
-        itself whether to write the model, and with which code to exit.
+        """Whether a signal has ended the training. If your script reads this property after
+        `train`, it is up to the script whether to write the final model, and with which code to
+        exit.
         """
         _unfinished.acknowledge()
         return self._stopped
@@ -193,15 +206,18 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         cast: bool = False,
         grow: Iterable[str] = (),
     ) -> str | None:
-        """Returns the value for `resume_from_checkpoint`: a path, or None. Call it on all ranks,
-        before `train`.
+        """Finds the checkpoint to resume from, and returns the value that you pass to `train` as
+        `resume_from_checkpoint`. That is a path, or None if there is nothing to resume from. Call
+        this method on all ranks, before `train`.
 
-        It considers the Trainer's own checkpoints in `output_dir` too, if they are complete and
-        continue this run. The other arguments are those of `Checkpointer.restore`, and apply only
-        to the run's checkpoints. `rollback_to` also takes a step that only the Trainer has kept.
+        Besides tierkeep's checkpoints, it considers the Trainer's own checkpoints in `output_dir`,
+        if they are complete and continue this run. The keyword arguments mean the same as in
+        `Checkpointer.restore`, and apply only to tierkeep's checkpoints. The exception is
+        `rollback_to`, which also accepts a step that only the Trainer has kept.
 
         Raises:
-            InvalidError: the Trainer uses FSDP1 or `auto_find_batch_size`, which are not supported.
+            InvalidError: The Trainer uses FSDP1 or `auto_find_batch_size`. tierkeep supports
+                neither here.
         """
         _unfinished.will_train(os.fspath(self._open["destination"]))
         _accelerate_common.check(trainer.accelerator)

@@ -40,19 +40,23 @@ Level = Literal["ram", "peer", "disk", "object"]
 def attach(
     engine: Any, destination: str | os.PathLike[str], *, own: Any = None, **options: Any
 ) -> CheckpointEngine:
-    """Makes `engine` save to the run at `destination`. Call it on all ranks.
+    """Makes `engine.save_checkpoint` save to the run at `destination`. Call it on all ranks.
 
-    The step of a checkpoint is `engine.global_steps`, whatever its tag.
+    The step of each checkpoint is `engine.global_steps`, regardless of the tag that you pass to
+    `save_checkpoint`.
 
     Args:
-        engine: what `deepspeed.initialize` returned.
-        destination: the run, as for `tierkeep.Checkpointer`; it may be the directory that
-            `save_checkpoint` is given.
-        own, options: as for `CheckpointEngine`.
+        engine: The engine that `deepspeed.initialize` has returned.
+        destination: The run's directory or bucket URL, as for `tierkeep.Checkpointer`. It may be
+            the same directory that you pass to `save_checkpoint`.
+        own: Per-rank state that DeepSpeed does not save. See `CheckpointEngine`.
+        options: Other keyword arguments are passed to `CheckpointEngine`.
 
     Raises:
-        InvalidError: the config asks for a checkpoint writer, or for optimizer states on NVMe,
-            which DeepSpeed copies without its checkpoint engine.
+        InvalidError: The DeepSpeed config has a setting that does not work with tierkeep. One is a
+            `writer` in its `checkpoint` section, which selects another way to write checkpoints.
+            The other is offloading the optimizer's state to NVMe, because DeepSpeed copies those
+            files without going through its checkpoint engine.
     """
     require_names("deepspeed", engine, "checkpoint_engine")
     before = engine.checkpoint_engine
@@ -81,32 +85,38 @@ def resume(
     accept_older: bool | None = None,
     **how: Any,
 ) -> tuple[str | None, Any]:
-    """Loads the newest complete checkpoint with `engine.load_checkpoint`, then restores each rank's
-    `own`. Call it on all ranks.
+    """Loads the newest complete checkpoint with `engine.load_checkpoint`, and then restores the
+    per-rank state that you passed to `attach` as `own`. Call it on all ranks.
 
-    It does not depend on `latest`, and works after this node's directory was lost: one rank of each
-    node writes the files that DeepSpeed looks for, while the others wait at a barrier.
+    This function does not depend on the file `latest`, in which DeepSpeed records its newest tag,
+    and it works even if this node has lost its checkpoint directory. One rank of each node writes
+    the files that DeepSpeed looks for, while the other ranks wait at a barrier.
 
-    The job may have more or fewer ranks than saved the checkpoint, at every stage of ZeRO: tierkeep
-    reshards the partitions. A new rank gets the `own` of the last saved rank, with
-    `tierkeep.Rng` and data loaders adapted as in `Checkpointer.restore`.
+    The job may have more or fewer ranks than the job that saved the checkpoint. tierkeep then
+    reshards ZeRO's partitions, at any ZeRO stage. A new rank gets the `own` state of the last rank
+    in the checkpoint. Any `tierkeep.Rng` and data loaders in that state are adapted to the new
+    rank, as `Checkpointer.restore` adapts them.
 
     Args:
-        engine: an engine that was passed to `attach`.
-        load_dir: the directory that you pass to `save_checkpoint`.
-        tag: load this tag instead of the newest, and abandon newer checkpoints.
-        accept_older: as for `tierkeep.Checkpointer.restore`.
-        how: passed to `load_checkpoint`, as in `load_optimizer_states=False`.
+        engine: An engine that you have passed to `attach`.
+        load_dir: The directory that you pass to `save_checkpoint`.
+        tag: Load the checkpoint with this tag instead of the newest one. The newer checkpoints are
+            then abandoned, so later starts do not resume from them.
+        accept_older: Whether to fall back to an older step if a newer one cannot be reached, as for
+            `tierkeep.Checkpointer.restore`.
+        how: Other keyword arguments are passed to `load_checkpoint`, as in
+            `load_optimizer_states=False`.
 
     Returns:
-        (path, client_state) as `load_checkpoint` does, (None, None) on a run without checkpoints.
+        The pair `(path, client_state)`, as `load_checkpoint` returns it. If the run has no
+        checkpoint, the result is `(None, None)`.
 
-    Raises (the engine is then unchanged):
-        CheckpointNotFoundError: no complete checkpoint has this tag.
-        InvalidError: the number of ranks has changed and the state cannot be resharded: the
-            optimizer's state is not element-wise, as in 8-bit optimizers, or the model has mixtures
-            of experts.
-        UnavailableError: a tier that may have a newer checkpoint does not answer.
+    Raises (each of these leaves the engine unchanged):
+        CheckpointNotFoundError: No complete checkpoint has this tag.
+        InvalidError: The number of ranks has changed, and the state cannot be resharded. This is
+            the case if the model has mixture-of-experts layers, or if the optimizer's state is not
+            element-wise. 8-bit optimizers are an example of the latter.
+        UnavailableError: A tier that may have a newer checkpoint does not answer.
     """
     ours = engine.checkpoint_engine
     if not isinstance(ours, CheckpointEngine):
@@ -122,29 +132,36 @@ def resume(
 
 
 class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
-    """The checkpoint engine by which DeepSpeed saves to a run; `attach` gives one to an engine.
+    """The object through which a DeepSpeed engine saves to a tierkeep run, and loads from it.
+    `attach` creates one and installs it in your engine.
 
-    `save_checkpoint` returns after the checkpoint of all ranks has reached `level`, so the `latest`
-    that DeepSpeed writes next always names a complete one. If the save fails, all ranks raise. A
-    step has one checkpoint under one tag, and tierkeep never overwrites it.
+    `save_checkpoint` returns after the shards of all ranks have reached the tier `level`. DeepSpeed
+    writes its file `latest` only after that, so this file always names a complete checkpoint. If
+    the save fails, all ranks raise an error. Each step has one checkpoint with one tag, and
+    tierkeep never overwrites it.
 
-    To load, tierkeep reads the data from whichever rank saved it into new memory on the CPU, and
-    checks every byte; DeepSpeed copies it from there. tierkeep unpickles only what `allow_pickle`
-    names.
+    When DeepSpeed loads a checkpoint, tierkeep finds the requested data, no matter which rank saved
+    it. It reads the data into newly allocated CPU memory and verifies every byte, and DeepSpeed
+    then copies it from there. tierkeep unpickles only the types that you list in `allow_pickle`.
 
     Args:
-        destination: the run, as for `tierkeep.Checkpointer`.
-        own: per-rank state that DeepSpeed does not save: random number states, the position in the
-            data, running statistics of BatchNorm. A tree as for `Checkpointer.save`. (Except with
-            ZeRO 3, DeepSpeed saves buffers and `client_state` only from the first data parallel
-            rank.)
-        step: a function that returns the number of completed steps. Default: the number in the tag.
-        level: the tier that a save waits for: `"ram"`, `"peer"`, `"disk"` or `"object"`.
-        timeout_s: how many seconds a save waits at most.
-        options: passed to `tierkeep.Checkpointer`. `metric` is a key of `client_state`.
+        destination: The run's directory or bucket URL, as for `tierkeep.Checkpointer`.
+        own: State that differs between ranks and that DeepSpeed does not save, such as RNG states,
+            the position in the data, and BatchNorm's running statistics. Pass a tree, as for
+            `Checkpointer.save`. Buffers and `client_state` are no substitute: except with ZeRO 3,
+            DeepSpeed saves them only from the first data-parallel rank.
+        step: A function that returns the number of completed training steps. By default, tierkeep
+            takes the step from the number in the tag.
+        level: The tier that a save waits for: `"ram"`, `"peer"` (another node's RAM), `"disk"` or
+            `"object"` (the bucket).
+        timeout_s: The longest time that a save waits for that tier, in seconds.
+        options: Other keyword arguments are passed to `tierkeep.Checkpointer`. If you use
+            `keep_best`, its `metric` is a key of the `client_state` that you pass to
+            `save_checkpoint`.
 
     Raises:
-        InvalidError: `busy="skip"`: DeepSpeed's `latest` would name a skipped step.
+        InvalidError: You have passed `busy="skip"`. No save may be skipped, because DeepSpeed's
+            file `latest` would then name a step that was not saved.
     """
 
     def __init__(

@@ -104,21 +104,24 @@ def export(
     storage_options: Mapping[str, str] | None = None,
     allow_pickle: Iterable[str] = (),
 ) -> str:
-    """Writes a checkpoint into `directory` as the torch files that DeepSpeed itself writes, for
-    `zero_to_fp32.py` and `ds_to_universal.py`. It takes no lock, and needs memory for one file.
+    """Writes a checkpoint into `directory`, as the torch files that DeepSpeed itself would write.
+
+    You can pass the result to DeepSpeed's scripts `zero_to_fp32.py` and `ds_to_universal.py`. The
+    export takes no lock on the run, and needs enough memory to hold one of these files at a time.
 
     Args:
-        destination: the run.
-        directory: where `latest` and the tag's directory are written.
-        step: default: the newest complete checkpoint.
-        ram_dir, storage_options, allow_pickle: as for `tierkeep.load`.
+        destination: The directory or bucket URL of the run to read from.
+        directory: The directory to write to. It gets DeepSpeed's file `latest`, and a subdirectory
+            that is named after the checkpoint's tag.
+        step: The step to export. The default is the newest complete checkpoint.
+        ram_dir, storage_options, allow_pickle: These mean the same as in `tierkeep.load`.
 
     Returns:
-        The tag.
+        The DeepSpeed tag of the exported checkpoint.
 
     Raises:
-        CheckpointNotFoundError: there is no such run or step.
-        CorruptError: no tier has a good copy.
+        CheckpointNotFoundError: The run or the step does not exist.
+        CorruptError: No tier has an intact copy of the checkpoint.
     """
     run, allowed = parse_path(destination), names(allow_pickle)
     ram = None if ram_dir is None else os.fspath(ram_dir)

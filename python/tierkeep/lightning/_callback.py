@@ -38,54 +38,67 @@ _OF_RESTORE = (
 
 
 class CheckpointCallback(_host.Callback):  # type: ignore[misc]
-    """Saves the full training state every few steps; `fit` restores the newest checkpoint.
+    """Saves the full training state every few steps, and makes `fit` resume from the newest
+    checkpoint.
 
         trainer = Trainer(callbacks=[tierkeep.lightning.CheckpointCallback("/ckpt/gpt", every=50)])
         trainer.fit(model, loader)      # the same line at first and after any failure
 
-    The state is model, optimizers, schedulers, precision, loops, other callbacks, datamodule, the
-    loaders' positions, the logged metrics of the current epoch, and random numbers. A resumed job
-    ends with the same weights, bit for bit, even from the middle of an epoch. Each rank copies its
-    own tensors once and gathers nothing, with DDPStrategy as with ModelParallelStrategy (FSDP2,
-    tensor parallelism). It works beside ModelCheckpoint; to turn that off, use
-    `Trainer(enable_checkpointing=False)`.
+    The saved state consists of the model, the optimizers, the schedulers, the precision plugin,
+    Lightning's loops, the other callbacks, the datamodule, the positions of the data loaders, the
+    metrics logged in the current epoch, and the random number generators. A resumed job ends with
+    the same weights as an uninterrupted one, bit for bit, even if it resumes in the middle of an
+    epoch.
 
-    Steps are counted by `trainer.global_step`. If it jumps past a step that is due, the next step
-    is saved instead. Saves happen between two batches, after the hooks, schedulers and validation
-    of the first, or between two epochs. A resume therefore repeats and skips nothing.
+    Each rank copies its own tensors once, and nothing is gathered between ranks. This holds both
+    for DDPStrategy and for ModelParallelStrategy (FSDP2, tensor parallelism). Under DDP, each node
+    stores only one copy of the tensors that are identical on all ranks.
 
-    With `keep_best`, each validated step is saved with its logged metric. The best and the newest
-    files of each `ModelCheckpoint` are kept too, and put back if they are lost.
+    The callback works alongside Lightning's `ModelCheckpoint`. If you do not want Lightning's own
+    checkpoints, pass `enable_checkpointing=False` to the `Trainer`.
 
-    Under DDP, each node stores one copy of the tensors that are identical on all ranks.
+    The step of a checkpoint is `trainer.global_step`. If that counter jumps over a step at which a
+    save is due, the next step is saved instead. A save happens either between two epochs or between
+    two batches, after the hooks, schedulers and validation of the earlier batch have run. A resume
+    therefore neither repeats nor skips anything.
 
-    `fit(ckpt_path=...)` is ignored once the run has a checkpoint. A finished job that is started
-    again does not train. A job is finished at its limit, after `EarlyStopping` has stopped it, or
-    if the callback or module that stops it sets `self.tierkeep_finished = True`. After any other
-    stop it continues.
+    With `keep_best`, each step that has a validation is saved with the metric that it logged. Even
+    without `keep_best`, tierkeep keeps the models that are in the best and the newest files of each
+    `ModelCheckpoint`, and writes these files again if they are lost.
 
-    `strict_loading` and edits in `on_load_checkpoint` apply. But names and shapes are compared
-    before that hook runs: pass `rename` or `exclude` if they have changed.
+    Once the run has a checkpoint, the argument `ckpt_path` of `fit` is ignored. If you start a
+    finished job again, it does not train. A job counts as finished if it has reached `max_steps` or
+    `max_epochs`, if `EarlyStopping` has stopped it, or if the callback or module that stopped it
+    has set `self.tierkeep_finished = True`. After any other stop, the next start continues
+    training.
 
-    A stream, or a sampler of your own, resumes within an epoch only in torchdata's
-    `StatefulDataLoader`. Lightning prefetches one batch from a loader without a length, so such a
-    resume skips that batch and logs a warning. Gradients and the RNG state of data loader workers
-    are not saved.
+    A resume respects the module's `strict_loading`, and the changes that your `on_load_checkpoint`
+    hook makes to the checkpoint. However, tierkeep compares names and shapes before that hook runs.
+    If these have changed, pass `rename` or `exclude`.
+
+    If your data is a stream, or uses a sampler of your own, it resumes within an epoch only if you
+    load it with torchdata's `StatefulDataLoader`. If a loader has no length, Lightning fetches one
+    batch in advance, so a resume skips that batch and logs a warning. Gradients and the RNG state
+    of data loader workers are not saved.
 
     Args:
-        destination: the run, as in `tierkeep.Checkpointer`.
-        every: the number of optimizer steps between saves, or `"auto"`.
-        stop_on_sigterm: after a SIGTERM all ranks save the same step and stop, and `fit` returns.
-            The process then writes no final model and exits with 143, unless the script reads
-            `stopped`. Without this option, it exits with 143 at once. Lightning keeps the signal on
-            which it requeues a Slurm job, unless `stop_signals` names it.
-        trainable_only: as in `tierkeep.torch.training_state`.
-        options: passed to `tierkeep.Checkpointer`, or to its `restore`: `strict`, `exclude`,
-            `rename`, `cast`, `grow`, `step`, `attempt`, `rollback`, `rollback_to`, `accept_older`.
+        destination: The run's directory or bucket URL, as for `tierkeep.Checkpointer`.
+        every: The number of optimizer steps between two saves, or `"auto"` to let tierkeep choose.
+        stop_on_sigterm: If True, SIGTERM makes all ranks save the same step and stop, and `fit`
+            returns. Unless your script reads the property `stopped`, the process then writes no
+            final model and exits with the code 143. If False, SIGTERM makes the process exit with
+            143 at once, without a last save. The signal on which Lightning requeues a Slurm job is
+            left to Lightning, unless you name it in `stop_signals`.
+        trainable_only: If True, frozen parameters are left out of the checkpoints, as described for
+            `tierkeep.torch.training_state`.
+        options: The keyword arguments `strict`, `exclude`, `rename`, `cast`, `grow`, `step`,
+            `attempt`, `rollback`, `rollback_to` and `accept_older` are passed to
+            `Checkpointer.restore`. All others are passed to `tierkeep.Checkpointer`.
 
-    Raises (at `fit`):
-        InvalidError: the strategy is not supported (FSDPStrategy, DeepSpeedStrategy, XLA).
-        MismatchError: the checkpoint does not match this model.
+    Raises (when you call `fit`):
+        InvalidError: The Trainer uses FSDPStrategy, DeepSpeedStrategy or XLA, none of which is
+            supported.
+        MismatchError: The checkpoint does not match this model.
     """
 
     def __init__(
@@ -128,13 +141,15 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     @property
     def checkpointer(self) -> Checkpointer | None:
-        """The handle on the run while `fit` runs: `pin`, `steps`, `last_error`."""
+        """The callback's `Checkpointer` while `fit` is running, and None at other times. Use it for
+        `pin`, `steps` or `last_error`, for example.
+        """
         return self._ckpt
 
     @property
     def stopped(self) -> bool:
-        """Whether a signal has ended `fit`. A script that reads this after `fit` decides itself
-        whether to write the model, and with which code to exit.
+        """Whether a signal has ended `fit`. If your script reads this property after `fit`, it is
+        up to the script whether to write the final model, and with which code to exit.
         """
         _unfinished.acknowledge()
         return self._stopped

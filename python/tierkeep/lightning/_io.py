@@ -20,38 +20,50 @@ from tierkeep.torch import _runs
 
 
 class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
-    """Saves Lightning's own checkpoints (`ModelCheckpoint`, `Trainer.save_checkpoint`) to a run.
+    """A Lightning plugin that stores the checkpoints of `ModelCheckpoint` and
+    `Trainer.save_checkpoint` in a tierkeep run.
 
         trainer = Trainer(plugins=[tierkeep.lightning.CheckpointIO()], ...)
         trainer.fit(model, ckpt_path="last")
 
-    Each checkpoint is copied to RAM with checksums and without pickle, and then to the other tiers.
-    The path that Lightning chose gets a small pointer file that names the run and the step. So
-    versions (`-v1`), `save_last="link"`, `ckpt_path="last"`, `"best"` and `save_top_k` work as
-    usual. Files that `torch.save` wrote still load.
+    Each checkpoint is copied to RAM, with checksums and without pickle, and from there to the other
+    tiers. At the path that Lightning has chosen, tierkeep writes only a small pointer file, which
+    names the run and the step. Because a file exists at that path, versioned names (`-v1`),
+    `save_last="link"`, `ckpt_path="last"`, `ckpt_path="best"` and `save_top_k` work as usual. You
+    can also still load checkpoints that `torch.save` wrote.
 
-    A checkpoint is pinned while its pointer file exists. When Lightning removes or overwrites the
-    file, the checkpoint becomes subject to retention: `keep_last`, which defaults to 1 here.
-    If you delete a pointer file by hand, also run
-    `tierkeep pin RUN STEP --remove`. If a process is killed while it changes a pin, the next one
-    finishes the change at its first save, using the file `tierkeep.pins` beside the run.
+    As long as a pointer file exists, its checkpoint is pinned, which protects it from deletion.
+    When Lightning removes or overwrites the file, the checkpoint is unpinned, and `keep_last`
+    decides whether it stays. Here, `keep_last` defaults to 1. If you delete a pointer file by hand,
+    also unpin its checkpoint with `tierkeep pin RUN STEP --remove`. If a process is killed while it
+    is changing a pin, the next process completes that change at its first save. The pending change
+    is recorded in the file `tierkeep.pins` beside the run.
 
-    The step is `global_step`. If that step was saved already, as for `last.ckpt`, or if training
-    has rolled back, the next free number is used. A checkpoint is never overwritten.
+    The step of a checkpoint is normally `global_step`. But a checkpoint is never overwritten, so
+    tierkeep uses the next free number if that step has already been saved, as happens with
+    `last.ckpt`, or if training has gone back to an earlier step.
 
-    Only rank 0 saves, so use this under DDP or on one device. FSDPStrategy, ModelParallelStrategy
-    and DeepSpeedStrategy bypass `CheckpointIO`. For ModelParallelStrategy, use
-    `tierkeep.lightning.CheckpointCallback`. `LightningModule.load_from_checkpoint` cannot read
-    pointer files: use `tierkeep.lightning.load_from_checkpoint`.
+    This plugin never skips a save. If you pass `busy="skip"`, it warns that the setting has no
+    effect.
+
+    Only rank 0 saves, so use this plugin under DDP or on a single device. FSDPStrategy,
+    ModelParallelStrategy and DeepSpeedStrategy do not call it. For ModelParallelStrategy, use
+    `tierkeep.lightning.CheckpointCallback` instead. `LightningModule.load_from_checkpoint` cannot
+    read pointer files, so use `tierkeep.lightning.load_from_checkpoint` in its place.
 
     Args:
-        destination: the run. Default: `tierkeep` in the directory of each path.
-        level: the tier that a save waits for, `"ram"`, `"peer"`, `"disk"` or `"object"`; default:
-            the most durable of disk and bucket that the run has. With `"ram"` it returns after the
-            copy, and the loss of a node may leave a pointer file without its checkpoint.
-        timeout_s: how many seconds a save waits at most.
-        options: passed to `tierkeep.Checkpointer`. tierkeep leaves out hyperparameters that need a
-            pickle and are not in `allow_pickle`, and logs that; other such values are an error.
+        destination: The run's directory or bucket URL. By default, the run is a folder named
+            `tierkeep` in the directory that Lightning saves the checkpoint to.
+        level: The tier that a save waits for: `"ram"`, `"peer"` (another node's RAM), `"disk"` or
+            `"object"` (the bucket). By default, a save waits for the disk. If the step does not go
+            to disk, the save waits for the most durable tier that the step does go to. With
+            `"ram"`, a save returns right after the copy to RAM, so the loss of a node may leave a
+            pointer file whose checkpoint is gone.
+        timeout_s: The longest time that a save waits for that tier, in seconds.
+        options: Other keyword arguments are passed to `tierkeep.Checkpointer`. One of them is
+            `allow_pickle`, which matters if a value can only be stored by pickling it. If such a
+            value is a hyperparameter whose type is not in `allow_pickle`, tierkeep leaves it out
+            and logs that. Anywhere else in the checkpoint, an unlisted type is an error.
     """
 
     def __init__(
@@ -201,18 +213,19 @@ def load_from_checkpoint(
     io: CheckpointIO | None = None,
     **kwargs: Any,
 ) -> Any:
-    """Does what `cls.load_from_checkpoint(path)` does, for checkpoints that `CheckpointIO` saved:
-    Lightning's own method reads only files of torch.
+    """Does what `cls.load_from_checkpoint(path)` does, for a checkpoint that `CheckpointIO` has
+    saved. Lightning's own method cannot load these, because it reads only `torch.save` files.
 
     Args:
-        cls: a LightningModule or a LightningDataModule.
-        path: a path from ModelCheckpoint, such as its `best_model_path`.
-        strict: whether all names must match.
-        io: a `CheckpointIO` with non-default options.
-        kwargs: arguments for `cls` that override the saved hyperparameters.
+        cls: The class to create, which is a subclass of LightningModule or LightningDataModule.
+        path: A path that `ModelCheckpoint` has saved to, such as its `best_model_path`.
+        strict: Whether all names in the checkpoint must match those in the module.
+        io: The `CheckpointIO` that reads the checkpoint. Pass one if you need options other than
+            the defaults.
+        kwargs: Arguments for the constructor of `cls`, which override the saved hyperparameters.
 
     Returns:
-        A new `cls`, on the CPU.
+        A new instance of `cls`, on the CPU.
     """
     checkpoint = (io or CheckpointIO()).load_checkpoint(path)
     key = cls.CHECKPOINT_HYPER_PARAMS_KEY

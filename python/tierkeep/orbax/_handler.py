@@ -15,28 +15,40 @@ from tierkeep.orbax import _cleanup, _runs
 
 
 class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
-    """Saves trees of arrays to a run of tierkeep, and restores them.
+    """An Orbax checkpoint handler that saves trees of arrays to a tierkeep run, and restores them.
 
         ocp.CheckpointManager("/ckpt/gpt", item_handlers=tierkeep.orbax.Handler(level="ram"))
 
-    You need one only to change settings: without it, `Save` and `Restore` use a default one. Each
-    item has its own run.
+    You need to create a handler only if you want to change its settings. Otherwise, `Save` and
+    `Restore` use one with the default settings. If the manager saves several named items, each item
+    has its own run.
 
-    The manager's `save` returns after the copy into RAM (with `capture="overlap"` at once: arrays
-    are immutable, and a donated one keeps its memory until it is copied). The rest happens in the
-    background. Orbax synchronizes the processes with barriers, and starts no save before the last
-    one is committed; a `tierkeep.Checkpointer` does neither.
+    The manager's `save` returns once the arrays have been copied to RAM, and the rest happens in
+    the background. With `capture="overlap"`, it returns at once, without waiting for that copy.
+    This is safe because JAX arrays are immutable, and a donated array keeps its memory until it has
+    been copied.
+
+    Orbax synchronizes the processes with barriers, and does not start a save until it has committed
+    the previous one, that is, marked it as finished. A `tierkeep.Checkpointer` that you use
+    directly has neither of these waits.
+
+    This handler never skips a save. If you pass `busy="skip"`, it warns that the setting has no
+    effect.
 
     Args:
-        run: where the arrays go: a directory or a bucket URL; default: `<directory of the
-            manager>/tierkeep/<item>`.
-        level: the tier that a step must reach before Orbax commits it, `"ram"`, `"peer"`, `"disk"`
-            or `"object"`; default: the most durable tier that `disk_every` and `object_every` send
-            the step to. If a committed step is lost with its machine, `restore` raises. With an
-            explicit level, those schedules apply only to tiers beyond it.
-        timeout_s: how many seconds a save waits for it at most.
-        multiprocessing_options: as the manager's. With `active_processes`, give `ranks=` too.
-        options: passed to `tierkeep.Checkpointer`. `keep_last` adds to what Orbax keeps.
+        run: The directory or bucket URL where the arrays are stored. The default is
+            `<directory of the manager>/tierkeep/<item>`.
+        level: The tier that a step must reach before Orbax commits it: `"ram"`, `"peer"` (another
+            node's RAM), `"disk"` or `"object"` (the bucket). By default, this is the most durable
+            tier that the step goes to according to `disk_every` and `object_every`. If you set a
+            level, every step goes to that tier, and these two settings apply only to the more
+            durable tiers. If a committed step was stored only on a machine that is then lost,
+            `restore` raises an error.
+        timeout_s: The longest time that a save waits for that tier, in seconds.
+        multiprocessing_options: Pass the same options that you give the manager. If they set
+            `active_processes`, also pass `ranks=`.
+        options: Other keyword arguments are passed to `tierkeep.Checkpointer`. The checkpoints that
+            `keep_last` keeps are in addition to those that Orbax keeps.
     """
 
     __module__ = "tierkeep.orbax"  # Part of the name by which Orbax finds it again.
@@ -105,11 +117,12 @@ class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
 @ocp.args.register_with_handler(Handler, for_save=True)
 @dataclasses.dataclass
 class Save(ocp.args.CheckpointArgs):  # type: ignore[misc]
-    """Saves a tree to a run of tierkeep: `manager.save(step, args=tierkeep.orbax.Save(state))`.
+    """The argument that makes an Orbax manager save a tree to a tierkeep run, as in
+    `manager.save(step, args=tierkeep.orbax.Save(state))`.
 
     Attributes:
-        item: any tree of arrays (jax's on any mesh, numpy's) and plain values; typed random keys
-            too.
+        item: The tree to save. It may contain JAX arrays on any mesh, numpy arrays, JAX's typed
+            random keys, and plain values.
     """
 
     item: Any
@@ -122,17 +135,20 @@ class Save(ocp.args.CheckpointArgs):  # type: ignore[misc]
 @ocp.args.register_with_handler(Handler, for_restore=True)
 @dataclasses.dataclass
 class Restore(ocp.args.CheckpointArgs):  # type: ignore[misc]
-    """Restores a tree: `manager.restore(step, args=tierkeep.orbax.Restore(abstract_state))`.
+    """The argument that makes an Orbax manager restore a tree from a tierkeep run, as in
+    `manager.restore(step, args=tierkeep.orbax.Restore(abstract_state))`.
 
     Attributes:
-        item: a tree of the same form with `jax.ShapeDtypeStruct`s (or arrays) that give the
-            sharding; an array without one goes to the first device of the process. If a name, shape
-            or dtype differs, one error lists every difference: tierkeep does not cast or truncate.
-            Nothing is read for a leaf that is `ocp.PLACEHOLDER`. Default: as saved, with dicts for
-            unknown classes. Arrays get their saved sharding if the job has the same devices;
-            otherwise they are restored unsharded on the first device of each process.
-        partial_restore: leave out names that only the checkpoint has.
-        restore_args: a tree of Orbax's `ArrayRestoreArgs`. Only their shardings are used.
+        item: A tree with the same structure as the saved one. Its leaves are arrays or
+            `jax.ShapeDtypeStruct`s, and give the sharding of each restored array. If a leaf has no
+            sharding, its array goes to the first device of the process. If a leaf is
+            `ocp.PLACEHOLDER`, nothing is read for it. tierkeep never casts or truncates: if any
+            name, shape or dtype differs, it raises one error that lists every difference. If you
+            omit `item`, you get the tree as it was saved, with dicts in place of classes that
+            tierkeep does not know. The arrays then get their saved sharding if the job has the same
+            devices. Otherwise they are restored unsharded, on the first device of each process.
+        partial_restore: If True, skip the names that are in the checkpoint but not in `item`.
+        restore_args: A tree of Orbax's `ArrayRestoreArgs`. tierkeep uses only their shardings.
     """
 
     item: Any = None

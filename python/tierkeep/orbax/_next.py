@@ -17,17 +17,19 @@ _STATE = "state"
 
 
 class PyTreeHandler:
-    """Saves trees of arrays to a run of tierkeep, as `Handler` does.
+    """A handler for Orbax's v1 API that saves trees of arrays to a tierkeep run, as `Handler` does.
 
-    Orbax creates its handlers itself: to change settings, derive a class.
+    Orbax creates its handlers itself, so you cannot pass arguments to this class. To change the
+    settings, define a subclass that sets `run`, `level`, `timeout_s` or `options`, which mean the
+    same as the arguments of `Handler`.
 
         class Quick(tierkeep.orbax.PyTreeHandler):
             level = "ram"
 
         with tierkeep.orbax.context(Quick): ...
 
-    A path to save to must end in the number of the step. The run stays open until the end of the
-    process, or until you call `tierkeep.orbax.close_all()`.
+    Each path that you save to must end in the step number. The run stays open until the process
+    ends, or until you call `tierkeep.orbax.close_all()`.
     """
 
     __module__ = "tierkeep.orbax"  # Part of the name by which Orbax finds it again.
@@ -86,7 +88,9 @@ class PyTreeHandler:
 
 
 def context(handler: type[PyTreeHandler] = PyTreeHandler) -> ocp.Context:
-    """Returns a context in which Orbax saves trees of arrays with tierkeep, and all else as before.
+    """Returns a context for Orbax's v1 API. Inside it, Orbax saves trees of arrays with tierkeep,
+    and everything else with its usual handlers. To change tierkeep's settings, pass your subclass
+    of `PyTreeHandler` as `handler`.
 
     with tierkeep.orbax.context():
         ocp.save("/ckpt/gpt/100", state)

@@ -194,8 +194,8 @@ def metadata(directory: epath.Path, how: HandlerSettings) -> Any:
 
 
 def close_all() -> None:
-    """Waits for the newest checkpoints of all runs that this process saves to, and closes the runs.
-    (`CheckpointManager.close` does it for its own runs.)
+    """Closes all runs that this process saves to through Orbax, after waiting until their newest
+    checkpoints are stored. `CheckpointManager.close` does the same for that manager's own runs.
     """
     for key in list(_open):
         close(key)

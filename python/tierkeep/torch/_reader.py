@@ -30,26 +30,31 @@ from tierkeep.torch import _items, _runs
 
 
 class StorageReader(_StorageReader):
-    """A `torch.distributed.checkpoint` storage reader for a tierkeep run, saved by `StorageWriter`
-    or a `tierkeep.Checkpointer`. It also reads the steps that DCP itself wrote to the same folder.
+    """A storage reader for `torch.distributed.checkpoint` (DCP) that loads from a tierkeep run. The
+    run may have been saved by `StorageWriter` or by a `tierkeep.Checkpointer`. The reader can also
+    load the checkpoints that DCP itself has written to the same folder.
 
         reader = tierkeep.torch.StorageReader("/ckpt/gpt/step-100")
         dcp.load(state_dict, storage_reader=reader)
 
-    It reads only the chunks that the job needs, from the nearest tier, and checks them. It takes no
-    lock and writes nothing. It reads the shards of other nodes through agents. If none are
-    installed and all ranks load, the job starts its own.
+    The reader fetches only the chunks that the job needs, from the nearest tier, and verifies their
+    checksums. It takes no lock and writes nothing. Shards that are stored on other nodes are read
+    through agents, which are tierkeep's background processes. If no agents are installed and all
+    ranks take part in the load, the job starts agents of its own.
 
     Args:
-        path: `<run>/step-100`, or the run: then it reads the newest complete checkpoint.
-        ram_dir, storage_options: as in `tierkeep.load`.
-        allow_pickle: `module:Name` of types that tierkeep may unpickle if a `Checkpointer` saved
-            the run. (torch's planners unpickle their own values themselves.)
-        threads: the number of copy threads. By default, it depends on the size and the cores.
+        path: The checkpoint to read, as in `<run>/step-100`. If you pass only the run, the reader
+            loads its newest complete checkpoint.
+        ram_dir, storage_options: These mean the same as in `tierkeep.load`.
+        allow_pickle: The types that tierkeep may unpickle if a `Checkpointer` saved the run. Write
+            each type as `"module:Name"`. This list does not limit DCP's planners, which unpickle
+            the values that they have saved themselves.
+        threads: The number of threads that copy the data. By default, it depends on the size of the
+            data and on the number of cores.
 
     Raises:
-        CheckpointNotFoundError: there is no such run or step.
-        CorruptError: no tier has a good copy.
+        CheckpointNotFoundError: The run or the step does not exist.
+        CorruptError: No tier has an intact copy of the checkpoint.
     """
 
     def __init__(

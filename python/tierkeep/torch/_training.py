@@ -24,31 +24,37 @@ def training_state(
     trainable_only: bool = False,
     **more: Any,
 ) -> dict[str, Any]:
-    """Returns the state of a training job for a `Checkpointer`: create it once, then restore and
-    save it.
+    """Builds the state of a PyTorch training job, for use with a `Checkpointer`. Call it once, and
+    use the result for both restoring and saving.
 
         state = tierkeep.torch.training_state(model, optimizer, scheduler=sched)
         with tierkeep.Checkpointer("/ckpt/gpt", every=50) as ckpt:
             for step, batch in ckpt.loop(state, total, data=loader):
                 train(state, batch)
 
-    The keys are `model`, `optim`, `scheduler`, `loader`, and `rng` for the random number generators
-    of Python, NumPy, PyTorch and CUDA. The optimizer's state is stored by parameter name
-    (`OptimizerState`), so it can be restored with another mesh, number of ranks or pipeline split.
+    The result is a dict with the keys `model`, `optim`, `scheduler`, `loader` and `rng`. The entry
+    `rng` covers the random number generators of Python, NumPy, PyTorch and CUDA. The optimizer's
+    state is stored by parameter name (see `OptimizerState`), so you can restore it with another
+    device mesh, number of ranks or pipeline split.
 
     Args:
-        model: a module; if it is wrapped (DDP, `torch.compile`), the state has the inner one. Pass
-            the DDP wrapper, so that each node stores the ranks' identical tensors only once.
-        optimizer: one or several optimizers of this model.
-        scheduler, loader: anything with `state_dict` and `load_state_dict`, as torchdata's
-            `StatefulDataLoader`, whose position is restored too.
-        trainable_only: leave out the parameters that are frozen now, as the base model of LoRA, for
-            as long as they stay unchanged. Load them before this call, at every start: a restore
-            compares their hash. If they are sharded, call this on all ranks.
-        more: other entries of the state, such as `scaler=`, `ema=`, or plain values.
+        model: The module to save. If it is wrapped by DDP or `torch.compile`, the state contains
+            the inner module. Under DDP, still pass the wrapper, because each node can then store
+            the tensors that are identical on all ranks only once.
+        optimizer: The optimizer of this model, or several of them.
+        scheduler, loader: The learning rate scheduler and the data loader. Each can be any object
+            that has `state_dict` and `load_state_dict`. torchdata's `StatefulDataLoader` is such an
+            object, so its position in the data is restored too.
+        trainable_only: If True, the parameters that are frozen at the time of this call, such as
+            the base model under LoRA, are left out of the checkpoints for as long as they stay
+            unchanged. Your script must then load them itself at every start, before this call. A
+            restore compares their hash with the saved one. If they are sharded, call this function
+            on all ranks.
+        more: Other keyword arguments become further entries of the state, such as `scaler=`,
+            `ema=`, or plain values.
 
     Raises:
-        InvalidError: an optimizer has parameters that the model does not have.
+        InvalidError: An optimizer has parameters that the model does not have.
     """
     _ddp.note(model, unwrapped(model))
     model = unwrapped(model)
@@ -90,16 +96,17 @@ def unwrapped(model: torch.nn.Module) -> torch.nn.Module:
 
 
 class OptimizerState(NamedOptimizer):
-    """Saves and restores an optimizer's state by the names of its parameters, not by their order.
+    """Wraps an optimizer, so that its state is saved and restored by the names of its parameters,
+    and not by their order.
 
-    Activation checkpointing and `torch.compile` of layers do not change these names.
+    The names stay the same if you wrap layers in activation checkpointing or `torch.compile`.
 
     Args:
-        model: the module whose parameters the optimizer updates.
-        optimizer: a PyTorch optimizer, or one with the same `state_dict` format.
+        model: The module whose parameters the optimizer updates.
+        optimizer: A PyTorch optimizer, or another one whose `state_dict` has the same format.
 
     Raises:
-        InvalidError: the optimizer has parameters that the model does not have.
+        InvalidError: The optimizer has parameters that the model does not have.
     """
 
     def __init__(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:

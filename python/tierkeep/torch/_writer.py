@@ -63,37 +63,46 @@ class _Refused(CheckpointException, InvalidError):
 
 
 class StorageWriter(_StorageWriter, BlockingAsyncStager):
-    """A `torch.distributed.checkpoint` storage writer that saves to a tierkeep run.
+    """A storage writer for `torch.distributed.checkpoint` (DCP) that saves to a tierkeep run.
 
         writer = tierkeep.torch.StorageWriter("/ckpt/gpt/step-100")
         dcp.save(state_dict, storage_writer=writer)         # or async_save, or no_dist=True
 
-    Each rank copies its items into RAM once, with checksums; from there they go to disk, other
-    nodes and the bucket, as with every save. The checkpoint is complete when the items of all ranks
-    are there. `dcp.save` returns after it has reached `level`.
+    Each rank copies its part of the state dict to RAM once, with checksums. From there the data
+    goes to disk, to other nodes and to the bucket, as with any save in tierkeep. The checkpoint is
+    complete when all ranks have stored their parts. `dcp.save` returns after the checkpoint has
+    reached the tier `level`.
 
-    The arguments are those of `FileSystemWriter`, in the same order. Those that concern only its
-    files have no effect (`single_file_per_rank`, `per_thread_copy_ahead`, `serialization_format`).
+    The positional arguments are those of DCP's `FileSystemWriter`, in the same order. Three of them
+    concern only that writer's files, and have no effect here: `single_file_per_rank`,
+    `per_thread_copy_ahead` and `serialization_format`.
 
     Args:
-        path: `<run>/step-100` (`checkpoint-100`, `epoch_3`, `100`); the run is a directory or a
-            bucket URL. A path without a number is the run itself, and each save is its next step.
-            So a run cannot have a name like those above.
-        sync_files: False: `dcp.save` returns after the checkpoint is in RAM.
-        thread_count: the number of copy threads. With 1, PyTorch's default, tierkeep chooses.
-        cache_staged_state_dict: as in `FileSystemWriter`, for `async_save`.
-        overwrite: if False, saving an existing step is an error. If True, the run continues from
-            the step before, and abandons the old checkpoint and all newer ones. A process cannot
-            overwrite a step older than the newest one that it has saved.
-        level: the tier that a save waits for, `"ram"`, `"peer"`, `"disk"` or `"object"`; default:
-            the most durable of disk and bucket that the run has.
-        timeout_s: how many seconds a save waits at most.
-        pin: keep this step for ever.
-        options: passed to `tierkeep.Checkpointer`. With `fresh=True`, the first save of this
-            process abandons the existing checkpoints.
+        path: The run's directory or bucket URL, followed by a name with the step number, as in
+            `<run>/step-100`. Names such as `checkpoint-100`, `epoch_3` and `100` work too. Such a
+            name is always taken for a step, so it cannot be the name of a run. If the path does not
+            end in a step, it names the run itself, and each save becomes that run's next step.
+        sync_files: If False, and you pass no `level`, `dcp.save` returns as soon as the checkpoint
+            is in RAM.
+        thread_count: The number of threads that copy the data. If it is 1, which is PyTorch's
+            default, tierkeep chooses the number itself.
+        cache_staged_state_dict: This applies to `async_save`, and means the same as in
+            `FileSystemWriter`.
+        overwrite: What happens if you save a step that already exists. If False, that is an error.
+            If True, tierkeep abandons the existing checkpoint of that step and all newer ones, so
+            that the new checkpoint follows the step before. However, a process cannot overwrite a
+            step that is older than the newest one that it has saved itself.
+        level: The tier that a save waits for: `"ram"`, `"peer"` (another node's RAM), `"disk"` or
+            `"object"` (the bucket). By default, a save waits for the disk. If the step does not go
+            to disk, the save waits for the most durable tier that the step does go to.
+        timeout_s: The longest time that a save waits for that tier, in seconds.
+        pin: If True, pin this step, so that rules such as `keep_last` never delete it.
+        options: Other keyword arguments are passed to `tierkeep.Checkpointer`. With `fresh=True`,
+            the first save of this process abandons the run's existing checkpoints.
 
     Raises:
-        InvalidError: `_extensions` was given. File transforms are not supported.
+        InvalidError: You have passed `_extensions`. tierkeep does not support DCP's extensions,
+            which transform the files.
     """
 
     def __init__(
