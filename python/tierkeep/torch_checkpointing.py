@@ -96,8 +96,8 @@ class StorageConfig(host.StorageConfig):
     a place in a bucket.
 
     Args:
-        level: the tier that a save waits for, `"ram"`, `"peer"`, `"disk"` or `"object"`; default:
-            the most durable of disk and bucket that the run has.
+        level: the tier that a save waits for, `"ram"`, `"peer"`, `"disk"` or `"object"`. By
+            default, that is the disk, or else the most durable tier that the step goes to.
         temp_dir_prefix: as the writer's.
         ram_dir, storage_options: as in `tierkeep.load`.
         options: of the `tierkeep.Checkpointer` that it opens for a run.
