@@ -21,6 +21,7 @@ mod cluster;
 #[path = "../common/mod.rs"]
 mod common;
 mod faults;
+mod found_by_seeds;
 mod job;
 mod large;
 mod stand_in;

@@ -64,6 +64,11 @@ pub fn prepare(cluster: &'static Cluster, seed: u64) -> Trial {
     let has_one_slot =
         crate::seeds::number("TIERKEEP_SIM_SLOTS").map_or(seed % 8 == 1, |slots| slots == 1);
     let setup = if has_one_slot { setup.with_one_slot() } else { setup };
+    prepare_with(cluster, dice, setup)
+}
+
+/// Starts a cluster with these settings.
+pub fn prepare_with(cluster: &'static Cluster, dice: Dice, setup: Setup) -> Trial {
     note!("{setup:?}");
     let mut state = cluster.state();
     (state.fan_out, state.idle) = (setup.fan_out, setup.idle);

@@ -30,6 +30,20 @@ impl PeerLane {
         self.context.notifier.notify();
     }
 
+    /// The size of this node's parity of two steps, if shards have `len` bytes. Asks no other node.
+    pub(in crate::persist) fn parity_bytes(&self, len: u64) -> u64 {
+        if self.context.config.redundancy == Default::default() {
+            return 0;
+        }
+        let me = self.peers.network.me();
+        let mut group_size = 3; // The smallest group has the largest parity.
+        if let Some(nodes) = self.node.nodes.get() {
+            let Some(group) = nodes.get(&me).and_then(|own| own.group) else { return 0 };
+            group_size = nodes.values().filter(|node| node.group == Some(group)).count();
+        }
+        parity_of_two_steps(len.saturating_mul(self.ranks_on(&me) as u64), group_size)
+    }
+
     /// Warns, once for the node, if its replicas or its parity will not fit. Other nodes' ranks are taken to
     /// be as large as this node's.
     pub(super) fn check_room(&self) {
@@ -50,7 +64,7 @@ impl PeerLane {
         let lack = match self.protection().ok().filter(|_| self.node.nodes.get().is_some()) {
             Some(Protection::Copies) => self.lack_for_copies(bytes, ranks),
             Some(Protection::Parity(group)) => {
-                let parity = bytes.saturating_mul(2) / (group.len().max(2) - 1) as u64;
+                let parity = parity_of_two_steps(bytes, group.len());
                 self.lack_on(&self.peers.network.me(), bytes, parity)
             }
             None => {
@@ -157,4 +171,9 @@ impl PeerLane {
         }
         rooms.get(node).copied()
     }
+}
+
+/// For a node whose shards of one step have `bytes` together.
+fn parity_of_two_steps(bytes: u64, group_size: usize) -> u64 {
+    bytes.saturating_mul(2) / (group_size.max(2) - 1) as u64
 }

@@ -170,7 +170,8 @@ impl LocalSession {
                 self.watch_memory(&record, Arc::downgrade(&persister))?;
             }
             if is_short {
-                self.prepare_in_background(move || pool.add_further(len))
+                let parity = persister.parity_bytes(len);
+                self.prepare_in_background(move || pool.add_further(len, parity))
             } else {
                 Ok(())
             }

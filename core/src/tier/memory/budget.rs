@@ -69,8 +69,8 @@ pub struct Budget {
     /// The most memory that the processes of each control group were seen to use.
     peaks: Arc<Mutex<BTreeMap<PathBuf, u64>>>,
     pub(crate) spare: SpareSignals,
-    /// Its requests are for further slots, which take only what is spare.
-    is_optional: bool,
+    /// Set if its requests are for extra slots, which take only what is spare: the bytes that are not.
+    spare_beyond: Option<u64>,
 }
 
 /// Frees memory for requests that do not fit.
@@ -138,7 +138,7 @@ impl Budget {
             overflow: None,
             peaks: Arc::default(),
             spare: SpareSignals::new(root),
-            is_optional: false,
+            spare_beyond: None,
         })
     }
 
@@ -147,9 +147,9 @@ impl Budget {
         Self { among: Some(others), spare: SpareSignals::of_agent(own), ..self }
     }
 
-    /// The same budget for further slots.
-    pub(super) fn optional(&self) -> Self {
-        Self { is_optional: true, ..self.clone() }
+    /// The same budget for extra slots, which must leave room for `promised` bytes.
+    pub(super) fn optional(&self, promised: u64) -> Self {
+        Self { spare_beyond: Some(promised), ..self.clone() }
     }
 
     /// Whether a rank with `bytes` in so many `slots` has to give back its further ones. They go well before
@@ -254,7 +254,7 @@ impl Budget {
     /// Runs `request`, which needs `more` bytes. If they do not fit, runs it again while room is made.
     fn with_room(&self, more: u64, request: &dyn Fn() -> Result<()>) -> Result<()> {
         let is_refused = |result: &Result<()>| matches!(result, Err(Error::Budget { .. }));
-        if self.is_optional {
+        if self.spare_beyond.is_some() {
             return request();
         }
         let mut result = self.with_spare_back(more, request);
@@ -294,12 +294,13 @@ impl Budget {
         }
     }
 
-    /// Checks that a further slot of `len` bytes leaves as much again, in the budget and in the machine.
-    fn check_spare(&self, len: u64) -> Result<()> {
-        let twice = len.saturating_mul(2);
-        let what = format!("a further slot and its margin need {}", human(twice));
-        self.check_limits(twice, &what)?;
-        let needed = twice.saturating_add(self.usage()?.reserved).saturating_add(LOADERS_BYTES);
+    /// Checks that an extra slot of `len` bytes leaves as much again and `promised` bytes, in the budget and
+    /// in the machine.
+    pub(super) fn check_spare(&self, len: u64, promised: u64) -> Result<()> {
+        let bytes = len.saturating_mul(2).saturating_add(promised);
+        let what = format!("a further slot and its margin need {}", human(bytes));
+        self.check_limits(bytes, &what)?;
+        let needed = bytes.saturating_add(self.usage()?.reserved).saturating_add(LOADERS_BYTES);
         match machine_available() {
             Some(free) if free < needed => Err(Error::Budget {
                 sum: format!("{what}, but this machine has {} free", human(free)),
@@ -476,8 +477,8 @@ impl Budget {
         let more = len.saturating_sub(before.len().min(before.blocks() * 512));
         self.with_room(more, &|| {
             let _guard = self.lock()?;
-            if self.is_optional {
-                self.check_spare(more)?;
+            if let Some(promised) = self.spare_beyond {
+                self.check_spare(more, promised)?;
             } else {
                 self.check_limits(more, &format!("{} for {}", human(more), path.display()))?;
             }

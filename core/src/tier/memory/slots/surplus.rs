@@ -94,23 +94,30 @@ impl SlotPool {
         self.count() > self.slots_max && self.further() != Further::Never
     }
 
-    /// Creates a further slot of `len` bytes, or notes why there is no room for it.
-    pub(crate) fn add_further(&self, len: u64) {
+    /// Creates an extra slot of `len` bytes that leaves room for `promised` bytes, or notes why it cannot.
+    pub(crate) fn add_further(&self, len: u64, promised: u64) {
         let since = SystemClock.monotonic();
         if self.budget.wants_spare_back(self.bytes_in_memory(), self.count()) {
             *locked(&self.further) = Further::Returning { since };
             return;
         }
         *locked(&self.further) = Further::Allowed;
-        let index = self.add_busy_entry();
-        let create = |()| self.create(index, len, Memory::InPlace, &self.budget.optional());
-        let why = match self.budget.spare.raise(Signal::InUse).and_then(create) {
-            Ok(_) => return self.set(index, SlotState::Free),
+        let why = match self.create_further(len, promised) {
+            Ok(()) => return,
             Err(Error::Budget { sum }) => sum,
             Err(e) => e.chain(),
         };
-        self.set(index, SlotState::Deleted);
         *locked(&self.further) = Further::NoRoom { since, why };
+    }
+
+    fn create_further(&self, len: u64, promised: u64) -> Result<()> {
+        // Check first, because the entry and the signal make other requests wait instead of evicting.
+        self.budget.check_spare(len, promised)?;
+        let index = self.add_busy_entry();
+        let create = |()| self.create(index, len, Memory::InPlace, &self.budget.optional(promised));
+        let created = self.budget.spare.raise(Signal::InUse).and_then(create).map(drop);
+        self.set(index, if created.is_ok() { SlotState::Free } else { SlotState::Deleted });
+        created
     }
 
     fn add_busy_entry(&self) -> usize {

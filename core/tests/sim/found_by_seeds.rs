@@ -1,0 +1,70 @@
+//! Scripted tests for violations that seeds have found, and that need the simulation's disks, processes or
+//! bucket. The others are in `peers/found_by_seeds.rs`.
+
+use std::time::Duration;
+
+use tierkeep::{config::redundancy::Redundancy, persist::save::Level};
+
+use crate::{
+    cluster::{Cluster, NEVER},
+    dice::Dice,
+    job::Outcome,
+    os, seeds,
+    setup::{Keep, Setup},
+    trial::{self, Trial},
+};
+
+/// A job on all nodes, with one rank each and plenty of RAM.
+fn plain_setup(nodes: usize) -> Setup {
+    Setup {
+        nodes,
+        nodes_min: nodes,
+        spares: 0,
+        racks: 1,
+        fan_out: 64,
+        ranks_a_node: 1,
+        slots: 2,
+        replicas: 1,
+        redundancy: Redundancy::Copies,
+        disk_every: 1,
+        keep: Keep::None,
+        is_ram_tight: false,
+        idle: NEVER,
+        has_launcher: true,
+        has_older_agents: false,
+        has_stale_node: false,
+        has_neighbor: false,
+        is_strict: false,
+    }
+}
+
+/// Starts a job, and saves one step to all tiers.
+fn start(cluster: &'static Cluster, seed: u64, setup: Setup) -> Outcome<Trial> {
+    let mut trial = trial::prepare_with(cluster, Dice::new(seed), setup);
+    trial.restart()?;
+    trial.run.save_to_all_tiers()?;
+    trial.run.is_disturbed = true;
+    Ok(trial)
+}
+
+/// The new node has no parity yet when its ranks ask for extra slots. The other nodes have no room for extra
+/// slots, and must evict the parity of the old group.
+#[test]
+fn extra_slots_delay_no_parity_after_a_node_is_replaced() {
+    seeds::check(1, 1, |cluster, seed| {
+        let redundancy = Redundancy::Xor { nodes: 8 };
+        let setup = Setup { ranks_a_node: 2, redundancy, is_ram_tight: true, ..plain_setup(3) };
+        let mut trial = start(cluster, seed, setup)?;
+        trial.lose(0);
+        trial.run.job.kill();
+        cluster.state().weather.delay_ms = 20;
+        trial.restart()?;
+        let begun = os::now();
+        trial.run.save(Level::Staged)?;
+        trial.run.save(Level::Staged)?;
+        assert!(trial.run.save(Level::Peer)?);
+        let took = os::now() - begun;
+        assert!(took < Duration::from_secs(3), "three saves took {took:?}");
+        Ok(())
+    });
+}
