@@ -11,7 +11,7 @@
 use std::{
     sync::{
         OnceLock,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -24,17 +24,26 @@ const POLL: Duration = Duration::from_millis(2);
 /// The longest that one payload waits for restores.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Counts the restores that are copying bytes.
+/// Counts the restores that are copying bytes. The upper half is the id of their process, because a forked
+/// child and the processes of the simulation see this memory too.
 #[derive(Debug, Default)]
-pub(crate) struct Restores(AtomicUsize);
+pub(crate) struct Restores(AtomicU64);
 
 /// Those of this process.
-pub(crate) static RESTORES: Restores = Restores(AtomicUsize::new(0));
+pub(crate) static RESTORES: Restores = Restores(AtomicU64::new(0));
+
+/// The number of this process's restores in a value of [`Restores`].
+fn own_count(value: u64) -> u32 {
+    let count = value as u32;
+    if count > 0 && value >> 32 == u64::from(std::process::id()) { count } else { 0 }
+}
 
 impl Restores {
     /// Writers wait until the result is dropped.
     pub(crate) fn begin(&self) -> Restoring<'_> {
-        self.0.fetch_add(1, Ordering::Relaxed);
+        let pid = u64::from(std::process::id());
+        let add = |value| Some((pid << 32) + u64::from(own_count(value)) + 1);
+        let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
         Restoring(self)
     }
 
@@ -83,7 +92,8 @@ pub(crate) struct Restoring<'a>(&'a Restores);
 
 impl Drop for Restoring<'_> {
     fn drop(&mut self) {
-        self.0.0.fetch_sub(1, Ordering::Relaxed);
+        let subtract = |value| (own_count(value) > 0).then(|| value - 1);
+        let _ = self.0.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract);
     }
 }
 
@@ -97,7 +107,7 @@ pub(crate) struct YieldingPayload<'a> {
 impl YieldingPayload<'_> {
     /// Called before each block is written.
     pub(crate) fn wait(&self, clock: &dyn Clock) {
-        while self.restores.0.load(Ordering::Relaxed) > 0
+        while own_count(self.restores.0.load(Ordering::Relaxed)) > 0
             && self.until.get_or_init(|| Deadline::after(clock, self.limit)).left(clock).is_some()
         {
             clock.pause(POLL);

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use tierkeep::{config::redundancy::Redundancy, persist::save::Level};
+use tierkeep::{StartOptions, config::redundancy::Redundancy, ids::Rank, persist::save::Level};
 
 use crate::{
     cluster::{Cluster, NEVER},
     dice::Dice,
-    job::Outcome,
+    job::{self, Outcome},
     os, seeds,
     setup::{Keep, Setup},
     trial::{self, Trial},
@@ -65,6 +65,31 @@ fn extra_slots_delay_no_parity_after_a_node_is_replaced() {
         assert!(trial.run.save(Level::Peer)?);
         let took = os::now() - begun;
         assert!(took < Duration::from_secs(3), "three saves took {took:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn trainer_killed_during_a_restore_delays_no_disk_write_of_other_processes() {
+    seeds::check(1, 1, |cluster, seed| {
+        let mut trial = start(cluster, seed, Setup { spares: 1, ..plain_setup(3) })?;
+        trial.run.job.kill();
+        let mut smaller = trial.setup.job(cluster, &trial.run.name, 1);
+        let restore = smaller.add(0, 3).call(move |ckpt| {
+            let found = ckpt.begin(&StartOptions::default())?.expect("a step");
+            let rest = found.find_rest(&[Rank(1)])?;
+            cluster.state().weather.delay_ms = 1_000_000;
+            job::read(&rest[0])
+        });
+        assert_eq!(restore.until(os::now() + Duration::from_secs(1)), None);
+        assert!(cluster.state().weather.delay_ms > 0, "the trainer has not begun to read");
+        smaller.kill();
+        trial.clear_faults();
+        trial.restart()?;
+        let begun = os::now();
+        trial.run.save_to_all_tiers()?;
+        let took = os::now() - begun;
+        assert!(took < Duration::from_secs(5), "a save took {took:?} to reach the disks");
         Ok(())
     });
 }
