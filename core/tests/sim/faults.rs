@@ -156,7 +156,7 @@ impl Trial {
         nodes
     }
 
-    fn power_off(&mut self, node: usize) {
+    pub fn power_off(&mut self, node: usize) {
         self.runs().for_each(|run| run.oracle.loses_ram(node));
         self.cluster.power_off(node);
     }

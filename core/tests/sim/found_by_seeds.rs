@@ -11,7 +11,7 @@ use crate::{
     job::{self, Outcome},
     os, seeds,
     setup::{Keep, Setup},
-    trial::{self, Trial},
+    trial::{self, PROTECT_WITHIN, Trial},
 };
 
 /// A job on all nodes, with one rank each and plenty of RAM.
@@ -91,5 +91,32 @@ fn trainer_killed_during_a_restore_delays_no_disk_write_of_other_processes() {
         let took = os::now() - begun;
         assert!(took < Duration::from_secs(5), "a save took {took:?} to reach the disks");
         Ok(())
+    });
+}
+
+#[test]
+fn idle_agents_free_replicas_although_another_history_has_the_same_attempt_number() {
+    seeds::check(1, 1, |cluster, seed| {
+        let setup = Setup { spares: 1, idle: Duration::from_secs(4), ..plain_setup(3) };
+        let mut trial = start(cluster, seed, setup)?;
+        trial.rest(PROTECT_WITHIN)?;
+        trial.run.job.kill();
+        trial.power_off(3); // It misses attempt 2.
+        trial.restart()?;
+        trial.rest(PROTECT_WITHIN)?;
+        for node in 0..3 {
+            trial.power_off(node);
+            trial.away.insert(node);
+        }
+        cluster.start_agent(3);
+        trial.run.nodes = vec![3, trial.add_node(), trial.add_node()];
+        let fresh = StartOptions { fresh: true, ..StartOptions::default() };
+        assert_eq!(trial.run.try_start(&fresh, None)?, Ok(0));
+        let number = trial.run.job.ranks[0].call(|ckpt| Ok(ckpt.attempt().unwrap().attempt.number));
+        assert_eq!(number.until(NEVER), Some(Ok(2)));
+        trial.run.save_to_all_tiers()?;
+        trial.run.job.kill();
+        trial.bring_back();
+        trial.check_memory_comes_back()
     });
 }

@@ -24,7 +24,7 @@ const SAVE_WAIT: Duration = Duration::from_secs(1);
 const LONG_FAULT: Duration = Duration::from_secs(12);
 
 /// How long a live job may take to protect the step that it resumed from, and to replicate its disk steps.
-const PROTECT_WITHIN: Duration = Duration::from_secs(3);
+pub const PROTECT_WITHIN: Duration = Duration::from_secs(3);
 
 /// How long the agents may take to replace the copies of a lost node.
 const REPAIR_WITHIN: Duration = Duration::from_secs(30);
@@ -311,7 +311,7 @@ impl Trial {
     }
 
     /// Nothing goes wrong for some time, so the copies that are missing must be made.
-    fn rest(&mut self, time: Duration) -> Outcome<()> {
+    pub fn rest(&mut self, time: Duration) -> Outcome<()> {
         note!("nothing happens for {time:?}");
         os::sleep(time);
         let (setup, is_long) = (self.setup, time >= REPAIR_WITHIN);
@@ -520,7 +520,7 @@ impl Trial {
         self.run.is_disturbed = true;
     }
 
-    fn check_memory_comes_back(&self) -> Outcome<()> {
+    pub fn check_memory_comes_back(&self) -> Outcome<()> {
         // Of two histories, no agent may free either before the user has chosen.
         let mut runs = self.others.iter().chain([&self.run]);
         let is_undecided = runs.any(|run| run.oracle.choice_of_history(&self.away).is_some());

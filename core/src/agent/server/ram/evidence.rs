@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     catalog::{
-        attempt::{Attempts, stored_in},
+        attempt::{AttemptRecord, Attempts, stored_in},
         commit::TierListing,
         nodes::{Roster, marked_on_peers},
         resume_point::{ResumeRequest, decide},
@@ -36,7 +36,7 @@ use crate::{
         parity::Stem,
         replica::ReplicaStore,
     },
-    error::Result,
+    error::{Error, Result},
     format::paths::CheckpointKey,
     ids::Rank,
     persist::earlier::progress::EarlierProgress,
@@ -115,7 +115,7 @@ impl Evidence {
             all.is_deleted = Origin::was_deleted(&run.ram_dir)
                 && stored_in(&[&all.disk]).is_ok_and(|records| records.is_empty());
             all.ask_about_earlier(|all, key| all.progress_without_peers(run, key));
-            all.on_disks = newest_complete(&all.disk, &ram);
+            all.on_disks = newest_complete(&all.disk, &ram, &ram);
             return Ok(all);
         };
         if scope == Scope::Local || !peers.network.is_settled() {
@@ -148,7 +148,7 @@ impl Evidence {
             } else {
                 PeersTier::both(&Inventory::take_within(&peers, &staying, within).0)
             };
-            all.on_disks = newest_complete(&disks, &rams);
+            all.on_disks = newest_complete(&disks, &rams, &ram);
         }
         all.others = Some((peers, inventory));
         all.is_on_two_disks = !parity.is_empty() && all.has_disk_replicas(&ram);
@@ -400,9 +400,25 @@ fn ask_leader(peers: &Peers, request: Extension<'_>) -> Option<Result<wire::Deci
 }
 
 /// The newest checkpoint of which `disks` have all shards. A disk that fails is no evidence.
-fn newest_complete(disks: &dyn Tier, rams: &dyn Tier) -> Option<CheckpointKey> {
-    let decided = Attempts::load(&[disks, rams])
-        .and_then(|attempts| decide(&[disks], rams, &attempts, &ResumeRequest::default()));
-    let decided = decided.inspect_err(|e| tracing::debug!("{}", e.chain())).ok()?;
-    Some(decided.parent?.key())
+///
+/// If two histories have used the same attempt number, `disks` show the record of either. The records in
+/// `own_ram` came with this node's shards, so their history counts unless the other one has a later attempt.
+fn newest_complete(disks: &dyn Tier, rams: &dyn Tier, own_ram: &dyn Tier) -> Option<CheckpointKey> {
+    let log = |e: &Error| tracing::debug!("{}", e.chain());
+    let newest_in = |attempts: &Attempts| {
+        let decided = decide(&[disks], rams, attempts, &ResumeRequest::default());
+        Some(decided.inspect_err(log).ok()?.parent?.key())
+    };
+    let attempts = Attempts::load(&[disks, rams]).inspect_err(log).ok()?;
+    let newest = newest_in(&attempts);
+    let own = Attempts::load(&[own_ram]).unwrap_or_default();
+    let has_rival = |own: &AttemptRecord| {
+        attempts.newest_first().any(|it| it.number == own.attempt.number && it != own.attempt)
+    };
+    if !own.records().iter().any(has_rival) {
+        return newest;
+    }
+    let number = |key: &Option<CheckpointKey>| key.as_ref().map(|key| key.attempt.number);
+    let of_own = Attempts::load(&[own_ram, disks, rams]).ok().and_then(|all| newest_in(&all));
+    if number(&of_own) >= number(&newest) { of_own } else { newest }
 }
