@@ -9,7 +9,8 @@ use crate::{
     cluster::{Cluster, NEVER},
     dice::Dice,
     job::{self, Outcome},
-    os, seeds,
+    os::{self, disk},
+    seeds,
     setup::{Keep, Setup},
     trial::{self, PROTECT_WITHIN, Trial},
 };
@@ -118,5 +119,21 @@ fn idle_agents_free_replicas_although_another_history_has_the_same_attempt_numbe
         trial.run.job.kill();
         trial.bring_back();
         trial.check_memory_comes_back()
+    });
+}
+
+#[test]
+fn only_other_node_gets_disk_replicas_as_soon_as_its_disk_has_room_again() {
+    seeds::check(1, 1, |cluster, seed| {
+        let mut trial = start(cluster, seed, plain_setup(2))?;
+        disk::set_health(0, disk::Health::Full);
+        for _ in 0..3 {
+            assert!(trial.run.save(Level::Disk)?);
+        }
+        trial.clear_faults();
+        assert!(trial.run.save(Level::Disk)?);
+        trial.rest(PROTECT_WITHIN)?;
+        assert_eq!(trial.run.oracle.on_two_disks(), [trial.run.oracle.head()]);
+        Ok(())
     });
 }

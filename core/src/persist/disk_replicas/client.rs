@@ -3,7 +3,8 @@
 //! # Invariants
 //!
 //! - A node is recorded as a peer before it counts as the holder of a replica.
-//! - A node that keeps failing is asked less and less often, so that it does not delay every step.
+//! - A node that keeps failing is asked less and less often, so that it does not delay every step. If no
+//!   other node is left, each repair still asks it once.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +18,7 @@ use super::{
 };
 use crate::{
     catalog::commit::TierListing,
-    cluster::extension::Unsupported,
+    cluster::{extension::Unsupported, members::Members},
     error::{Error, Result},
     format::paths::CheckpointKey,
     ids::{AttemptRef, Rank},
@@ -128,6 +129,20 @@ impl Client {
         } else {
             reasons.join("; ")
         }))
+    }
+
+    /// If all other nodes are left out, ends the pauses of those that have `answered` a moment ago.
+    pub(super) fn retry_if_none_is_left(&self, members: &Members, answered: impl Fn(&str) -> bool) {
+        let now = SystemClock.monotonic();
+        let mut failures = locked(&self.0);
+        let paused = failures.iter().filter(|(_, last)| now < last.until);
+        let paused = BTreeSet::from_iter(paused.map(|(node, _)| node.clone()));
+        if paused.is_empty() || !members.partners(1, &paused).is_empty() {
+            return;
+        }
+        for (_, last) in failures.iter_mut().filter(|(node, _)| answered(node)) {
+            last.until = now;
+        }
     }
 
     fn add_failure(&self, node: &str, error: &Error) {

@@ -372,6 +372,9 @@ impl<'a> Check<'a> {
             if self.record.peers.keys().any(is_back) {
                 break; // It was only late, and may have the rest. Its return starts the next check.
             }
+            if result.is_ok() {
+                run.client.retry_if_none_is_left(&now, |node| self.answers.contains_key(node));
+            }
             let shards = format!("{key}, {}", ranks(&Vec::from_iter(lacking.iter().copied())));
             match run.client.store(run, (key, &lacking), None, None) {
                 Outcome::Failed(why) => {
