@@ -10,7 +10,7 @@ use crate::{
     dice::Dice,
     job::{self, Outcome},
     os::{self, disk},
-    seeds,
+    requeue, seeds,
     setup::{Keep, Setup},
     trial::{self, PROTECT_WITHIN, Trial},
 };
@@ -136,4 +136,9 @@ fn only_other_node_gets_disk_replicas_as_soon_as_its_disk_has_room_again() {
         assert_eq!(trial.run.oracle.on_two_disks(), [trial.run.oracle.head()]);
         Ok(())
     });
+}
+
+#[test]
+fn reader_may_miss_only_a_step_whose_save_has_not_returned() {
+    seeds::check(1, 1, requeue::complete_a_step_after_a_reader);
 }

@@ -78,6 +78,11 @@ impl Ledger {
         std::iter::successors(self.find(number), |step| self.find(step.parent))
     }
 
+    /// The step before the head in its history, or 0.
+    pub fn before_head(&self) -> u64 {
+        self.find(self.head).map_or(0, |step| step.parent)
+    }
+
     /// Whether the step `number` is `earlier`, or was trained from it.
     pub fn includes(&self, number: u64, earlier: u64) -> bool {
         self.history(number).any(|step| step.number() == earlier)

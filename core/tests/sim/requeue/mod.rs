@@ -60,6 +60,8 @@ struct Trial {
     /// Those that began while the bucket was down.
     in_outage: Vec<AttemptRef>,
     frozen: Option<scheduler::Frozen>,
+    /// The trainers have just crashed inside `save`, so an agent may still be publishing a shard.
+    has_open_save: bool,
     /// The nodes that work, and those that are off and may come back with their disks.
     up: Nodes,
     away: Nodes,
@@ -71,6 +73,31 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     let setup = Setup::choose(&mut dice);
     let mut trial = Trial::new(cluster, dice, setup);
     trial.live().inspect_err(|e| happens!("Violation of {}", e.split(':').next().unwrap()))
+}
+
+/// A script: the last shard of a step is published between a reader and the next start.
+pub fn complete_a_step_after_a_reader(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
+    let mut trial = Trial::new(cluster, Dice::new(seed), Setup::on_local_disks(2));
+    trial.begin()?;
+    trial.save(1)?;
+    let before = trial.ledger.head;
+    let slow_rank = trial.job.ranks.split_off(1);
+    trial.begin_save(1).within(SAVE_WITHIN);
+    let read = trial.read_newest();
+    assert_eq!(read, Ok(before));
+
+    let step = trial.ledger.head;
+    trial.job.kill();
+    trial.job.ranks = slow_rank;
+    trial.job.save(step, None, Level::Staged, SAVE_WITHIN).within(SAVE_WITHIN);
+    trial.job.kill();
+    trial.job = trial.setup.job(cluster, 2);
+    assert_eq!(launch(&mut trial.job, &trial.nodes).result()?, Ok(step));
+
+    assert!(trial.check_reader(read.clone(), step).is_err(), "all saves have returned");
+    trial.has_open_save = true;
+    assert!(trial.check_reader(Ok(0), step).is_err(), "the reader has missed a complete step");
+    trial.check_reader(read, step)
 }
 
 impl Trial {
@@ -96,16 +123,22 @@ impl Trial {
             starts: 0,
             in_outage: Vec::new(),
             frozen: None,
+            has_open_save: false,
             up: Nodes::new(),
             away: Nodes::new(),
         }
     }
 
-    fn live(&mut self) -> Outcome<()> {
+    /// Boots the cluster, and starts the first job.
+    fn begin(&mut self) -> Outcome<()> {
         (0..self.setup.cluster_size).for_each(|_| self.add_node());
         self.wait_for_gossip();
         self.start_own_agents();
-        self.start(Health::default())?;
+        self.start(Health::default()).map(drop)
+    }
+
+    fn live(&mut self) -> Outcome<()> {
+        self.begin()?;
         for _ in 0..REQUEUES {
             self.train()?;
             self.thaw();
@@ -226,9 +259,10 @@ impl Trial {
             start.check_wait(is_down || may_boot)?;
         }
         let step = result.clone().unwrap_or(0);
-        if let Some(read) = read.filter(|read| read.clone().unwrap_or(0) != step) {
-            return Err(format!("agreement, a reader and the resume differ: {read:?}, {result:?}"));
+        if let Some(read) = read {
+            self.check_reader(read, step)?;
         }
+        self.has_open_save = false;
         if result.is_ok() {
             happens!("{}", if step < self.ledger.head { "FellBack" } else { "Resumed" });
             self.ledger.resumed(step, &reach);
@@ -260,6 +294,18 @@ impl Trial {
     fn pause(&mut self, longest: Duration) {
         let longest = longest.as_micros() as usize >> self.dice.below(8);
         os::sleep(Duration::from_micros(self.dice.below(longest) as u64));
+    }
+
+    /// A reader just before a start must have chosen the `resumed` step, unless it was not yet complete.
+    fn check_reader(&self, mut read: Outcome<u64>, resumed: u64) -> Outcome<()> {
+        let is_one_behind = read.clone().unwrap_or(0) == self.ledger.before_head();
+        if self.has_open_save && resumed == self.ledger.head && is_one_behind {
+            read = self.read_newest();
+        }
+        if read.clone().unwrap_or(0) != resumed {
+            return Err(format!("agreement, a reader and the resume differ: {read:?}, {resumed}"));
+        }
+        Ok(())
     }
 
     /// The step that `tierkeep.load` reads on rank 0's node.

@@ -11,7 +11,7 @@ use super::{
 use crate::{
     bucket::Health,
     cluster::{Agents, GOSSIP},
-    job::{Job, Outcome},
+    job::{Job, NO_ANSWER, Outcome},
     os,
     run::SAVE_WITHIN,
 };
@@ -88,9 +88,10 @@ impl Trial {
         let end = *self
             .dice
             .pick(&[Crash, Kill, Kill, Sigterm, Stop, NodesFail, NodesFail, PowerCut, Freeze]);
+        let mut saving = None;
         if end != Stop && self.dice.once_in(2) {
             let digit = *self.dice.pick(&[0, DISK_EVERY, 1]);
-            self.begin_save(digit);
+            saving = Some(self.begin_save(digit));
             self.pause(Duration::from_millis(200));
         }
         happens!("{end:?}");
@@ -106,6 +107,9 @@ impl Trial {
             Crash | Kill | Sigterm => {}
         }
         self.job.kill();
+        if let Some(saving) = saving.filter(|_| end == Crash) {
+            self.has_open_save = saving.within(Duration::ZERO).contains(&Err(NO_ANSWER.into()));
+        }
         if end != Crash {
             let has_grace =
                 matches!(end, Sigterm | Stop) || (end == NodesFail && self.dice.once_in(2));

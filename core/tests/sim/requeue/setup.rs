@@ -60,6 +60,19 @@ impl Setup {
         }
     }
 
+    /// For scripts: installed agents, a bucket, and no node besides those of the job.
+    pub fn on_local_disks(nodes: usize) -> Self {
+        Self {
+            agents: Agents::Installed,
+            disks: Disks::Local,
+            has_bucket: true,
+            bucket_latency: Duration::from_millis(1),
+            job_size: nodes,
+            cluster_size: nodes,
+            ram_ends_with_job: false,
+        }
+    }
+
     pub fn has_own_agents(&self) -> bool {
         matches!(self.agents, Agents::OfJob(_))
     }
