@@ -142,3 +142,27 @@ fn only_other_node_gets_disk_replicas_as_soon_as_its_disk_has_room_again() {
 fn reader_may_miss_only_a_step_whose_save_has_not_returned() {
     seeds::check(1, 1, requeue::complete_a_step_after_a_reader);
 }
+
+/// These tests assert a wrong outcome. docs/contributing/simulation.md describes each bug.
+mod known_bugs {
+    use super::*;
+
+    fn expect_violation(outcome: Outcome<()>, text: &str) -> Outcome<()> {
+        match outcome {
+            Err(why) if why.contains(text) => Ok(()),
+            Err(why) => Err(why),
+            Ok(()) => Err("the bug is fixed: make this an ordinary test".into()),
+        }
+    }
+
+    #[test]
+    fn rest_of_a_deleted_step_stays_on_disk_after_a_restart_with_keep_best() {
+        seeds::check(1, 1, |cluster, seed| {
+            let outcome = requeue::retention::restart_after_a_missed_deletion(cluster, seed);
+            expect_violation(
+                outcome,
+                "the disks should have {21, 50, 51}, and has [(10, false), (21,",
+            )
+        });
+    }
+}

@@ -68,7 +68,25 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     outcome
 }
 
+/// A script: the job restarts after one node has missed a deletion, because its disk refused the newer step.
+pub fn restart_after_a_missed_deletion(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
+    let mut run = Run::on_three_nodes(cluster, seed)?;
+    run.save_to_all_tiers()?;
+    run.save_to_all_tiers()?;
+    run.save_with_full_disk(2)?;
+    run.trial.job.kill();
+    run.start()?;
+    run.close_and_check(None)
+}
+
 impl Run {
+    fn on_three_nodes(cluster: &'static Cluster, seed: u64) -> Outcome<Self> {
+        let trial = Trial::new(cluster, Dice::new(seed), Setup::on_local_disks(3));
+        let mut run = Self { trial, keep_best: 1, saves: Vec::new(), lost_on_disk: 0 };
+        run.start_on_new_nodes()?;
+        Ok(run)
+    }
+
     fn live(&mut self) -> Outcome<()> {
         self.start_on_new_nodes()?;
         let first = self.save_to_all_tiers()?;
@@ -87,6 +105,11 @@ impl Run {
         if self.trial.setup.disks != Disks::None && self.trial.dice.once_in(3) {
             self.restart_with_old_upload_unfinished()?;
         }
+        self.close_and_check(read_only)
+    }
+
+    /// `read_only` is a step that the bucket refuses to delete.
+    fn close_and_check(&mut self, read_only: Option<u64>) -> Outcome<()> {
         (0..2).try_for_each(|_| self.save_to_all_tiers().map(drop))?;
         let last = self.next(|_| true);
         self.save(last, None, Level::Ram)?;
@@ -147,10 +170,7 @@ impl Run {
                 self.save_to_all_tiers()?;
                 // A full disk rightly drops a kept step whose upload has not caught up yet.
                 os::sleep(Duration::from_millis(500));
-                disk::set_health(node, disk::Health::Full);
-                self.save(self.next(|step| step % KEEP_EVERY == 0), None, Level::Ram)?;
-                self.trial.job.wait(Level::Disk, SAVE_WITHIN).within(SAVE_WITHIN);
-                disk::set_health(node, disk::Health::Good);
+                self.save_with_full_disk(node)?;
                 if self.trial.dice.once_in(2) {
                     return self.save_to_all_tiers().map(drop);
                 }
@@ -183,6 +203,15 @@ impl Run {
             4 if disks != Disks::Shared => self.lose_nodes_during_upload()?,
             _ => self.evaluate()?,
         }
+        Ok(())
+    }
+
+    /// Saves a kept step while the disk of `node` is full.
+    fn save_with_full_disk(&mut self, node: usize) -> Outcome<()> {
+        disk::set_health(node, disk::Health::Full);
+        self.save(self.next(|step| step % KEEP_EVERY == 0), None, Level::Ram)?;
+        self.trial.job.wait(Level::Disk, SAVE_WITHIN).within(SAVE_WITHIN);
+        disk::set_health(node, disk::Health::Good);
         Ok(())
     }
 
