@@ -165,4 +165,12 @@ mod known_bugs {
             )
         });
     }
+
+    #[test]
+    fn one_full_disk_cancels_the_upload_of_a_kept_step_that_other_disks_have() {
+        seeds::check(1, 1, |cluster, seed| {
+            let outcome = requeue::retention::fill_a_disk_during_an_outage(cluster, seed);
+            expect_violation(outcome, "the bucket should have {14, 50, 51}, and has [(50,")
+        });
+    }
 }

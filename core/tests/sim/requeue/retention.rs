@@ -79,6 +79,22 @@ pub fn restart_after_a_missed_deletion(cluster: &'static Cluster, seed: u64) -> 
     run.close_and_check(None)
 }
 
+/// A script: one disk is full for one save, while a kept step waits for the bucket on all three.
+pub fn fill_a_disk_during_an_outage(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
+    let mut run = Run::on_three_nodes(cluster, seed)?;
+    run.save_to_all_tiers()?;
+    run.trial.bucket.set_health(Health { down_until: NEVER, refusals: 0 });
+    for step in [2 * OBJECT_KEEP_EVERY, 20, 25] {
+        run.save(step, None, Level::Disk)?;
+    }
+    os::sleep(4 * UPLOAD_WAIT); // The first uploads fail.
+    run.save_with_full_disk(0)?;
+    os::sleep(RETRIED_FOR);
+    run.trial.bucket.set_health(Health::default());
+    os::sleep(RETRIED_FOR); // The requests of the outage end.
+    run.close_and_check(None)
+}
+
 impl Run {
     fn on_three_nodes(cluster: &'static Cluster, seed: u64) -> Outcome<Self> {
         let trial = Trial::new(cluster, Dice::new(seed), Setup::on_local_disks(3));
@@ -168,7 +184,7 @@ impl Run {
             0 if disks == Disks::Local => {
                 happens!("DiskFull");
                 self.save_to_all_tiers()?;
-                // A full disk rightly drops a kept step whose upload has not caught up yet.
+                // Avoids the known bug that `fill_a_disk_during_an_outage` shows.
                 os::sleep(Duration::from_millis(500));
                 self.save_with_full_disk(node)?;
                 if self.trial.dice.once_in(2) {
