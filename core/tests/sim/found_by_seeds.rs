@@ -143,6 +143,23 @@ fn reader_may_miss_only_a_step_whose_save_has_not_returned() {
     seeds::check(1, 1, requeue::complete_a_step_after_a_reader);
 }
 
+#[test]
+fn check_after_a_violation_reports_whether_data_is_lost() {
+    seeds::check(1, 1, |cluster, seed| {
+        let mut trial = start(cluster, seed, plain_setup(2))?;
+        trial.run.oracle.keep();
+        assert_eq!(trial.describe_loss(), "no data is lost");
+        for node in 0..2 {
+            cluster.power_off(node);
+            disk::remove(node, &cluster.destination(node, &trial.run.name));
+            cluster.start_agent(node);
+        }
+        let loss = trial.describe_loss();
+        assert!(loss.starts_with("data may be lost"), "{loss}");
+        Ok(())
+    });
+}
+
 /// These tests assert a wrong outcome. docs/contributing/simulation.md describes each bug.
 mod known_bugs {
     use super::*;

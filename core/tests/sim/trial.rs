@@ -53,7 +53,8 @@ pub struct Trial {
 
 /// Runs the trial of a seed. The error is the guarantee that did not hold.
 pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
-    prepare(cluster, seed).live()
+    let mut trial = prepare(cluster, seed);
+    trial.live().map_err(|violation| format!("{violation}; {}", trial.describe_loss()))
 }
 
 /// Starts the cluster of a seed.
@@ -148,6 +149,30 @@ impl Trial {
         }
         self.run.save_to_peers()?;
         self.end_jobs()
+    }
+
+    /// After a violation: ends all faults and jobs, and checks that the run still has the steps that it must.
+    pub fn describe_loss(&mut self) -> String {
+        note!("all faults end, and the job restarts");
+        self.clear_faults();
+        self.late = None;
+        self.bring_back();
+        if let Some((job, _)) = self.zombies.take() {
+            job.kill();
+        }
+        self.kill_jobs();
+        self.run.is_disturbed = true;
+        os::sleep(GOSSIP);
+        self.starts += 1;
+        let mut outcome = self.run.start(self.starts, &self.away, None, false).map(drop);
+        for step in self.run.oracle.kept() {
+            self.run.job.kill();
+            outcome = outcome.and_then(|()| self.run.roll_back(self.starts, step));
+        }
+        match outcome {
+            Ok(()) => "no data is lost".into(),
+            Err(why) => format!("data may be lost: {why}"),
+        }
     }
 
     fn switch_to(&mut self, other: usize) {
