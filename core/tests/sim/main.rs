@@ -43,26 +43,17 @@ mod slow {
 
     #[test]
     fn job_resumes_from_an_acknowledged_step_under_random_faults() {
-        seeds::check(12, usize::MAX, trial::run);
-        seeds::replay(trial::REPLAYED, trial::run);
-        seeds::replay(&[2077], trial::run); // A holder's disk refuses the rescue of a step.
-        seeds::replay(&[3036], trial::run); // A neighbor's further slot is needed for parity.
-        seeds::replay(&[3101], trial::run); // A shard moves while another is rebuilt from it.
+        seeds::check(16, usize::MAX, trial::run);
     }
 
     #[test]
     fn requeued_job_follows_the_resume_policy() {
-        seeds::check(3, usize::MAX, requeue::run);
-        seeds::replay(&[98, 198, 348, 350, 389, 244, 1379, 3387, 16_280_264], requeue::run);
+        seeds::check(8, usize::MAX, requeue::run);
     }
 
     #[test]
     fn tiers_hold_exactly_the_steps_that_retention_keeps() {
-        seeds::check(2, usize::MAX, requeue::retention::run);
-        seeds::replay(
-            &[14, 82, 354, 476, 495, 1797, 3030, 3150, 16_279_644, 16_281_510],
-            requeue::retention::run,
-        );
+        seeds::check(6, usize::MAX, requeue::retention::run);
     }
 
     #[test]

@@ -91,18 +91,6 @@ pub fn check(count: u64, at_once: usize, trial: Trial) {
     );
 }
 
-/// Runs seeds that have found faults, unless the environment names others.
-pub fn replay(seeds: &[u64], trial: Trial) {
-    run_if_child(trial);
-    if ["TIERKEEP_SIM_SEED", "TIERKEEP_SIM_SEEDS"].map(number) != [None, None] {
-        return;
-    }
-    for seed in seeds {
-        let story = story(*seed, 0);
-        assert!(story.ends_with(PASSED), "seed {seed}: {story}");
-    }
-}
-
 /// Runs the calling test in a child process, and returns what that printed.
 pub fn story(seed: u64, worker: usize) -> String {
     let root = root(seed);

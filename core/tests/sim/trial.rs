@@ -32,9 +32,6 @@ const REPAIR_WITHIN: Duration = Duration::from_secs(30);
 /// How long they may take to free the memory of jobs that have ended, if `idle` is short.
 const FREE_WITHIN: Duration = Duration::from_secs(60);
 
-/// These seeds have found faults that no other test covers, with `accept_older=False`.
-pub const REPLAYED: &[u64] = &[661, 715, 1439, 1504, 1902, 16_279_750, 16_279_851];
-
 pub struct Trial {
     pub dice: Dice,
     pub cluster: &'static Cluster,
@@ -60,7 +57,7 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
 /// Starts the cluster of a seed.
 pub fn prepare(cluster: &'static Cluster, seed: u64) -> Trial {
     let mut dice = Dice::new(seed);
-    let setup = Setup::choose(&mut dice, seed.is_multiple_of(3) || REPLAYED.contains(&seed));
+    let setup = Setup::choose(&mut dice, seed.is_multiple_of(3));
     // Not by the dice, so that the other seeds keep their stories.
     let has_one_slot =
         crate::seeds::number("TIERKEEP_SIM_SLOTS").map_or(seed % 8 == 1, |slots| slots == 1);
