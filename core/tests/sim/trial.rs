@@ -24,16 +24,13 @@ const SAVE_WAIT: Duration = Duration::from_secs(1);
 const LONG_FAULT: Duration = Duration::from_secs(12);
 
 /// How long a live job may take to protect the step that it resumed from, and to replicate its disk steps.
-const PROTECT_WITHIN: Duration = Duration::from_secs(3);
+pub const PROTECT_WITHIN: Duration = Duration::from_secs(3);
 
 /// How long the agents may take to replace the copies of a lost node.
 const REPAIR_WITHIN: Duration = Duration::from_secs(30);
 
 /// How long they may take to free the memory of jobs that have ended, if `idle` is short.
 const FREE_WITHIN: Duration = Duration::from_secs(60);
-
-/// These seeds have found faults that no other test covers, with `accept_older=False`.
-pub const REPLAYED: &[u64] = &[661, 715, 1439, 1504, 1902, 16_279_750, 16_279_851];
 
 pub struct Trial {
     pub dice: Dice,
@@ -53,17 +50,23 @@ pub struct Trial {
 
 /// Runs the trial of a seed. The error is the guarantee that did not hold.
 pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
-    prepare(cluster, seed).live()
+    let mut trial = prepare(cluster, seed);
+    trial.live().map_err(|violation| format!("{violation}; {}", trial.describe_loss()))
 }
 
 /// Starts the cluster of a seed.
 pub fn prepare(cluster: &'static Cluster, seed: u64) -> Trial {
     let mut dice = Dice::new(seed);
-    let setup = Setup::choose(&mut dice, seed.is_multiple_of(3) || REPLAYED.contains(&seed));
+    let setup = Setup::choose(&mut dice, seed.is_multiple_of(3));
     // Not by the dice, so that the other seeds keep their stories.
     let has_one_slot =
         crate::seeds::number("TIERKEEP_SIM_SLOTS").map_or(seed % 8 == 1, |slots| slots == 1);
     let setup = if has_one_slot { setup.with_one_slot() } else { setup };
+    prepare_with(cluster, dice, setup)
+}
+
+/// Starts a cluster with these settings.
+pub fn prepare_with(cluster: &'static Cluster, dice: Dice, setup: Setup) -> Trial {
     note!("{setup:?}");
     let mut state = cluster.state();
     (state.fan_out, state.idle) = (setup.fan_out, setup.idle);
@@ -143,6 +146,30 @@ impl Trial {
         }
         self.run.save_to_peers()?;
         self.end_jobs()
+    }
+
+    /// After a violation: ends all faults and jobs, and checks that the run still has the steps that it must.
+    pub fn describe_loss(&mut self) -> String {
+        note!("all faults end, and the job restarts");
+        self.clear_faults();
+        self.late = None;
+        self.bring_back();
+        if let Some((job, _)) = self.zombies.take() {
+            job.kill();
+        }
+        self.kill_jobs();
+        self.run.is_disturbed = true;
+        os::sleep(GOSSIP);
+        self.starts += 1;
+        let mut outcome = self.run.start(self.starts, &self.away, None, false).map(drop);
+        for step in self.run.oracle.kept() {
+            self.run.job.kill();
+            outcome = outcome.and_then(|()| self.run.roll_back(self.starts, step));
+        }
+        match outcome {
+            Ok(()) => "no data is lost".into(),
+            Err(why) => format!("data may be lost: {why}"),
+        }
     }
 
     fn switch_to(&mut self, other: usize) {
@@ -306,7 +333,7 @@ impl Trial {
     }
 
     /// Nothing goes wrong for some time, so the copies that are missing must be made.
-    fn rest(&mut self, time: Duration) -> Outcome<()> {
+    pub fn rest(&mut self, time: Duration) -> Outcome<()> {
         note!("nothing happens for {time:?}");
         os::sleep(time);
         let (setup, is_long) = (self.setup, time >= REPAIR_WITHIN);
@@ -515,7 +542,7 @@ impl Trial {
         self.run.is_disturbed = true;
     }
 
-    fn check_memory_comes_back(&self) -> Outcome<()> {
+    pub fn check_memory_comes_back(&self) -> Outcome<()> {
         // Of two histories, no agent may free either before the user has chosen.
         let mut runs = self.others.iter().chain([&self.run]);
         let is_undecided = runs.any(|run| run.oracle.choice_of_history(&self.away).is_some());

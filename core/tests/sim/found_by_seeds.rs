@@ -1,0 +1,193 @@
+//! Scripted tests for violations that seeds have found, and that need the simulation's disks, processes or
+//! bucket. The others are in `peers/found_by_seeds.rs`.
+
+use std::time::Duration;
+
+use tierkeep::{StartOptions, config::redundancy::Redundancy, ids::Rank, persist::save::Level};
+
+use crate::{
+    cluster::{Cluster, NEVER},
+    dice::Dice,
+    job::{self, Outcome},
+    os::{self, disk},
+    requeue, seeds,
+    setup::{Keep, Setup},
+    trial::{self, PROTECT_WITHIN, Trial},
+};
+
+/// A job on all nodes, with one rank each and plenty of RAM.
+fn plain_setup(nodes: usize) -> Setup {
+    Setup {
+        nodes,
+        nodes_min: nodes,
+        spares: 0,
+        racks: 1,
+        fan_out: 64,
+        ranks_a_node: 1,
+        slots: 2,
+        replicas: 1,
+        redundancy: Redundancy::Copies,
+        disk_every: 1,
+        keep: Keep::None,
+        is_ram_tight: false,
+        idle: NEVER,
+        has_launcher: true,
+        has_older_agents: false,
+        has_stale_node: false,
+        has_neighbor: false,
+        is_strict: false,
+    }
+}
+
+/// Starts a job, and saves one step to all tiers.
+fn start(cluster: &'static Cluster, seed: u64, setup: Setup) -> Outcome<Trial> {
+    let mut trial = trial::prepare_with(cluster, Dice::new(seed), setup);
+    trial.restart()?;
+    trial.run.save_to_all_tiers()?;
+    trial.run.is_disturbed = true;
+    Ok(trial)
+}
+
+/// The new node has no parity yet when its ranks ask for extra slots. The other nodes have no room for extra
+/// slots, and must evict the parity of the old group.
+#[test]
+fn extra_slots_delay_no_parity_after_a_node_is_replaced() {
+    seeds::check(1, 1, |cluster, seed| {
+        let redundancy = Redundancy::Xor { nodes: 8 };
+        let setup = Setup { ranks_a_node: 2, redundancy, is_ram_tight: true, ..plain_setup(3) };
+        let mut trial = start(cluster, seed, setup)?;
+        trial.lose(0);
+        trial.run.job.kill();
+        cluster.state().weather.delay_ms = 20;
+        trial.restart()?;
+        let begun = os::now();
+        trial.run.save(Level::Staged)?;
+        trial.run.save(Level::Staged)?;
+        assert!(trial.run.save(Level::Peer)?);
+        let took = os::now() - begun;
+        assert!(took < Duration::from_secs(3), "three saves took {took:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn trainer_killed_during_a_restore_delays_no_disk_write_of_other_processes() {
+    seeds::check(1, 1, |cluster, seed| {
+        let mut trial = start(cluster, seed, Setup { spares: 1, ..plain_setup(3) })?;
+        trial.run.job.kill();
+        let mut smaller = trial.setup.job(cluster, &trial.run.name, 1);
+        let restore = smaller.add(0, 3).call(move |ckpt| {
+            let found = ckpt.begin(&StartOptions::default())?.expect("a step");
+            let rest = found.find_rest(&[Rank(1)])?;
+            cluster.state().weather.delay_ms = 1_000_000;
+            job::read(&rest[0])
+        });
+        assert_eq!(restore.until(os::now() + Duration::from_secs(1)), None);
+        assert!(cluster.state().weather.delay_ms > 0, "the trainer has not begun to read");
+        smaller.kill();
+        trial.clear_faults();
+        trial.restart()?;
+        let begun = os::now();
+        trial.run.save_to_all_tiers()?;
+        let took = os::now() - begun;
+        assert!(took < Duration::from_secs(5), "a save took {took:?} to reach the disks");
+        Ok(())
+    });
+}
+
+#[test]
+fn idle_agents_free_replicas_although_another_history_has_the_same_attempt_number() {
+    seeds::check(1, 1, |cluster, seed| {
+        let setup = Setup { spares: 1, idle: Duration::from_secs(4), ..plain_setup(3) };
+        let mut trial = start(cluster, seed, setup)?;
+        trial.rest(PROTECT_WITHIN)?;
+        trial.run.job.kill();
+        trial.power_off(3); // It misses attempt 2.
+        trial.restart()?;
+        trial.rest(PROTECT_WITHIN)?;
+        for node in 0..3 {
+            trial.power_off(node);
+            trial.away.insert(node);
+        }
+        cluster.start_agent(3);
+        trial.run.nodes = vec![3, trial.add_node(), trial.add_node()];
+        let fresh = StartOptions { fresh: true, ..StartOptions::default() };
+        assert_eq!(trial.run.try_start(&fresh, None)?, Ok(0));
+        let number = trial.run.job.ranks[0].call(|ckpt| Ok(ckpt.attempt().unwrap().attempt.number));
+        assert_eq!(number.until(NEVER), Some(Ok(2)));
+        trial.run.save_to_all_tiers()?;
+        trial.run.job.kill();
+        trial.bring_back();
+        trial.check_memory_comes_back()
+    });
+}
+
+#[test]
+fn only_other_node_gets_disk_replicas_as_soon_as_its_disk_has_room_again() {
+    seeds::check(1, 1, |cluster, seed| {
+        let mut trial = start(cluster, seed, plain_setup(2))?;
+        disk::set_health(0, disk::Health::Full);
+        for _ in 0..3 {
+            assert!(trial.run.save(Level::Disk)?);
+        }
+        trial.clear_faults();
+        assert!(trial.run.save(Level::Disk)?);
+        trial.rest(PROTECT_WITHIN)?;
+        assert_eq!(trial.run.oracle.on_two_disks(), [trial.run.oracle.head()]);
+        Ok(())
+    });
+}
+
+#[test]
+fn reader_may_miss_only_a_step_whose_save_has_not_returned() {
+    seeds::check(1, 1, requeue::complete_a_step_after_a_reader);
+}
+
+#[test]
+fn check_after_a_violation_reports_whether_data_is_lost() {
+    seeds::check(1, 1, |cluster, seed| {
+        let mut trial = start(cluster, seed, plain_setup(2))?;
+        trial.run.oracle.keep();
+        assert_eq!(trial.describe_loss(), "no data is lost");
+        for node in 0..2 {
+            cluster.power_off(node);
+            disk::remove(node, &cluster.destination(node, &trial.run.name));
+            cluster.start_agent(node);
+        }
+        let loss = trial.describe_loss();
+        assert!(loss.starts_with("data may be lost"), "{loss}");
+        Ok(())
+    });
+}
+
+/// These tests assert a wrong outcome. docs/contributing/simulation.md describes each bug.
+mod known_bugs {
+    use super::*;
+
+    fn expect_violation(outcome: Outcome<()>, text: &str) -> Outcome<()> {
+        match outcome {
+            Err(why) if why.contains(text) => Ok(()),
+            Err(why) => Err(why),
+            Ok(()) => Err("the bug is fixed: make this an ordinary test".into()),
+        }
+    }
+
+    #[test]
+    fn rest_of_a_deleted_step_stays_on_disk_after_a_restart_with_keep_best() {
+        seeds::check(1, 1, |cluster, seed| {
+            let outcome = requeue::retention::restart_after_a_missed_deletion(cluster, seed);
+            expect_violation(
+                outcome,
+                "the disks should have {21, 50, 51}, and has [(10, false), (21,",
+            )
+        });
+    }
+
+    #[test]
+    fn one_full_disk_cancels_the_upload_of_a_kept_step_that_other_disks_have() {
+        seeds::check(1, 1, |cluster, seed| {
+            let outcome = requeue::retention::fill_a_disk_during_an_outage(cluster, seed);
+            expect_violation(outcome, "the bucket should have {14, 50, 51}, and has [(50,")
+        });
+    }
+}
