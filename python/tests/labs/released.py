@@ -18,9 +18,38 @@ from pathlib import Path
 import pytest
 from lab_release import ROOT, extract
 
+_SCHEDULE = "Orbax's handler follows an explicit `disk_every` or `object_every`, as in 0.2.1"
+_UMASK = "steps follow the umask and not the file's own mode, so that a team can share a run"
+_AFTER_STOP = "a save after a stop is stored, but the job resumes from the stop's step"
+_UNSEEN = "without an optimizer, nothing shows that a step was trained before the check for a stop"
+_ANY_ORDER = "test_stopped_loop_saves_its_real_step_in_any_order_of_calls"
+_FINAL_SAVE = "test_final_save_after_a_stop_does_not_skip_the_remaining_steps"
+
 #: Tests of the last release that fail on purpose, by the beginning of their name. A program whose
 #: result was right must keep working, so that is never a reason. Empty this at each release.
-DIFFERENCES: dict[str, str] = {}
+DIFFERENCES: dict[str, str] = {
+    "test_committed_step_is_durable_whatever_the_schedule[disk_every]": _SCHEDULE,
+    "test_committed_step_is_durable_whatever_the_schedule[object_every]": _SCHEDULE,
+    "test_each_copy_has_the_readers_of_its_file[False-493]": _UMASK,
+    "test_each_copy_has_the_readers_of_its_file[True-493]": _UMASK,
+    "test_each_copy_has_the_readers_of_its_file[False-488]": _UMASK,
+    f"{_ANY_ORDER}[step-check-": _UNSEEN,
+    f"{_ANY_ORDER}[step-rare_check-5]": _UNSEEN,
+    f"{_FINAL_SAVE}[train step check-1-5]": _AFTER_STOP,
+    f"{_FINAL_SAVE}[train step check-2-": _AFTER_STOP,
+    f"{_FINAL_SAVE}[check train step-2-": _AFTER_STOP,
+    f"{_FINAL_SAVE}[train step rare_check-2-": _AFTER_STOP,
+    "test_stopped_loop_may_save_the_same_state_as_the_next_step": _AFTER_STOP,
+    "test_save_after_a_stop_is_stored_if_a_tensor_has_changed": _AFTER_STOP,
+    "test_ranks_agree_on_a_save_after_a_stop": _AFTER_STOP,
+    "test_ranks_of_a_process_group_agree_on_a_save_after_a_stop": _AFTER_STOP,
+    "test_random_operation_sequences_match_the_reference_model": (
+        "a start without `keep_every` keeps the steps that this setting has kept"
+    ),
+    "test_leader_refuses_a_folder_that_its_rank_took_for_its_own": (
+        "it replaces a private function, which now returns one more value"
+    ),
+}
 
 #: These check the release's repository and test tools, and not the installed package.
 OF_THE_REPOSITORY = {
