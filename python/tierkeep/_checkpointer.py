@@ -230,9 +230,9 @@ class Checkpointer:
             `disk_wait_s`, `object_wait_s` and `object_grace_s`. The manual's page "Settings"
             explains each of them.
 
-    A Checkpointer leaves no file and takes no lock until you call `restore` or save for the first
-    time. So another process can read the run with `steps`, `latest_step` or
-    `restore(read_only=True)` without affecting the job that is training.
+    Creating a Checkpointer leaves no file and takes no lock. It locks the run when you first save
+    or call `restore`. Reading with `steps`, `latest_step` or `restore(read_only=True)` never takes
+    that lock, so another process can make these calls without affecting the job that is training.
 
     Raises:
         InvalidError: An argument is wrong. The message explains what it must be.

@@ -169,13 +169,15 @@ class Save:
         Raises:
             DeadlineError: The tier was not reached within `timeout_s` seconds, or within an hour if
                 `timeout_s` is None. The message names the ranks that were missing.
-            UnavailableError: The step was skipped or has failed, or you wait for `"object"` in a
-                run without a bucket. A wait for `"peer"` raises this at once if there are no other
-                nodes, or with `replicas=0`. If there are other nodes, but too few of them are
-                alive, it raises this after the timeout `peer_wait_s`.
+            UnavailableError: The step will not reach the tier: it was skipped, the storage was
+                unavailable, or the run has no such tier. A run has no tier `"object"` without a
+                bucket, and no tier `"peer"` without other nodes or with `replicas=0`. If there are
+                other nodes, but too few of them are alive, a wait for `"peer"` raises this after
+                the timeout `peer_wait_s`, and not at once.
             InvalidError: `level` is not the name of a tier, or you wait for the disk although this
                 step does not go to disk.
-            TierkeepError: The save failed.
+            TierkeepError: The save failed for any other reason. You get the subclass for that
+                reason, such as `FencedError` if another job has taken over the run.
         """
 
     def progress(self) -> Progress:
