@@ -22,6 +22,7 @@ os.environ["OMP_NUM_THREADS"] = "1"
 os.environ.setdefault("DS_ACCELERATOR", "cpu")  # DeepSpeed reads it on import.
 
 import costs
+import leaks
 import old_torch  # noqa: F401
 import pytest
 import tiers
@@ -38,6 +39,7 @@ from tierkeep._run import _atexit, _stop
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
     pluginmanager.register(costs)
+    pluginmanager.register(leaks)
     pluginmanager.register(tiers)
     pluginmanager.register(workers)
 

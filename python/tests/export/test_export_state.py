@@ -23,6 +23,7 @@ import tierkeep.torch
 import tierkeep.transformers
 from tierkeep._hosts import _trainer_log
 from tierkeep._versions.accelerate import _skip_within_epoch
+from tierkeep.torch import _runs
 
 pytestmark = pytest.mark.slow
 
@@ -107,6 +108,7 @@ def test_exported_state_resumes_with_dcp(run, tmp_path, kind):
     dcp.save(for_dcp(trained(run, kind)), checkpoint_id=tmp_path / "own")
     assert export_here(run, tmp_path / "own", "--state") == 1
     assert resumed(exported(run, "--state")) == resumed(tmp_path / "own")
+    _runs.close_all()
 
 
 def trainer_of(kind, folder, **settings):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -41,12 +42,12 @@ NAMES = {
 
 
 @pytest.fixture
-def saved(run: Path) -> dict[str, Any]:
+def saved(run: Path) -> Iterator[dict[str, Any]]:
     made = state()
-    ckpt = tierkeep.Checkpointer(run)
-    ckpt.restore(made)
-    ckpt.save(1, made).wait("disk", 30)
-    return {"ckpt": ckpt, "state": made}
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.restore(made)
+        ckpt.save(1, made).wait("disk", 30)
+        yield {"ckpt": ckpt, "state": made}
 
 
 def shard(place: Path) -> Path:

@@ -50,6 +50,8 @@ _READ_BY_TRAINERS = (*_READ_BY_TORCH, "HF_", "TRANSFORMERS_", "DS_ACCELERATOR")
 _ENVIRONMENT = dict(os.environ)  # Before a test has changed it.
 _servers: dict[tuple[object, ...], tuple[socket.socket, object]] = {}
 _servers_lock = threading.RLock()
+#: The servers outlive the test that has started them.
+SERVER_PIDS: set[int] = set()
 
 
 class Forked:
@@ -159,7 +161,7 @@ def _server(name: str, environment: Mapping[str, str]) -> socket.socket:
         own = {k: v for k, v in _ENVIRONMENT.items() if not k.startswith(prefixes)} | read
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         read_end, write_end = os.pipe()
-        process: object
+        process: Process | subprocess.Popen[bytes]
         with theirs, open(write_end, "w") as log:
             if name == "torch":
                 command = [sys.executable, fork_server.__file__, *SERVERS[name]]
@@ -168,6 +170,7 @@ def _server(name: str, environment: Mapping[str, str]) -> socket.socket:
                 request = {"preload": SERVERS[name], "environment": own}
                 streams = (theirs.fileno(), write_end, write_end)
                 process = Forked(_server("torch", environment), request, streams)
+        SERVER_PIDS.add(process.pid)
         _wait_until_ready(name, read_end)
         _servers[key] = (ours, process)
         return ours
@@ -198,6 +201,7 @@ class OwnServer:
             self._process = subprocess.Popen(
                 self._command, stdin=theirs, stdout=log, stderr=log, env=own
             )
+        SERVER_PIDS.add(self._process.pid)
         _wait_until_ready(str(self._command[-1]), read_end)
         return ours
 
