@@ -325,8 +325,11 @@ impl Planner<'_> {
         steps.retain(|step| Some(*step) > column.chosen);
         let newest = steps.pop_last()?;
         steps.retain(|step| lane.and_then(|lane| self.why_kept(lane, *step)).is_some());
+        // If a script saves again after a stop, it promotes the stop's step, which the run resumes from.
+        let is_stop = |step: &u64| self.schedule.is_last(*step) && self.kept.is_promoted(*step);
+        let stop = steps.iter().copied().rfind(is_stop);
         let kept = steps.into_iter().rev().take(rounds_before_newest(tier, self.urgency(newest)));
-        Some(kept.min().unwrap_or(newest))
+        Some(kept.chain(stop).min().unwrap_or(newest))
     }
 
     /// Whether a step waits for the bucket, and its time has come. `since`: the age of the last round.

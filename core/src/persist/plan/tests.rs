@@ -60,6 +60,18 @@ fn disk_takes_kept_steps_first_and_other_nodes_take_the_newest() {
 }
 
 #[test]
+fn step_of_a_stop_goes_before_a_save_that_follows_it() {
+    let inputs = Inputs::new(1, 4);
+    inputs.schedule.stop_after(9);
+    inputs.kept.add(9, Reason::Promoted);
+    let exiting = Planner { is_embedded: true, ..inputs.plan() };
+    let next = |tier| exiting.next(&Ledger::default(), tier, &[8, 9, 30]);
+    assert_eq!(next(Level::Object), Some(9));
+    inputs.schedule.set_draining(true);
+    assert_eq!([Level::Disk, Level::Object].map(next), [Some(9); 2]);
+}
+
+#[test]
 fn only_a_kept_or_last_step_goes_ahead_of_the_clock() {
     let mut inputs = Inputs::new(1, 4);
     inputs.config.bucket.as_mut().unwrap().every_minutes = Some(1);
