@@ -236,7 +236,7 @@ def test_node_removal_block_expires_and_respects_annotations_set_by_others(node:
     key = "cluster-autoscaler.kubernetes.io/scale-down-disabled"
     node.api.annotate(key, "false")
     save(ckpt, 2)
-    until(lambda: "another client has set" in agent.log.read_text(), "it was told")
+    until(lambda: "another client has set" in agent.log.read_text(), "a warning")
     assert node.api.annotations() == {key: "false"}
 
 
