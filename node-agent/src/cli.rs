@@ -32,10 +32,12 @@ Exit codes:
 
 /// Inspect and manage the checkpoints of a run, during or after training.
 ///
-/// RUN is the path that the job passes to `Checkpointer(...)`: a folder such as ckpt/gpt, or a bucket URL
-/// such as s3://bucket/gpt (gs://, az://, file://). tierkeep also finds the run's checkpoints in this
-/// machine's memory, and on other nodes through this node's agent (unless TIERKEEP_AGENT=off). RUN may also
-/// be the run's folder in shared memory.
+/// Most commands take a RUN, which is the path that the job passes to `Checkpointer(...)`. It is a folder
+/// such as ckpt/gpt, or a bucket URL such as s3://bucket/gpt (gs://, az:// and file:// work too). You can
+/// also pass the run's folder in shared memory.
+///
+/// The commands also find the run's checkpoints in this machine's memory. If this node has an agent
+/// (tierkeep's background service), they find those on other nodes too, unless you set TIERKEEP_AGENT=off.
 #[derive(Debug, Parser)]
 #[command(name = "tierkeep", version, after_help = EXIT_CODES, disable_help_subcommand = true)]
 pub(crate) struct Cli {
@@ -47,7 +49,8 @@ pub(crate) struct Cli {
     /// The directory for checkpoints in RAM [default: TIERKEEP_RAM_DIR, else /dev/shm/tierkeep-<uid>]
     #[arg(long, global = true, value_name = "DIR")]
     pub(crate) ram_dir: Option<PathBuf>,
-    /// A bucket option, as in aws_endpoint=http://host:9000; AWS_*, GOOGLE_* and AZURE_* also apply
+    /// A setting for the connection to the bucket, as in aws_endpoint=http://host:9000. The environment
+    /// variables AWS_*, GOOGLE_* and AZURE_* apply too
     #[arg(long = "option", global = true, value_name = "NAME=VALUE", value_parser = option)]
     pub(crate) options: Vec<(String, String)>,
 }
@@ -61,13 +64,16 @@ fn option(text: &str) -> Result<(String, String), String> {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run any trainer, save its checkpoints, and resume it
+    /// Run a training command, store its checkpoints, and resume it from the newest one
     ///
-    /// Without --folder, attaches to the Transformers Trainer, Lightning, torchtitan or Orbax (MaxText).
+    /// Without --folder, tierkeep saves the training state from inside the command. This works if the command
+    /// uses the Transformers Trainer, Lightning, torchtitan or Orbax (as MaxText does).
     ///
-    /// With --folder, saves the steps, models and logs that the command writes there. They are back before it
-    /// starts, and TIERKEEP_RESUME_FROM has the newest step's path. Signals and the exit code pass through.
-    /// On several nodes, run this once on each.
+    /// With --folder, tierkeep stores the checkpoints, models and logs that the command writes to that
+    /// folder. At the next start, it first puts them back, and sets TIERKEEP_RESUME_FROM to the path of the
+    /// newest checkpoint. It forwards signals to the command, and passes on the command's exit code.
+    ///
+    /// If the job has several nodes, start `tierkeep run` once on each of them.
     #[command(after_help = "\
 Examples:
   tierkeep run s3://bucket/sft -- llamafactory-cli train sft.yaml
@@ -77,26 +83,31 @@ Examples:
     /// Save a finished folder or file as a checkpoint
     #[command(after_help = "Example: tierkeep put s3://bucket/gpt 500 out/checkpoint-500")]
     Put(Put),
-    /// List a run's checkpoints and the one that the job resumes from; without RUN, the runs in memory
+    /// List a run's checkpoints, and mark the one that the job resumes from. Without RUN, list the runs in
+    /// this machine's memory
     #[command(after_help = "Example: tierkeep ls ckpt/gpt")]
     Ls(Ls),
     /// Show the tensors and values of a checkpoint, and where it is stored
     #[command(after_help = "Example: tierkeep inspect ckpt/gpt --tensors 'model/*'")]
     Inspect(Inspect),
-    /// Show where a run's wall time went: goodput, save stalls, repeated steps, restarts and downtime
+    /// Show how much of a run's time went into training, saves, repeated steps, restarts and downtime
     #[command(after_help = "Example: tierkeep report ckpt/gpt --html report.html")]
     Report(Report),
     /// Read every copy of every checkpoint and report damage
     ///
-    /// `tierkeep status` shows the damage until the next `verify`. If an earlier restore marked a step as
-    /// damaged and all its copies are intact now, this clears the mark, so that the job can resume from that
-    /// step again.
+    /// If this command finds damage, `tierkeep status` keeps showing it until you run `verify` again.
+    ///
+    /// A job skips a checkpoint that an earlier restore has found damaged. If `verify` finds that all copies
+    /// of that checkpoint are intact now, the job can resume from it again.
     #[command(after_help = "Example: tierkeep verify ckpt/gpt")]
     Verify(Verify),
     /// Copy a checkpoint to another folder or bucket, and verify every byte
     ///
-    /// To write a step that is only in memory to disk, pass the run itself as --to. For a checkpoint of
-    /// `tierkeep run` or `tierkeep put`, a folder that is not a run gets the trainer's own files.
+    /// If a checkpoint is only in memory, you can write it to disk by passing the run's own path as --to.
+    ///
+    /// If the checkpoint was stored by `tierkeep run --folder` or `tierkeep put`, this command writes the
+    /// trainer's original files to the folder that --to names. It copies the checkpoint in tierkeep's format
+    /// instead if --to is a bucket URL or an existing run, or if you pass --as-run.
     #[command(after_help = "Example: tierkeep restore s3://bucket/gpt --to ./gpt")]
     Restore(Restore),
     /// Write a checkpoint's model, tensors or training state to files that other programs load
@@ -112,19 +123,22 @@ Examples:
     Pin(Pin),
     /// Delete old checkpoints, and files that killed jobs left behind
     ///
-    /// Without --keep-last it deletes no complete checkpoint that the job could resume from. It never deletes
-    /// the newest one, pinned ones, or one that a running job is writing.
+    /// Unless you pass --keep-last, this command deletes no complete checkpoint that the job could resume
+    /// from. It never deletes the newest checkpoint, a pinned one, or one that a running job is writing.
     #[command(after_help = "Example: tierkeep gc ckpt/gpt --keep-last 3 --dry-run")]
     Gc(Gc),
     /// Remove a run from the memory and the disks of all nodes, pinned steps included
     ///
-    /// It refuses a run that a job uses. A node that is offline deletes its part when it is back. Without an
-    /// agent, it deletes only this node's part. Checkpoints in a bucket stay: see `tierkeep reset`.
+    /// The command refuses to remove a run that a job is using. It reaches other nodes through this node's
+    /// agent, so without an agent it deletes only the files on this node. A node that is offline deletes its
+    /// files when it returns. Checkpoints in a bucket are not deleted. To make a run in a bucket start over,
+    /// use `tierkeep reset`.
     #[command(after_help = "Example: tierkeep rm /nvme/ckpt/gpt --dry-run")]
     Rm(Rm),
     /// Make the next start of a run in a bucket begin at step 0
     ///
-    /// Stop the job first, and delete the trainer's output folder too. The old checkpoints stay until
+    /// Stop the job before you run this command. If your trainer writes checkpoints to an output folder of
+    /// its own, delete that folder too. The old checkpoints stay in the bucket until you run
     /// `tierkeep gc --abandoned`.
     #[command(after_help = "Example: tierkeep reset s3://bucket/gpt")]
     Reset(Reset),
@@ -140,20 +154,22 @@ Examples:
     Status(Status),
     /// Show the status live, with transfer rates, until Ctrl-C (needs an agent)
     ///
-    /// In a terminal, each update replaces the last one; otherwise all are printed (with --json, one per
-    /// line).
+    /// In a terminal, each update replaces the previous one on the screen. If the output goes to a file or a
+    /// pipe, the updates are printed one after another. With --json, each update is one line.
     #[command(after_help = "Example: tierkeep top --interval 5s")]
     Top(Top),
     /// Check whether this machine is ready for training: memory, disk or bucket, limits
     ///
-    /// Writes a test file of 64 MiB (to a bucket 128 MiB) beside RUN, or where it will be, and removes it.
+    /// To test the storage, the command writes a file beside the run's folder or URL, and removes it again.
+    /// The file has 64 MiB on a disk, and 128 MiB in a bucket. The run does not have to exist yet.
     #[command(after_help = "Example: tierkeep doctor /nvme/ckpt/gpt --need 160GiB")]
     Doctor(Doctor),
     /// Test in a few steps whether a training script resumes exactly
     ///
-    /// Runs the script to a checkpoint and a little further, resumes it in new processes, and compares the
-    /// states. Checkpoints go to a scratch run, which is removed. Exit code 0 means that the
-    /// script resumes correctly.
+    /// The command runs your script until it has saved a checkpoint and trained a few steps more. It then
+    /// resumes the script from that checkpoint in new processes, and checks that they reach the same state.
+    /// The checkpoints go to a temporary run, which is removed afterwards. Exit code 0 means that the script
+    /// resumes correctly.
     #[command(after_help = "Example: tierkeep rehearse -- torchrun --nproc-per-node 2 train.py")]
     Rehearse(Rehearse),
 }
@@ -163,7 +179,7 @@ pub(crate) struct Report {
     /// The run's folder or bucket URL
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
-    /// Write one self-contained page with a timeline, to FILE or else to stdout
+    /// Write the report as a self-contained HTML page with a timeline. Without FILE, it goes to stdout
     #[arg(long, value_name = "FILE", conflicts_with = "json", value_parser = path())]
     pub(crate) html: Option<Option<PathBuf>>,
 }
@@ -173,21 +189,22 @@ pub(crate) struct Doctor {
     /// The run's folder or bucket URL; it need not exist yet
     #[arg(value_name = "RUN")]
     pub(crate) dest: Option<PathBuf>,
-    /// The memory that the job will need here, as in 160GiB: the bytes of a rank's state, times the
-    /// ranks on this machine, times `slots` (2)
+    /// Check that this much shared memory is available, as in 160GiB. A job needs the size of one rank's
+    /// state, times the ranks on this machine, times the copies in RAM (`slots`, normally 2)
     #[arg(long, value_name = "SIZE")]
     pub(crate) need: Option<ByteSize>,
     /// Also check that an agent can listen at this address for its peers, as in [::]:9178 (TCP and UDP)
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub(crate) gossip: Option<SocketAddr>,
-    /// Also try to reach these agents, as in gpu-1:9178; a name with many addresses stands for all of them
+    /// Also try to reach these agents, as in gpu-1:9178. If a name resolves to several addresses, it stands
+    /// for all of them
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) seeds: Vec<String>,
-    /// Check whether an agent can start here: a disk or a bucket that fails is a warning, because the agent
-    /// serves the other tiers
+    /// Check whether an agent can start on this machine. A disk or a bucket that is unavailable then causes
+    /// only a warning, because the agent can still store checkpoints elsewhere
     #[arg(long)]
     pub(crate) for_agent: bool,
-    /// Also save on each GPU, kill the process, restore and compare; needs PyTorch
+    /// Also test each GPU: save tensors from it, kill the process, restore them and compare. Needs PyTorch
     #[arg(long)]
     pub(crate) devices: bool,
     /// From the Python package: its interpreter
@@ -208,13 +225,17 @@ pub(crate) enum AgentCommand {
     /// Write all steps that are only in memory to disk, and report the result; jobs keep running
     #[command(after_help = "Example: tierkeep agent drain --deadline 2min")]
     Drain(Drain),
-    /// Fetch the checkpoint that ranks will resume from to this node, before they start here
+    /// Copy the checkpoint data of some ranks to this node in advance, before the job restarts them here
     #[command(after_help = "Example: tierkeep agent prefetch /nvme/ckpt/gpt --rank 8-15")]
     Prefetch(Prefetch),
-    /// Offer this node's agent to pods that may not mount folders of the host, as a Kubernetes device plugin
+    /// Run a Kubernetes device plugin that gives pods access to this node's agent without a hostPath volume
     ///
-    /// A pod that asks for the resource gets the folder with the agent's socket. The plugin needs a user who
-    /// may write to the kubelet's folder (root), and no other privilege.
+    /// Training pods reach the agent through a socket on the node, but Pod Security may forbid them to mount
+    /// it as a hostPath. With this plugin, a container requests the resource tierkeep.dev/agent instead, and
+    /// the kubelet mounts the socket's directory into it.
+    ///
+    /// The plugin must run as a user who may write to the kubelet's plugin directory, which normally means
+    /// root. It needs no other privilege.
     #[command(after_help = "Example: tierkeep agent device-plugin --places 64")]
     DevicePlugin(DevicePlugin),
     /// Run the agent that a job has set up for itself in this directory
@@ -230,17 +251,17 @@ pub(crate) enum AgentCommand {
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct DevicePlugin {
-    /// The agent's socket, as this process reaches it
+    /// The path of the agent's socket inside the plugin's own container
     #[arg(long, value_name = "PATH", value_parser = path(), default_value = "/run/tierkeep/agent.sock")]
     pub(crate) socket: PathBuf,
-    /// The directory of that socket on the host, which pods get at /run/tierkeep
+    /// The directory on the node that contains the agent's socket. It is mounted into pods at /run/tierkeep
     #[arg(long, value_name = "PATH", value_parser = path(), default_value = "/run/tierkeep")]
     pub(crate) host_dir: PathBuf,
-    /// The kubelet's directory for plugins
+    /// The directory in which the kubelet looks for device plugins
     #[arg(long, value_name = "PATH", value_parser = path())]
     #[arg(default_value = "/var/lib/kubelet/device-plugins")]
     pub(crate) kubelet_dir: PathBuf,
-    /// The name of the resource that pods ask for
+    /// The name of the resource that a container lists in its limits to get the agent's socket
     #[arg(long, value_name = "NAME", default_value = "tierkeep.dev/agent")]
     pub(crate) resource: String,
     /// How many containers of this node may use the agent at once
@@ -334,7 +355,7 @@ pub(crate) struct CheckpointArgs {
     /// The step [default: the one that the job resumes from]
     #[arg(long, value_name = "N")]
     pub(crate) step: Option<u64>,
-    /// The start of the job (ATTEMPT in `ls`) that saved the step, if several did
+    /// If the step was saved more than once, the one with this number in the column ATTEMPT of `tierkeep ls`
     #[arg(long, value_name = "N")]
     pub(crate) attempt: Option<u32>,
 }
@@ -347,7 +368,7 @@ pub(crate) struct Ls {
     /// List the runs of all nodes, with their memory and disk space
     #[arg(long)]
     pub(crate) cluster: bool,
-    /// Only this step, rank by rank
+    /// Show only this step, with the details of each rank
     #[arg(long, value_name = "N")]
     pub(crate) step: Option<u64>,
 }
@@ -359,11 +380,12 @@ pub(crate) struct Inspect {
     pub(crate) dest: PathBuf,
     #[command(flatten)]
     pub(crate) which: CheckpointArgs,
-    /// Only what this rank saved
+    /// Show only what this rank has saved
     #[arg(long, value_name = "N")]
     pub(crate) rank: Option<u32>,
-    /// Only tensors at or below a path that matches:
-    /// `*` matches any characters, `?` one, `[0-3]` one of a set, `[!0-3]` any other one
+    /// Show only the tensors whose path, or a parent of it, matches this pattern, as in 'model/*'. `*`
+    /// matches any characters, `?` one character, `[0-3]` one of a set, and `[!0-3]` one that is not in the
+    /// set
     #[arg(long, value_name = "GLOB")]
     pub(crate) tensors: Option<String>,
     /// Show all values, not only the first ones
@@ -382,8 +404,8 @@ pub(crate) struct Verify {
     /// Every checkpoint (the default)
     #[arg(long)]
     pub(crate) all: bool,
-    /// Also read every byte in a bucket, instead of relying on the bucket's checksums, and the files that
-    /// `tierkeep run --folder` stores beside the steps
+    /// Also download and check every byte in a bucket, instead of relying on the bucket's checksums. Also
+    /// check the models, logs and other files that `tierkeep run --folder` has stored
     #[arg(long)]
     pub(crate) deep: bool,
 }
@@ -393,16 +415,19 @@ pub(crate) struct Restore {
     /// The run's folder or bucket URL
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
-    /// The run's folders from other nodes, to merge them without agents
+    /// Copies of the run's folder from other nodes. Pass them to merge the nodes' parts if no agents are
+    /// running
     #[arg(value_name = "FOLDER", value_parser = path())]
     pub(crate) others: Vec<PathBuf>,
-    /// The folder or bucket URL to copy to: a new one, or one of the same run
+    /// The folder or bucket URL to copy to. It must be new, or already belong to the same run
     #[arg(long, value_name = "RUN", value_parser = path())]
     pub(crate) to: PathBuf,
-    /// Copy a checkpoint of `tierkeep run` as a run, instead of writing the trainer's files
+    /// Copy a checkpoint of `tierkeep run --folder` or `tierkeep put` in tierkeep's format, instead of
+    /// writing the trainer's original files
     #[arg(long)]
     pub(crate) as_run: bool,
-    /// Write the results of `tierkeep run`, such as its final model, its best one and its logs
+    /// Write the output files that `tierkeep run` has stored, such as the final model, the best model and the
+    /// logs
     #[arg(long, conflicts_with_all = ["as_run", "all"])]
     pub(crate) results: bool,
     /// Copy the whole run: also the earlier steps, such as the best and the pinned ones. Implies --as-run
@@ -417,21 +442,22 @@ pub(crate) struct Export {
     /// The run's folder or bucket URL
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
-    /// The file to write: .safetensors, or .pt or .pth for torch.load. Or a folder, which exists or ends in
-    /// `/`: it gets the model or its adapter, as `save_pretrained` writes it. Or a repository of the Hugging
-    /// Face Hub, as in hf://org/model
+    /// Where to write the export. A name that ends in .safetensors, .pt or .pth gives one file (.pt and .pth
+    /// are for torch.load). An existing folder, or a name that ends in `/`, gets the model or its adapter as
+    /// `save_pretrained` would write it. hf://org/model uploads that folder to the Hugging Face Hub
     #[arg(long, value_name = "FILE|FOLDER/|HF", value_parser = path())]
     pub(crate) to: PathBuf,
     #[command(flatten)]
     pub(crate) which: CheckpointArgs,
-    /// Only this rank's tensors [default: all ranks'; their weights must not differ]
+    /// Export only this rank's tensors [default: merge those of all ranks, which fails if their copies of a
+    /// weight differ]
     #[arg(long, value_name = "N")]
     pub(crate) rank: Option<u32>,
-    /// Only tensors at or below a path that matches (repeatable):
-    /// `*` matches any characters, `?` one, `[0-3]` one of a set, `[!0-3]` any other one
+    /// Export only the tensors whose path, or a parent of it, matches this pattern (repeatable). `*` matches
+    /// any characters, `?` one character, `[0-3]` one of a set, and `[!0-3]` one that is not in the set
     #[arg(long, value_name = "GLOB")]
     pub(crate) include: Vec<String>,
-    /// Only tensors below this path, without the path in their names: with `--prefix model`,
+    /// Export only the tensors below this path, and remove the path from their names. With `--prefix model`,
     /// `model/layers.0.weight` becomes `layers.0.weight` [default for a folder: model]
     #[arg(long, value_name = "PATH")]
     pub(crate) prefix: Option<String>,
@@ -457,13 +483,15 @@ pub(crate) struct Export {
     /// Where --merge finds the frozen weights [default: where the job loaded them from]
     #[arg(long, value_name = "FOLDER|HF", requires = "merge", value_parser = path())]
     pub(crate) base: Option<PathBuf>,
-    /// Ignore the checkpoint's description of the model: write the tensors as they are in the state
+    /// Ignore the model's config that the checkpoint has recorded, and write the tensors as they are in the
+    /// state
     #[arg(long)]
     pub(crate) raw: bool,
     /// Write the training state, with the optimizer, to resume without tierkeep: a .pt file, or a folder
     #[arg(long, conflicts_with_all = ["merge", "dtype", "rename", "prefix"])]
     pub(crate) state: bool,
-    /// The tool that resumes from the folder [default: trainer for a Trainer's run, orbax for JAX, else dcp]
+    /// With --state: the tool that will resume from the exported folder [default: trainer for a run of the
+    /// Transformers Trainer, orbax for JAX, else dcp]
     #[arg(long, value_name = "TOOL", requires = "state")]
     pub(crate) format: Option<StateFormat>,
     /// From the Python package: the file in which it expects a task that needs Python
@@ -484,7 +512,7 @@ pub(crate) struct Pin {
     pub(crate) dest: PathBuf,
     /// The step
     pub(crate) step: u64,
-    /// The start of the job (ATTEMPT in `ls`) that saved the step, if several did
+    /// If the step was saved more than once, the one with this number in the column ATTEMPT of `tierkeep ls`
     #[arg(long, value_name = "N")]
     pub(crate) attempt: Option<u32>,
     /// Remove the pin
@@ -508,7 +536,8 @@ pub(crate) struct Gc {
     #[arg(long, value_name = "N", requires = "keep_last",
           value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) keep_hours: Option<u64>,
-    /// Also keep this many of the best by --metric [default: TIERKEEP_KEEP_BEST, else as the job did]
+    /// Also keep this many checkpoints with the best values of --metric [default: TIERKEEP_KEEP_BEST, else
+    /// the job's own setting]
     #[arg(long, value_name = "N", requires = "keep_last")]
     pub(crate) keep_best: Option<usize>,
     /// The metric's name in `save(metrics=...)` [default: TIERKEEP_METRIC]
@@ -517,16 +546,16 @@ pub(crate) struct Gc {
     /// min if lower values are better, max if higher ones are [default: TIERKEEP_MODE]
     #[arg(long, value_name = "MODE", requires = "keep_last")]
     pub(crate) mode: Option<Mode>,
-    /// In a bucket, leave the bytes of a deleted checkpoint for this long, for programs that still read them,
-    /// as in 10m [default: TIERKEEP_OBJECT_GRACE_S, else 5m]
+    /// How long the data of a deleted checkpoint stays in a bucket, so that programs that are reading it can
+    /// finish, as in 10m [default: TIERKEEP_OBJECT_GRACE_S, else 5m]
     #[arg(long, value_name = "TIME", value_parser = time)]
     pub(crate) grace: Option<std::time::Duration>,
     /// Also delete steps that the run abandoned by a rollback or `fresh=True`
     #[arg(long)]
     pub(crate) abandoned: bool,
-    /// Delete even if half of the run's nodes or more do not answer. With --keep-last, also skip
-    /// reading the steps that stay to check that one of them is intact, and delete steps that wait for
-    /// their upload
+    /// Delete even if half or more of the run's nodes do not answer. With --keep-last, this also deletes
+    /// checkpoints that still wait for their upload, and skips the check that one of the remaining
+    /// checkpoints is intact
     #[arg(long)]
     pub(crate) force: bool,
     /// Show what would be deleted, and delete nothing
@@ -542,7 +571,7 @@ pub(crate) struct Rm {
     /// Only show which nodes have the run
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Remove the run even if no node of its last job answers
+    /// Remove the run even if none of the nodes on which it last trained answers
     #[arg(long)]
     pub(crate) force: bool,
 }

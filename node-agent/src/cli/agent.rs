@@ -44,14 +44,15 @@ settings! {
     /// The socket that training processes connect to
     /// [default: /run/tierkeep/agent.sock for root, else agent.sock in the ram tier's directory]
     socket: "TIERKEEP_AGENT", "PATH";
-    /// The socket where this command reaches a running agent, for the agent's user and root only
-    /// [default: control.sock beside --socket]
+    /// The socket through which commands such as `tierkeep status` reach the agent. Only root and the agent's
+    /// own user may use it [default: control.sock beside --socket]
     control: "TIERKEEP_CONTROL", "PATH";
-    /// Where the agent lists the runs with disk replicas, to repair them after a reboot [default:
-    /// /var/lib/tierkeep for root, else ~/.local/state/tierkeep; with --disk-dir, .agent in there]
+    /// The directory in which the agent remembers the runs that have copies on its disk, so that it can
+    /// repair them after a reboot [default: /var/lib/tierkeep for root, else ~/.local/state/tierkeep; with
+    /// --identity kubernetes, the folder .agent in --disk-dir]
     state_dir: "TIERKEEP_STATE_DIR", "PATH";
-    /// Limit of the ram tier, as in 160GiB [default: 80 % of its tmpfs, or of what the memory control
-    /// group allows]
+    /// How much memory all checkpoints on this node may use, as in 160GiB [default: 80 % of the tmpfs that
+    /// holds them, or of the cgroup's memory limit]
     ram_bytes_max: "TIERKEEP_RAM_BYTES_MAX", "SIZE";
     /// RAM quota of one run on this node [default: none]
     run_bytes_max: "TIERKEEP_RUN_BYTES_MAX", "SIZE";
@@ -73,15 +74,16 @@ settings! {
     /// How the agent identifies client processes: by their user (kernel), or by the token of their Kubernetes
     /// service account [default: kernel]
     identity: "TIERKEEP_IDENTITY", "kernel|kubernetes";
-    /// With --identity kubernetes: the root directory of all runs, with each tenant's under NAMESPACE/ACCOUNT
-    /// [default: /var/lib/tierkeep]
+    /// With --identity kubernetes: the directory that holds all runs. Those of each service account are in
+    /// its subdirectory NAMESPACE/ACCOUNT [default: /var/lib/tierkeep]
     disk_dir: "TIERKEEP_DISK_DIR", "PATH";
-    /// The public keys that verify tokens, as an https:// address or a file [default: the API server's]
+    /// The public keys that verify the pods' service account tokens, as an https:// address or a file
+    /// [default: the API server's]
     token_keys: "TIERKEEP_TOKEN_KEYS", "URL|FILE";
-    /// The audience that tokens must be for [default: tierkeep]
+    /// The audience for which the pods' service account tokens must be issued [default: tierkeep]
     token_audience: "TIERKEEP_TOKEN_AUDIENCE", "NAME";
-    /// On a host with SELinux: give the agent's directories this type, which the containers of trainers may
-    /// use, as in container_file_t [default: leave it]
+    /// On a host with SELinux: label the agent's directories with this type, so that training containers may
+    /// use them, as in container_file_t [default: do not change the labels]
     selinux_type: "TIERKEEP_SELINUX_TYPE", "TYPE";
     /// Serve a status page (/), /status.json, /metrics, /healthz and /readyz here, as in 127.0.0.1:9177
     /// [default: off]
@@ -89,23 +91,26 @@ settings! {
     /// Who may read the status page: programs on this host (local), or all who reach the port (open)
     /// [default: open]
     status_page: "TIERKEEP_STATUS_PAGE", "local|open";
-    /// Limit of client processes that are connected at once [default: 256]
+    /// How many training processes and other clients may be connected at once [default: 256]
     trainers_max: "TIERKEEP_AGENT_TRAINERS_MAX", "N";
-    /// Once the client process of a rank has been gone for this long, write the rank's newest step to disk,
-    /// whatever disk_every is, and free its memory [default: 1h]
+    /// How long the agent keeps a rank's checkpoints in RAM after its training process has exited. It then
+    /// writes the newest one to disk, even if disk_every would skip it, and frees the memory [default: 1h]
     idle: "TIERKEEP_AGENT_IDLE", "TIME";
-    /// On SIGTERM, first write steps that are only in RAM to disk, for at most this long: for hosts that shut
-    /// down [default: 0s, because an upgrade needs no time]
+    /// After SIGTERM, spend up to this long on writing the checkpoints that are only in RAM to disk. Set it
+    /// if SIGTERM means that the host shuts down [default: 0s, because RAM survives a mere restart of the
+    /// agent]
     drain_on_sigterm: "TIERKEEP_AGENT_DRAIN_ON_SIGTERM", "TIME";
-    /// Find the agents of other nodes (peers) by gossip, with UDP at this address [default: off]
+    /// Connect this agent to those of other nodes (its peers). They find each other through UDP messages
+    /// (gossip) at this address [default: off]
     gossip: "TIERKEEP_GOSSIP", "ADDRESS:PORT";
     /// The address at which peers reach this host [default: the address of --gossip, unless it is a wildcard]
     advertise: "TIERKEEP_ADVERTISE", "ADDRESS";
-    /// Peers to contact first, as in gpu-1:9178,gpu-2:9178; a name with many addresses stands for all of them
+    /// Peers to contact first, as in gpu-1:9178,gpu-2:9178; if a name resolves to several addresses, it
+    /// stands for all of them
     seeds: "TIERKEEP_SEEDS", "HOST:PORT,...";
     /// This agent's name among its peers [default: the host's]
     node: "TIERKEEP_NODE", "NAME";
-    /// Topology labels, across which replicas are spread, as in zone=a,rack=r7
+    /// Where this node is, as in zone=a,rack=r7. Agents prefer to copy checkpoints to another zone or rack
     labels: "TIERKEEP_LABELS", "KEY=VALUE,...";
     /// The cluster's name: the agent ignores agents of other clusters [default: tierkeep]
     cluster: "TIERKEEP_CLUSTER", "NAME";
@@ -134,17 +139,19 @@ settings! {
     /// Watch this node in Kubernetes, and copy the newest steps to disk, bucket and other nodes when the node
     /// is leaving the cluster [default: off]
     node_watch: "TIERKEEP_NODE_WATCH", "off|kubernetes";
-    /// With --node-watch: add labels to --labels, each with the value of a label of the Node
-    /// [default: zone=topology.kubernetes.io/zone]
+    /// With --node-watch: take entries of --labels from the labels of the Kubernetes Node. Each KEY gets the
+    /// value of the Node's label LABEL [default: zone=topology.kubernetes.io/zone]
     node_labels: "TIERKEEP_NODE_LABELS", "KEY=LABEL,...";
-    /// With --node-watch: more taints that mean that a node is leaving; the agent knows those of autoscalers
-    /// and clouds
+    /// With --node-watch: additional taints that mean that the node is about to be removed. The agent already
+    /// knows those of autoscalers and clouds
     node_taints: "TIERKEEP_NODE_TAINTS", "KEY,...";
-    /// With --node-watch: ask autoscalers to keep the node while it has state that no bucket has; stop asking
-    /// after this time without progress; 0s never asks [default: 15m]
+    /// With --node-watch: the agent asks autoscalers not to remove the node while it has checkpoints that are
+    /// not in a bucket. It stops asking after this long without progress. With 0s, it never asks [default:
+    /// 15m]
     node_hold: "TIERKEEP_NODE_HOLD", "TIME";
-    /// Sources of termination notices: the metadata service of aws, gcp or azure, or a file that
-    /// appears. The agent then copies the newest steps to other nodes and the bucket [default: none]
+    /// Where to look for a notice that this spot instance will be terminated: aws, gcp or azure for the
+    /// cloud's metadata service, or the path of a file that appears. After a notice, the agent copies the
+    /// newest checkpoints to other nodes and the bucket [default: none]
     node_notices: "TIERKEEP_NODE_NOTICES", "CLOUD|FILE,...";
     /// The API server of this node's cluster [default: https://kubernetes.default.svc]
     kubernetes_api: "TIERKEEP_KUBERNETES_API", "URL";

@@ -8,19 +8,22 @@ use clap::Args;
 pub(crate) struct Run {
     #[command(flatten)]
     pub(crate) job: FolderJob,
-    /// The trainer's output folder, with its steps, models and logs. Without it, tierkeep attaches to
-    /// the Transformers Trainer, Lightning, torchtitan or Orbax (MaxText) in the command
+    /// The folder to which the trainer writes its checkpoints, models and logs. You can leave it out if the
+    /// command uses the Transformers Trainer, Lightning, torchtitan or Orbax (MaxText), because tierkeep then
+    /// saves the training state itself
     #[arg(long, value_name = "DIR")]
     pub(crate) folder: Option<PathBuf>,
-    /// A step's path in --folder, as in 'step-{step}' or weights/last.pt; `*` and `?` are wildcards
-    /// [default: the names that known trainers use]
+    /// How the trainer names its checkpoints in --folder, as in 'step-{step}' or weights/last.pt. `*` and `?`
+    /// are wildcards [default: the names that known trainers use]
     #[arg(long, value_name = "PATTERN", requires = "folder", value_parser = plain_path)]
     pub(crate) steps: Option<String>,
-    /// The file that the trainer writes last: inside the step or, if its name contains {step}, beside it.
-    /// If repeated, a step needs all of them
+    /// The file that the trainer writes last, which shows that a checkpoint is finished. tierkeep looks for
+    /// it inside the checkpoint's folder, or beside that folder if the name contains {step}. If you repeat
+    /// this flag, all the files must exist
     #[arg(long, value_name = "FILE", requires = "folder", value_parser = plain_path)]
     pub(crate) done: Vec<String>,
-    /// The file or link beside the steps that names the newest finished one, in place of --done
+    /// A file or link beside the checkpoints, in which the trainer names its newest finished one. Use it in
+    /// place of --done
     #[arg(long, value_name = "FILE", conflicts_with = "done", requires = "folder")]
     #[arg(value_parser = plain_path)]
     pub(crate) latest: Option<String>,
@@ -28,28 +31,31 @@ pub(crate) struct Run {
     /// vocab.pkl or '*.yaml'. May be repeated
     #[arg(long, value_name = "PATTERN", requires = "folder", value_parser = plain_path)]
     pub(crate) include: Vec<String>,
-    /// Only one node writes --done or --latest, after all nodes have finished the step
+    /// Pass this if only one node writes the file that --done or --latest names, after all nodes have
+    /// finished the checkpoint
     #[arg(long, requires = "folder")]
     pub(crate) one_marker: bool,
-    /// Only node 0 writes steps, as is usual with DDP
+    /// Pass this if only node 0 writes checkpoints, as is usual with DDP
     #[arg(long, requires = "folder")]
     pub(crate) one_writer: bool,
     /// Restore only this node's and node 0's files, instead of all nodes' files
     #[arg(long, requires = "folder")]
     pub(crate) own_files: bool,
-    /// Act as the replicator service of GKE's Multi-Tier Checkpointing: answer Orbax's handshake, back up
-    /// at the job's interval, and delete old steps from the folder
+    /// Take the place of the replicator service of GKE's Multi-Tier Checkpointing, which some Orbax jobs
+    /// expect. tierkeep then backs up checkpoints at the interval that the job has given to Orbax, and
+    /// deletes old ones from --folder
     #[arg(long, requires = "folder")]
     #[arg(conflicts_with_all = ["done", "latest", "one_marker", "one_writer", "own_files"])]
     pub(crate) replicator: bool,
     /// Restart a failed command up to this many times
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) restarts: u32,
-    /// Go back to this step once; 0 starts over. Restarts resume as usual. To go back again, add a new
-    /// label, as in 500:again. Without --folder, a changed learning rate applies from there
+    /// Resume from this older step, or start over with 0. This happens only once, so later restarts with the
+    /// same value resume from the newest checkpoint. To go back to the same step again, add a new label, as
+    /// in 500:again. Without --folder, the rollback also applies a changed learning rate
     #[arg(long, value_name = "STEP", value_parser = rollback)]
     pub(crate) rollback_to: Option<String>,
-    /// Warn about a step that is still unfinished after this time
+    /// Warn if the trainer has not finished writing a checkpoint after this time
     #[arg(long, value_name = "TIME", default_value = "1min", value_parser = super::time)]
     pub(crate) warn_after: Duration,
     /// The training command and its arguments, after `--`
@@ -61,7 +67,7 @@ pub(crate) struct Run {
 pub(crate) struct Put {
     #[command(flatten)]
     pub(crate) job: FolderJob,
-    /// The step, which must be newer than the run's newest
+    /// The checkpoint's step number, which must be higher than that of the run's newest checkpoint
     pub(crate) step: u64,
     /// The step's folder or file
     #[arg(value_parser = super::path())]
@@ -73,7 +79,8 @@ pub(crate) struct Reset {
     /// The run's bucket URL
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
-    /// The job's --disk, if it has one on this node
+    /// If the job also keeps checkpoints on this node's disk, the directory that it passes as --disk or
+    /// `disk=`
     #[arg(long, value_name = "DIR")]
     pub(crate) disk: Option<PathBuf>,
 }
@@ -86,16 +93,18 @@ pub(crate) struct FolderJob {
     /// For a run in a bucket: also keep checkpoints below this directory of the node
     #[arg(long, value_name = "DIR")]
     pub(crate) disk: Option<PathBuf>,
-    /// Resume from any older step if the bucket or the nodes with a newer one do not answer
+    /// If the newest checkpoint is in a bucket or on nodes that do not answer, resume from an older one,
+    /// however old it is
     #[arg(long)]
     pub(crate) accept_older: bool,
-    /// The number of nodes that run this command [default: for `run`, the launcher's; else 1]
+    /// The number of nodes that run this command [default: `tierkeep run` takes it from the launcher, else 1]
     #[arg(long, value_name = "N")]
     pub(crate) nodes: Option<u32>,
     /// The number of this node, from 0 [default: the launcher's]
     #[arg(long, value_name = "N")]
     pub(crate) node_rank: Option<u32>,
-    /// Where node 0 listens for the other nodes [default: the launcher's master, at its port plus 100]
+    /// The address at which tierkeep on node 0 listens for the other nodes [default: the launcher's master
+    /// address, with its port plus 100]
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) coordinator: Option<String>,
     /// How long to wait for the other nodes to start

@@ -12,7 +12,8 @@ pub(crate) struct Rehearse {
     /// Resume from this step, or from the next one that the script saves [default: an early step]
     #[arg(long, value_name = "STEP")]
     pub(crate) at: Option<NonZeroU64>,
-    /// How many steps to compare after it [default: 5, or more to pass the end of a short epoch]
+    /// How many steps to compare after the resume [default: 5, or enough to include the end of the epoch if
+    /// epochs are short]
     #[arg(long, value_name = "N")]
     pub(crate) steps: Option<NonZeroU64>,
     /// Do not compare these paths of the state or variables of the script, as in 'stats/seconds'
