@@ -107,40 +107,41 @@ class Checkpointer:
             steps for each tier itself, based on the cost of a save and on how often failures occur.
         disk_bytes_per_day_max, object_bytes_per_day_max: With `every="auto"`, these limit how much
             each rank writes per day to the disk and to the bucket. The default for both is 1 TB.
-        every_minutes: Of the steps that are multiples of `every`, save at most one every N minutes.
-            All ranks save the same step. To agree on it, they coordinate at every multiple of
-            `every`, so choose `every` such that these steps are seconds apart. By default, there is
-            no such limit.
+        every_minutes: Save at most once in this many minutes. The saved steps are still multiples
+            of `every`. At each such multiple, the ranks communicate to agree on whether to save, so
+            choose an `every` whose multiples are seconds apart. By default, there is no such limit.
         rank, world_size: The number of this process, and the number of processes in the job. By
             default, tierkeep takes them from torch.distributed or jax.distributed, if one of these
             is initialized. Otherwise it takes them from the launcher: torchrun, mpirun, srun,
             Kubeflow or an indexed Kubernetes Job. Without any of these, it assumes a single
             process.
         ranks: The ranks that save. Pass the same list on all ranks. By default, all ranks save, but
-            if they all have the same state, you can pass `[0]`. On a rank that is not in the list,
-            `save` copies nothing, and returns a `Save` that tracks the checkpoint of the saving
-            ranks. Such a rank restores the state of the nearest saving rank with a lower number, or
-            of the first saving rank if there is no lower one. It logs a warning if its own state
-            differs from that rank's state.
-        replicated: Declares which CPU tensors are identical on several ranks. tierkeep stores each
-            such tensor only once, and divides that work among the ranks. Every save compares the
-            ranks' checksums, and fails with the tensor's name if they differ. Pass the same value
-            on all ranks. True means that all tensors are identical on all saving ranks. A list of
-            path patterns, such as `["model/*"]`, names the identical tensors. A list of ranks or a
-            process group names the ranks on which the tensors are identical. You can also pass a
-            mapping from patterns to one of these values, in which the first matching pattern
-            applies. In a mapping, use False for tensors that differ between ranks, such as
-            BatchNorm's running statistics and RNG states. Plain values are always stored by each
-            rank. By default, if you have built the state with `tierkeep.torch.training_state` under
-            DDP, tierkeep finds the identical tensors itself, on any device. Pass False to turn that
-            off.
+            if they all have the same state, you can pass `[0]`. The other ranks still call `save`
+            and `restore`. On such a rank, `save` copies nothing, and returns a `Save` with which
+            you can wait for the saving ranks. `restore` gives it the state of the nearest saving
+            rank with a lower number, or of the first saving rank if there is no lower one. A rank
+            that does not save logs a warning if its own state differs from the one that it would
+            restore.
+        replicated: Declares which CPU tensors are identical on several ranks, so that tierkeep
+            stores each of them only once. You do not need it under DDP if you build the state with
+            `tierkeep.torch.training_state`: tierkeep then finds the identical tensors itself, on
+            any device, unless you pass False. To declare them yourself, pass the same value on all
+            ranks, in one of four forms. True declares all tensors identical on all saving ranks. A
+            list of path patterns, such as `["model/*"]`, declares only those tensors identical. A
+            list of ranks or a process group declares all tensors identical on those ranks. A dict
+            maps patterns to one of these forms, or to False for tensors that differ, such as
+            BatchNorm's running statistics and RNG states, and its first matching pattern applies.
+            The ranks divide the work of storing the identical tensors. Every save compares their
+            checksums, and fails with the tensor's name if they differ. Plain values, such as
+            numbers, are always stored by each rank.
         job: A name for the job that stays the same across restarts. tierkeep does not resume a run
             that belongs to a job with another name. By default, it derives the name from the
             scheduler or the launcher, if it can.
-        attempt_id: 32 hexadecimal digits that identify this start of the job, which the API calls
-            an attempt. They must be new at each start, and the same on all ranks. By default, rank
-            0 sends an ID over the process group. Without a process group, the other ranks find rank
-            0's attempt on the host.
+        attempt_id: An ID of 32 hexadecimal digits, by which the ranks recognize that they belong to
+            the same launch of the job. The API calls a launch an attempt. The ID must be new at
+            each launch, and the same on all ranks. By default, rank 0 creates one and sends it over
+            the process group. Without a process group, the other ranks look for the attempt that
+            rank 0 has begun on their machine.
         agent: The agent to use. An agent manages the node's checkpoints in RAM, and outlives this
             process. Pass the path of an agent's socket, `"job"` to make the job start agents of its
             own, or False to use no agent. By default, tierkeep uses the agent that listens on this
@@ -214,9 +215,9 @@ class Checkpointer:
         check_state: By default, the first save warns about objects that you seem to have left out
             of the state. Pass False to turn this warning off.
         stop_signals: The signals that make `loop` and `stop_requested` stop the job, as in
-            `["SIGUSR1"]`. The default is SIGTERM, SIGUSR1 and SIGUSR2. Slurm and submitit send the
-            last two before they end a job, and the default leaves these two out if the script
-            handles them itself. `loop` also stops on SIGINT (Ctrl-C).
+            `["SIGUSR1"]`. The default is SIGTERM, SIGUSR1 and SIGUSR2. Slurm and submitit send
+            SIGUSR1 or SIGUSR2 before they end a job. If your script has its own handler for one of
+            these two, that signal is left out of the default. `loop` also stops on SIGINT (Ctrl-C).
         threads: The number of threads that copy the state. By default, it depends on the size of
             the state and on the number of cores.
         publish: A repository on the Hugging Face Hub, as in `"hf://org/model"`. The lowest rank
@@ -230,9 +231,10 @@ class Checkpointer:
             `disk_wait_s`, `object_wait_s` and `object_grace_s`. The manual's page "Settings"
             explains each of them.
 
-    Creating a Checkpointer leaves no file and takes no lock. It locks the run when you first save
-    or call `restore`. Reading with `steps`, `latest_step` or `restore(read_only=True)` never takes
-    that lock, so another process can make these calls without affecting the job that is training.
+    Only one job at a time can save to a run, so a Checkpointer locks the run when you first save or
+    call `restore`. Merely creating one takes no lock and leaves no file. Neither do `steps`,
+    `latest_step` and `restore(read_only=True)`, so another process can make these calls without
+    affecting the job that is training.
 
     Raises:
         InvalidError: An argument is wrong. The message explains what it must be.
@@ -432,8 +434,13 @@ class Checkpointer:
     # -- reading -------------------------------------------------------------------------------
 
     def counters(self) -> dict[str, float]:
-        """Returns statistics by name: counts of saves, bytes, seconds and failures. The counting
-        begins with this Checkpointer's first restore or save.
+        """Returns a dict of statistics about this rank's saves and restores, which you can log with
+        your other metrics.
+
+        For example, `saves` and `saves_failed` count the saves that succeeded and failed,
+        `stall_seconds` is the total time for which saves have blocked training, and `disk_bytes`
+        and `object_bytes` count the bytes that were written to the disk and to the bucket. All
+        values are 0 until this Checkpointer's first restore or save.
         """
         return self._session.counters()
 
@@ -488,9 +495,10 @@ class Checkpointer:
         has a new head or adapter, pass `strict=False`. All tensors that the source lacks, or has in
         another shape, then keep the values that your script gave them, and a warning names them.
 
-        `init_from` does not change optimizers, other objects or plain values, unless the source is
-        a tierkeep run and you name them in `include`. Remove that `include` once this run has its
-        own checkpoints, because it would limit what is restored from those too.
+        `init_from` normally loads only weights, and leaves optimizers, other objects and plain
+        values unchanged. If it names another tierkeep run, you can load these too by listing them
+        in `include`. Remove that `include` once your run has checkpoints of its own, because a
+        resume would otherwise restore only the listed parts.
 
         Args:
             state: The same tree that you pass to `save`.
@@ -515,8 +523,9 @@ class Checkpointer:
             strict: What to do if the state and the checkpoint have different names. With True, a
                 name that only one of them has is an error. With False, `restore` skips such names,
                 casts floats that have another dtype, and logs both. With `"state"`, it skips only
-                the names that are in the checkpoint but not in the state. If a different set of
-                ranks saved the checkpoint, True acts like `"state"`.
+                the names that are in the checkpoint but not in the state. If the checkpoint was
+                saved by a different set of ranks, for example before you changed their number, True
+                also skips those names.
             include: Restore only the values whose paths match one of these glob patterns, as in
                 `["model/*"]`. A path consists of the keys that lead to a value, joined by `/`.
             exclude: Leave the values unchanged whose paths match one of these glob patterns. A
@@ -614,9 +623,11 @@ class Checkpointer:
     ) -> Save:
         """Saves `state` as the state after `step` completed training steps.
 
-        The method returns once the state has been copied to RAM. With `capture="overlap"`, it does
-        not wait for the tensors of the optimizers that you have passed to `guard`. On CUDA, it is
-        then the current stream, and not the CPU, that waits for the copy of the other tensors.
+        Normally, the method returns once the state has been copied to RAM. With
+        `capture="overlap"`, it returns earlier, and the parameters and state of the optimizers that
+        you have passed to `guard` are copied in the background. On CUDA, the CPU then does not wait
+        for the remaining tensors either. Instead, the current CUDA stream waits until they have
+        been copied.
 
         If a save fails after this method has returned, training continues. tierkeep logs the error
         at the level ERROR, and keeps it in `last_error`. If you call `wait` on the returned `Save`,
@@ -630,14 +641,15 @@ class Checkpointer:
         tierkeep warns when it first finds NaN or infinity in the weights, and it always keeps the
         newest checkpoint that has no such values.
 
-        Even with `busy="skip"`, a save that has metrics or tags is never skipped. In a
-        single-process job, a step that was skipped is not skipped again if you save it a second
-        time. So in such a job, `save(total, state)` after the loop always stores the last step.
+        With `busy="skip"`, tierkeep may skip a save for which no memory is free. It never skips a
+        save that has metrics or tags. In a single-process job, it also does not skip the same step
+        twice, so calling `save(total, state)` after the loop always stores the last step.
 
-        Suppose that `stop_requested` has ended your loop early at a saved step, and that your
-        script then saves a later step, as `save(total, state)` after the loop does. Unless you have
-        passed that later step to the method `step`, tierkeep cannot know that it was trained. It
-        stores the checkpoint, but the next start resumes from the step at which the loop stopped.
+        Suppose that a signal ends your loop at step 17 through `stop_requested`, and that step 17
+        is saved. If the script then makes its usual final call, such as `save(100, state)`,
+        tierkeep stores that checkpoint, but the restarted job resumes from step 17. The reason is
+        that tierkeep cannot know whether step 100 was trained, unless you have also passed that
+        step to the method `step`.
 
         Args:
             step: The number of completed training steps. It must increase from one save to the
@@ -680,9 +692,9 @@ class Checkpointer:
         backward passes run. Each optimizer waits for that copy before it steps or loads a state. On
         CUDA, the optimizer's stream waits, and the CPU does not.
 
-        Other code does not wait automatically. Call `fence` before you write to these tensors in
-        place yourself, before you capture a CUDA graph, and before you replay a graph that changes
-        these tensors.
+        Only the optimizers wait for the background copy automatically, and your other code does
+        not. Call `fence` before you write to their parameters or state in place yourself, before
+        you capture a CUDA graph, and before you replay a graph that changes these tensors.
 
         Args:
             optimizers: PyTorch optimizers, or other objects that have `register_step_pre_hook`.
@@ -745,29 +757,35 @@ class Checkpointer:
             if ckpt.stop_requested():
                 break
 
-        Call it after each step, as in the example. In a single-process job, the first call of
-        `step` after the signal saves, regardless of `every`, and the loop then ends. If gradients
-        are still being accumulated, this is put off until the next step that can be saved.
+        Call it after each call of the method `step`, as in the example. In a single-process job,
+        `step` saves at its first call after the signal, even if no save is due, and this method
+        then returns True. If the signal arrives in the middle of gradient accumulation, both wait
+        for the next step at which no gradients would be lost.
 
-        In a job with several ranks, all ranks stop after the same step, and they agree on it
-        without waiting for each other. A rank that has received the signal continues to the next
-        multiple of `every`. There it proposes to stop `2 * every` steps later. The other ranks look
-        for a proposal at each multiple of `every`. The first proposal counts, even if the rank that
-        made it dies. So the job stops at most `3 * every` steps after the signal, at a step that
-        the method `step` saves. This last save goes to disk regardless of `disk_every`, and is
-        never skipped.
+        In a job with several ranks, all ranks stop after the same step, at most `3 * every` steps
+        after the signal. That step is a multiple of `every`, so the method `step` saves it. This
+        last save is never skipped, and goes to disk regardless of `disk_every`.
 
-        If the ranks drift apart by `every` steps or more, a rank may find the proposal too late. It
-        then stops at once, and logs a warning that names both its own step and the proposed one. If
-        the run's directory does not answer, tierkeep logs this, and training continues. Several
-        ranks can agree on a stop only after `restore` or the first save, so until then this method
-        returns False.
+        The ranks agree on the last step without waiting for each other. A rank that has received
+        the signal trains on to the next multiple of `every`, and there proposes to stop `2 * every`
+        steps later. The other ranks check for such a proposal at each multiple of `every`. The
+        first proposal counts, even if the rank that made it dies.
 
-        The first call installs signal handlers, and `close` removes them. If your script has its
-        own handler for SIGTERM, or for a signal that you have named in `stop_signals`, tierkeep
-        calls that handler too. A second SIGTERM ends the process at once if it comes more than a
-        second after the first. If your loop runs in a thread other than the main one, call this
-        method once on the main thread first. Otherwise it cannot see signals, and logs a warning.
+        If one rank is `every` or more steps ahead of another, it may learn of a stop only after it
+        has passed the agreed step. It then stops at once, and logs a warning with both step
+        numbers.
+
+        Several ranks can agree on a stop only after `restore` or the first save, so until then this
+        method returns False. If they cannot agree because the run's directory does not answer,
+        tierkeep logs this, and training continues.
+
+        The first call of this method installs handlers for the stop signals, and `close` removes
+        them. Python allows that only on the main thread. If your loop runs in another thread, call
+        this method once on the main thread first, or it cannot see signals, and logs a warning.
+
+        If your script has its own handler for SIGTERM, or for a signal that you have named in
+        `stop_signals`, tierkeep calls that handler too. A second SIGTERM ends the process at once
+        if it comes more than a second after the first.
         """
         return self._saver.stop_requested()
 
@@ -777,9 +795,9 @@ class Checkpointer:
         """Waits until the newest checkpoint is on disk and in the bucket, and then releases the
         run, so that another process can use it as this rank.
 
-        The newest checkpoint goes to these tiers even if settings such as `disk_every` and
-        `object_every` would leave it out. `close` logs a warning if the last steps were trained but
-        not saved.
+        `close` writes the newest checkpoint to the disk and the bucket even if settings such as
+        `disk_every` and `object_every` would skip that step. It logs a warning if the last steps
+        were trained but not saved.
 
         Raises:
             DeadlineError: The wait took longer than `timeout_s` seconds. If you pass no timeout,

@@ -31,11 +31,14 @@ class Rng:
     that you have created yourself (`torch.Generator`, `numpy.random.Generator`), so add their state
     separately.
 
-    A rank may have no generators of its own in the checkpoint. If the job now has more saving ranks
-    than the checkpoint has, each new rank gets its own random sequence, which is derived from the
-    saved generators and from its rank number. A rank that never saves gets its own sequence in the
-    same way, if the script has given it a seed of its own with `manual_seed`. Without such a seed,
-    it continues the sequence of the saving rank, even if it uses another CUDA device.
+    If you resume with more saving ranks than before, the checkpoint has no generators for the new
+    ranks. Each of them then gets a random sequence of its own, which is derived from the saved
+    generators and from its rank number.
+
+    If only some ranks save, as with `ranks=[0]`, the generators of the other ranks are not in the
+    checkpoint. If your script has given such a rank a seed of its own with `manual_seed`, a resume
+    derives a new sequence for it. Otherwise, it continues the sequence of the saving rank, even if
+    it uses another CUDA device.
     """
 
     def state_dict(self) -> dict[str, Any]:

@@ -123,9 +123,12 @@ class Save:
     """A handle on one save, which `Checkpointer.save` returns. Use it to wait for the save, or to
     check its progress.
 
-    If you use `capture="overlap"`, do not change the tensors of the optimizers that you have passed
-    to `Checkpointer.guard` in place until `staged` has returned. Until `wait("disk")` has returned,
-    a reboot of the machine loses this checkpoint, but never an older one that is already on disk.
+    With `capture="overlap"`, tierkeep may still be copying the parameters and state of the
+    optimizers that you have passed to `Checkpointer.guard`. Call `staged`, which waits for that
+    copy, before you change them in place yourself.
+
+    A new checkpoint is at first only in RAM. Until `wait("disk")` has returned, a reboot of the
+    machine can lose it, but never an older one that is already on disk.
     """
 
     @property

@@ -70,11 +70,11 @@ logger = logging.getLogger("tierkeep")
 class Keeper:
     """Saves and restores everything that an `Accelerator` has prepared.
 
-    To restore the position in the data too, let Accelerate use torchdata's stateful loaders, and
-    give them a seed if they shuffle. Both are settings of
-    `DataLoaderConfiguration(use_stateful_dataloader=True, use_seedable_sampler=True)`. For other
-    loaders, tierkeep restores only the epoch, so skip the batches that were already trained with
-    `accelerator.skip_first_batches`. With those loaders, the random numbers after a resume differ
+    To resume at the right position in the data, create the `Accelerator` with
+    `DataLoaderConfiguration(use_stateful_dataloader=True, use_seedable_sampler=True)`. These
+    settings give you torchdata's stateful loaders, and a seed for their shuffling. With other
+    loaders, tierkeep restores only the epoch, so you must skip the batches that were already
+    trained with `accelerator.skip_first_batches`. The random numbers after a resume then differ
     from those of an uninterrupted run.
 
     If all ranks have the same model (DistributedDataParallel), only the first rank saves it, as

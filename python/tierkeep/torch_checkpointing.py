@@ -55,8 +55,8 @@ def configured(
     config: CheckpointManager.Config | None = None, /, **options: Any
 ) -> CheckpointManager.Config:
     """Returns a copy of `config` that makes a `CheckpointManager` save to a tierkeep run, and load
-    from it. The copy has tierkeep's storage, and tierkeep's barrier, at which the ranks wait until
-    the checkpoint is complete.
+    from it. In the copy, tierkeep provides both the storage and the barrier at which the ranks wait
+    until a checkpoint is complete.
 
     The manager never skips a save. If you pass `busy="skip"`, tierkeep warns that the setting has
     no effect. Each of the manager's saves has the tag `tierkeep.torch_checkpointing`.

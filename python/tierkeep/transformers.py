@@ -101,9 +101,10 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     for that as well.
 
     After SIGTERM, all ranks save the same step and stop within seconds, regardless of `every`, and
-    `train` returns. Unless your script reads the property `stopped`, the process then writes no
-    final model and exits with the code 143. If the script calls `train` again with the same
-    callback, the earlier signal no longer counts, and only a new one stops the training.
+    `train` returns. The model is only partly trained at that point, so tierkeep keeps the script
+    from writing it, and exits with the code 143. To handle the stop yourself instead, read the
+    property `stopped` after `train`. If the script calls `train` again with the same callback, the
+    earlier signal no longer counts, and only a new one stops the training.
 
     If you start a finished job again, it does not train. A job counts as finished if it has reached
     its limit of steps or epochs, if `EarlyStoppingCallback` has stopped it, or if the callback that
@@ -180,9 +181,11 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
 
     @property
     def stopped(self) -> bool:
-        """Whether a signal has ended the training. If your script reads this property after
-        `train`, it is up to the script whether to write the final model, and with which code to
-        exit.
+        """Whether a signal such as SIGTERM has ended the training early.
+
+        After such a stop, tierkeep normally keeps the script from writing the partly trained model,
+        and exits with the code 143. If your script reads this property after `train`, tierkeep does
+        neither, and leaves both decisions to the script.
         """
         _unfinished.acknowledge()
         return self._stopped

@@ -88,14 +88,15 @@ def resume(
     """Loads the newest complete checkpoint with `engine.load_checkpoint`, and then restores the
     per-rank state that you passed to `attach` as `own`. Call it on all ranks.
 
-    This function does not depend on the file `latest`, in which DeepSpeed records its newest tag,
-    and it works even if this node has lost its checkpoint directory. One rank of each node writes
-    the files that DeepSpeed looks for, while the other ranks wait at a barrier.
+    This function works even if the node has lost DeepSpeed's checkpoint directory, and it does not
+    rely on the file `latest`, in which DeepSpeed records its newest tag. One rank on each node
+    recreates the files that DeepSpeed looks for, while the other ranks wait at a barrier.
 
     The job may have more or fewer ranks than the job that saved the checkpoint. tierkeep then
-    reshards ZeRO's partitions, at any ZeRO stage. A new rank gets the `own` state of the last rank
-    in the checkpoint. Any `tierkeep.Rng` and data loaders in that state are adapted to the new
-    rank, as `Checkpointer.restore` adapts them.
+    reshards ZeRO's partitions, at any ZeRO stage. The per-rank state that you passed to `attach` as
+    `own` does not exist for an added rank, so that rank gets the state of the last rank in the
+    checkpoint. Any `tierkeep.Rng` and data loaders in that state are adapted to the new rank, as
+    `Checkpointer.restore` adapts them.
 
     Args:
         engine: An engine that you have passed to `attach`.

@@ -62,9 +62,10 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     two batches, after the hooks, schedulers and validation of the earlier batch have run. A resume
     therefore neither repeats nor skips anything.
 
-    With `keep_best`, each step that has a validation is saved with the metric that it logged. Even
-    without `keep_best`, tierkeep keeps the models that are in the best and the newest files of each
-    `ModelCheckpoint`, and writes these files again if they are lost.
+    If you pass `keep_best`, the callback saves after each validation, together with the metric that
+    the validation has logged. Even without `keep_best`, tierkeep keeps a checkpoint of the best and
+    the newest model of each `ModelCheckpoint`, so that it can write their `.ckpt` files again if
+    they are lost.
 
     Once the run has a checkpoint, the argument `ckpt_path` of `fit` is ignored. If you start a
     finished job again, it does not train. A job counts as finished if it has reached `max_steps` or
@@ -73,8 +74,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     training.
 
     A resume respects the module's `strict_loading`, and the changes that your `on_load_checkpoint`
-    hook makes to the checkpoint. However, tierkeep compares names and shapes before that hook runs.
-    If these have changed, pass `rename` or `exclude`.
+    hook makes to the checkpoint. However, tierkeep compares the tensors' names and shapes before
+    that hook runs, so the hook cannot fix a mismatch. If names or shapes have changed, pass
+    `rename` or `exclude` to this callback.
 
     If your data is a stream, or uses a sampler of your own, it resumes within an epoch only if you
     load it with torchdata's `StatefulDataLoader`. If a loader has no length, Lightning fetches one
@@ -85,10 +87,11 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         destination: The run's directory or bucket URL, as for `tierkeep.Checkpointer`.
         every: The number of optimizer steps between two saves, or `"auto"` to let tierkeep choose.
         stop_on_sigterm: If True, SIGTERM makes all ranks save the same step and stop, and `fit`
-            returns. Unless your script reads the property `stopped`, the process then writes no
-            final model and exits with the code 143. If False, SIGTERM makes the process exit with
-            143 at once, without a last save. The signal on which Lightning requeues a Slurm job is
-            left to Lightning, unless you name it in `stop_signals`.
+            returns. tierkeep then keeps the script from writing the partly trained model, and exits
+            with the code 143, unless the script reads the property `stopped`. If False, SIGTERM
+            makes the process exit with 143 at once, without a last save. tierkeep does not handle
+            the signal on which Lightning requeues a Slurm job, unless you name that signal in
+            `stop_signals`.
         trainable_only: If True, frozen parameters are left out of the checkpoints, as described for
             `tierkeep.torch.training_state`.
         options: The keyword arguments `strict`, `exclude`, `rename`, `cast`, `grow`, `step`,
@@ -148,8 +151,11 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     @property
     def stopped(self) -> bool:
-        """Whether a signal has ended `fit`. If your script reads this property after `fit`, it is
-        up to the script whether to write the final model, and with which code to exit.
+        """Whether a signal such as SIGTERM has ended `fit` early.
+
+        After such a stop, tierkeep normally keeps the script from writing the partly trained model,
+        and exits with the code 143. If your script reads this property after `fit`, tierkeep does
+        neither, and leaves both decisions to the script.
         """
         _unfinished.acknowledge()
         return self._stopped

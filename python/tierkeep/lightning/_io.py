@@ -32,16 +32,20 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
     `save_last="link"`, `ckpt_path="last"`, `ckpt_path="best"` and `save_top_k` work as usual. You
     can also still load checkpoints that `torch.save` wrote.
 
-    As long as a pointer file exists, its checkpoint is pinned, which protects it from deletion.
-    When Lightning removes or overwrites the file, the checkpoint is unpinned, and `keep_last`
-    decides whether it stays. Here, `keep_last` defaults to 1. If you delete a pointer file by hand,
-    also unpin its checkpoint with `tierkeep pin RUN STEP --remove`. If a process is killed while it
-    is changing a pin, the next process completes that change at its first save. The pending change
-    is recorded in the file `tierkeep.pins` beside the run.
+    Each `.ckpt` file that this plugin writes is only a pointer to a checkpoint in tierkeep. While
+    the file exists, that checkpoint is pinned, which protects it from deletion. When Lightning
+    removes or overwrites the file, the checkpoint is unpinned, and stays only if it is one of the
+    newest `keep_last`, which is 1 by default here. If you delete a `.ckpt` file by hand, also unpin
+    its checkpoint with `tierkeep pin RUN STEP --remove`.
 
-    The step of a checkpoint is normally `global_step`. But a checkpoint is never overwritten, so
-    tierkeep uses the next free number if that step has already been saved, as happens with
-    `last.ckpt`, or if training has gone back to an earlier step.
+    The plugin records each change to a pin in the file `tierkeep.pins` beside the run while the
+    change is pending. If the process is killed before it has finished, the next process completes
+    the change at its first save.
+
+    tierkeep normally numbers a checkpoint with Lightning's `global_step`. It never overwrites a
+    checkpoint, however, so it uses the next free number if that step has been saved before. This
+    happens when Lightning also writes `last.ckpt` for the same step, or when training has gone back
+    to an earlier step.
 
     This plugin never skips a save. If you pass `busy="skip"`, it warns that the setting has no
     effect.

@@ -28,9 +28,9 @@ class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
     This is safe because JAX arrays are immutable, and a donated array keeps its memory until it has
     been copied.
 
-    Orbax synchronizes the processes with barriers, and does not start a save until it has committed
-    the previous one, that is, marked it as finished. A `tierkeep.Checkpointer` that you use
-    directly has neither of these waits.
+    Saving through Orbax adds two waits that you would not have with a `tierkeep.Checkpointer`.
+    Orbax synchronizes the processes with barriers, and it does not start a save until it has marked
+    the previous one as finished (committed it).
 
     This handler never skips a save. If you pass `busy="skip"`, it warns that the setting has no
     effect.

@@ -89,9 +89,9 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         cache_staged_state_dict: This applies to `async_save`, and means the same as in
             `FileSystemWriter`.
         overwrite: What happens if you save a step that already exists. If False, that is an error.
-            If True, tierkeep abandons the existing checkpoint of that step and all newer ones, so
-            that the new checkpoint follows the step before. However, a process cannot overwrite a
-            step that is older than the newest one that it has saved itself.
+            If True, the new checkpoint replaces the existing one, and the run no longer resumes
+            from any checkpoint of a later step either. However, once a process has saved a step, it
+            cannot overwrite an earlier one.
         level: The tier that a save waits for: `"ram"`, `"peer"` (another node's RAM), `"disk"` or
             `"object"` (the bucket). By default, a save waits for the disk. If the step does not go
             to disk, the save waits for the most durable tier that the step does go to.
