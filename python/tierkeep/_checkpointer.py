@@ -642,8 +642,9 @@ class Checkpointer:
         newest checkpoint that has no such values.
 
         With `busy="skip"`, tierkeep may skip a save for which no memory is free. It never skips a
-        save that has metrics or tags. In a single-process job, it also does not skip the same step
-        twice, so calling `save(total, state)` after the loop always stores the last step.
+        save that has metrics or tags. If a single-process job has skipped a step and you save that
+        step again, the second call waits for memory. So `save(total, state)` after the loop stores
+        the last step even if the loop has skipped it. With several ranks, give that save a tag.
 
         Suppose that a signal ends your loop at step 17 through `stop_requested`, and that step 17
         is saved. If the script then makes its usual final call, such as `save(100, state)`,
