@@ -21,7 +21,10 @@ use crate::{
     error::{Context, Error, Result},
     format::manifest::ShardManifest,
     tier::memory::{map::SlotMap, slot::Slot, slots::SlotGuard},
-    util::{buffer::AlignedBuf, notify::locked},
+    util::{
+        buffer::AlignedBuf,
+        notify::{before_lock, locked},
+    },
 };
 
 /// The chunks that still have to be transferred. Each connection takes one at a time.
@@ -251,12 +254,14 @@ impl IncomingShard {
     /// Ends the transfer and returns the slot; `None` if another call has taken it. Nothing is
     /// written to it any more.
     pub(crate) fn take(&self) -> Option<SlotGuard> {
+        before_lock();
         *self.ended.write().unwrap_or_else(PoisonError::into_inner) = true;
         locked(&self.filling).take()
     }
 
     /// Calls `operation`, which writes to the slot, unless the transfer has ended.
     fn writing<T>(&self, operation: impl FnOnce() -> Result<T, Broken>) -> Result<T, Broken> {
+        before_lock();
         let ended = self.ended.read().unwrap_or_else(PoisonError::into_inner);
         if *ended {
             let why = "the transfer of this replica has already ended".into();

@@ -3,7 +3,7 @@
 
 use std::{
     pin::pin,
-    sync::{Condvar, Mutex},
+    sync::{Condvar, Mutex, OnceLock},
     time::Duration,
 };
 
@@ -52,8 +52,21 @@ impl Notifier {
     }
 }
 
+/// Only the simulation sets this, so that it can switch threads before each lock.
+#[doc(hidden)]
+pub static BEFORE_LOCK: OnceLock<fn()> = OnceLock::new();
+
+/// Call this before taking a lock in another way than by [`locked`]. Outside the simulation it is one load.
+#[inline]
+pub(crate) fn before_lock() {
+    if let Some(hook) = BEFORE_LOCK.get() {
+        hook();
+    }
+}
+
 /// Locks a mutex, even if a thread has panicked while it held the lock. The data is still valid, because
 /// it is always replaced as a whole.
 pub(crate) fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    before_lock();
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

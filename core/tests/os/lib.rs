@@ -6,11 +6,12 @@
 //!
 //! # Invariants
 //!
-//! - One thread runs at a time, until it waits. The seed chooses the next one, so a seed repeats exactly.
+//! - One thread runs at a time, until it waits or is preempted at a lock (`locks`). The seed chooses the
+//!   next one, so a seed repeats exactly.
 //! - Time stands still while any thread can run. Then it jumps to the next deadline.
 //! - Each process has its own pid and its own table of open files, and so its own file locks.
 //! - A killed process runs no more code, not even destructors.
-//! - No thread waits for time to pass while it holds a lock that processes share, such as a `static` one.
+//! - No thread is killed or frozen while it holds a lock that processes share, such as a `static` one.
 
 #![allow(missing_docs, clippy::unwrap_used, clippy::disallowed_methods)] // Only tests use this crate.
 #![allow(clippy::missing_safety_doc)]
@@ -19,6 +20,7 @@ pub mod dice;
 pub mod disk;
 pub mod heap;
 mod hooks;
+pub mod locks;
 pub mod process;
 mod sockets;
 
@@ -81,6 +83,7 @@ struct Os {
     ready: Vec<Tid>,
     timers: BTreeSet<(Duration, Tid)>,
     waiters: BTreeSet<(Event, Tid)>,
+    locks: locks::Preemption,
     sockets: sockets::Sockets,
     disks: Vec<disk::Disk>,
     file_server: Option<std::path::PathBuf>,
@@ -116,6 +119,7 @@ pub fn boot(seed: u64) {
         ready: Vec::new(),
         timers: BTreeSet::new(),
         waiters: BTreeSet::new(),
+        locks: locks::Preemption::default(),
         sockets: sockets::Sockets::default(),
         disks: Vec::new(),
         file_server: None,

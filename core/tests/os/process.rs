@@ -115,7 +115,13 @@ pub fn on(machine: usize) -> Vec<Pid> {
 
 /// Returns when all other threads wait, so that none holds a lock that processes share.
 fn settle() {
-    sleep(Duration::from_nanos(1));
+    loop {
+        let left = with(|os| os.locks.paused_until.saturating_sub(os.now));
+        sleep(left + Duration::from_nanos(1));
+        if with(|os| os.locks.paused_until < os.now) {
+            return;
+        }
+    }
 }
 
 /// SIGKILL for all of them at the same instant.

@@ -98,6 +98,32 @@ fn host_with_a_fast_clock_spares_the_staging_file_of_another_host() {
     });
 }
 
+/// Two threads read a counter and then increment it, each in a lock section of its own. Neither ever waits.
+#[test]
+fn another_thread_can_run_between_two_lock_sections() {
+    use tierkeep::util::notify::Notifier;
+    fn count_races(counter: &Notifier) -> usize {
+        let mut races = 0;
+        for _ in 0..5000 {
+            let before = counter.seen();
+            counter.notify();
+            races += usize::from(counter.seen() != before + 1);
+        }
+        races
+    }
+    seeds::check(1, 1, |cluster, _| {
+        let process = os::process::Process::spawn(cluster.add(0), Notifier::default);
+        let races_of_two_threads = || {
+            let calls = [process.call(count_races), process.call(count_races)];
+            calls.iter().map(|call| call.until(cluster::NEVER).unwrap()).sum::<usize>()
+        };
+        assert!(races_of_two_threads() > 0, "no thread was preempted at a lock");
+        os::locks::preempt_once_in(0);
+        assert_eq!(races_of_two_threads(), 0, "the threads switch for another reason");
+        Ok(())
+    });
+}
+
 /// A simulation whose disks and processes forgive everything would find nothing.
 #[test]
 fn simulated_power_loss_keeps_only_synced_data() {

@@ -11,8 +11,9 @@ use std::{
 };
 
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+use tierkeep::util::notify::BEFORE_LOCK;
 
-use crate::{cluster::Cluster, job::Outcome, os};
+use crate::{cluster::Cluster, dice::Dice, job::Outcome, os};
 
 type Trial = fn(&'static Cluster, u64) -> Outcome<()>;
 
@@ -123,6 +124,13 @@ pub fn story(seed: u64, worker: usize) -> String {
     }
 }
 
+/// Once in how many locks a thread is preempted. Some races need many preemptions, and others need one
+/// thread to run undisturbed for long.
+fn preemption_interval(seed: u64) -> usize {
+    let chosen = *Dice::new(seed.rotate_left(32)).pick(&[16, 64, 256]);
+    number("TIERKEEP_SIM_PREEMPT").unwrap_or(chosen) as usize
+}
+
 /// In a child of [`story`], runs the trial and ends the process.
 pub fn run_if_child(trial: Trial) {
     let Some(seed) = number(CHILD) else { return };
@@ -138,6 +146,8 @@ pub fn run_if_child(trial: Trial) {
     unsafe { libc::prctl(PR_FUTEX_HASH, 1_u64, lists, 0_u64, 0_u64) };
     let cluster = Cluster::new(&root(seed).join("nodes"));
     os::boot(seed);
+    BEFORE_LOCK.set(os::locks::before_lock).unwrap();
+    os::locks::preempt_once_in(preemption_interval(seed));
     // On a new thread, whose hash tables take their keys from the seed.
     let outcome = std::thread::spawn(move || trial(cluster, seed)).join().unwrap();
     println!("fingerprint of the threads' turns: {:016x}", os::halt());

@@ -13,7 +13,7 @@ use std::{
 use super::rank::HostedRank;
 use crate::util::{
     clock::{Clock, Deadline},
-    notify::locked,
+    notify::{before_lock, locked},
 };
 
 /// How often a thread that waits for a locked entry tries again.
@@ -74,6 +74,7 @@ impl RankEntry {
 
     /// `None`: another thread has locked the entry at this moment.
     pub(super) fn try_lock(&self) -> Option<RankGuard<'_>> {
+        before_lock();
         let guard = match self.taken.try_lock() {
             Ok(guard) => guard,
             Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
