@@ -77,6 +77,11 @@ impl Bucket {
         *self.health.lock().unwrap() = health;
     }
 
+    pub fn end_faults(&self) {
+        self.set_health(Health::default());
+        self.denied.lock().unwrap().clear();
+    }
+
     /// Denies these requests for the objects whose names begin or end with `part`, and for no others.
     pub fn deny(&self, denial: Denial, part: Option<String>) {
         self.denied.lock().unwrap().insert(denial, part);

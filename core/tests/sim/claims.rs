@@ -12,12 +12,18 @@ use crate::{
     cluster::{self, Cluster, GOSSIP},
     faults::Fault,
     job::Outcome,
+    loss,
+    oracle::{Nodes, Permission},
     os::{self, process},
     trial::{self, Trial},
 };
 
 pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     let mut trial = trial::prepare(cluster, seed);
+    live(&mut trial).map_err(|violation| loss::report(violation, || trial.check_no_data_is_lost()))
+}
+
+fn live(trial: &mut Trial) -> Outcome<()> {
     trial.restart()?;
     trial.run.save_to_all_tiers()?;
     trial.train()?;
@@ -34,12 +40,13 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     }
     os::sleep(GOSSIP);
     trial.pause(Duration::from_secs(30));
-    let status = settled_status(&mut trial)?;
+    let status = settled_status(trial)?;
     note!("{status:?}");
     let step = |left: Option<Survivor>| left.map_or(0, |left| left.step);
     let claims = &status.survives;
-    if claims.process.is_some() && step(claims.node).min(step(claims.power)) == 0 {
-        assert_ne!(status.level, Level::Ok, "one fault would lose the run");
+    let is_at_risk = claims.process.is_some() && step(claims.node).min(step(claims.power)) == 0;
+    if is_at_risk && status.level == Level::Ok {
+        return Err("the status is ok, although one fault would lose the run".into());
     }
     let running = cluster.running();
     let worst = status.critical_nodes.iter().min_by_key(|(_, left)| **left);
@@ -48,7 +55,8 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     happens!("Loss of {loss}");
     if loss.starts_with("power") {
         process::kill(&running.iter().flat_map(|node| process::on(*node)).collect::<Vec<_>>());
-        running.iter().for_each(|node| cluster.power_off(*node));
+        running.iter().for_each(|node| trial.power_off(*node));
+        trial.run.oracle.power_is_cut();
         let back = running.iter().filter(|node| loss == "power" || **node != victim);
         back.for_each(|node| cluster.start_agent(*node));
     }
@@ -75,12 +83,16 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     // After a power cut, the victim need not be the worst node to lose.
     let most = if loss == "power_and_node" { claims.power } else { claim };
     happens!("{}", if found == 0 { "NothingLeft" } else { "StepLeft" });
-    match (step(claim)..=step(most)).contains(&found) {
-        true => Ok(()),
-        false => {
-            Err(format!("the status claims {claim:?} after a loss of {loss}, not step {found}"))
-        }
+    if (step(claim)..=step(most)).contains(&found) {
+        return Ok(());
     }
+    if trial.run.job.is_alive() {
+        let permission =
+            if options.wish.accept_older { Permission::AcceptOlder } else { Permission::None };
+        // If the oracle objects to this start, it also objects to the one that checks for lost data.
+        let _ = trial.run.oracle.resumes(found, permission, &Nodes::new());
+    }
+    Err(format!("the status claims {claim:?} after a loss of {loss}, not step {found}"))
 }
 
 /// The status, once no copy has changed it between two checks.

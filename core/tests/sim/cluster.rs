@@ -110,6 +110,10 @@ impl Cluster {
         self.state.lock().unwrap()
     }
 
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
     pub fn ram(&self, node: usize) -> PathBuf {
         self.root.join(format!("ram{node}"))
     }

@@ -148,14 +148,13 @@ fn check_after_a_violation_reports_whether_data_is_lost() {
     seeds::check(1, 1, |cluster, seed| {
         let mut trial = start(cluster, seed, plain_setup(2))?;
         trial.run.oracle.keep();
-        assert_eq!(trial.describe_loss(), "no data is lost");
+        trial.check_no_data_is_lost()?;
         for node in 0..2 {
             cluster.power_off(node);
             disk::remove(node, &cluster.destination(node, &trial.run.name));
             cluster.start_agent(node);
         }
-        let loss = trial.describe_loss();
-        assert!(loss.starts_with("data may be lost"), "{loss}");
+        assert!(trial.check_no_data_is_lost().is_err());
         Ok(())
     });
 }

@@ -1,7 +1,7 @@
 //! One start of a training job: a process for each rank, with a `Checkpointer`.
 
 use std::{
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
 
@@ -33,6 +33,11 @@ pub const NO_ANSWER: &str = "no answer";
 
 /// The result of a call on one rank. An error is its message.
 pub type Outcome<T> = Result<T, String>;
+
+type SaveHook = Box<dyn Fn(&Job) + Send + Sync>;
+
+/// Lets a test of the simulation itself cause a violation.
+pub static BEFORE_SAVE: OnceLock<SaveHook> = OnceLock::new();
 
 pub struct Rank {
     pub number: u32,
@@ -186,6 +191,9 @@ impl Job {
 
     /// Saves a step. Each rank returns whether the step has reached `level` within `time`.
     pub fn save(&self, step: u64, loss: Option<f64>, level: Level, time: Duration) -> Calls<bool> {
+        if let Some(hook) = BEFORE_SAVE.get() {
+            hook(self);
+        }
         let save = |rank: &Rank| {
             let (number, bytes, last_save) = (rank.number, rank.bytes, rank.last_save.clone());
             let loss = loss.map(|it| if self.has_loss_by_rank && number > 0 { -it } else { it });

@@ -1,7 +1,7 @@
 //! One trial of a large cluster: a job starts and saves, many nodes are lost at once, and the job resumes.
 //! It prints what each phase costs. Some nodes are whole, and the others are stand-ins (`stand_in`).
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc, time::Duration};
 
 use tierkeep::{
     cluster::placement::{Shard, place},
@@ -12,6 +12,7 @@ use crate::{
     cluster::{self, Cluster, GOSSIP},
     dice::Dice,
     job::{Job, Outcome},
+    loss,
     network::{Link, MESSAGE_CPU},
     os::{
         self, heap,
@@ -39,6 +40,8 @@ struct Large {
     is_strict: bool,
     /// The threads of the stand-ins run here.
     crowd: Process<()>,
+    /// The last step that must survive, if there is one.
+    protected: Option<u64>,
 }
 
 pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
@@ -53,11 +56,14 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
         ranks_a_node: setting("TIERKEEP_SIM_RANKS", 8) as u32,
         is_strict: seed.is_multiple_of(3),
         crowd: Process::spawn(usize::MAX, || ()),
+        protected: None,
     };
     trial.nodes = (0..count).map(|at| trial.add_node(at * real % count < real)).collect();
     println!("measured: {count} nodes of {} ranks, {real} of them whole", trial.ranks_a_node);
     os::sleep(2 * GOSSIP); // The first start is not to wait for gossip.
-    trial.live()
+    let partners = trial.partners();
+    let outcome = trial.live(&partners);
+    outcome.map_err(|violation| loss::report(violation, || trial.check_no_data_is_lost(&partners)))
 }
 
 fn all_of<T>(calls: Vec<Pending<Outcome<T>>>) -> Outcome<Vec<T>> {
@@ -74,10 +80,9 @@ impl Large {
         (node, is_real)
     }
 
-    fn live(&mut self) -> Outcome<()> {
-        let partners = self.partners();
+    fn live(&mut self, partners: &[usize]) -> Outcome<()> {
         let (job, mut stand_ins) =
-            self.start("a first start", 0, &partners)?.ok_or("the job does not start")?;
+            self.start("a first start", 0..=0, partners)?.ok_or("the job does not start")?;
         stand_ins = self.save("the first save", 1, &job, stand_ins)?;
         let before = self.meter();
         stand_ins = self.save("a save", 2, &job, stand_ins)?;
@@ -91,9 +96,12 @@ impl Large {
         job.kill();
         let gone = self.lose_nodes();
         let is_lost = gone.iter().any(|node| gone.contains(&partners[*node]));
+        if is_lost {
+            self.protected = None;
+        }
         os::sleep(GOSSIP * self.dice.below(3) as u32);
         let what = format!("a resume without {} nodes", gone.len());
-        match (self.start(&what, step, &partners)?, is_lost) {
+        match (self.start(&what, step..=step, partners)?, is_lost) {
             (Some(_), false) => Ok(()),
             (None, true) => {
                 println!(
@@ -106,6 +114,22 @@ impl Large {
         }
     }
 
+    fn check_no_data_is_lost(&self, partners: &[usize]) -> Outcome<()> {
+        let Some(step) = self.protected else { return Ok(()) };
+        let mut trainers = Vec::new();
+        for (node, _) in self.nodes.iter().filter(|(_, is_real)| *is_real) {
+            let agent = self.cluster.agent(*node).pid;
+            trainers.extend(process::on(*node).into_iter().filter(|pid| *pid != agent));
+        }
+        process::kill(&trainers);
+        os::sleep(GOSSIP);
+        // The save of one more step may have begun.
+        match self.start("a resume after a violation", step..=step + 1, partners)? {
+            Some(_) => Ok(()),
+            None => Err(format!("the job does not resume from step {step}")),
+        }
+    }
+
     fn partners(&self) -> Vec<usize> {
         let nodes = self.cluster.members(0, true);
         let shards: Vec<Shard> =
@@ -113,11 +137,11 @@ impl Large {
         place(&nodes, &shards, 1).holders.into_iter().flatten().collect()
     }
 
-    /// Starts the job, which must resume from `step`. `None`: the leader decides nothing.
+    /// Starts the job, which must resume from one of the `expected` steps. `None`: the leader decides nothing.
     fn start(
         &self,
         what: &str,
-        step: u64,
+        expected: RangeInclusive<u64>,
         partners: &[usize],
     ) -> Outcome<Option<(Job, Vec<StandIn>)>> {
         let (cluster, each, meter) = (self.cluster, self.ranks_a_node, self.meter());
@@ -146,7 +170,8 @@ impl Large {
         };
         let stand_ins = all_of(nodes(false).map(join).collect())?;
         let steps = BTreeSet::from_iter(resumed.within(WITHIN));
-        if steps != [Ok(step)].into() {
+        if !expected.clone().any(|step| steps == [Ok(step)].into()) {
+            let step = expected.start();
             return Err(format!(
                 "step {step} was acknowledged, and the ranks resume from {steps:?}"
             ));
@@ -157,7 +182,7 @@ impl Large {
 
     /// Saves a step. The time that is printed is until it is on other nodes, the costs until it is on disk.
     fn save(
-        &self,
+        &mut self,
         what: &str,
         step: u64,
         job: &Job,
@@ -171,6 +196,7 @@ impl Large {
         if outcomes != [Ok(true)].into() {
             return Err(format!("step {step} does not get to other nodes: {outcomes:?}"));
         }
+        self.protected = Some(step);
         let (on_peers, stand_ins) = (os::now(), all_of(saving)?);
         os::sleep(Duration::from_millis(50));
         self.print(what, on_peers, &meter);

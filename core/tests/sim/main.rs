@@ -24,6 +24,7 @@ mod faults;
 mod found_by_seeds;
 mod job;
 mod large;
+mod loss;
 mod stand_in;
 mod network;
 mod oracle;

@@ -13,9 +13,9 @@ use std::{
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use tierkeep::util::notify::BEFORE_LOCK;
 
-use crate::{cluster::Cluster, dice::Dice, job::Outcome, os};
+use crate::{cluster::Cluster, dice::Dice, job::Outcome, loss, os};
 
-type Trial = fn(&'static Cluster, u64) -> Outcome<()>;
+pub type Scenario = fn(&'static Cluster, u64) -> Outcome<()>;
 
 /// Set in a child: its seed.
 const CHILD: &str = "TIERKEEP_SIM_CHILD";
@@ -46,7 +46,7 @@ fn cores() -> Vec<usize> {
 }
 
 /// Runs `count` seeds, or those that the environment names, and fails if any of them does.
-pub fn check(count: u64, at_once: usize, trial: Trial) {
+pub fn check(count: u64, at_once: usize, trial: Scenario) {
     run_if_child(trial);
     let (first, count) = match number("TIERKEEP_SIM_SEED") {
         Some(seed) => (seed, 1),
@@ -132,10 +132,14 @@ fn preemption_interval(seed: u64) -> usize {
 }
 
 /// In a child of [`story`], runs the trial and ends the process.
-pub fn run_if_child(trial: Trial) {
+pub fn run_if_child(trial: Scenario) {
     let Some(seed) = number(CHILD) else { return };
     std::panic::set_hook(Box::new(|panic| {
-        println!("violation: {}", panic.to_string().replace('\n', " "));
+        let panic = panic.to_string().replace('\n', " ");
+        match loss::VIOLATION.get() {
+            Some(first) => println!("violation: {first}; the check for lost data stopped: {panic}"),
+            None => println!("violation: {panic}"),
+        }
         std::process::exit(0);
     }));
     crate::common::time::log_if_asked();

@@ -11,6 +11,7 @@ use crate::{
     dice::Dice,
     faults::{FAULTS, Fault},
     job::{Job, Outcome},
+    loss,
     oracle::Nodes,
     os::{self, disk},
     run::{Late, Run},
@@ -51,7 +52,7 @@ pub struct Trial {
 /// Runs the trial of a seed. The error is the guarantee that did not hold.
 pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     let mut trial = prepare(cluster, seed);
-    trial.live().map_err(|violation| format!("{violation}; {}", trial.describe_loss()))
+    trial.live().map_err(|violation| loss::report(violation, || trial.check_no_data_is_lost()))
 }
 
 /// Starts the cluster of a seed.
@@ -149,8 +150,7 @@ impl Trial {
     }
 
     /// After a violation: ends all faults and jobs, and checks that the run still has the steps that it must.
-    pub fn describe_loss(&mut self) -> String {
-        note!("all faults end, and the job restarts");
+    pub fn check_no_data_is_lost(&mut self) -> Outcome<()> {
         self.clear_faults();
         self.late = None;
         self.bring_back();
@@ -161,15 +161,12 @@ impl Trial {
         self.run.is_disturbed = true;
         os::sleep(GOSSIP);
         self.starts += 1;
-        let mut outcome = self.run.start(self.starts, &self.away, None, false).map(drop);
+        self.run.start(self.starts, &self.away, None, false)?;
         for step in self.run.oracle.kept() {
             self.run.job.kill();
-            outcome = outcome.and_then(|()| self.run.roll_back(self.starts, step));
+            self.run.roll_back(self.starts, step)?;
         }
-        match outcome {
-            Ok(()) => "no data is lost".into(),
-            Err(why) => format!("data may be lost: {why}"),
-        }
+        Ok(())
     }
 
     fn switch_to(&mut self, other: usize) {

@@ -8,12 +8,12 @@ mod scheduler;
 mod setup;
 pub mod speeds;
 
-use std::{sync::Arc, thread::JoinHandle, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, thread::JoinHandle, time::Duration};
 
 use tierkeep::{
     StartOptions,
     agent::client::reader::Access,
-    catalog::resume_point::ResumeRequest,
+    catalog::{resume_point::ResumeRequest, survey::survey},
     checkpointer::Checkpointer,
     format::paths::CheckpointKey,
     ids::{AttemptRef, Rank, Step},
@@ -32,8 +32,9 @@ use crate::{
     cluster::{Agents, Cluster, NEVER},
     dice::Dice,
     job::{self, Calls, Job, NO_ANSWER, Outcome},
+    loss,
     oracle::Nodes,
-    os::{self, process::Process},
+    os::{self, disk, process::Process},
     run::SAVE_WITHIN,
     setup::ATTEMPT_WAIT,
 };
@@ -72,7 +73,10 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     let mut dice = Dice::new(seed);
     let setup = Setup::choose(&mut dice);
     let mut trial = Trial::new(cluster, dice, setup);
-    trial.live().inspect_err(|e| happens!("Violation of {}", e.split(':').next().unwrap()))
+    trial.live().map_err(|violation| {
+        happens!("Violation of {}", violation.split(':').next().unwrap());
+        loss::report(violation, || trial.check_no_data_is_lost())
+    })
 }
 
 /// A script: the last shard of a step is published between a reader and the next start.
@@ -152,6 +156,72 @@ impl Trial {
         self.check_nothing_is_destroyed()
     }
 
+    /// After a violation: the job must still resume from the step that the ledger demands.
+    fn check_no_data_is_lost(&mut self) -> Outcome<()> {
+        self.end_job_and_faults();
+        let floor = self.ledger.floor(&self.reach(true));
+        self.job = self.setup.job(self.cluster, self.nodes.len());
+        let resumed = launch(&mut self.job, &self.nodes).result()?;
+        if let Some((floor, level)) = floor
+            && !resumed.as_ref().is_ok_and(|step| self.ledger.includes(*step, floor))
+        {
+            return Err(format!("step {floor} was at {level:?}, and a start gives {resumed:?}"));
+        }
+        self.check_nothing_is_destroyed()
+    }
+
+    /// Kills the trainers, and brings back everything that can come back.
+    fn end_job_and_faults(&mut self) {
+        self.job.kill();
+        self.bucket.end_faults();
+        for node in 0..self.cluster.size() {
+            disk::set_health(node, disk::Health::Good);
+        }
+        self.thaw();
+        for node in self.away.clone() {
+            self.boot(node);
+        }
+        self.wait_for_gossip();
+    }
+
+    /// For a job that has just restarted after a violation. It stores what it still has in RAM, and then
+    /// the bucket and the disks together must have all shards of these steps.
+    fn check_steps_are_stored(&self, steps: &BTreeSet<u64>) -> Outcome<()> {
+        self.job.close(SAVE_WITHIN).within(SAVE_WITHIN);
+        let tiers = self.durable_tiers(self.up.iter().copied());
+        let found = survey(&Vec::from_iter(tiers.iter().map(|tier| &**tier))).unwrap();
+        for step in steps {
+            let Some(listing) = found.iter().rfind(|it| it.key.step.0 == *step) else {
+                return Err(format!("no tier has the kept step {step}"));
+            };
+            self.read_step(tiers.clone(), listing.key.clone(), self.nodes.len())
+                .map_err(|e| format!("the kept step {step} cannot be read: {e}"))?;
+        }
+        Ok(())
+    }
+
+    /// The bucket, and the disks of these nodes.
+    fn durable_tiers(&self, nodes: impl Iterator<Item = usize>) -> Vec<Arc<dyn Tier>> {
+        let mut tiers: Vec<Arc<dyn Tier>> = vec![self.bucket.clone()];
+        for node in nodes.filter(|_| self.setup.disks != Disks::None) {
+            tiers.push(Arc::new(DiskTier::reader(&self.cluster.destination(node, RUN))));
+        }
+        tiers
+    }
+
+    /// Reads the shards of all ranks, and checks every bit.
+    fn read_step(
+        &self,
+        tiers: Vec<Arc<dyn Tier>>,
+        key: CheckpointKey,
+        ranks: usize,
+    ) -> Outcome<()> {
+        let ranks = Vec::from_iter((0..ranks as u32).map(Rank));
+        self.as_reader(move || {
+            Reader::of(tiers).shards(&key, &ranks)?.iter().try_for_each(job::read)
+        })
+    }
+
     fn reach(&self, has_bucket: bool) -> Reach {
         let nodes = match self.setup.agents {
             Agents::Installed => self.up.clone(),
@@ -193,10 +263,7 @@ impl Trial {
         } else {
             return Ok(true);
         }
-        self.job.kill();
-        self.thaw();
-        self.away.clone().into_iter().for_each(|node| self.boot(node));
-        self.wait_for_gossip();
+        self.end_job_and_faults();
         self.start(Health::default())
     }
 
@@ -335,16 +402,9 @@ impl Trial {
     fn check_nothing_is_destroyed(&self) -> Outcome<()> {
         for step in self.ledger.left_behind() {
             happens!("StepLeftBehind");
-            let mut tiers: Vec<Arc<dyn Tier>> = vec![self.bucket.clone()];
-            for node in (0..self.cluster.size()).filter(|_| self.setup.disks != Disks::None) {
-                tiers.push(Arc::new(DiskTier::reader(&self.cluster.destination(node, RUN))));
-            }
-            let ranks = Vec::from_iter((0..step.savers.len() as u32).map(Rank));
-            let key = step.key.clone();
-            self.as_reader(move || {
-                Reader::of(tiers).shards(&key, &ranks)?.iter().try_for_each(job::read)
-            })
-            .map_err(|e| format!("rule 2, a step left behind is destroyed: {e}"))?;
+            let tiers = self.durable_tiers(0..self.cluster.size());
+            self.read_step(tiers, step.key.clone(), step.savers.len())
+                .map_err(|e| format!("rule 2, a step left behind is destroyed: {e}"))?;
         }
         Ok(())
     }

@@ -21,6 +21,7 @@ use crate::{
     cluster::{Agents, Cluster, NEVER},
     dice::Dice,
     job::{Calls, METRIC, Outcome},
+    loss,
     os::{self, disk},
     run::SAVE_WITHIN,
 };
@@ -38,15 +39,21 @@ struct Saved {
     step: u64,
     loss: Option<f64>,
     is_pinned: bool,
+    is_acknowledged: bool,
 }
 
 /// The model of the policy.
 fn kept(saves: &[Saved], keep_every: u64, keep_best: usize) -> BTreeSet<u64> {
+    let mut steps = kept_at_any_age(saves, keep_every, keep_best);
+    steps.extend(saves.iter().rev().take(KEEP_LAST).map(|it| it.step));
+    steps
+}
+
+fn kept_at_any_age(saves: &[Saved], keep_every: u64, keep_best: usize) -> BTreeSet<u64> {
     let mut ranked = Vec::from_iter(saves.iter().filter(|it| it.loss.is_some_and(f64::is_finite)));
     ranked.sort_by_key(|it| (it.loss.unwrap() as i64, it.step));
     let for_ever = saves.iter().filter(|it| it.is_pinned || it.step % keep_every == 0);
-    let newest = saves.iter().rev().take(KEEP_LAST);
-    ranked.into_iter().take(keep_best).chain(for_ever).chain(newest).map(|it| it.step).collect()
+    ranked.into_iter().take(keep_best).chain(for_ever).map(|it| it.step).collect()
 }
 
 struct Run {
@@ -65,7 +72,7 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     let mut run = Run { trial, keep_best, saves: Vec::new(), lost_on_disk: 0 };
     let outcome = run.live();
     run.trial.job.events().concat().iter().for_each(|it| note!("  {}: {}", it.kind, it.text));
-    outcome
+    outcome.map_err(|violation| loss::report(violation, || run.check_no_data_is_lost()))
 }
 
 /// A script: the job restarts after one node has missed a deletion, because its disk refused the newer step.
@@ -150,6 +157,20 @@ impl Run {
         check("the disks", &disks, nodes.len(), &expected)
     }
 
+    fn check_no_data_is_lost(&mut self) -> Outcome<()> {
+        self.trial.end_job_and_faults();
+        self.start()?;
+        let mut steps = kept_at_any_age(&self.saves, OBJECT_KEEP_EVERY, self.keep_best);
+        if self.trial.setup.disks != Disks::None {
+            let on_disks = &self.saves[self.lost_on_disk..];
+            steps.extend(kept_at_any_age(on_disks, KEEP_EVERY, self.keep_best));
+        }
+        for save in self.saves.iter().filter(|it| !it.is_acknowledged) {
+            steps.remove(&save.step);
+        }
+        self.trial.check_steps_are_stored(&steps)
+    }
+
     fn start_on_new_nodes(&mut self) -> Outcome<()> {
         let trial = &mut self.trial;
         (0..trial.setup.job_size).for_each(|_| trial.add_node());
@@ -171,8 +192,9 @@ impl Run {
         let bucket = config.bucket.as_mut().unwrap();
         (bucket.keep_last, bucket.keep_every) = (KEEP_LAST, Some(OBJECT_KEEP_EVERY));
         (bucket.grace, bucket.wait) = (Duration::ZERO, UPLOAD_WAIT);
+        let acknowledged = self.saves.iter().rfind(|it| it.is_acknowledged).map_or(0, |it| it.step);
         match launch(&mut trial.job, &trial.nodes).result()?? {
-            step if step + 1 == self.next(|_| true) => Ok(()),
+            step if (acknowledged..self.next(|_| true)).contains(&step) => Ok(()),
             step => Err(format!("progress, the job resumes from another step: {step}")),
         }
     }
@@ -331,8 +353,9 @@ impl Run {
 
     fn save(&mut self, step: u64, loss: Option<f64>, level: Level) -> Outcome<()> {
         note!("step {step} with the loss {loss:?}");
-        self.saves.push(Saved { step, loss, is_pinned: false });
-        all(self.trial.job.save(step, loss, level, SAVE_WITHIN))
+        let outcome = all(self.trial.job.save(step, loss, level, SAVE_WITHIN));
+        self.saves.push(Saved { step, loss, is_pinned: false, is_acknowledged: outcome.is_ok() });
+        outcome
     }
 }
 

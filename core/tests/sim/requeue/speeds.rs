@@ -23,6 +23,7 @@ use crate::{
     cluster::{Agents, Cluster, NEVER},
     dice::Dice,
     job::Outcome,
+    loss,
     os::{self, disk},
     run::SAVE_WITHIN,
 };
@@ -71,6 +72,8 @@ struct Run {
     /// Rank 0's saves since the last start.
     saves: Vec<Save>,
     step: u64,
+    /// The last step whose save has returned on all ranks.
+    acknowledged: u64,
 }
 
 /// Runs the trial of a seed.
@@ -86,9 +89,10 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     let outage = if has_outage { 10..90 } else { 0..0 };
     note!("{speeds:?}, keep_every {keep_every}, outage {outage:?}");
     let trial = Trial::new(cluster, dice, setup);
-    let mut run = Run { trial, speeds, keep_every, saves: Vec::new(), step: 0 };
+    let mut run = Run { trial, speeds, keep_every, saves: Vec::new(), step: 0, acknowledged: 0 };
     let outcome = run.train(&outage).and_then(|()| run.end());
-    outcome.and(run.check_warnings())
+    let outcome = outcome.and(run.check_warnings());
+    outcome.map_err(|violation| loss::report(violation, || run.check_no_data_is_lost()))
 }
 
 impl Run {
@@ -131,6 +135,14 @@ impl Run {
         self.trial.bucket.set_payload_time(INTERVAL * speeds.bucket as u32);
     }
 
+    fn check_no_data_is_lost(&mut self) -> Outcome<()> {
+        self.set_speeds(Speeds::default());
+        self.trial.end_job_and_faults();
+        self.start()?;
+        let kept = (1..=self.acknowledged).filter(|step| step % self.keep_every == 0);
+        self.trial.check_steps_are_stored(&kept.collect())
+    }
+
     fn start(&mut self) -> Outcome<()> {
         let trial = &mut self.trial;
         trial.job = trial.setup.job(trial.cluster, trial.nodes.len());
@@ -145,7 +157,7 @@ impl Run {
         bucket.grace = Duration::ZERO;
         self.saves.clear();
         match launch(&mut trial.job, &trial.nodes).result()?? {
-            step if step == self.step => Ok(()),
+            step if (self.acknowledged..=self.step).contains(&step) => Ok(()),
             step => Err(format!("the job resumes from step {step}, and not from {}", self.step)),
         }
     }
@@ -158,6 +170,7 @@ impl Run {
         if outcomes.iter().any(|it| *it != Ok(true)) {
             return Err(format!("step {} does not reach {level:?}: {outcomes:?}", self.step));
         }
+        self.acknowledged = self.step;
         self.saves.push(self.trial.job.ranks[0].last_save());
         Ok(())
     }
