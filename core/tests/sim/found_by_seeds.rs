@@ -162,31 +162,31 @@ fn check_after_a_violation_reports_whether_data_is_lost() {
 /// These tests assert a wrong outcome. docs/contributing/simulation.md describes each bug.
 mod known_bugs {
     use super::*;
+    use crate::requeue::retention::{self, KnownBug};
 
-    fn expect_violation(outcome: Outcome<()>, text: &str) -> Outcome<()> {
-        match outcome {
-            Err(why) if why.contains(text) => Ok(()),
-            Err(why) => Err(why),
-            Ok(()) => Err("the bug is fixed: make this an ordinary test".into()),
+    fn expect_bug(found: &[KnownBug], bug: KnownBug) -> Outcome<()> {
+        if found.is_empty() {
+            return Err(
+                "the bug is fixed: make this an ordinary test, and remove its KnownBug".into()
+            );
         }
+        assert_eq!(found, [bug]);
+        Ok(())
     }
 
     #[test]
     fn rest_of_a_deleted_step_stays_on_disk_after_a_restart_with_keep_best() {
         seeds::check(1, 1, |cluster, seed| {
-            let outcome = requeue::retention::restart_after_a_missed_deletion(cluster, seed);
-            expect_violation(
-                outcome,
-                "the disks should have {21, 50, 51}, and has [(10, false), (21,",
-            )
+            let found = retention::restart_after_a_missed_deletion(cluster, seed)?;
+            expect_bug(&found, KnownBug::LeftoverShards(10))
         });
     }
 
     #[test]
     fn one_full_disk_cancels_the_upload_of_a_kept_step_that_other_disks_have() {
         seeds::check(1, 1, |cluster, seed| {
-            let outcome = requeue::retention::fill_a_disk_during_an_outage(cluster, seed);
-            expect_violation(outcome, "the bucket should have {14, 50, 51}, and has [(50,")
+            let found = retention::fill_a_disk_during_an_outage(cluster, seed)?;
+            expect_bug(&found, KnownBug::CancelledUpload(14))
         });
     }
 }

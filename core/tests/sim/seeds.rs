@@ -23,6 +23,9 @@ const CHILD: &str = "TIERKEEP_SIM_CHILD";
 /// The last line of a story in which all guarantees held.
 const PASSED: &str = "all guarantees held\n";
 
+/// Begins a line about a known bug that the scenario has recognised. The seed still passes.
+pub const EXPECTED_FAILURE: &str = "expected failure: ";
+
 /// A child that takes so many real seconds is stuck.
 const STUCK: u32 = 1800;
 
@@ -68,6 +71,8 @@ pub fn check(count: u64, at_once: usize, trial: Scenario) {
                     println!("{line}");
                 } else if let Some(figures) = line.strip_prefix("measured: ") {
                     println!("seed {seed}: {figures}");
+                } else if line.starts_with(EXPECTED_FAILURE) {
+                    println!("seed {seed}: {line}");
                 }
             }
             if !story.ends_with(PASSED) {

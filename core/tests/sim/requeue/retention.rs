@@ -7,7 +7,7 @@ use tierkeep::{
     checkpointer::Checkpointer,
     config::best::Mode,
     format::paths::{SEAL, step_dir},
-    ids::Step,
+    ids::{Rank, Step},
     persist::save::Level,
     tier::{Tier, disk::DiskTier},
 };
@@ -24,6 +24,7 @@ use crate::{
     loss,
     os::{self, disk},
     run::SAVE_WITHIN,
+    seeds::EXPECTED_FAILURE,
 };
 
 /// Neither fits the schedules.
@@ -56,12 +57,30 @@ fn kept_at_any_age(saves: &[Saved], keep_every: u64, keep_best: usize) -> BTreeS
     ranked.into_iter().take(keep_best).chain(for_ever).map(|it| it.step).collect()
 }
 
+/// A wrong outcome that the scenario expects, and its step. See docs/contributing/simulation.md.
+#[derive(Debug, PartialEq, Eq)]
+pub enum KnownBug {
+    LeftoverShards(u64),
+    CancelledUpload(u64),
+}
+
+/// A save that the disk of one node has refused.
+struct Refusal {
+    node: usize,
+    step: u64,
+    /// The number of the job's start.
+    start: u64,
+}
+
 struct Run {
     trial: Trial,
     keep_best: usize,
     saves: Vec<Saved>,
     /// So many of the saves were on disks that are lost.
     lost_on_disk: usize,
+    refusals: Vec<Refusal>,
+    /// The steps that a node has deleted before their upload, with a warning that its disk has no room.
+    dropped: BTreeSet<u64>,
 }
 
 /// Runs the trial of a seed.
@@ -69,25 +88,36 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     let mut dice = Dice::new(seed);
     let (setup, keep_best) = (Setup::choose(&mut dice), 1 + dice.below(2));
     let trial = Trial::new(cluster, dice, Setup { has_bucket: true, ..setup });
-    let mut run = Run { trial, keep_best, saves: Vec::new(), lost_on_disk: 0 };
+    let mut run = Run::new(trial, keep_best);
     let outcome = run.live();
-    run.trial.job.events().concat().iter().for_each(|it| note!("  {}: {}", it.kind, it.text));
-    outcome.map_err(|violation| loss::report(violation, || run.check_no_data_is_lost()))
+    run.note_events();
+    let bugs =
+        outcome.map_err(|violation| loss::report(violation, || run.check_no_data_is_lost()))?;
+    for bug in bugs {
+        println!("{EXPECTED_FAILURE}{bug:?}");
+    }
+    Ok(())
 }
 
 /// A script: the job restarts after one node has missed a deletion, because its disk refused the newer step.
-pub fn restart_after_a_missed_deletion(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
+pub fn restart_after_a_missed_deletion(
+    cluster: &'static Cluster,
+    seed: u64,
+) -> Outcome<Vec<KnownBug>> {
     let mut run = Run::on_three_nodes(cluster, seed)?;
     run.save_to_all_tiers()?;
     run.save_to_all_tiers()?;
     run.save_with_full_disk(2)?;
-    run.trial.job.kill();
+    run.kill_job();
     run.start()?;
     run.close_and_check(None)
 }
 
 /// A script: one disk is full for one save, while a kept step waits for the bucket on all three.
-pub fn fill_a_disk_during_an_outage(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
+pub fn fill_a_disk_during_an_outage(
+    cluster: &'static Cluster,
+    seed: u64,
+) -> Outcome<Vec<KnownBug>> {
     let mut run = Run::on_three_nodes(cluster, seed)?;
     run.save_to_all_tiers()?;
     run.trial.bucket.set_health(Health { down_until: NEVER, refusals: 0 });
@@ -103,14 +133,25 @@ pub fn fill_a_disk_during_an_outage(cluster: &'static Cluster, seed: u64) -> Out
 }
 
 impl Run {
+    fn new(trial: Trial, keep_best: usize) -> Self {
+        Self {
+            trial,
+            keep_best,
+            saves: Vec::new(),
+            lost_on_disk: 0,
+            refusals: Vec::new(),
+            dropped: BTreeSet::new(),
+        }
+    }
+
     fn on_three_nodes(cluster: &'static Cluster, seed: u64) -> Outcome<Self> {
         let trial = Trial::new(cluster, Dice::new(seed), Setup::on_local_disks(3));
-        let mut run = Self { trial, keep_best: 1, saves: Vec::new(), lost_on_disk: 0 };
+        let mut run = Self::new(trial, 1);
         run.start_on_new_nodes()?;
         Ok(run)
     }
 
-    fn live(&mut self) -> Outcome<()> {
+    fn live(&mut self) -> Outcome<Vec<KnownBug>> {
         self.start_on_new_nodes()?;
         let first = self.save_to_all_tiers()?;
         let read_only = self.trial.dice.once_in(4).then_some(first);
@@ -132,7 +173,7 @@ impl Run {
     }
 
     /// `read_only` is a step that the bucket refuses to delete.
-    fn close_and_check(&mut self, read_only: Option<u64>) -> Outcome<()> {
+    fn close_and_check(&mut self, read_only: Option<u64>) -> Outcome<Vec<KnownBug>> {
         (0..2).try_for_each(|_| self.save_to_all_tiers().map(drop))?;
         let last = self.next(|_| true);
         self.save(last, None, Level::Ram)?;
@@ -142,19 +183,82 @@ impl Run {
             .job
             .each(move |ckpt| ckpt.promote(last).and(ckpt.close(SAVE_WITHIN, false))))?;
 
+        self.note_events();
+
+        let mut bugs = self.check_bucket(read_only)?;
+        if self.trial.setup.disks != Disks::None {
+            os::sleep(Duration::from_millis(200)); // Agents delete after the trainer has closed.
+            bugs.extend(self.check_disks()?);
+        }
+        Ok(bugs)
+    }
+
+    fn check_bucket(&self, read_only: Option<u64>) -> Outcome<Vec<KnownBug>> {
+        let found = stored_steps(&[&*self.trial.bucket], self.trial.nodes.len());
         let mut expected = kept(&self.saves, OBJECT_KEEP_EVERY, self.keep_best);
         expected.extend(read_only);
-        check("the bucket", &[&*self.trial.bucket], self.trial.nodes.len(), &expected)?;
-        os::sleep(Duration::from_millis(200)); // Agents delete after the trainer has closed.
-        let expected = kept(&self.saves[self.lost_on_disk..], KEEP_EVERY, self.keep_best);
-        let Trial { nodes, up, cluster, setup, .. } = &self.trial;
-        if setup.disks == Disks::None {
-            return Ok(());
+        let mut bugs = Vec::new();
+        for &step in &self.dropped {
+            if !found.contains(&(step, true)) && expected.remove(&step) {
+                bugs.push(KnownBug::CancelledUpload(step));
+            }
         }
-        let disks =
-            Vec::from_iter(up.iter().map(|it| DiskTier::reader(&cluster.destination(*it, RUN))));
+        compare("the bucket", &found, &expected)?;
+        Ok(bugs)
+    }
+
+    fn check_disks(&self) -> Outcome<Vec<KnownBug>> {
+        let disks = Vec::from_iter(self.trial.up.iter().map(|node| self.disk(*node)));
         let disks = Vec::from_iter(disks.iter().map(|disk| disk as &dyn Tier));
-        check("the disks", &disks, nodes.len(), &expected)
+        let expected = kept(&self.saves[self.lost_on_disk..], KEEP_EVERY, self.keep_best);
+        let mut found = Vec::new();
+        let mut bugs = Vec::new();
+        for (step, is_complete) in stored_steps(&disks, self.trial.nodes.len()) {
+            if !is_complete && !expected.contains(&step) && self.has_missed_deletion(step) {
+                bugs.push(KnownBug::LeftoverShards(step));
+            } else {
+                found.push((step, is_complete));
+            }
+        }
+        compare("the disks", &found, &expected)?;
+        Ok(bugs)
+    }
+
+    /// Whether the step is only on disks that have refused a newer one before a restart, and rank 0's shard
+    /// is on none of them.
+    fn has_missed_deletion(&self, step: u64) -> bool {
+        for &node in &self.trial.up {
+            let is_cause =
+                |it: &Refusal| it.node == node && it.step > step && it.start < self.trial.starts;
+            let has_refused = self.refusals.iter().any(is_cause);
+            for found in survey(&[&self.disk(node)]).unwrap() {
+                let has_rank_0 = found.listings[0].manifests.contains(&Rank(0));
+                if found.key.step.0 == step && (has_rank_0 || !has_refused) {
+                    return false;
+                }
+            }
+        }
+        true
+    }
+
+    fn disk(&self, node: usize) -> DiskTier {
+        DiskTier::reader(&self.trial.cluster.destination(node, RUN))
+    }
+
+    fn note_events(&mut self) {
+        for event in self.trial.job.events().concat() {
+            note!("  {}: {}", event.kind, event.text);
+            let is_dropped =
+                event.kind == "not_kept" && event.text.contains("no room for new steps");
+            if is_dropped && !self.refusals.is_empty() {
+                self.dropped.extend(event.step);
+            }
+        }
+    }
+
+    fn kill_job(&mut self) {
+        self.note_events();
+        self.trial.job.kill();
     }
 
     fn check_no_data_is_lost(&mut self) -> Outcome<()> {
@@ -206,8 +310,6 @@ impl Run {
             0 if disks == Disks::Local => {
                 happens!("DiskFull");
                 self.save_to_all_tiers()?;
-                // Avoids the known bug that `fill_a_disk_during_an_outage` shows.
-                os::sleep(Duration::from_millis(500));
                 self.save_with_full_disk(node)?;
                 if self.trial.dice.once_in(2) {
                     return self.save_to_all_tiers().map(drop);
@@ -226,14 +328,14 @@ impl Run {
                 happens!("Crash");
                 self.evaluate()?;
                 self.trial.pause(Duration::from_millis(200));
-                self.trial.job.kill();
+                self.kill_job();
                 self.start()?;
             }
             3 => {
                 happens!("StepArchived");
                 let best = kept(&self.saves, u64::MAX, 1).pop_first().unwrap();
                 (0..2).try_for_each(|_| self.save_to_all_tiers().map(drop))?;
-                self.trial.job.kill();
+                self.kill_job();
                 self.trial.bucket.deny(Denial::Read, Some(step_dir(Step(best))));
                 self.start()?;
                 self.save_to_all_tiers()?;
@@ -247,7 +349,9 @@ impl Run {
     /// Saves a kept step while the disk of `node` is full.
     fn save_with_full_disk(&mut self, node: usize) -> Outcome<()> {
         disk::set_health(node, disk::Health::Full);
-        self.save(self.next(|step| step % KEEP_EVERY == 0), None, Level::Ram)?;
+        let step = self.next(|step| step % KEEP_EVERY == 0);
+        self.refusals.push(Refusal { node, step, start: self.trial.starts });
+        self.save(step, None, Level::Ram)?;
         self.trial.job.wait(Level::Disk, SAVE_WITHIN).within(SAVE_WITHIN);
         disk::set_health(node, disk::Health::Good);
         Ok(())
@@ -283,6 +387,7 @@ impl Run {
         self.trial.bucket.deny(Denial::Create, Some("rank-000000.json".into()));
         self.save(self.next(|step| step % OBJECT_EVERY == 0), None, Level::Ram)?;
         os::sleep(Duration::from_millis(300));
+        self.note_events();
         for node in std::mem::take(&mut self.trial.up) {
             self.trial.cluster.power_off(node);
         }
@@ -309,7 +414,7 @@ impl Run {
         all(self.trial.job.each(end))?;
         self.save(last, None, Level::Disk)?;
         all(self.trial.job.close(SAVE_WITHIN))?;
-        self.trial.job.kill();
+        self.kill_job();
         self.start()?;
         self.save_to_all_tiers().map(drop)
     }
@@ -320,8 +425,8 @@ impl Run {
         let is_kept_by_both = |step| step % (KEEP_EVERY * OBJECT_KEEP_EVERY) == 0;
         let old = Step(self.next(is_kept_by_both));
         (0..4).try_for_each(|_| self.save(self.next(is_kept_by_both), None, Level::Object))?;
+        self.kill_job();
         let trial = &mut self.trial;
-        trial.job.kill();
         let found = survey(&[&*trial.bucket]).unwrap().into_iter().find(|it| it.key.step == old);
         let seal = found.unwrap().key.file(SEAL);
         trial.bucket.deny(Denial::Create, Some(seal.clone()));
@@ -367,20 +472,19 @@ pub(super) fn all(calls: Calls<bool>) -> Outcome<()> {
     }
 }
 
-/// Together the tiers must have all shards of the expected steps sealed, and no file of another step. The
-/// shard of a disk that was full is on another one.
-pub(super) fn check(
-    name: &str,
-    tiers: &[&dyn Tier],
-    ranks: usize,
-    expected: &BTreeSet<u64>,
-) -> Outcome<()> {
-    let found = Vec::from_iter(survey(tiers).unwrap().iter().map(|it| {
+/// The steps of which the tiers have a file, and whether together they have all its shards sealed. The shard
+/// of a disk that was full is on another one.
+pub(super) fn stored_steps(tiers: &[&dyn Tier], ranks: usize) -> Vec<(u64, bool)> {
+    Vec::from_iter(survey(tiers).unwrap().iter().map(|it| {
         let shards = it.listings.iter().filter(|it| it.sealed).flat_map(|it| &it.manifests);
         (it.key.step.0, BTreeSet::from_iter(shards).len() == ranks && !it.deleted())
-    }));
-    match found.iter().copied().eq(expected.iter().map(|step| (*step, true))) {
-        true => Ok(()),
-        false => Err(format!("retention, {name} should have {expected:?}, and has {found:?}")),
+    }))
+}
+
+/// The expected steps must be complete, and there must be no other step.
+pub(super) fn compare(name: &str, found: &[(u64, bool)], expected: &BTreeSet<u64>) -> Outcome<()> {
+    if found.iter().copied().eq(expected.iter().map(|step| (*step, true))) {
+        return Ok(());
     }
+    Err(format!("retention, {name} should have {expected:?}, and has {found:?}"))
 }

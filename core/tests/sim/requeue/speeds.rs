@@ -15,7 +15,7 @@ use tierkeep::{
 
 use super::{
     Trial, launch,
-    retention::{all, check},
+    retention::{all, compare, stored_steps},
     setup::{Disks, RUN, Setup},
 };
 use crate::{
@@ -225,13 +225,13 @@ impl Run {
         let Trial { nodes, cluster, setup, bucket, .. } = &self.trial;
         let newest = BTreeSet::from_iter((1..=self.step).rev().take(KEEP_LAST));
         let kept = BTreeSet::from_iter((1..=self.step).filter(|it| it % self.keep_every == 0));
-        check("the bucket", &[&**bucket], nodes.len(), &(&kept | &newest))?;
+        compare("the bucket", &stored_steps(&[&**bucket], nodes.len()), &(&kept | &newest))?;
         if setup.disks == Disks::None {
             return Ok(());
         }
         let open = |node: &usize| DiskTier::reader(&cluster.destination(*node, RUN));
         let disks = Vec::from_iter(nodes.iter().map(open));
         let disks = Vec::from_iter(disks.iter().map(|disk| disk as &dyn Tier));
-        check("the disks", &disks, nodes.len(), &newest)
+        compare("the disks", &stored_steps(&disks, nodes.len()), &newest)
     }
 }
