@@ -68,6 +68,7 @@ long-rust: system-tools
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SCENARIO=requeue SEEDS=2000
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SCENARIO=retention SEEDS=2000
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SCENARIO=speeds SEEDS=500
+	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SCENARIO=status SEEDS=500
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim NODES=1000 SEEDS=3
 
 long-python: system-tools $(ZOO) compile wheel
@@ -79,10 +80,18 @@ long-python: system-tools $(ZOO) compile wheel
 test-ordinary: is-root $(SETUP)
 	$(LAB_PYTHON) -m ordinary_machine $(if $(PYTHON),--python $(PYTHON)) make demo test
 
+# The test of each scenario. Any other SCENARIO is taken as the name of a test.
+SIM_TEST_faults := under_random_faults
+SIM_TEST_requeue := follows_the_resume_policy
+SIM_TEST_retention := that_retention_keeps
+SIM_TEST_speeds := at_their_own_speeds
+SIM_TEST_status := can_really_be_resumed
+SIM_TEST = $(if $(NODES),a_large_job,$(or $(SIM_TEST_$(or $(SCENARIO),faults)),$(SCENARIO)))
+
 sim:
 	$(if $(SEED),TIERKEEP_SIM_SEED=$(SEED)) $(if $(NODES),TIERKEEP_SIM_NODES=$(NODES)) \
 		TIERKEEP_SIM_SEEDS=$(or $(SEEDS),$(if $(NODES),20,500)) $(CARGO) test --quiet $(CARGO_FLAGS) \
-		--profile optimized --test sim -- --nocapture $(if $(NODES),a_large_job,$(or $(SCENARIO),under_random_faults))
+		--profile optimized --test sim -- --nocapture $(SIM_TEST)
 
 test-machines: $(SETUP) machine-tools wheel
 	$(BIN)/pytest python/tests/cluster/test_machines.py --junitxml $(REPORTS)/python-machines.xml $(PYTEST_ARGS)

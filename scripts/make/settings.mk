@@ -15,9 +15,9 @@
 #+   TIERKEEP_NODE_KILLS    test: how many times nodes of a lab are killed and wiped; default 4; 200
 #+                          before a release
 #+   TIERKEEP_REQUEUES      test-long: how many times real jobs are requeued on random nodes; default 200
-#+   TIERKEEP_SIM_NODES     test: how many agents are simulated in one process; default 64, and 1,000
+#+   TIERKEEP_SIM_NODES     test: how many agents are simulated in one process; default 64, and 100
 #+                          with stand-ins
-#+   TIERKEEP_SIM_SEEDS     test: how many clusters have random faults; default 12
+#+   TIERKEEP_SIM_SEEDS     test: how many seeds each scenario of the simulation runs; default 1 to 6
 #+   TIERKEEP_OUTAGE_SECONDS
 #+                          test: how long a bucket is away under training; default 8; 600 before a
 #+                          release

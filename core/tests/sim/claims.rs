@@ -24,6 +24,7 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
 }
 
 fn live(trial: &mut Trial) -> Outcome<()> {
+    let cluster = trial.cluster;
     trial.restart()?;
     trial.run.save_to_all_tiers()?;
     trial.train()?;

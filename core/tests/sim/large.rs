@@ -46,7 +46,7 @@ struct Large {
 
 pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     let setting = |name, default| number(name).unwrap_or(default) as usize;
-    let (count, real) = (setting("TIERKEEP_SIM_NODES", 1000), setting("TIERKEEP_SIM_WHOLE", 3));
+    let (count, real) = (setting("TIERKEEP_SIM_NODES", 100), setting("TIERKEEP_SIM_WHOLE", 3));
     cluster.state().fan_out = 64;
     os::locks::preempt_once_in(0); // Preemptions would add to the measured times.
     let mut trial = Large {

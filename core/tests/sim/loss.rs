@@ -74,7 +74,7 @@ mod tests {
     }
 
     /// With this seed, each scenario waits for its first save, and saves again.
-    const SEED: u64 = 2;
+    const SEED: u64 = 8;
 
     fn destroy_payloads(cluster: &Cluster) {
         for file in common::files(cluster.root()) {

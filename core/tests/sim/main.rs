@@ -39,32 +39,61 @@ use tierkeep_test_os::{self as os, dice};
 #[global_allocator]
 static HEAP: os::heap::Counting = os::heap::Counting;
 
-mod slow {
+/// For `make test`: about 6 CPU seconds in all.
+mod few_seeds {
     use super::*;
 
     #[test]
+    fn faults() {
+        seeds::check(1, 1, trial::run);
+    }
+
+    #[test]
+    fn requeues() {
+        seeds::check(2, 1, requeue::run);
+    }
+
+    #[test]
+    fn retention() {
+        seeds::check(1, 1, requeue::retention::run);
+    }
+
+    #[test]
+    fn status() {
+        seeds::check(1, 1, claims::run);
+    }
+}
+
+/// For CI: about 50 CPU seconds in all. `make test-long` runs thousands of seeds.
+mod slow {
+    use super::*;
+
+    /// Repeats none of `few_seeds`.
+    const FIRST: u64 = 3;
+
+    #[test]
     fn job_resumes_from_an_acknowledged_step_under_random_faults() {
-        seeds::check(16, usize::MAX, trial::run);
+        seeds::check_from(FIRST, 6, usize::MAX, trial::run);
     }
 
     #[test]
     fn requeued_job_follows_the_resume_policy() {
-        seeds::check(8, usize::MAX, requeue::run);
+        seeds::check_from(FIRST, 6, usize::MAX, requeue::run);
     }
 
     #[test]
     fn tiers_hold_exactly_the_steps_that_retention_keeps() {
-        seeds::check(6, usize::MAX, requeue::retention::run);
+        seeds::check_from(FIRST, 3, usize::MAX, requeue::retention::run);
     }
 
     #[test]
     fn tiers_run_at_their_own_speeds() {
-        seeds::check(5, usize::MAX, requeue::speeds::run);
+        seeds::check(2, usize::MAX, requeue::speeds::run);
     }
 
     #[test]
     fn step_that_status_shows_as_recoverable_can_really_be_resumed() {
-        seeds::check(6, usize::MAX, claims::run);
+        seeds::check_from(FIRST, 4, usize::MAX, claims::run);
     }
 
     #[test]

@@ -48,13 +48,18 @@ fn cores() -> Vec<usize> {
     (0..CpuSet::MAX_CPU).filter(|core| allowed.is_set(*core)).collect()
 }
 
-/// Runs `count` seeds, or those that the environment names, and fails if any of them does.
+/// Runs the first `count` seeds, or those that the environment names, and fails if any of them does.
 pub fn check(count: u64, at_once: usize, trial: Scenario) {
+    check_from(1, count, at_once, trial);
+}
+
+/// The same, beginning with the seed `first`.
+pub fn check_from(first: u64, count: u64, at_once: usize, trial: Scenario) {
     run_if_child(trial);
     let (first, count) = match number("TIERKEEP_SIM_SEED") {
         Some(seed) => (seed, 1),
         None => (
-            number("TIERKEEP_SIM_FIRST").unwrap_or(1),
+            number("TIERKEEP_SIM_FIRST").unwrap_or(first),
             number("TIERKEEP_SIM_SEEDS").unwrap_or(count),
         ),
     };

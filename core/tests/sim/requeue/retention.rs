@@ -188,7 +188,7 @@ impl Run {
         let mut bugs = self.check_bucket(read_only)?;
         if self.trial.setup.disks != Disks::None {
             os::sleep(Duration::from_millis(200)); // Agents delete after the trainer has closed.
-            bugs.extend(self.check_disks()?);
+            self.check_disks(&mut bugs)?;
         }
         Ok(bugs)
     }
@@ -207,38 +207,39 @@ impl Run {
         Ok(bugs)
     }
 
-    fn check_disks(&self) -> Outcome<Vec<KnownBug>> {
+    fn check_disks(&self, bugs: &mut Vec<KnownBug>) -> Outcome<()> {
         let disks = Vec::from_iter(self.trial.up.iter().map(|node| self.disk(*node)));
         let disks = Vec::from_iter(disks.iter().map(|disk| disk as &dyn Tier));
         let expected = kept(&self.saves[self.lost_on_disk..], KEEP_EVERY, self.keep_best);
         let mut found = Vec::new();
-        let mut bugs = Vec::new();
         for (step, is_complete) in stored_steps(&disks, self.trial.nodes.len()) {
-            if !is_complete && !expected.contains(&step) && self.has_missed_deletion(step) {
+            let is_extra = !expected.contains(&step);
+            if is_extra && bugs.contains(&KnownBug::CancelledUpload(step)) {
+                continue; // The other nodes still keep it for the upload.
+            }
+            if is_extra && !is_complete && self.has_missed_deletion(step) {
                 bugs.push(KnownBug::LeftoverShards(step));
             } else {
                 found.push((step, is_complete));
             }
         }
-        compare("the disks", &found, &expected)?;
-        Ok(bugs)
+        compare("the disks", &found, &expected)
     }
 
-    /// Whether the step is only on disks that have refused a newer one before a restart, and rank 0's shard
-    /// is on none of them.
+    /// Whether no disk has rank 0's shard of the step, and other shards are on a disk that has refused a
+    /// newer step before a restart.
     fn has_missed_deletion(&self, step: u64) -> bool {
+        let mut holders = BTreeSet::new();
         for &node in &self.trial.up {
-            let is_cause =
-                |it: &Refusal| it.node == node && it.step > step && it.start < self.trial.starts;
-            let has_refused = self.refusals.iter().any(is_cause);
-            for found in survey(&[&self.disk(node)]).unwrap() {
-                let has_rank_0 = found.listings[0].manifests.contains(&Rank(0));
-                if found.key.step.0 == step && (has_rank_0 || !has_refused) {
-                    return false;
-                }
+            let found = survey(&[&self.disk(node)]).unwrap();
+            let Some(found) = found.iter().find(|it| it.key.step.0 == step) else { continue };
+            if found.listings[0].manifests.contains(&Rank(0)) {
+                return false;
             }
+            holders.insert(node);
         }
-        true
+        let mut before_restart = self.refusals.iter().filter(|it| it.start < self.trial.starts);
+        before_restart.any(|it| it.step > step && holders.contains(&it.node))
     }
 
     fn disk(&self, node: usize) -> DiskTier {
