@@ -27,14 +27,17 @@ use tierkeep::{
     Fallback, StartOptions,
     agent::client::reader::Access,
     catalog::resume_point::ResumeRequest,
-    checkpointer::{Checkpointer, SaveRequest, device::DeviceCopier},
+    checkpointer::{Checkpointer, SaveRequest, device::DeviceCopier, idle::IdleCheck},
     config::{extra::ExtraConfig, nearest_saver},
     each_counter,
     format::manifest::Meta,
     ids::Step,
     restore::reader::Reader as CoreReader,
     state::{State, Tensor},
-    util::events::{Counters, Event, Severity},
+    util::{
+        clock::{Clock, SystemClock},
+        events::{Counters, Event, Severity},
+    },
 };
 
 use crate::{
@@ -43,6 +46,7 @@ use crate::{
     events::Events,
     found::Found,
     guard::Owned,
+    log,
     reader::Reader,
     resumed_slot::ResumedSlot,
     sample::sample_to_host,
@@ -54,6 +58,9 @@ use crate::{
 
 /// The longest wait for a copy in the background. A copy that takes longer will not end.
 const FENCE: Duration = Duration::from_secs(600);
+
+/// The time between two checks whether the handle is idle.
+const IDLE_POLL: Duration = Duration::from_millis(2);
 
 /// One rank's handle on a run.
 #[pyclass(module = "tierkeep._tierkeep", frozen)]
@@ -499,9 +506,31 @@ impl Handle {
         })
     }
 
+    /// For tests: waits until the handle is idle (`checkpointer::idle`) and the core's warnings are logged.
+    /// Returns `None` then, or what is still busy after `timeout_s` seconds.
+    fn wait_until_idle(&self, py: Python<'_>, timeout_s: f64) -> PyResult<Option<String>> {
+        self.check_pid(py)?;
+        let timeout = wait::seconds(py, "timeout_s", timeout_s)?;
+        let core = self.core();
+        let mut check = IdleCheck::default();
+        let mut busy = None;
+        wait::poll(py, timeout, |slice| {
+            busy = check.unfinished_work(&core)?;
+            // The thread that reports events logs them, at least once a second.
+            if busy.is_none() && !log::is_delivered() {
+                busy = Some("a warning has not been logged".into());
+            }
+            if busy.is_some() {
+                SystemClock.pause(slice.min(IDLE_POLL));
+            }
+            Ok(busy.is_none())
+        })?;
+        Ok(busy)
+    }
+
     /// Seconds since a copy to another tier last made progress.
     fn idle_s(&self) -> f64 {
-        self.core.event_log().idle_for(&tierkeep::util::clock::SystemClock).as_secs_f64()
+        self.core.event_log().idle_for(&SystemClock).as_secs_f64()
     }
 
     /// Pins a step, or removes its pin.

@@ -405,6 +405,9 @@ class Handle:
     def is_due(self, step: int, wish: bool) -> bool:
         """Whether all ranks save `step`, of which this rank's clock says `wish`."""
 
+    def wait_until_idle(self, timeout_s: float) -> str | None:
+        """Returns None once the handle is idle, or what is still busy after `timeout_s`."""
+
     def idle_s(self) -> float: ...
     def close(self, timeout_s: float, now: bool, failed: bool = False) -> bool: ...
     def pin(self, step: int, pinned: bool) -> None: ...

@@ -20,6 +20,8 @@ pub mod device;
 #[doc(hidden)]
 pub mod folder;
 #[doc(hidden)]
+pub mod idle;
+#[doc(hidden)]
 pub mod resumed_slot;
 mod save;
 pub mod snapshot;

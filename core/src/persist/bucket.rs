@@ -35,6 +35,7 @@ use self::progress::{AGAIN, BucketProgress, BucketTransfer};
 use super::{
     activity,
     context::{PersistContext, Turn},
+    idle::Thread,
     ledger::Stage,
     outcome::Outcome,
     plan::slots::{LaneState, Priority, Want},
@@ -137,7 +138,7 @@ impl BucketLane {
     pub(super) fn run(&self, before_turn: impl Fn()) {
         let report = |text| self.context.event_log.warn("object_away", None, text);
         self.with_collector(|collect| {
-            self.context.run(report, || {
+            self.context.run(Thread::Bucket, report, || {
                 collect();
                 before_turn();
                 let has_moved = self.turn()?;

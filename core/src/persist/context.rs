@@ -14,6 +14,7 @@ use std::{
 
 use super::{
     earlier::{EarlierSteps, ShardSources},
+    idle::{Thread, Turns},
     kept::{KeptSteps, Reason},
     ledger::{Ledger, Source},
     plan::Planner,
@@ -73,6 +74,7 @@ pub(crate) struct PersistContext {
     /// By `RankProgress`.
     pub(crate) extensions: Mutex<[Option<Extension>; 4]>,
     pub(crate) waits: Mutex<Waits>,
+    pub(crate) turns: Turns,
 }
 
 /// The deadline of a lane's step, after so many heartbeats were seen (`activity`).
@@ -166,15 +168,22 @@ impl Turn {
 impl PersistContext {
     /// Takes turns until the `Persister` is stopped. An error that persists is reported once, not at every
     /// turn.
-    pub(super) fn run(&self, report: impl Fn(String), turn: impl Fn() -> Result<Turn>) {
+    pub(super) fn run(
+        &self,
+        thread: Thread,
+        report: impl Fn(String),
+        turn: impl Fn() -> Result<Turn>,
+    ) {
         let (mut reported, mut waited) = (None::<String>, Duration::ZERO);
         loop {
             let seen = self.notifier.seen();
             if self.lifecycle.is_stopped() {
                 return;
             }
+            let version = self.turns.version(seen);
             let found = turn();
-            if found.is_ok() {
+            if let Ok(found) = &found {
+                self.turns.record(thread, version, found);
                 reported = None;
             }
             if !matches!(found, Ok(Turn::Waits)) {

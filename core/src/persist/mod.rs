@@ -41,6 +41,7 @@ pub(crate) mod disk_replicas;
 mod drain;
 pub(crate) mod earlier;
 mod follower;
+mod idle;
 pub(crate) mod kept;
 mod ledger;
 pub(crate) mod only_slot;
@@ -68,6 +69,7 @@ use self::{
     disk::DiskLane,
     disk_replicas::DiskReplicaTarget,
     earlier::BacklogStep,
+    idle::Thread,
     outcome::Outcome,
     peers::{PeerLane, PeerTarget},
     save::{Level, Save},
@@ -267,7 +269,7 @@ impl Persister {
     /// The main thread's loop. It returns after this `Persister` was stopped.
     pub(crate) fn run(&self) {
         let report = |text| self.disk.report_failure(None, text);
-        self.context.run(report, || {
+        self.context.run(Thread::Steps, report, || {
             self.shards.record_failed();
             self.watch_heartbeats();
             self.main_turn()
@@ -278,7 +280,7 @@ impl Persister {
     /// The loop of the thread that writes to disk. A rank that does not save has none.
     pub(crate) fn run_to_disk(&self) {
         let report = |text| self.disk.report_failure(None, text);
-        self.context.run(report, || {
+        self.context.run(Thread::Disk, report, || {
             let has_moved = self.disk_turn()?;
             Ok(Turn::after(has_moved, !self.context.config.is_lone() && self.is_busy()))
         });

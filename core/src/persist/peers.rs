@@ -41,6 +41,7 @@ use super::{
     activity,
     context::{PersistContext, Turn},
     disk_replicas::DiskReplicaTarget,
+    idle::Thread,
     outcome::Outcome,
     save::{Level, Save},
     shards::RamShards,
@@ -167,7 +168,7 @@ impl PeerLane {
     /// The loop of the thread that sends replicas. It returns after the `Persister` was stopped.
     pub(super) fn run(&self) {
         let report = |text| self.context.event_log.warn("peers_failed", None, text);
-        self.context.run(report, || {
+        self.context.run(Thread::Peers, report, || {
             let has_moved = self.turn()?;
             Ok(Turn::after(has_moved, self.now().is_some()))
         });

@@ -21,7 +21,7 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     catalog::attempt::{self, AttemptRecord},
     catalog::resume,
-    error::Result,
+    error::{Error, Result},
     format::{
         manifest::{Identity, Meta, SlotDescription},
         paths::CheckpointKey,
@@ -82,6 +82,12 @@ pub(crate) trait Session: Send + Sync {
     fn pin(&self, step: u64, pinned: bool) -> Result<()>;
     /// Stores metrics and tags that were given after this rank had saved the checkpoint.
     fn note(&self, key: &CheckpointKey, meta: &Meta) -> Result<()>;
+    /// The owner's part of `checkpointer::idle`. See `Persister::unfinished_work` for `woken_at`.
+    fn unfinished_work(&self, _woken_at: &mut Option<u64>) -> Result<Option<String>> {
+        Err(Error::invalid(
+            "cannot tell whether this rank is idle: an agent does its background work",
+        ))
+    }
     /// Called when another handle of this process has taken the rank, and this one is about to end.
     fn taken_over(&self);
     /// Ends the session. Memory is freed only if the newest checkpoint is durable elsewhere.

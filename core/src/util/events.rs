@@ -119,6 +119,8 @@ struct Queue {
     events: VecDeque<Event>,
     lost: u64,
     closed: bool,
+    /// The reader has taken an event, and has not asked for the next one yet.
+    is_delivering: bool,
 }
 
 /// The events and counters of one handle. All its parts report here.
@@ -218,6 +220,7 @@ impl EventLog {
     #[allow(clippy::result_unit_err)]
     pub fn next(&self, timeout: Duration) -> Result<Option<Event>, ()> {
         let mut queue = locked(&self.queue.0);
+        queue.is_delivering = false;
         if queue.events.is_empty() && !queue.closed {
             queue = self
                 .queue
@@ -225,6 +228,7 @@ impl EventLog {
                 .wait_timeout(queue, timeout)
                 .map_or_else(|e| e.into_inner().0, |r| r.0);
         }
+        queue.is_delivering = queue.lost > 0 || !queue.events.is_empty();
         if queue.lost > 0 {
             let text = format!("dropped {} events because no process read them", queue.lost);
             queue.lost = 0;
@@ -240,6 +244,12 @@ impl EventLog {
             None if queue.closed => Err(()),
             None => Ok(None),
         }
+    }
+
+    /// Whether the reader has handled all events so far. There must be only one reader.
+    pub(crate) fn is_delivered(&self) -> bool {
+        let queue = locked(&self.queue.0);
+        queue.events.is_empty() && !queue.is_delivering
     }
 
     /// Ends the event log: no more events will be reported.

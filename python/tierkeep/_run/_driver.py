@@ -19,7 +19,7 @@ from tierkeep._run._restorer import Part, Restorer, fill
 from tierkeep._run._saver import Saver
 from tierkeep._run._session import Session
 from tierkeep._tierkeep import Found, Reader
-from tierkeep.errors import InvalidError, TierkeepError
+from tierkeep.errors import DeadlineError, InvalidError, TierkeepError
 
 
 class Driver:
@@ -122,6 +122,24 @@ class Driver:
     def wait_for_copy(self) -> None:
         """Waits for the background copy, as a guarded optimizer does before its step."""
         self._saver.guarded.wait()
+
+    def wait_until_idle(self, timeout_s: float) -> None:
+        """For tests: waits for this rank's copies to all tiers, its deletions, the preparation of
+        its slots, and the delivery of events and log records. `core/src/checkpointer/idle.rs` has
+        the invariants.
+
+        Raises:
+            DeadlineError: names what is still busy, such as a stalled tier or a missing rank.
+            InvalidError: the rank has an agent.
+        """
+        handle = self._session.opened
+        if handle is None:
+            return
+        busy = handle.wait_until_idle(timeout_s)
+        if busy is not None:
+            raise DeadlineError(
+                f"rank {self._session.rank} is not idle after {timeout_s} s: {busy}"
+            )
 
     def promote(self, step: int) -> None:
         """Sends the newest save to all tiers, whatever their schedules. All ranks call this."""

@@ -8,7 +8,10 @@
 //! - The lane is busy until the last collection has ended, so a clean close waits for it.
 
 use super::{BucketLane, is_worth_retrying};
-use crate::{persist::context::Turn, util::notify::locked};
+use crate::{
+    persist::{context::Turn, idle::Thread},
+    util::notify::locked,
+};
 
 impl BucketLane {
     /// Runs `uploads` beside the collector's thread, until the `Persister` is stopped. `uploads` calls its
@@ -19,7 +22,7 @@ impl BucketLane {
         }
         std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().name("tierkeep-delete".into());
-            let run = || self.context.run(drop, || Ok(self.collect()));
+            let run = || self.context.run(Thread::Collector, drop, || Ok(self.collect()));
             let refused = thread.spawn_scoped(scope, run).err();
             if let Some(e) = &refused {
                 tracing::warn!("could not start a thread, so uploads wait for deletions: {e}");

@@ -42,7 +42,7 @@ impl Retry {
 
 impl DiskLane {
     /// The chosen step, if it has failed and may be written again.
-    pub(super) fn may_be_retried(&self) -> Option<u64> {
+    pub(in crate::persist) fn may_be_retried(&self) -> Option<u64> {
         let (step, is_asked_for) = {
             let state = locked(&self.state);
             let is_open = state.now.is_none() && !state.retry.is_over;

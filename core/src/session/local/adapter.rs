@@ -81,6 +81,13 @@ impl Session for Arc<LocalSession> {
         self.running().map_or(Ok(()), |(_, persister)| persister.was_evaluated(key.step.0, meta))
     }
 
+    fn unfinished_work(&self, woken_at: &mut Option<u64>) -> Result<Option<String>> {
+        if self.is_preparing() {
+            return Ok(Some("slots are being prepared".into()));
+        }
+        Ok(self.running().and_then(|(_, persister)| persister.unfinished_work(woken_at)))
+    }
+
     fn taken_over(&self) {} // `check_open` finds out from the lock.
 
     fn shut(&self, how: CloseMode) {

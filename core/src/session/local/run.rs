@@ -126,6 +126,7 @@ impl LocalSession {
             sources: ShardSources::new(storage.peers.clone(), storage.bucket.clone()),
             extensions: Default::default(),
             waits: Default::default(),
+            turns: Default::default(),
             lifecycle: Lifecycle::default(),
             resuming: Resuming::new(&*storage.clock, found.is_read),
         };
