@@ -6,7 +6,6 @@ import contextlib
 import ctypes
 import os
 import threading
-import time
 import types
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,6 +15,7 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 from fake_cuda import FakeCuda, Stream, simulated
+from polling import until_idle
 from same import fingerprint
 
 import tierkeep
@@ -322,8 +322,8 @@ def test_memory_for_optimizer_moments_is_pinned_before_the_first_save(
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(tierkeep.torch.training_state(model, optimizer))
         optimizer.step()
-        while sum(list(cuda.registered.values())) < 2 * 3 * model.weight.nbytes:
-            time.sleep(0.01)  # The test's time limit ends this if they never are.
+        until_idle(ckpt)
+        assert sum(cuda.registered.values()) >= 2 * 3 * model.weight.nbytes
 
 
 # -- restores straight from the slot ---------------------------------------------------------

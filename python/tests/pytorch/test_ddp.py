@@ -17,6 +17,7 @@ from tierkeep._torch._checksums import checksums
 HEAD = """
 import contextlib, os, pathlib, sys, torch, torch.distributed as dist, tierkeep
 from ddp_job import Job, compare_with_undisturbed, copies
+from polling import until_idle
 from same import fingerprint
 from tierkeep._run import _store_once
 _store_once._WAIT_SECONDS = 100  # The machine may be busy.
@@ -67,6 +68,7 @@ def test_four_ranks_use_the_memory_and_disk_of_one(run):
             for step in (1, 2):
                 job.train(step)
                 ckpt.save(step, job.state).wait("disk")
+                until_idle(ckpt)
                 peak = max(peak, size(ckpt.settings["ram_dir"]))
                 dist.barrier()
         print([peak, size(run)])

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from threading import Barrier
 
 import pytest
+from polling import until, until_idle
 from processes import ended, python
 
 import tierkeep
@@ -88,8 +89,8 @@ def test_resumed_step_goes_to_all_tiers_whatever_its_plan_was(ram, tmp_path):
     assert ended(python(script))[0] == 0 and on_disk(tmp_path / "run") == [1]
     with tierkeep.Checkpointer(url, disk=tmp_path, **AUTO) as ckpt:
         step = ckpt.restore(dict(STATE)).step
-        while on_disk(tmp_path / "bucket/run") != [1, step]:
-            time.sleep(0.01)
+        until_idle(ckpt)
+        assert on_disk(tmp_path / "bucket/run") == [1, step]
 
 
 def test_new_node_logs_the_failures_that_the_bucket_knows(ram, tmp_path, caplog):
@@ -97,8 +98,7 @@ def test_new_node_logs_the_failures_that_the_bucket_knows(ram, tmp_path, caplog)
     url = f"file://{tmp_path}/bucket/run"
     with pytest.raises(KeyError), tierkeep.Checkpointer(url, disk=tmp_path / "a", **AUTO) as ckpt:
         ckpt.step(1, STATE).wait("object")
-        while not any(tmp_path.glob("bucket/run/_timeline/*.json")):
-            time.sleep(0.01)
+        until(lambda: any(tmp_path.glob("bucket/run/_timeline/*.json")), "the timeline's timer")
         raise KeyError
     with tierkeep.Checkpointer(url, disk=tmp_path / "b", ram_dir=ram / "b", **AUTO) as ckpt:
         steps = itertools.count(ckpt.restore(dict(STATE)).step + 1)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from polling import until_idle
 
 import tierkeep
 
@@ -84,6 +85,7 @@ def test_second_save_of_a_step_keeps_metrics_and_reports_changed_weights(
         ckpt.step(10, state)
         torch.rand(3)  # An evaluation draws random numbers, and changes no weight.
         ckpt.save(10, state, metrics={"val": 0.5}, tags=["best"])
+        until_idle(ckpt)
         assert not caplog.records
         model.weight.data += 1
         ckpt.save(10, state, metrics={"val": 0.1})

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 import torch
+from polling import until_idle
 from threads import until_blocked, until_missing
 
 import tierkeep
@@ -138,6 +139,7 @@ def test_step_saves_only_at_the_configured_interval(run: Path) -> None:
         saved = [ckpt.step(step, STATE) for step in range(1, 8)]
         assert [s.step for s in saved if s] == [3, 6]
         assert ckpt.latest_step() == tierkeep.latest_step(run) == 6
+        until_idle(ckpt)
         assert [info.step for info in tierkeep.steps(run)] == [3, 6]
     assert tierkeep.latest_step(run.with_name("other")) is None
 
@@ -458,6 +460,7 @@ def test_pinning_keeps_a_step_on_disk_whatever_the_schedule(
         for step in range(41, 201):
             ckpt.step(step, {"step": step})
         ckpt.wait_all()
+        until_idle(ckpt)
         assert {30, 40} <= {found.step for found in ckpt.steps()}
     assert "only in memory" not in caplog.text
 

@@ -17,7 +17,7 @@ import pytest
 from agents import COMMAND, Agent
 from lab import Lab, Node, lab
 from lab_jobs import needs_lab
-from polling import until
+from polling import until, until_idle
 
 import tierkeep
 from tierkeep._checkpointer import driver
@@ -99,8 +99,8 @@ def test_a_restart_rewrites_a_lost_payload_from_ram(
         shutil.rmtree(next(drive.iterdir()))
     if not is_replaced:
         monkeypatch.delenv("TIERKEEP_EXTRA_DISKS")
-    with job(run, 1):
-        until(lambda: payloads(run, 1))
+    with job(run, 1) as ranks:
+        until_idle(*ranks)
     assert payloads(run, 1)[0].is_symlink() == is_replaced
     assert command("verify", run).returncode == 0
 
@@ -134,7 +134,8 @@ def test_retention_continues_if_a_drive_returns_errors(run: Path, drive: Path) -
         shutil.rmtree(folder)
         folder.symlink_to(folder)  # Each access fails, even for root.
         save(ranks, 2)
-        until(lambda: not (run / folder.name).exists())
+        until_idle(*ranks)
+        assert not (run / folder.name).exists()
 
 
 RANK = """

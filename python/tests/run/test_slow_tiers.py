@@ -8,11 +8,11 @@ import json
 import re
 import signal
 import subprocess
-import time
 
 import numpy as np
 import pytest
 from agents import COMMAND, Agent
+from polling import until_idle
 from processes import ended, python
 
 import tierkeep
@@ -22,16 +22,13 @@ SHARD = 1 << 20
 CRAWL = 2000
 
 JOB = f"""
-import glob, json, os, sys, time, numpy as np, tierkeep
-from threads import is_preparing_slots
+import json, sys, numpy as np, tierkeep
+from polling import until_idle
 steps, level, options = json.loads(sys.argv[2])
 state = {{"w": np.zeros({SHARD}, np.uint8)}}
 ckpt = tierkeep.Checkpointer(sys.argv[1], **options)
-ckpt.restore(state)
-# A save overwrites an old step rather than wait for a slot that is being prepared.
-free_slots = os.environ["TIERKEEP_RAM_DIR"] + "/run-*/_slots/rank-*"
-while len(glob.glob(free_slots)) < options.get("slots", 0) or is_preparing_slots():
-    time.sleep(0.01)
+if ckpt.restore(state) is None and ckpt.settings["agent"] is None:
+    until_idle(ckpt)  # A save overwrites an old step rather than wait for a slot to be prepared.
 for step in steps:
     state["w"][:] = step
     ckpt.save(step, state).wait(level)
@@ -166,13 +163,12 @@ def test_kept_step_arrives_if_the_first_upload_of_a_start_fails(url, run, tmp_pa
         pass
     with tierkeep.Checkpointer(url, disk=run.parent, object_keep_every=2) as ckpt:
         ckpt.restore(state)
-        while not steps_in(bucket, "CHECKPOINT.json"):
-            time.sleep(0.05)
+        until_idle(ckpt)
         obstacle = bucket / f"{2:020}"
         obstacle.touch()
         with pytest.raises(tierkeep.TierkeepError):
             ckpt.save(2, state).wait("object")
-        time.sleep(0.5)  # For the collection after that round, which leaves no trace.
+        until_idle(ckpt)  # The collection after that round must not see the obstacle go.
         obstacle.unlink()
         ckpt.save(3, state).wait("object")
     assert steps_in(bucket, "CHECKPOINT.json") == [1, 2, 3]

@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 from agents import COMMAND
+from polling import until_idle
 from processes import ended, python
 
 import tierkeep
@@ -62,9 +63,10 @@ def test_close_warns_of_a_skipped_last_step(run, caplog):
     first, second = (tierkeep.Checkpointer(run, rank=rank, **job) for rank in (0, 1))
     for ckpt in (first, second):
         ckpt.restore(STATE)
+    until_idle(first, second)  # Or a save is skipped because its slot is being prepared.
     for ckpt in (first, second):  # Rank 0 is ahead, so both of its slots are in use at step 3.
-        for step in (1, 2):  # With a metric, a save waits for a slot that is being prepared.
-            ckpt.step(step, STATE, metrics={"loss": 1.0})
+        for step in (1, 2):
+            ckpt.step(step, STATE)
         assert ckpt.step(3, STATE).progress().skipped
     with ThreadPoolExecutor() as pool:
         list(pool.map(tierkeep.Checkpointer.close, (first, second)))
