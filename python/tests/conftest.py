@@ -13,7 +13,6 @@ import signal
 import sys
 import tempfile
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -29,6 +28,7 @@ import tiers
 import workers
 from agents import Agent
 from hub import Hub
+from polling import until
 from seeds import SEED
 from shared_memory import RAM_PARENT, reserved
 from threads import is_preparing_slots
@@ -147,9 +147,8 @@ def _new_ram(monkeypatch: pytest.MonkeyPatch, parent: str) -> Iterator[Path]:
     path = Path(tempfile.mkdtemp(prefix="tierkeep-test-", dir=parent))
     monkeypatch.setenv("TIERKEEP_RAM_DIR", str(path))
     yield path
-    end = time.monotonic() + 5
-    while is_preparing_slots() and time.monotonic() < end:
-        time.sleep(0.01)
+    # A Checkpointer that the test has dropped may still be creating files there.
+    until(lambda: not is_preparing_slots(), "the preparation of slots", pause=0.01)
     shutil.rmtree(path, ignore_errors=True)
     path.with_name(f"{path.name}.log").unlink(missing_ok=True)  # An agent's, where a test had one.
 

@@ -7,13 +7,13 @@ import signal
 import subprocess
 import sys
 import textwrap
-import time
 from pathlib import Path
 
 import pytest
 import torch
 from agents import COMMAND, Agent
 from jobs import interrupted, mlp, regression
+from polling import until
 from processes import completed, python
 
 import tierkeep
@@ -103,10 +103,7 @@ def train(run: Path, step: int) -> list[str]:
 
 def test_trainer_killed_right_after_the_copy_to_ram_loses_nothing(agent: Agent, run: Path) -> None:
     assert train(run, 1)[0] == "None 0"
-    end = time.monotonic() + 30
-    while not list(run.glob("*/*/CHECKPOINT.json")):
-        assert time.monotonic() < end, "the agent did not carry the checkpoint to disk"
-        time.sleep(0.02)
+    until(lambda: any(run.glob("*/*/CHECKPOINT.json")), "the agent's copy to disk")
     # The next one restores it from RAM, whatever is on disk.
     for payload in run.glob("*1/*/*.safetensors"):
         payload.unlink()

@@ -19,6 +19,7 @@ import old_kernel
 import pytest
 from agents import COMMAND, Agent
 from api_server import ApiServer
+from polling import until
 from tokens import Cluster
 
 AGENT = 9177
@@ -149,11 +150,12 @@ def node(anybody: None) -> Iterator[Node]:
         yield node
     finally:
         node.agent.stop(signal.SIGKILL)
-        end = time.monotonic() + 20
         # Whoever was started by another program outlives that one for a moment.
         remove = ["rm", "-rf", str(place), str(node.ram), str(node.agent.log)]
-        while subprocess.run(remove, stderr=subprocess.DEVNULL).returncode:
-            assert time.monotonic() < end, f"{place} or {node.ram} is still written to"
+        until(
+            lambda: subprocess.run(remove, stderr=subprocess.DEVNULL).returncode == 0,
+            f"the last write to {place} and {node.ram}",
+        )
 
 
 def test_tenant_is_identified_by_namespace_regardless_of_uid(node: Node) -> None:
@@ -242,9 +244,7 @@ def test_dead_trainer_in_another_pid_namespace_can_restart_in_place(
     first = node.train(token, 2001, fork=True)
     assert first.stdout == "0 0\n", first.stderr
     status = [COMMAND, "status", "--json", "--agent", str(node.agent.socket)]
-    end, output = time.monotonic() + 30, ""
-    while not output and time.monotonic() < end:
-        output = subprocess.run(status, capture_output=True, text=True).stdout
+    output = until(lambda: subprocess.run(status, capture_output=True).stdout, "a status")
     shown = json.loads(output)["ranks"]
     assert [rank["pid"] for rank in shown] == [None], shown
     assert node.train(token, 2001).stdout == "1 1\n"
@@ -288,12 +288,13 @@ def test_upgrade_of_a_multi_tenant_agent_loses_nothing(node: Node) -> None:
         node.agent.stop(how)
         node.agent.start()
     status = [COMMAND, "status", "--agent", str(node.agent.socket)]
-    end, shown = time.monotonic() + 30, ""
+
+    def shown() -> str:
+        """Empty until the agent answers."""
+        return subprocess.run(status, capture_output=True, text=True).stdout
+
     # What a dead trainer has left is owned again once the living had time to come back.
-    while "team-a/trainer/runs/gpt" not in shown and time.monotonic() < end:
-        # Nor does it answer questions from its first moment on.
-        shown = subprocess.run(status, capture_output=True, text=True).stdout
-    assert "team-a/trainer/runs/gpt" in shown, shown
+    until(lambda: "team-a/trainer/runs/gpt" in shown(), lambda: f"the run in {shown()}")
     assert node.train(token, 2002).stdout == "2 2\n"
     # Trainers can ask the agent for their own checkpoints, and for nothing that is for its user.
     refused = subprocess.run([*_as(2002), *status], capture_output=True, text=True)

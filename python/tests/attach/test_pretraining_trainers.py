@@ -20,6 +20,7 @@ from pathlib import Path
 import pytest
 from lab import COMMAND, Lab, Node
 from nodes_job import cluster
+from polling import until
 from repository import LABS, ROOT
 from tools.pretraining_job import LAST_STEP
 
@@ -109,11 +110,14 @@ class Job:
 
     def _wait(self, is_done: Callable[[], bool], what: str, code: int | None = None) -> None:
         """Fails as soon as a process exits, unless it does so with `code`."""
-        end = time.monotonic() + TIMEOUT_S
-        while not is_done():
+
+        def is_done_while_alive() -> bool:
+            if is_done():
+                return True
             assert self._codes() <= {None, code}, f"exited before {what}{self._log_ends()}"
-            assert time.monotonic() < end, f"timed out waiting for {what}{self._log_ends()}"
-            time.sleep(0.5)
+            return False
+
+        until(is_done_while_alive, lambda: f"{what}{self._log_ends()}", TIMEOUT_S, pause=0.5)
 
     def start(self, *launcher: str, hold: int | None = None) -> None:
         """With `hold`, returns when the trainer waits between that step's save and the next."""

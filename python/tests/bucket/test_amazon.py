@@ -3,7 +3,6 @@
 import json
 import subprocess
 import sys
-import time
 import uuid
 
 import boto3
@@ -13,6 +12,7 @@ import pytest
 import servers
 from agents import COMMAND
 from botocore.exceptions import EndpointConnectionError
+from polling import until
 
 import tierkeep
 
@@ -26,15 +26,18 @@ def amazon():
     [port] = servers.ports(1)
     words = [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port)]
     client = boto3.client("s3", "us-east-1", endpoint_url=f"http://127.0.0.1:{port}", **KEYS)
-    end = time.monotonic() + 120
+
+    def answers():
+        assert server.poll() is None, "moto has exited"
+        try:
+            client.list_buckets()
+        except EndpointConnectionError:
+            return False
+        return True
+
     with subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as server:
         try:
-            while True:
-                try:
-                    client.list_buckets()
-                    break
-                except EndpointConnectionError:
-                    assert server.poll() is None and time.monotonic() < end, "moto did not start"
+            until(answers, "the start of moto", within=120)
             yield client
         finally:
             server.kill()

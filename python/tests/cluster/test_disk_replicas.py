@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 from lab import Node, lab
 from lab_jobs import needs_lab
+from polling import until
 
 import tierkeep
 
@@ -65,10 +65,10 @@ def test_a_run_survives_a_power_cut_and_a_dead_node_and_is_repaired_without_a_jo
             node.reboot()
             node.start_agent()
         kept = {(step, rank) for step in (1, 3) for rank in range(3)}
-        end = time.monotonic() + 90
-        while not all(shards(node) >= kept for node in survivors):
-            assert time.monotonic() < end, [(shards(n), n.log.read_text()) for n in survivors]
-            time.sleep(0.1)
+        until(
+            lambda: all(shards(node) >= kept for node in survivors),
+            lambda: f"all shards: {[(shards(n), n.log.read_text()) for n in survivors]}",
+        )
         run_job([*survivors, survivors[0]], "roll back")
 
 

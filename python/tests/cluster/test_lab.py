@@ -20,6 +20,7 @@ import seeds
 import servers
 from lab import COMMAND, HUB, Lab, Node, lab, run
 from lab_jobs import ENDLESS, BucketJob, Job, Truth, copies, needs_lab
+from polling import until
 
 import tierkeep
 
@@ -112,10 +113,13 @@ def kill_and_resume(made: Lab, world: int, replicas: int, victims: int, trials: 
         job.has_resumed()
         job.has_ended()
         kills.truth.holds(job.ended)
-        step, end = job.ended[0]["step"], time.monotonic() + 20
-        while min(held := replicas_of(made.nodes, step, world)) < replicas:
-            assert time.monotonic() < end, (step, held)
-            time.sleep(0.5)  # An agent may be making a copy anew.
+        step = job.ended[0]["step"]
+        until(  # An agent may be replacing a replica.
+            lambda: min(replicas_of(made.nodes, step, world)) >= replicas,
+            lambda: f"the replicas of step {step}: {replicas_of(made.nodes, step, world)}",
+            within=20,
+            pause=0.5,
+        )
 
 
 @pytest.fixture(scope="module")

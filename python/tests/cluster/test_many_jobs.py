@@ -14,13 +14,13 @@ import random
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import servers
 from agents import COMMAND, Agent
+from polling import until
 from seeds import SEED
 
 NODES = 4
@@ -85,15 +85,6 @@ class Run:
     step: int = 0
 
 
-def until(is_true: Callable[[], bool], seconds: float) -> bool:
-    end = time.monotonic() + seconds
-    while not is_true():
-        if time.monotonic() > end:
-            return False
-        time.sleep(0.1)
-    return True
-
-
 @contextlib.contextmanager
 def cluster(place: Path, ram: Path, idle_s: int) -> Iterator[list[Node]]:
     key = place / "cluster.key"
@@ -115,7 +106,7 @@ def cluster(place: Path, ram: Path, idle_s: int) -> Iterator[list[Node]]:
             )  # fmt: skip
             stack.callback(agent.stop, signal.SIGKILL)
             nodes.append(Node(agent, memory, disk))
-        assert until(lambda: all(len(node.status()["members"]) == NODES for node in nodes), 60)
+        until(lambda: all(len(node.status()["members"]) == NODES for node in nodes), "all members")
         try:
             yield nodes
         except AssertionError:
@@ -195,9 +186,12 @@ def test_consecutive_jobs_each_get_replicas_and_leave_no_data_in_ram(
             else:
                 runs.append(run)
 
-        until(lambda: not any(node.shards() for node in nodes), idle_s + 90)
+        until(
+            lambda: not any(node.shards() for node in nodes),
+            lambda: f"the deletion of {[node.shards() for node in nodes]}",
+            within=idle_s + 90,
+        )
         assert [folder for folder in deleted if folder.exists()] == []
-        assert [file for node in nodes for file in node.shards()] == []
         print(
             f"{jobs} jobs ({restarts} restarts; {dict(endings)}) on {NODES} agents with "
             f"{BUDGET >> 20} MiB each: all got their replicas, and no shard is left in RAM"

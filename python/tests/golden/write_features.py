@@ -22,7 +22,6 @@ import subprocess
 import sys
 import tarfile
 import tempfile
-import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -32,6 +31,7 @@ import folder_jobs
 import numpy as np
 from golden import training
 from lab import lab
+from polling import until
 from test_disk_replicas import run_job
 
 import tierkeep
@@ -133,10 +133,7 @@ def cluster(rams: Mapping[str, Path], key: Path) -> Iterator[list[str]]:
             agent = subprocess.Popen([*command, f"--cluster-key={key}", f"--labels=host={node}"])
             stack.callback(agent.wait)
             stack.callback(agent.kill)
-        deadline = time.monotonic() + 60
-        while not all(_members(ram) == len(rams) for ram in rams.values()):
-            assert time.monotonic() < deadline, "the agents did not find each other"
-            time.sleep(0.1)
+        until(lambda: all(_members(ram) == len(rams) for ram in rams.values()), "all members")
         yield sockets
 
 

@@ -102,7 +102,7 @@ def test_restricted_pods_resume_from_ram_even_as_another_user(
     job = Job(cluster, "again", "team-b")
     job.start(cluster.nodes[:2], restart="OnFailure")
     step = job.trains()
-    job.until("their status", lambda: all(p["status"]["phase"] == "Running" for p in job.pods()))
+    job.until(lambda: all(p["status"]["phase"] == "Running" for p in job.pods()), "their status")
     assert writable_mounts(cluster, job.pods()[0], 1000) == set()
     cluster.kill(*job.pods())
     assert {event["tier"] for event in job.resumes(step, starts=2)} == {"ram"}
@@ -136,8 +136,8 @@ def test_chart_upgrade_fails_no_save_and_no_starting_pod(
     job.start(cluster.nodes)
     job.trains()
     release.apply(VALUES | {"image": {"tag": "next"}, "agent": {"trainersMax": 200}})
-    job.until("the upgrade", release.is_rolled_out)
-    job.until("the old plugins to exit", lambda: plugin_images() == {"tierkeep-agent:next"})
+    job.until(release.is_rolled_out, "the upgrade")
+    job.until(lambda: plugin_images() == {"tierkeep-agent:next"}, "the old plugins to exit")
     release.wait()
     assert secrets() == before
 
@@ -164,12 +164,12 @@ def test_example_kubernetes_jobs_resume_from_ram_after_their_pods_are_killed(
         return re.findall(r"^starts after step [1-9]\d* (.*)$", job.log(), re.M)
 
     job.start()
-    job.until("step 100", lambda: "step 100 loss" in job.log())
+    job.until(lambda: "step 100 loss" in job.log(), "step 100")
     if has_bucket:
-        job.until("an upload", lambda: any(rank["object_step"] for rank in release.ranks(job.name)))
+        job.until(lambda: any(rank["object_step"] for rank in release.ranks(job.name)), "an upload")
         assert "Checkpointer('s3://models/team-a/gpt'" in job.log()
     cluster.kill(*job.pods())
-    job.until("the restore", lambda: len(starts()) >= world)
+    job.until(lambda: len(starts()) >= world, "the restore")
     assert set(starts()) == {"from ram"}
 
 
@@ -195,14 +195,14 @@ def test_helm_uninstall_unblocks_node_removal_and_new_trainers_get_a_clear_error
 
     job, theirs = Job(cluster, "held"), "karpenter.sh/do-not-disrupt"
     job.start(cluster.nodes[:2])
-    job.until("two nodes to be held", lambda: len(holds()) >= 6)
+    job.until(lambda: len(holds()) >= 6, "two nodes to be held")
     node = resource("Node", "node1", "")
     node["metadata"]["annotations"] = {theirs: "true"}
     cluster.apply(node)
     release.uninstall()
     assert holds() == [theirs]
     role = "/apis/rbac.authorization.k8s.io/v1/clusterroles/tierkeep-tierkeep-uninstall"
-    until("the hook's role to be deleted", lambda: not cluster.get(role))
+    until(lambda: not cluster.get(role), "the hook's role to be deleted")
 
     impatient = '{"timeouts_s": {"attempt_wait_s": 1, "lock_wait_s": 0}}'
     cases = [

@@ -49,7 +49,7 @@ def test_a_model_is_exported_with_the_job_deleted_and_a_node_gone(
     job = Example(cluster, "jobset-torch.yaml")
     job.pod["containers"][0]["command"][-1] = str(HERE / "train_gpt.py")
     job.start()
-    job.until("the save", lambda: job.log().count("saved weights") == 2)
+    job.until(lambda: job.log().count("saved weights") == 2, "the save")
     [saved] = set(re.findall(r"saved weights (\w+)", job.log()))
     used = [cluster.node_of(pod) for pod in job.pods()]
     [other] = [node for node in cluster.nodes if node not in used]
@@ -92,7 +92,7 @@ def strike(release: Release, job: Job, fault: str, node: Node) -> None:
             release.delete_agent(node)
         case "drained":
             cluster.kubectl("drain", node.name, "--ignore-daemonsets", "--force")
-            until("the agent to notice", lambda: release.status(node)["leaving"])
+            until(lambda: release.status(node)["leaving"], "the agent to notice")
         case "rebooted":
             node.power_off()
             cluster.start_nodes()
@@ -171,7 +171,7 @@ def test_moving_ranks_stays_within_the_memory_budget_and_frees_memory(release: R
         job.resumes(step)
         step = job.trains(2)
         job.delete()
-    until("free memory", lambda: all(release.status(n)["ram_bytes"] < 10 << 20 for n in nodes))
+    until(lambda: all(release.status(n)["ram_bytes"] < 10 << 20 for n in nodes), "free memory")
 
 
 def test_agents_start_with_a_full_disk_and_without_their_bucket(release: Release) -> None:
@@ -196,7 +196,7 @@ def test_second_helm_release_is_refused_without_harming_the_first(release: Relea
     cluster, other = release.cluster, ("other", "--namespace=team-a")
     cluster.helm("install", *other, str(CHART), "--set=ram.bytes=256Mi")
     error = f"in use by the release {NAMESPACE}/tierkeep"
-    until("the refusal", lambda: any(error in cluster.log(pod) for pod in cluster.pods("team-a")))
+    until(lambda: any(error in cluster.log(pod) for pod in cluster.pods("team-a")), "the refusal")
     cluster.helm("uninstall", *other)
     release.helm("test")
 
@@ -207,7 +207,7 @@ def test_second_helm_release_is_refused_without_harming_the_first(release: Relea
 def test_helm_test_passes_with_non_default_chart_values(release: Release, values: Values) -> None:
     release.uninstall()  # An upgrade refuses another identity.
     release.apply(AT_ONCE | values)
-    until("the rollout", release.is_rolled_out)
+    until(release.is_rolled_out, "the rollout")
     release.helm("test")
 
 

@@ -13,11 +13,11 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 
 import ports
 from chart import ROOT, render, settings_text
+from polling import until
 
 # As it works in containers too: no storage driver that wants a mount, no namespaces.
 ENV = os.environ | {"BUILDAH_ISOLATION": "chroot", "STORAGE_DRIVER": "vfs"}
@@ -138,10 +138,9 @@ def serve(image: str, trainer: str, place: Path) -> None:
     ]
     agent = subprocess.Popen(words, env=ENV)
     try:
-        socket, end = names["socket"] / "agent.sock", time.monotonic() + 60
-        while not socket.exists():
-            assert agent.poll() is None and time.monotonic() < end, "the agent does not listen"
-            time.sleep(0.1)
+        socket = names["socket"] / "agent.sock"
+        until(lambda: socket.exists() or agent.poll() is not None, "the agent's socket")
+        assert socket.exists(), "the agent has exited"
         for steps, expected in ((100, "starts after step 0"), (200, "starts after step 100 from")):
             output = train(trainer, names["socket"], names["disk"] / "run", steps)
             print(output, flush=True)

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 from lab import Lab, LabUnavailableError, Node, check
 from lab_job import checksums
+from polling import until
 from processes import python_on_node
 from servers import BUCKET
 
@@ -148,9 +149,8 @@ class Job:
                 os.kill(pid, signal.SIGKILL)
             except ProcessLookupError:
                 continue
-        for pid in self.pids.values():
-            while Path(f"/proc/{pid}").exists():
-                time.sleep(0.005)
+        folders = [Path(f"/proc/{pid}") for pid in self.pids.values()]
+        until(lambda: not any(map(Path.exists, folders)), "the end of the ranks", pause=0.005)
         self.pids = {}
         # Their last words come before these answers, so none is taken for the next start's.
         for launcher in self._launchers.values():
@@ -181,12 +181,17 @@ class Job:
 
     def until(self, there: Any, within: float, what: str) -> None:
         """Listens until something is there."""
-        end = time.monotonic() + within
-        while not there():
-            assert not self.failed, f"{what}: {self.failed}\n{self.logs()}"
-            assert time.monotonic() < end, f"{what}: {self.resumed} {self.ended}\n{self.logs()}"
-            with contextlib.suppress(queue.Empty):
-                self._receive(1)
+
+        def receive() -> Any:
+            if not there():
+                assert not self.failed, f"{what}: {self.failed}\n{self.logs()}"
+                with contextlib.suppress(queue.Empty):
+                    self._receive(1)
+            return there()
+
+        until(
+            receive, lambda: f"{what}: {self.resumed} {self.ended}\n{self.logs()}", within, pause=0
+        )
 
     def goes_on(self, steps: int = 1) -> None:
         """Listens until other nodes hold a step that is newer by so many."""

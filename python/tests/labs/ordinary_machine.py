@@ -16,11 +16,11 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 
 import ports
 from kube import cgroups
+from polling import TimedOutError, until
 from repository import ROOT
 
 NOBODY = 65534
@@ -79,12 +79,10 @@ def limit_memory() -> Path:
 
 def remove(group: Path) -> None:
     """Fork servers end a moment after their clients."""
-    deadline = time.monotonic() + 10
-    while not cgroups.remove([group]):
-        if time.monotonic() > deadline:
-            print(f"warning: the command has left processes in {group}", file=sys.stderr)
-            return
-        time.sleep(0.1)
+    try:
+        until(lambda: cgroups.remove([group]), within=10)
+    except TimedOutError:
+        print(f"warning: the command has left processes in {group}", file=sys.stderr)
 
 
 def environment(home: Path, tools: list[Path]) -> dict[str, str]:

@@ -10,13 +10,12 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import time
 from collections.abc import Callable
 from pathlib import Path
 
-import pytest
 from agents import COMMAND
 from lab import Lab, Node
+from polling import until
 
 DAEMONS = ("munged", "slurmctld", "slurmd")
 
@@ -103,12 +102,13 @@ class Slurm:
         return done.stdout.strip()
 
     def until(self, so: Callable[[], bool], what: str, within: float = 120) -> None:
-        end = time.monotonic() + within
-        while not so():
-            if time.monotonic() > end:
-                logs = [f"{f}:\n{f.read_text()[-2000:]}" for f in sorted(self.place.glob("*.out"))]
-                pytest.fail("\n".join([f"not within {within} s: {what}", *logs]))
-            time.sleep(0.1)
+        """Adds the ends of the logs to a failure."""
+
+        def with_logs() -> str:
+            logs = [f"{f}:\n{f.read_text()[-2000:]}" for f in sorted(self.place.glob("*.out"))]
+            return "\n".join([what, *logs])
+
+        until(so, with_logs, within, pause=0.1)
 
     def submit(self, script: Path, *options: str) -> Job:
         out = self.place / "job-%j.out"

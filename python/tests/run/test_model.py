@@ -9,7 +9,6 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 
 import numpy as np
@@ -23,6 +22,7 @@ from hypothesis.stateful import (
     rule,
     run_state_machine_as_test,
 )
+from polling import until
 from shared_memory import RAM_PARENT
 
 import tierkeep
@@ -187,14 +187,17 @@ class Run(RuleBasedStateMachine):
 
     @invariant()
     def the_run_has_the_models_steps(self):
-        end = time.monotonic() + 10  # Seals and deletions happen in the background.
-        while True:
+        def on_disk():
             steps = tierkeep.steps(self.run, ram_dir=self.ram)
-            on_disk = {info.step for info in steps if info.in_lineage and info.sealed}
-            if on_disk == self.on_disk or time.monotonic() > end:
-                break
-            time.sleep(0.002)
-        assert on_disk == self.on_disk
+            return {info.step for info in steps if info.in_lineage and info.sealed}
+
+        # The trainer seals and deletes in the background.
+        until(
+            lambda: on_disk() == self.on_disk,
+            lambda: f"steps {self.on_disk} on disk, which has {on_disk()}",
+            within=10,
+            pause=0.002,
+        )
         for step, content in self.contents.items():
             found = tierkeep.load(self.run, step, ram_dir=self.ram)
             assert found["content"] == content and np.all(found["weights"] == content)

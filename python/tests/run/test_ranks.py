@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 import torch
+from polling import until
 from processes import ended, python, start
 from seeds import SEED
 from threads import until_missing
@@ -369,11 +370,7 @@ def test_rank_that_never_calls_save_is_reported_before_the_job_times_out(
     for ckpt in made:
         assert ckpt.restore(state) is None
     made[0].save(1, state)
-    end = time.monotonic() + 60
-    logged: list[str] = []
-    while not logged and time.monotonic() < end:
-        time.sleep(0.1)
-        logged = [row.getMessage() for row in caplog.records if "has waited" in row.getMessage()]
+    logged = until(lambda: [text for text in caplog.messages if "has waited" in text], "a warning")
     assert "step 1 has waited 1 s for rank 1" in logged[0]
     assert "call save on every rank" in logged[0]
     made[1].save(1, state).wait("disk", 60)  # It was only late.

@@ -5,12 +5,12 @@ import math
 import random
 import shlex
 import subprocess
-import time
 
 import numpy as np
 import pytest
 import torch
 from agents import COMMAND
+from polling import until
 
 import tierkeep
 from tierkeep._run import _saver
@@ -259,10 +259,7 @@ def test_agent_uploads_the_final_save_of_a_diskless_job(run, agent):
     with tierkeep.Checkpointer(f"file://{run}", object_every=10) as ckpt:
         train(ckpt, 3)
         ckpt.save(3, {"n": 3})
-    end = time.monotonic() + 60
-    while durable(f"file://{run}") != [3]:
-        assert time.monotonic() < end
-        time.sleep(0.05)
+    until(lambda: durable(f"file://{run}") == [3], "the agent's upload")
 
 
 @pytest.mark.filterwarnings("error::UserWarning")

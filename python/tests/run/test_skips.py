@@ -11,9 +11,10 @@ import pytest
 import torch
 import torch.distributed as dist
 from outages import skipping
+from polling import until
 
 import tierkeep
-from tierkeep._nodes.group import _TorchStore, until
+from tierkeep._nodes.group import _TorchStore
 from tierkeep._run import _skips
 
 STATE = {"w": torch.ones(4)}
@@ -75,12 +76,12 @@ def test_skipped_step_can_be_saved_again(run, store):
         saves = [first.step(2, STATE)]
         with skipping():
             second.step(2, STATE)
-        assert until(store.num_keys, SECONDS)
+        until(store.num_keys, "the report of the skip")
         saves.append(first.save(2, STATE))
         for save in saves:  # Rank 1 is about to repeat the save too.
             with pytest.raises(tierkeep.DeadlineError):
                 save.wait("ram", 1.1)
         saves.append(second.save(2, STATE))
-        assert until(lambda: store.num_keys() == 0, SECONDS)
+        until(lambda: store.num_keys() == 0, "the withdrawal of the report")
         for save in saves:
             save.wait("disk", SECONDS)

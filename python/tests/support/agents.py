@@ -6,9 +6,10 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Sequence
 from pathlib import Path
+
+from polling import until
 
 COMMAND = str(Path(sys.executable).with_name("tierkeep"))
 
@@ -30,13 +31,18 @@ class Agent:
         with self.log.open("ab") as log:
             # A group of its own: what `before` has started ends with it.
             self.process = subprocess.Popen(command, stdout=log, stderr=log, process_group=0)
-        end = time.monotonic() + 60
-        # The file alone is no sign: a killed agent leaves it, and the control socket opens later.
-        while not (self.socket.exists() and self._answers()):
-            if self.process.poll() is not None or time.monotonic() > end:
-                self.stop(signal.SIGKILL)
-                raise AssertionError(f"the agent did not start:\n{self.log.read_text()}")
-            time.sleep(0.01)
+        process = self.process
+
+        def has_started() -> bool:
+            assert process.poll() is None, "the agent has exited"
+            # The file is no proof: a killed agent leaves it, and the control socket opens later.
+            return self.socket.exists() and self._answers()
+
+        try:
+            until(has_started, "the agent's answer", pause=0.01)
+        except AssertionError as error:
+            self.stop(signal.SIGKILL)
+            raise AssertionError(f"the agent did not start:\n{self.log.read_text()}") from error
 
     def _answers(self) -> bool:
         status = [COMMAND, "status", "--json", "--agent", str(self.socket)]

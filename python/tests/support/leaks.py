@@ -11,7 +11,6 @@ import contextlib
 import gc
 import os
 import signal
-import time
 import weakref
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,6 +19,7 @@ from typing import Any
 import processes
 import pytest
 from costs import descendants
+from polling import TimedOutError, until
 
 from tierkeep._run import _atexit
 
@@ -81,9 +81,8 @@ def no_leaks(request: pytest.FixtureRequest) -> Iterator[None]:
     for ckpt in watch.checkpointers():
         leaks.append(f"an open Checkpointer of {ckpt.settings['destination']}")
         ckpt._saver.abort()
-    end = time.monotonic() + _GRACE_SECONDS
-    while watch.processes() and time.monotonic() < end:
-        time.sleep(0.02)
+    with contextlib.suppress(TimedOutError):
+        until(lambda: not watch.processes(), within=_GRACE_SECONDS, pause=0.02)
     for pid, command in watch.processes().items():
         leaks.append(f"process {pid}: {command[:200]}")
         with contextlib.suppress(ProcessLookupError):

@@ -9,6 +9,7 @@ import time
 from pathlib import Path
 
 import torch
+from polling import until
 
 import tierkeep
 
@@ -27,8 +28,8 @@ def allocate(mib: int) -> list[torch.Tensor]:
 def wait_for_ranks(folder: Path, ckpt: tierkeep.Checkpointer) -> None:
     """As DDP does in a backward pass."""
     (folder / str(ckpt.rank)).mkdir(parents=True, exist_ok=True)
-    while len(list(folder.iterdir())) < ckpt.settings["world_size"]:
-        time.sleep(0.01)
+    world = ckpt.settings["world_size"]
+    until(lambda: len(list(folder.iterdir())) >= world, "all ranks", pause=0.01)
 
 
 def train(

@@ -6,10 +6,10 @@ import contextlib
 import itertools
 import subprocess
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from polling import until
 from ports import reserve_exactly
 
 KEY, SECRET = "tierkeep", "tierkeep-secret"
@@ -99,16 +99,21 @@ def _make_bucket(
     bucket: str,
 ) -> None:
     ip, master, port = at
-    end = time.monotonic() + 60
-    made = ""
     connect = f"import socket; socket.create_connection(({ip!r}, {port}), 1)"
-    while time.monotonic() < end and server.poll() is None:
+    made = ""
+
+    def output() -> str:
+        return f"{made}\n{log.read_text()[-4000:]}"
+
+    def has_bucket() -> bool:
+        nonlocal made
+        assert server.poll() is None, f"the server has exited: {output()}"
         there = subprocess.run([*within, sys.executable, "-c", connect], capture_output=True)
-        if there.returncode == 0:
-            shell = [*within, _weed(), "shell", f"-master={ip}:{master}"]
-            asked = f"s3.bucket.create -name {bucket}\ns3.bucket.list\n"
-            made = subprocess.run(shell, input=asked, capture_output=True, text=True).stdout
-            if f"\n  {bucket}\t" in made:
-                return
-        time.sleep(0.1)
-    raise AssertionError(f"no bucket: {made}\n{log.read_text()[-4000:]}")
+        if there.returncode != 0:
+            return False
+        shell = [*within, _weed(), "shell", f"-master={ip}:{master}"]
+        asked = f"s3.bucket.create -name {bucket}\ns3.bucket.list\n"
+        made = subprocess.run(shell, input=asked, capture_output=True, text=True).stdout
+        return f"\n  {bucket}\t" in made
+
+    until(has_bucket, lambda: f"the bucket: {output()}", pause=0.1)

@@ -9,6 +9,7 @@ import time
 from pathlib import Path
 
 import pytest
+from polling import until
 
 import tierkeep
 
@@ -40,10 +41,10 @@ def is_preparing_slots() -> bool:
 
 def until_missing(save: tierkeep.Save, ranks: str) -> None:
     """Returns once the background thread has found that `save` waits for `ranks`."""
-    end = time.monotonic() + 60
-    while True:
+
+    def error() -> str:
         with pytest.raises(tierkeep.DeadlineError) as caught:
             save.wait("ram", 0.02)
-        if f"missing {ranks}" in str(caught.value):
-            return
-        assert time.monotonic() < end, caught.value
+        return str(caught.value)
+
+    until(lambda: f"missing {ranks}" in error(), lambda: f"{ranks} in: {error()}", pause=0)

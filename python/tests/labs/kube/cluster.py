@@ -13,12 +13,12 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
+import polling
 from chart import Object
 from lab import LabUnavailableError, check
 
@@ -34,12 +34,9 @@ WAIT_S = 300
 T = TypeVar("T")
 
 
-def until(what: str, probe: Callable[[], T | None]) -> T:
-    end = time.monotonic() + WAIT_S
-    while not (found := probe()):
-        assert time.monotonic() < end, f"timed out waiting for {what}"
-        time.sleep(0.25)
-    return found
+def until(probe: Callable[[], T | None], what: str) -> T:
+    """`polling.until` with this lab's limit, and with pauses for probes that start kubectl."""
+    return polling.until(probe, what, WAIT_S, pause=0.25)
 
 
 def run(*words: str | Path, stdin: str = "", **options: Any) -> str:
@@ -62,15 +59,15 @@ class Machine:
             )
         child = ["ps", "-o", "pid=", "--ppid", str(self._parent.pid)]
         self.pid = int(
-            self.until(script, lambda: subprocess.run(child, capture_output=True).stdout)
+            self.until(lambda: subprocess.run(child, capture_output=True).stdout, script)
         )
 
-    def until(self, what: str, probe: Callable[[], T | None]) -> T:
+    def until(self, probe: Callable[[], T | None], what: str) -> T:
         def while_alive() -> T | None:
             assert self._parent.poll() is None, self._log.read_text()
             return probe()
 
-        return until(what, while_alive)
+        return until(while_alive, what)
 
     def ip(self, *commands: str) -> None:
         run("nsenter", f"--target={self.pid}", "--net", "ip", "-b", "-", stdin="\n".join(commands))
@@ -149,7 +146,7 @@ class Node:
             finally:
                 self.machine.kill()
                 self.machine = None
-        until(f"the cgroups of {self.name} to be empty", lambda: cgroups.remove(self._cgroups))
+        until(lambda: cgroups.remove(self._cgroups), f"the cgroups of {self.name} to be empty")
 
     def lose(self) -> None:
         """The disk is lost too, and the Node and its pods are deleted, as a cloud does it."""
@@ -221,7 +218,7 @@ class Cluster:
             node.start()
         for node in starting:
             assert node.machine is not None
-            node.machine.until(f"{node.name} to be ready", node.is_ready)
+            node.machine.until(node.is_ready, f"{node.name} to be ready")
 
     def kubectl(self, *words: str, stdin: str = "") -> str:
         return run(self.folder / "bin/kubectl", *words, stdin=stdin)
@@ -300,7 +297,7 @@ def cluster(nodes: int = 3) -> Iterator[Cluster]:
             stack.callback(node.power_off)
         try:
             images.build(folder / "images.tar")
-            made.hub.until("the control plane", (folder / "ready").exists)
+            made.hub.until((folder / "ready").exists, "the control plane")
             made.start_nodes()
         except AssertionError as error:
             for log in (*folder.glob("log/*.log"), *folder.glob("node1/var/log/*.log")):

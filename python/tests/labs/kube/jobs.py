@@ -46,7 +46,7 @@ class Pods:
     def log(self) -> str:
         return "".join(map(self.cluster.log, self.pods()))
 
-    def until(self, what: str, probe: Callable[[], object]) -> None:
+    def until(self, probe: Callable[[], object], what: str) -> None:
         """Fails at once if a pod does."""
 
         def while_alive() -> object:
@@ -54,7 +54,7 @@ class Pods:
                 assert pod["status"]["phase"] != "Failed", (pod["status"], self.cluster.log(pod))
             return probe()
 
-        until(what, while_alive)
+        until(while_alive, what)
 
     def ended(self) -> set[str]:
         """Waits for the end of all pods, and returns their phases."""
@@ -63,12 +63,12 @@ class Pods:
             found = {pod["status"]["phase"] for pod in self.pods()}
             return found if found <= {"Succeeded", "Failed"} else None
 
-        return until(f"the end of {self.name}", phases)
+        return until(phases, f"the end of {self.name}")
 
     def delete(self) -> None:
         own = (f"--namespace={self.namespace}", f"--selector={self.LABEL}={self.name}")
         self.cluster.kubectl("delete", "job,pod", *own, "--wait=false", "--ignore-not-found")
-        until(f"the pods of {self.name} to be deleted", lambda: not self.pods())
+        until(lambda: not self.pods(), f"the pods of {self.name} to be deleted")
 
 
 class Example(Pods):
@@ -142,12 +142,12 @@ class Job(Pods):
     def trains(self, steps: int = 3) -> int:
         """Waits for this many more steps, and returns `saved`."""
         goal = len(self.events("saved")) + steps * self.world
-        self.until(f"{steps} steps of {self.name}", lambda: len(self.events("saved")) >= goal)
+        self.until(lambda: len(self.events("saved")) >= goal, f"{steps} steps of {self.name}")
         return self.saved()
 
     def resumes(self, at_least: int, starts: int = 1) -> list[Object]:
         """Checks that all ranks restore one step, with the bits of an uninterrupted run."""
-        self.until("the restore", lambda: len(self.events("resumed")) >= starts * self.world)
+        self.until(lambda: len(self.events("resumed")) >= starts * self.world, "the restore")
         events = list({event["rank"]: event for event in self.events("resumed")}.values())
         step = events[0]["step"]
         assert step >= at_least, events

@@ -83,7 +83,7 @@ class Release:
     def uninstall(self) -> None:
         self.helm("uninstall", "--ignore-not-found")
         self.values = None
-        until("the agents to exit", lambda: not self.pods("agent") + self.pods("device-plugin"))
+        until(lambda: not self.pods("agent") + self.pods("device-plugin"), "the agents to exit")
 
     def is_rolled_out(self) -> bool:
         counts = ("numberReady", "updatedNumberScheduled")
@@ -97,10 +97,10 @@ class Release:
 
     def wait(self) -> None:
         """Waits until the agents of all running nodes see each other, and no others."""
-        until("the rollout", self.is_rolled_out)
-        until("the agents to meet", lambda: all(map(self._sees_all, self._running())))
+        until(self.is_rolled_out, "the rollout")
+        until(lambda: all(map(self._sees_all, self._running())), "the agents to meet")
         if (self.values or {}).get("devicePlugin"):
-            until("the plugins to register", lambda: all(map(self._has_plugin, self._running())))
+            until(lambda: all(map(self._has_plugin, self._running())), "the plugins to register")
 
     def _running(self) -> list[Node]:
         return [node for node in self.cluster.nodes if node.machine is not None]

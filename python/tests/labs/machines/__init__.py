@@ -16,10 +16,10 @@ import shutil
 import socket
 import subprocess
 import threading
-import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from polling import until
 from repository import ROOT
 
 import tierkeep
@@ -87,10 +87,11 @@ class Job:
 
     def wait(self, pattern: str | None = None) -> Job:
         """Waits until the output has `pattern`, or the command ends."""
-        end = time.monotonic() + WAIT_SECONDS
-        while self.code is None and not (pattern and self.matches(pattern)):
-            assert time.monotonic() < end, f"the command hangs:\n{self.text}"
-            time.sleep(0.05)
+        until(
+            lambda: self.code is not None or (pattern and self.matches(pattern)),
+            lambda: f"a command with this output:\n{self.text}",
+            WAIT_SECONDS,
+        )
         return self
 
     def expect(self, pattern: str | None = None) -> Job:

@@ -17,7 +17,6 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -25,6 +24,7 @@ from typing import Any
 import nodes_job
 import processes
 from lab import COMMAND, Lab, Node
+from polling import TimedOutError, until
 from repository import ROOT, python_path
 from servers import BUCKET
 
@@ -148,9 +148,8 @@ class Job:
         job |= {"run": self._run, "disk": self._disk, "native": str(self._native)}
         job |= {"script": self._script, "coordinator": f"{nodes[0].address}:{port}"}
         ranks = [self._fork(node, job | {"rank": rank}) for rank, node in enumerate(nodes)]
-        deadline = time.monotonic() + _LIMIT_SECONDS
-        while time.monotonic() < deadline and not _has_ended(ranks):
-            time.sleep(0.05)
+        with contextlib.suppress(TimedOutError):  # A rank without an exit code shows that.
+            until(lambda: _has_ended(ranks), within=_LIMIT_SECONDS)
         for rank in ranks:
             rank.code = rank.process.poll()
         for rank in reversed(ranks):
