@@ -35,12 +35,12 @@ use self::progress::{AGAIN, BucketProgress, BucketTransfer};
 use super::{
     activity,
     context::{PersistContext, Turn},
-    idle::Thread,
     ledger::Stage,
     outcome::Outcome,
     plan::slots::{LaneState, Priority, Want},
     save::{Level, Save},
     shards::RamShards,
+    turns::Thread,
 };
 use crate::{
     catalog::{commit::TierListing, survey::survey},

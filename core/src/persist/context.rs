@@ -14,11 +14,11 @@ use std::{
 
 use super::{
     earlier::{EarlierSteps, ShardSources},
-    idle::{Thread, Turns},
     kept::{KeptSteps, Reason},
     ledger::{Ledger, Source},
     plan::Planner,
     schedule::Schedule,
+    turns::{Thread, Turns},
     waits::Waits,
 };
 use crate::{
@@ -182,8 +182,12 @@ impl PersistContext {
             }
             let version = self.turns.version(seen);
             let found = turn();
-            if let Ok(found) = &found {
-                self.turns.record(thread, version, found);
+            match found {
+                Ok(Turn::Moved) => self.turns.record_move(),
+                Ok(Turn::Idle) => self.turns.record_idle(thread, version),
+                Ok(Turn::Waits) | Err(_) => {}
+            }
+            if found.is_ok() {
                 reported = None;
             }
             if !matches!(found, Ok(Turn::Waits)) {

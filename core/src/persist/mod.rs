@@ -59,6 +59,7 @@ pub(crate) mod slot_wait;
 pub(crate) mod stale_slots;
 mod status;
 pub(crate) mod timeline;
+mod turns;
 mod waits;
 
 use std::sync::{Arc, Mutex};
@@ -69,11 +70,11 @@ use self::{
     disk::DiskLane,
     disk_replicas::DiskReplicaTarget,
     earlier::BacklogStep,
-    idle::Thread,
     outcome::Outcome,
     peers::{PeerLane, PeerTarget},
     save::{Level, Save},
     shards::{Completeness, RamShards, Shard},
+    turns::Thread,
 };
 use crate::{
     cluster::decisions::{Decisions, Lane, Saving, StepOutcome},

@@ -41,10 +41,10 @@ use super::{
     activity,
     context::{PersistContext, Turn},
     disk_replicas::DiskReplicaTarget,
-    idle::Thread,
     outcome::Outcome,
     save::{Level, Save},
     shards::RamShards,
+    turns::Thread,
 };
 use crate::{
     catalog::nodes::{Roster, mark_on_peers, marked_on_peers},

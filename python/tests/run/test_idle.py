@@ -7,9 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
-from polling import until_idle
+from polling import until, until_idle
 from processes import ended, python
-from threads import until_missing
 
 import tierkeep
 
@@ -60,10 +59,18 @@ BLOCK(unlink, (const char *)a)
 JOB = """
 import ctypes, pathlib, sys, numpy as np, tierkeep
 from polling import until, until_idle
-library, folder, thread, text = sys.argv[1:]
+library, folder, thread, text, busy = sys.argv[1:]
 library = ctypes.CDLL(library)
 state = {"w": np.zeros(4)}
 how = {"disk": f"{folder}/disk", "keep_last": 1, "object_keep_last": 1}
+
+def why_busy():
+    try:
+        until_idle(ckpt, within=0.2)
+    except tierkeep.DeadlineError as error:
+        return str(error)
+    raise AssertionError("until_idle has returned while a thread is stalled")
+
 with tierkeep.Checkpointer(f"file://{folder}/bucket/run", **how) as ckpt:
     ckpt.save(1, state)
     until_idle(ckpt)
@@ -73,16 +80,24 @@ with tierkeep.Checkpointer(f"file://{folder}/bucket/run", **how) as ckpt:
     else:
         ckpt.save(2, state)
     until(library.has_stalled, pause=0.002)
-    try:
-        until_idle(ckpt, within=0.1)
-    except tierkeep.DeadlineError as error:
-        print(error)
+    until(lambda: busy in why_busy(), why_busy)  # Other work may have to end first.
     library.release()
     until_idle(ckpt)
     for tier in ("disk", "bucket"):
         seals = pathlib.Path(folder, tier).glob("run/*/*/CHECKPOINT.json")
         print([int(seal.parts[-3]) for seal in seals])
 """
+
+
+def until_busy_with(ckpt, text):
+    """Fails if `ckpt` is idle. Other work may have to end before the error names `text`."""
+
+    def why_busy():
+        with pytest.raises(tierkeep.DeadlineError) as caught:
+            until_idle(ckpt, within=0.2)
+        return str(caught.value)
+
+    until(lambda: text in why_busy(), why_busy)
 
 
 @pytest.fixture(scope="module")
@@ -105,11 +120,10 @@ def library(tmp_path_factory):
     ids=["write", "upload", "deletion-on-disk", "deletion-in-bucket", "slots"],
 )
 def test_waits_for_a_stalled_thread(ram, tmp_path, library, thread, text, busy, step):
-    job = python(JOB, library, tmp_path, thread, text, fresh=True, LD_PRELOAD=library)
+    job = python(JOB, library, tmp_path, thread, text, busy, fresh=True, LD_PRELOAD=library)
     code, out, err = ended(job)
     assert code == 0, err
-    *error, on_disk, in_bucket = out.splitlines()
-    assert busy in "".join(error)
+    on_disk, in_bucket = out.splitlines()
     assert on_disk == in_bucket == f"[{step}]"
 
 
@@ -126,8 +140,7 @@ def test_waits_for_the_callback_of_an_event(run):
         until_idle(ckpt)
         ckpt.on_event(callback)
         ckpt.save(1, {"w": np.ones(4)})  # Reports that the step is saved already.
-        with pytest.raises(tierkeep.DeadlineError, match="an event has not been delivered"):
-            until_idle(ckpt, within=0.5)
+        until_busy_with(ckpt, "an event has not been delivered")
         released.set()
         until_idle(ckpt)
         assert len(delivered) == 1
@@ -152,8 +165,7 @@ def test_waits_for_a_warning_that_another_thread_is_logging(run, monkeypatch, ca
         monkeypatch.setenv("TIERKEEP_UNKNOWN_TO_IDLE_TEST", "1")
         opened = pool.submit(open_other_run)
         assert reached.wait(60)
-        with pytest.raises(tierkeep.DeadlineError, match="a warning has not been logged"):
-            until_idle(ckpt, within=0.5)
+        until_busy_with(ckpt, "a warning has not been logged")
         released.set()
         until_idle(ckpt)
         assert "TIERKEEP_UNKNOWN_TO_IDLE_TEST is unknown" in caplog.text
@@ -170,9 +182,7 @@ def test_names_a_rank_that_has_not_saved(run):
         second.restore({})
         until_idle(first, second)
         save = first.save(1, STATE)
-        until_missing(save, "rank 1")
-        with pytest.raises(tierkeep.DeadlineError, match="step 1 is waiting for rank 1"):
-            until_idle(first, within=0.1)
+        until_busy_with(first, "step 1 is waiting for rank 1")
         second.save(1, STATE)
         until_idle(first, second)
         assert save.progress().disk

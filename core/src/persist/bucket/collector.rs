@@ -9,7 +9,7 @@
 
 use super::{BucketLane, is_worth_retrying};
 use crate::{
-    persist::{context::Turn, idle::Thread},
+    persist::{context::Turn, turns::Thread},
     util::notify::locked,
 };
 
