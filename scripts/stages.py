@@ -88,8 +88,16 @@ def cases() -> Iterator[ElementTree.Element]:
 
 def skips() -> Counter[str]:
     """How many tests were skipped, or have failed as expected, for each reason."""
-    skipped = (skip for case in cases() for skip in case.iter("skipped"))
-    return Counter(skip.get("message", "no reason") for skip in skipped)
+    reasons: Counter[str] = Counter()
+    for case in cases():
+        for skip in case.iter("skipped"):
+            reasons[skip.get("message", "no reason")] += 1
+        if "known_bugs::" in case.get("name", "") and case.find("failure") is None:
+            reasons["expected failure: a known bug (docs/contributing/simulation.md)"] += 1
+    # Rust has no skipped tests. Those that return early call `tierkeep::testing::skip`.
+    for report in REPORTS.glob("*.skips"):
+        reasons.update(report.read_text().splitlines())
+    return reasons
 
 
 def print_tests() -> None:

@@ -235,7 +235,8 @@ fn resharding_reads_only_the_chunks_it_needs() {
     ckpts.iter().for_each(close);
     drop(ckpts);
     if places.is_hosted() {
-        return; // The agent may hold what lies in RAM.
+        tierkeep::testing::skip("with an agent, which may keep the RAM copy open");
+        return;
     }
     places.wipe_ram();
     // Every chunk but the first of rank 1's shard is spoilt: rows that lie in the first come all the same.
@@ -357,7 +358,8 @@ fn resharding_reads_from_disk_if_the_ram_copy_is_freed_meanwhile() {
 #[test]
 fn memory_of_removed_ranks_is_freed() {
     if Places::new().is_hosted() {
-        return; // An agent does it in its own time (`agent/server/recover.rs`).
+        tierkeep::testing::skip("with an agent, which recovers RAM checkpoints in the background");
+        return;
     }
     for first in [Level::Ram, Level::Disk] {
         give_back(first);

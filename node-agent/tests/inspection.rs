@@ -127,7 +127,7 @@ fn missing_permissions_give_a_readable_error() {
     let ran = place.on("ls", &[]);
     set(0o755);
     if readable {
-        eprintln!("skipped: this user may read everything");
+        tierkeep::testing::skip("needs a user other than root");
         return;
     }
     ran.fails(1, "Permission denied").hints("run this command as the user who owns the files");

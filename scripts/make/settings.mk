@@ -77,6 +77,15 @@ CARGO := PYO3_NO_PYTHON=1 PYO3_BUILD_EXTENSION_MODULE=1 RUSTC_WORKSPACE_WRAPPER=
 CARGO_FLAGS := --workspace --locked
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
+# The tiers of the Rust tests. Each entry matches a part of a test's name. Unit tests are always quick. `make test`
+# also runs the integration tests that match no entry, `make test-slow` the slow ones, and `make test-long` all.
+UNIT_TESTS := tests::
+SLOW_TESTS := slow:: best:: bit_flips:: crash:: mesh:: model:: peers:: races:: reshard:: serving:: shared_folder:: \
+	sigkill_of_the_agent exported_file_loads_in_torch
+LONG_TESTS := long::
+# $(call without,NAMES)
+without = $(addprefix --skip ,$(1))
+
 # What holds for a rank without an agent holds for one with an agent: these modules run a second time, so.
 HOSTED_TESTS := bad_input device edge_cases guarantees races ranks replicas reshard savers
 # The small test brings in the agent's libraries. Without them, cargo would compile the core again.
@@ -86,15 +95,17 @@ CORE_TESTS := --test core --test corpus
 # Many tests wait for another process, so three a core keep the cores busy. The limit is for memory.
 RUST_TESTS_A_CORE ?= 3
 RUST_THREADS := $(shell count=$$(($(RUST_TESTS_A_CORE) * $$(nproc))); echo $$((count < 12 ? count : 12)))
+rust-reports = mkdir -p $(REPORTS); rm -f $(REPORTS)/$(1).cpu $(REPORTS)/$(1).skips; \
+	export CPU_REPORT="$(abspath $(REPORTS))/$(1).cpu" SKIP_REPORT="$(abspath $(REPORTS))/$(1).skips"
 ifneq ($(shell cargo nextest --version 2>/dev/null),)
-rust-tests = mkdir -p $(REPORTS); rm -f $(REPORTS)/$(1).cpu; CPU_REPORT="$(abspath $(REPORTS))/$(1).cpu" \
+rust-tests = $(rust-reports); \
 	$(CARGO) nextest run $(CARGO_FLAGS) $(subst --profile,--cargo-profile,$(2)) \
 	--config "target.'cfg(unix)'.runner = ['$(CURDIR)/scripts/cpu-time.sh']" \
 	--test-threads $(RUST_THREADS) $(CARGO_TEST_ARGS) -- $(3); code=$$?; \
 	mv target/nextest/$${NEXTEST_PROFILE:-default}/junit.xml $(REPORTS)/$(1).xml; exit $$code
 else
-rust-tests = $(CARGO) test --quiet --no-fail-fast $(CARGO_FLAGS) $(2) $(CARGO_TEST_ARGS) -- \
-	--test-threads $(RUST_THREADS) $(3)
+rust-tests = $(rust-reports); \
+	$(CARGO) test --quiet --no-fail-fast $(CARGO_FLAGS) $(2) $(CARGO_TEST_ARGS) -- --test-threads $(RUST_THREADS) $(3)
 endif
 
 # $(call python-tests,TIER,MORE ARGUMENTS)

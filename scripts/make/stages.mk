@@ -34,16 +34,22 @@ types: $(SETUP) develop
 		$(addprefix --allowlist ,$(wildcard python/stubtest-allowlist.txt))
 
 test-rust: can-build $(SETUP)
-	@$(call rust-tests,rust,--tests,$(if $(ONLY),$(ONLY),--skip slow::))
-	$(if $(ONLY),,$(CARGO) test --quiet $(CARGO_FLAGS) --doc)
+ifdef ONLY
+	@$(call rust-tests,rust,--tests,$(ONLY))
+else
+	@$(call rust-tests,rust-unit,--tests,$(UNIT_TESTS))
+	@$(call rust-tests,rust,--tests,$(call without,$(UNIT_TESTS) $(SLOW_TESTS) $(LONG_TESTS)))
+	$(CARGO) test --quiet $(CARGO_FLAGS) --doc
+endif
 
 test-python: $(SETUP) develop
 	$(call python-tests,default,--numprocesses 3 --dist loadfile)
 
+# The tests in `peers` always have agents, and some of their modules have names that end in `replicas`.
 slow-rust: $(SETUP)
-	@$(call rust-tests,rust-slow,--tests,slow::)
+	@$(call rust-tests,rust-slow,--tests,$(SLOW_TESTS) $(call without,$(UNIT_TESTS) $(LONG_TESTS)))
 	@echo "again, with an agent" >&2
-	@export TIERKEEP_TEST_HOSTED=1; $(call rust-tests,rust-hosted,$(CORE_TESTS),$(addsuffix ::,$(HOSTED_TESTS)))
+	@export TIERKEEP_TEST_HOSTED=1; $(call rust-tests,rust-hosted,$(CORE_TESTS),$(HOSTED_TESTS:%=%::) --skip peers::)
 
 slow-python: $(SETUP) develop
 	$(call python-tests,slow,--numprocesses 2 --dist loadfile)

@@ -96,7 +96,7 @@ mod tests {
         }
         let all = [&inside, &inside.join("step-1"), &inside.join("step-1/shard"), &outside];
         if !rustix::process::geteuid().is_root() {
-            eprintln!("NOT TESTED: SELinux labels; only root may set them");
+            tierkeep::testing::skip("needs root to set SELinux labels");
             return;
         }
         for path in all {
