@@ -114,6 +114,7 @@ fn data_shared_by_ranks_is_downloaded_from_the_bucket_once() {
 /// The leader needs tensors that other ranks have stored, and those ranks wait for the leader.
 #[test]
 fn replicated_tensors_resume_from_the_bucket_after_all_nodes_are_lost() {
+    let Some(_time) = simulated_time() else { return };
     let (world, _bucket) = world(&["a", "b", "c"]);
     // Every rank has the tensors of rank 0, and stores one of them.
     let sizes = [40_000; 3];
@@ -151,6 +152,7 @@ fn replicated_tensors_resume_from_the_bucket_after_all_nodes_are_lost() {
 
 #[test]
 fn an_agent_that_is_upgraded_in_the_middle_of_an_upload_finishes_it() {
+    let Some(_time) = simulated_time() else { return };
     let (world, bucket) = world(&["a", "b"]);
     // Slow enough to be met in the middle.
     *world.bucket_rate.lock().unwrap() = Some(4 << 20);
@@ -179,6 +181,7 @@ fn an_agent_that_is_upgraded_in_the_middle_of_an_upload_finishes_it() {
 
 #[test]
 fn upload_completes_after_the_trainer_exits() {
+    let Some(_time) = simulated_time() else { return };
     let (world, bucket) = world(&["a"]);
     *world.bucket_rate.lock().unwrap() = Some(4 << 20);
     let ckpt = world.open("a", 0);
@@ -191,6 +194,7 @@ fn upload_completes_after_the_trainer_exits() {
 
 #[test]
 fn idle_rank_frees_its_memory_before_the_upload_completes() {
+    let Some(_time) = simulated_time() else { return };
     let (world, bucket) = world(&[]);
     *world.idle.lock().unwrap() = Some(Duration::ZERO);
     world.begin("a");
@@ -208,6 +212,7 @@ fn idle_rank_frees_its_memory_before_the_upload_completes() {
 
 #[test]
 fn corrupt_only_copy_in_the_bucket_fails_one_restart_and_the_next_uses_an_older_step() {
+    let Some(_time) = simulated_time() else { return };
     let (world, bucket) = world(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);
@@ -236,6 +241,7 @@ fn corrupt_only_copy_in_the_bucket_fails_one_restart_and_the_next_uses_an_older_
 
 #[test]
 fn corruption_on_a_node_disk_is_repaired_from_the_bucket() {
+    let Some(_time) = simulated_time() else { return };
     let (world, _bucket) = world(&["a"]);
     let ckpt = world.open("a", 0);
     assert_eq!(common::resume(&ckpt, &SIZES).unwrap(), 0);
@@ -287,6 +293,7 @@ mod slow {
 
     #[test]
     fn restart_history_stays_bounded_on_every_node_after_many_restarts() {
+        let Some(_time) = simulated_time() else { return };
         let (world, _bucket) = world(&["a", "b", "c"]);
         let job = Job::start(&world, &["a", "b", "c"], 3, 1);
         assert_eq!(job.resume(), 0);

@@ -67,6 +67,7 @@ fn restart_on_other_nodes(world: &World, level: Level, change: impl Fn(&mut Conf
 
 #[test]
 fn job_restarts_within_the_memory_budget_for_any_rank_placement() {
+    let Some(_time) = simulated_time() else { return };
     let world = cluster(&["a", "b", "c", "d"], 40);
     restart_on_other_nodes(&world, Level::Peer, |_| ());
     world.lose("b");
@@ -77,12 +78,14 @@ fn job_restarts_within_the_memory_budget_for_any_rank_placement() {
 
 #[test]
 fn job_without_replicas_restarts_for_any_rank_placement() {
+    let Some(_time) = simulated_time() else { return };
     let world = cluster(&["a", "b", "c", "d"], 20);
     restart_on_other_nodes(&world, Level::Ram, |config| config.replicas = Some(0));
 }
 
 #[test]
 fn job_with_parity_restarts_for_any_rank_placement() {
+    let Some(_time) = simulated_time() else { return };
     // A shard of one chunk is not divided, so a parity is as large as a shard.
     let world = cluster(&["a", "b", "c", "d"], 40);
     restart_on_other_nodes(&world, Level::Peer, |config| {
@@ -92,6 +95,7 @@ fn job_with_parity_restarts_for_any_rank_placement() {
 
 #[test]
 fn job_resumes_with_fewer_ranks_within_the_memory_budget() {
+    let Some(_time) = simulated_time() else { return };
     let world = cluster(&["a", "b", "c"], 40);
     let job = start(&world, "run", &["a", "b", "c"], |_| ());
     resume_and_train(&job, 0, Level::Peer);
@@ -114,6 +118,7 @@ fn job_resumes_with_fewer_ranks_within_the_memory_budget() {
 
 #[test]
 fn crashed_job_is_evicted_from_ram_without_losing_its_newest_step() {
+    let Some(_time) = simulated_time() else { return };
     let world = cluster(&["a", "b"], 40);
     for name in ["monday", "tuesday"] {
         resume_and_train(&start(&world, name, &["a", "b"], |_| ()), 0, Level::Peer);
@@ -123,6 +128,7 @@ fn crashed_job_is_evicted_from_ram_without_losing_its_newest_step() {
 
 #[test]
 fn node_without_rank_0_frees_the_memory_of_a_crashed_job() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a"]);
     world.begin_with("b", Some(5 * SHARD as u64 / 2));
     let no_replicas = |config: &mut Config| config.replicas = Some(0);
@@ -142,6 +148,7 @@ fn refusal_on_b(world: &World) -> String {
 
 #[test]
 fn last_copy_of_a_step_is_not_evicted_and_the_error_names_it() {
+    let Some(_time) = simulated_time() else { return };
     let world = cluster(&["a", "b"], 20);
     let job = start(&world, "run", &["a"], |_| ());
     resume_and_train(&job, 0, Level::Peer);
@@ -156,6 +163,7 @@ fn last_copy_of_a_step_is_not_evicted_and_the_error_names_it() {
 
 #[test]
 fn replicas_of_a_live_job_are_not_evicted() {
+    let Some(_time) = simulated_time() else { return };
     let world = cluster(&["a", "b"], 20);
     let job = start(&world, "run", &["a"], |config| config.disk_every = 1);
     resume_and_train(&job, 0, Level::Peer);
@@ -166,6 +174,7 @@ fn replicas_of_a_live_job_are_not_evicted() {
 
 #[test]
 fn deleted_run_is_evicted_even_if_a_late_write_recreated_its_directory() {
+    let Some(_time) = simulated_time() else { return };
     let world = cluster(&["a", "b"], 40);
     let job = start(&world, "run", &["a", "b"], |config| config.disk_every = 1);
     resume_and_train(&job, 0, Level::Peer);
@@ -194,6 +203,7 @@ fn restarted_agent_recovers_its_rank_even_if_the_agent_of_rank_0_comes_up_later(
 
 #[test]
 fn replicas_leave_memory_for_both_buffers_of_the_local_rank() {
+    let Some(_time) = simulated_time() else { return };
     let world = cluster(&["a", "b"], 30);
     let own = start(&world, "own", &["b"], |config| config.replicas = Some(0));
     let other = start(&world, "other", &["a"], |config| config.peer_wait = Duration::from_secs(1));

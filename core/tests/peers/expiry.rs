@@ -99,6 +99,7 @@ fn assert_kept(world: &World, nodes: &[&str]) {
 
 #[test]
 fn replicas_of_a_closed_job_are_freed_after_the_idle_timeout() {
+    let Some(_time) = simulated_time() else { return };
     let world = idle_at_once(&TWO);
     finish(&world, start(&world, &TWO, |_| ()));
     until_freed(&world, &TWO);
@@ -110,6 +111,7 @@ fn replicas_of_a_closed_job_are_freed_after_the_idle_timeout() {
 
 #[test]
 fn replicas_of_a_crashed_job_are_freed_after_its_newest_step_is_on_disk() {
+    let Some(_time) = simulated_time() else { return };
     let world = idle_at_once(&THREE);
     let job = start(&world, &["a"], |config| config.disk_every = 1000);
     assert_eq!(job.resume(), 0);
@@ -121,6 +123,7 @@ fn replicas_of_a_crashed_job_are_freed_after_its_newest_step_is_on_disk() {
 
 #[test]
 fn new_job_can_reclaim_the_memory_of_an_ended_job_before_the_idle_timeout() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&[]);
     TWO.iter().for_each(|node| world.begin_with(node, Some(ONE_JOB)));
     for name in ["monday", "tuesday", "wednesday"] {
@@ -132,6 +135,7 @@ fn new_job_can_reclaim_the_memory_of_an_ended_job_before_the_idle_timeout() {
 
 #[test]
 fn restarted_agent_frees_the_parity_data_of_an_ended_job() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&THREE);
     finish(&world, parity::start_with(&world, &THREE, 3, |config| config.disk_every = 1));
     assert!(THREE.iter().all(|node| large_files(&world, node) > 0));
@@ -141,6 +145,7 @@ fn restarted_agent_frees_the_parity_data_of_an_ended_job() {
 
 #[test]
 fn a_deleted_run_is_freed_and_a_new_job_with_its_name_starts_at_step_0() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&TWO);
     finish(&world, start(&world, &TWO, |_| ()));
     TWO.iter().for_each(|node| world.machine(node).delete_run());
@@ -151,6 +156,7 @@ fn a_deleted_run_is_freed_and_a_new_job_with_its_name_starts_at_step_0() {
 
 #[test]
 fn a_deleted_run_is_freed_although_an_idle_node_does_not_answer() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&TWO);
     finish(&world, start(&world, &TWO, |_| ()));
     world.begin("idle");
@@ -162,6 +168,7 @@ fn a_deleted_run_is_freed_although_an_idle_node_does_not_answer() {
 
 #[test]
 fn replicas_of_a_run_without_a_disk_are_freed_after_its_upload() {
+    let Some(_time) = simulated_time() else { return };
     let (world, bucket) = (idle_at_once(&TWO), tempfile::tempdir().unwrap());
     let url = format!("file://{}/run", bucket.path().display());
     let in_bucket = |config: &mut Config| {
@@ -176,6 +183,7 @@ fn replicas_of_a_run_without_a_disk_are_freed_after_its_upload() {
 
 #[test]
 fn replicas_of_a_live_job_stay_although_its_step_is_on_disk() {
+    let Some(_time) = simulated_time() else { return };
     let world = idle_at_once(&TWO);
     let job = start(&world, &["a"], |_| ());
     assert_eq!(job.resume(), 0);
@@ -199,6 +207,7 @@ fn replicas_of_a_step_resumed_from_disk_are_not_freed_while_the_job_runs() {
 
 #[test]
 fn replicas_of_a_finished_job_are_not_freed_while_a_node_or_its_disk_is_lost() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&THREE);
     finish(&world, start(&world, &THREE, |_| ()));
     world.lose("c");
@@ -211,6 +220,7 @@ fn replicas_of_a_finished_job_are_not_freed_while_a_node_or_its_disk_is_lost() {
 
 #[test]
 fn empty_disk_of_a_replacement_node_is_not_mistaken_for_a_deleted_run() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&TWO);
     finish(&world, start(&world, &["a"], |_| ()));
     world.lose("a");
@@ -222,6 +232,7 @@ fn empty_disk_of_a_replacement_node_is_not_mistaken_for_a_deleted_run() {
 
 #[test]
 fn deleting_the_run_directory_on_only_one_node_frees_no_replicas() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&TWO);
     finish(&world, start(&world, &TWO, |_| ()));
     world.machine("b").delete_run();
@@ -232,6 +243,7 @@ fn deleting_the_run_directory_on_only_one_node_frees_no_replicas() {
 
 #[test]
 fn ram_replicas_are_not_freed_while_the_only_disk_copy_is_on_a_draining_node() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&TWO);
     finish(&world, start(&world, &["a"], |_| ()));
     world.leave("a");
@@ -243,6 +255,7 @@ fn ram_replicas_are_not_freed_while_the_only_disk_copy_is_on_a_draining_node() {
 
 #[test]
 fn ram_replicas_are_freed_even_if_the_node_with_the_disk_copy_runs_an_older_agent() {
+    let Some(_time) = simulated_time() else { return };
     let world = idle_at_once(&TWO);
     world.older.lock().unwrap().insert("a".into());
     finish(&world, start(&world, &["a"], |_| ()));

@@ -4,9 +4,12 @@ use std::sync::Arc;
 
 use tierkeep::{StartOptions, ids::Step, persist::save::Level};
 
-use crate::peers::{
-    late_nodes::{ALL, begin, cut_power, disconnect, leader},
-    world::{Job, World},
+use crate::{
+    common::time::simulated_time,
+    peers::{
+        late_nodes::{ALL, begin, cut_power, disconnect, leader},
+        world::{Job, World},
+    },
 };
 
 /// Node a saves step 2. Then c starts once, saves steps 4 and 5, and stays cut off so that no node learns
@@ -53,6 +56,7 @@ fn go_on(world: &World, node: &str, options: &StartOptions, from: Option<u64>, s
 
 #[test]
 fn diverged_run_needs_a_user_choice_even_if_one_branch_has_more_restarts() {
+    let Some(_time) = simulated_time() else { return };
     let fresh = StartOptions { fresh: true, ..StartOptions::default() };
     let cases: [(&[u64], _); 4] = [(&[], Some(4)), (&[], Some(5)), (&[], None), (&[3], Some(5))];
     for (first, choice) in cases {
@@ -70,6 +74,7 @@ fn diverged_run_needs_a_user_choice_even_if_one_branch_has_more_restarts() {
 
 #[test]
 fn diverged_run_resumes_from_the_only_branch_that_has_checkpoints() {
+    let Some(_time) = simulated_time() else { return };
     let world = forked(&[&[], &[]]);
     go_on(&world, "c", &StartOptions::default(), Some(5), 6);
     go_on(&world, "c", &rollback(5), Some(5), 7);

@@ -18,6 +18,7 @@ use crate::{
 
 #[test]
 fn corrupt_only_replica_fails_one_restart_and_the_next_uses_the_previous_step() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = super::resumed::start(&world, &["a"], "copies"); // No step goes to disk.
     assert_eq!(job.resume(), 0);
@@ -37,6 +38,7 @@ fn corrupt_only_replica_fails_one_restart_and_the_next_uses_the_previous_step() 
 
 #[test]
 fn after_starting_over_without_its_lost_nodes_a_job_no_longer_waits_for_them() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c", "d", "e"]);
     let job = Job::start(&world, &["a", "b", "c", "d"], 4, 1);
     assert_eq!(job.resume(), 0);
@@ -52,6 +54,7 @@ fn after_starting_over_without_its_lost_nodes_a_job_no_longer_waits_for_them() {
 
 #[test]
 fn download_begun_before_a_restart_does_not_write_to_the_buffers_of_the_new_job() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a"], 1, 1);
     assert_eq!(job.resume(), 0);
@@ -81,6 +84,7 @@ fn download_begun_before_a_restart_does_not_write_to_the_buffers_of_the_new_job(
 
 #[test]
 fn shard_restored_from_disk_after_a_reboot_is_replicated_again() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);
@@ -104,6 +108,7 @@ fn wait_for_replicas(world: &World, job: &Job, step: u64) {
 
 #[test]
 fn job_does_not_restart_from_scratch_while_a_missing_node_has_a_saved_step() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);
@@ -122,6 +127,7 @@ fn job_does_not_restart_from_scratch_while_a_missing_node_has_a_saved_step() {
 
 #[test]
 fn request_to_free_replicas_is_ignored_if_it_predates_a_job_restart() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     for step in [1, 2] {
         let job = Job::start(&world, &["a"], 1, 1);
@@ -138,6 +144,7 @@ fn request_to_free_replicas_is_ignored_if_it_predates_a_job_restart() {
 
 #[test]
 fn replica_sent_before_a_job_restart_does_not_overwrite_a_newer_one() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a"], 1, 1);
     assert_eq!(job.resume(), 0);
@@ -166,6 +173,7 @@ fn replica_sent_before_a_job_restart_does_not_overwrite_a_newer_one() {
 
 #[test]
 fn job_keeps_saving_after_rank_0_reboots_and_restores_from_disk() {
+    let Some(_time) = simulated_time() else { return };
     for redundancy in ["copies", "xor:8"] {
         let world = World::new(&["a", "b", "c"]);
         let start = || {

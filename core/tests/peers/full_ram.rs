@@ -10,7 +10,7 @@ use tierkeep::{
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use crate::{
-    common::{self, Model, SIZES, wait},
+    common::{self, Model, SIZES, time::simulated_time, wait},
     peers::{
         PATIENCE, train,
         world::{Machine, World},
@@ -25,6 +25,7 @@ const LARGE: [usize; 2] = [11 << 20, 13];
 
 #[test]
 fn full_replica_node_reports_the_needed_size_and_keeps_existing_replicas() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a"]);
     world.begin_with("b", Some(TWO_SHARDS));
     let mut config = world.config("a", 0, 1, 1);
@@ -54,6 +55,7 @@ fn full_replica_node_reports_the_needed_size_and_keeps_existing_replicas() {
 
 #[test]
 fn a_copy_that_one_node_has_no_room_for_goes_to_another() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a"]);
     let run = world.machine("a").destination();
     let nodes = ["a", "b", "c"].map(|name| Node { name: name.into(), domains: vec![name.into()] });
@@ -85,6 +87,7 @@ pub(crate) fn manifest_of(machine: &Machine, step: u64) -> (wire::Key, Vec<u8>) 
 
 #[test]
 fn replica_repair_does_not_evict_existing_replicas() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let ckpt = world.open("a", 1);
     ckpt.begin(&StartOptions::default()).unwrap();

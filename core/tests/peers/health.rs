@@ -13,7 +13,7 @@ use super::{
     expiry::until,
     world::{Job, World},
 };
-use crate::common::{self, Model, SIZES};
+use crate::common::{self, Model, SIZES, time::simulated_time};
 
 const NODES: [&str; 3] = ["a", "b", "c"];
 
@@ -55,6 +55,7 @@ fn reboot(world: &Arc<World>, node: &str, recorded: &str) {
 
 #[test]
 fn draining_a_node_that_does_not_run_rank_0_writes_the_newest_step_to_disk() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     let job = start(&world, 1, 10);
     job.train([10], Level::Disk);
@@ -68,6 +69,7 @@ fn draining_a_node_that_does_not_run_rank_0_writes_the_newest_step_to_disk() {
 
 #[test]
 fn status_of_a_finished_run_still_shows_its_upload_and_a_lost_node_after_a_reboot() {
+    let Some(_time) = simulated_time() else { return };
     let (world, bucket) = (World::new(&NODES), tempfile::tempdir().unwrap());
     *world.bucket.lock().unwrap() = Some(format!("file://{}/run", bucket.path().display()));
     let job = start(&world, 0, 1);
@@ -83,6 +85,7 @@ fn status_of_a_finished_run_still_shows_its_upload_and_a_lost_node_after_a_reboo
 
 #[test]
 fn status_does_not_count_a_committed_step_with_a_lost_shard() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&NODES);
     let job = start(&world, 1, 1);
     job.train([1, 2, 3], Level::Disk);
@@ -96,6 +99,7 @@ fn status_does_not_count_a_committed_step_with_a_lost_shard() {
 
 #[test]
 fn status_does_not_count_a_truncated_shard() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     let job = start(&world, 0, 1);
     job.train([1, 2], Level::Disk);
@@ -113,6 +117,7 @@ fn status_does_not_count_a_truncated_shard() {
 
 #[test]
 fn damage_that_verify_has_recorded_is_shown_and_does_not_change_a_resume() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     start(&world, 0, 1).train([1], Level::Disk);
     let reader = Reader::open(&world.machine("b").destination(), None).unwrap();
@@ -127,6 +132,7 @@ fn damage_that_verify_has_recorded_is_shown_and_does_not_change_a_resume() {
 
 #[test]
 fn each_failed_save_counts_once_and_other_nodes_show_its_reason() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["b"]);
     world.begin_with("a", Some(64 << 20));
     let ckpt = world.open("a", 1);

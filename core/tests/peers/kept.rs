@@ -10,12 +10,13 @@ use tierkeep::{
 };
 
 use crate::{
-    common::{Model, SMALL, close, read_all, wait},
+    common::{Model, SMALL, close, read_all, time::simulated_time, wait},
     peers::world::{Job, World},
 };
 
 #[test]
 fn every_node_writes_the_best_and_the_long_term_checkpoints_to_disk() {
+    let Some(_time) = simulated_time() else { return };
     let nodes = ["a", "b", "c"];
     let (world, start) = (World::new(&nodes), Id::random().unwrap());
     let open = |(rank, node): (u32, &str)| {

@@ -8,7 +8,7 @@ use std::{
 use tierkeep::{ErrorKind, StartOptions, persist::save::Level};
 
 use crate::{
-    common::{self, Model, SMALL, wait},
+    common::{self, Model, SMALL, time::simulated_time, wait},
     peers::{PATIENCE, train, world::World},
 };
 
@@ -26,6 +26,7 @@ fn wait_for(what: &str, mut is_so: impl FnMut() -> bool) {
 
 #[test]
 fn sender_lost_mid_transfer_leaves_no_partial_replica() {
+    let Some(_time) = simulated_time() else { return };
     for chunks in 0..=CHUNKS {
         let world = World::new(&["a", "b", "c"]);
         let mut model = Model::new(0, &SIZES);
@@ -50,6 +51,7 @@ fn sender_lost_mid_transfer_leaves_no_partial_replica() {
 
 #[test]
 fn receiver_lost_mid_transfer_is_replaced_by_another_node() {
+    let Some(_time) = simulated_time() else { return };
     for chunks in 0..=CHUNKS {
         let world = World::new(&["a", "b", "c"]);
         let mut model = Model::new(0, &SIZES);
@@ -71,6 +73,7 @@ fn receiver_lost_mid_transfer_is_replaced_by_another_node() {
 
 #[test]
 fn fetch_continues_from_another_replica_if_one_node_is_lost() {
+    let Some(_time) = simulated_time() else { return };
     for chunks in 0..=CHUNKS {
         let world = World::new(&["a", "b", "c"]);
         let mut model = Model::new(0, &SIZES);
@@ -91,6 +94,7 @@ fn fetch_continues_from_another_replica_if_one_node_is_lost() {
 
 #[test]
 fn resume_step_is_chosen_again_if_a_node_fails_during_the_choice() {
+    let Some(_time) = simulated_time() else { return };
     // Until it answers all that it is asked, and stays.
     let mut answers = 0;
     loop {
@@ -115,6 +119,7 @@ fn resume_step_is_chosen_again_if_a_node_fails_during_the_choice() {
 
 #[test]
 fn node_that_lists_files_but_cannot_serve_them_is_named_in_the_resume_error() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let mut model = Model::new(0, &SMALL);
     let ckpt = world.open("a", 1);

@@ -73,6 +73,7 @@ pub(super) fn assert_needs_fresh(config: &Config, why: &str) {
 
 #[test]
 fn restart_after_a_power_cut_reports_the_missing_node_and_abandons_nothing() {
+    let Some(_time) = simulated_time() else { return };
     for replicas in [0, 1] {
         let world = trained(replicas);
         cut_power(&world);
@@ -87,6 +88,7 @@ fn restart_after_a_power_cut_reports_the_missing_node_and_abandons_nothing() {
 
 #[test]
 fn job_resumes_when_the_missing_node_returns() {
+    let Some(_time) = simulated_time() else { return };
     let world = trained(1);
     cut_power(&world);
     disconnect(&world, &["c"]);
@@ -105,6 +107,7 @@ fn job_resumes_when_the_missing_node_returns() {
 
 #[test]
 fn without_replicas_a_missing_node_blocks_a_resume_but_not_a_fresh_start() {
+    let Some(_time) = simulated_time() else { return };
     let world = trained(0);
     world.lose("a");
     let config = leader(&world, "spare", 3, 0);
@@ -116,6 +119,7 @@ fn without_replicas_a_missing_node_blocks_a_resume_but_not_a_fresh_start() {
 
 #[test]
 fn error_gives_the_same_advice_if_more_nodes_are_missing_than_replicas_exist() {
+    let Some(_time) = simulated_time() else { return };
     let world = trained(1);
     cut_power(&world);
     disconnect(&world, &["b", "c"]);
@@ -127,6 +131,7 @@ fn error_gives_the_same_advice_if_more_nodes_are_missing_than_replicas_exist() {
 
 #[test]
 fn permission_to_resume_from_an_older_step_in_the_bucket_is_needed_only_once() {
+    let Some(_time) = simulated_time() else { return };
     let (world, bucket) = (World::without_disk_replicas(&ALL), tempfile::tempdir().unwrap());
     let url = Some(format!("file://{}/run", bucket.path().display()));
     for (step, bucket, level) in [(1, url.clone(), Level::Object), (2, None, Level::Disk)] {
@@ -152,6 +157,7 @@ fn permission_to_resume_from_an_older_step_in_the_bucket_is_needed_only_once() {
 
 #[test]
 fn resume_error_names_the_missing_ranks_if_their_nodes_are_unknown() {
+    let Some(_time) = simulated_time() else { return };
     let world = trained(0);
     cut_power(&world);
     for node in ALL {
@@ -165,6 +171,7 @@ fn resume_error_names_the_missing_ranks_if_their_nodes_are_unknown() {
 
 #[test]
 fn node_returning_with_an_empty_disk_does_not_reset_the_run_to_step_0() {
+    let Some(_time) = simulated_time() else { return };
     let world = trained(0);
     world.lose("c");
     world.begin("c");
@@ -173,6 +180,7 @@ fn node_returning_with_an_empty_disk_does_not_reset_the_run_to_step_0() {
 
 #[test]
 fn job_starting_before_its_agent_does_not_reset_the_run_to_step_0() {
+    let Some(_time) = simulated_time() else { return };
     let world = trained(1);
     cut_power(&world);
     let config = Config { agent: None, replicas: None, ..leader(&world, "a", 1, 0) };
@@ -181,6 +189,7 @@ fn job_starting_before_its_agent_does_not_reset_the_run_to_step_0() {
 
 #[test]
 fn job_refuses_to_start_over_while_the_node_of_its_only_saving_rank_is_down() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&ALL);
     let job = start_with(&world, &NODES, 3, |config| {
         config.savers = vec![0];
@@ -199,6 +208,7 @@ fn job_refuses_to_start_over_while_the_node_of_its_only_saving_rank_is_down() {
 
 #[test]
 fn lost_node_blocks_a_resume_only_if_a_committed_step_has_no_replica() {
+    let Some(_time) = simulated_time() else { return };
     for lag in 0..=1 {
         let world = World::new(&ALL);
         let job = Job::start(&world, &NODES, 3, 1);
@@ -226,6 +236,7 @@ fn lost_node_blocks_a_resume_only_if_a_committed_step_has_no_replica() {
 
 #[test]
 fn node_that_has_a_checkpoint_refuses_to_join_a_job_that_started_over_without_it() {
+    let Some(_time) = simulated_time() else { return };
     let world = trained(1);
     cut_power(&world);
     world.lose("spare");

@@ -15,6 +15,7 @@ use crate::{
 /// none for other requests.
 #[test]
 fn long_poll_returns_the_next_update_without_holding_a_thread() {
+    // Real time: tokio does not run on the simulated clock.
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     let save = |step| {

@@ -72,6 +72,7 @@ fn lead(world: &World, node: &str, accept_older: bool) -> (tierkeep::Result<Opti
 
 #[test]
 fn job_resumes_from_the_newest_step_with_all_shards_whichever_nodes_are_lost() {
+    let Some(_time) = simulated_time() else { return };
     let (world, job, half, other) = trained();
     other.iter().for_each(|node| world.lose(node));
     drop(job);
@@ -85,6 +86,7 @@ fn job_resumes_from_the_newest_step_with_all_shards_whichever_nodes_are_lost() {
 
 #[test]
 fn step_held_only_in_the_ram_of_lost_nodes_is_abandoned_and_reported() {
+    let Some(_time) = simulated_time() else { return };
     let (world, job, half, other) = trained();
     // They are gone before their ranks have saved step 3.
     other.iter().for_each(|node| world.lose(node));
@@ -103,6 +105,7 @@ fn step_held_only_in_the_ram_of_lost_nodes_is_abandoned_and_reported() {
 
 #[test]
 fn resume_does_not_silently_use_an_older_step_if_the_newest_replicas_are_unreachable() {
+    let Some(_time) = simulated_time() else { return };
     let (world, bucket) = (World::new(&NODES), tempfile::tempdir().unwrap());
     let url = format!("file://{}/run", bucket.path().display());
     *world.bucket.lock().unwrap() = Some(url.clone());
@@ -127,6 +130,7 @@ fn resume_does_not_silently_use_an_older_step_if_the_newest_replicas_are_unreach
 
 #[test]
 fn job_does_not_resume_in_a_network_partition_that_lacks_too_many_nodes() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     let job = Job::start(&world, &NODES, 4, 1);
     job.resume();

@@ -27,6 +27,7 @@ fn loses_a_node(world: &std::sync::Arc<World>) {
 
 #[test]
 fn agents_of_two_releases_resume_one_job() {
+    let Some(_time) = simulated_time() else { return };
     for older in [&["a"][..], &["c", "d"], &["a", "b", "c", "d", "e"]] {
         let world = World::new(&NODES);
         world.older.lock().unwrap().extend(older.iter().map(ToString::to_string));
@@ -36,6 +37,7 @@ fn agents_of_two_releases_resume_one_job() {
 
 #[test]
 fn rank_0_reads_the_manifests_that_an_older_agent_cannot_check() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     world.cannot_check.lock().unwrap().extend(["c", "d"].map(String::from));
     loses_a_node(&world);

@@ -73,6 +73,7 @@ fn train(ckpt: &Checkpointer, model: &mut Model, step: u64) -> tierkeep::persist
 
 #[test]
 fn rank_of_a_lost_node_resumes_elsewhere_from_the_newest_replica() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);
@@ -105,6 +106,7 @@ fn rank_of_a_lost_node_resumes_elsewhere_from_the_newest_replica() {
 
 #[test]
 fn four_node_job_loses_no_checkpoint_when_one_node_fails() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c", "d"]);
     let job = Job::start(&world, &["a", "b", "c", "d"], 8, 1);
     assert_eq!(job.resume(), 0);
@@ -144,6 +146,7 @@ fn four_node_job_loses_no_checkpoint_when_one_node_fails() {
 
 #[test]
 fn data_corrupted_between_nodes_is_detected_and_transferred_again() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);
@@ -195,6 +198,7 @@ fn replica_with_a_flipped_bit_is_fetched_from_another_node() {
 
 #[test]
 fn wait_for_replicas_times_out_with_too_few_nodes_and_fails_at_once_if_disabled() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 2);
@@ -219,6 +223,7 @@ fn wait_for_replicas_times_out_with_too_few_nodes_and_fails_at_once_if_disabled(
 
 #[test]
 fn unknown_requests_from_a_newer_agent_are_rejected_and_unknown_fields_ignored() {
+    let Some(_time) = simulated_time() else { return };
     use prost::Message as _;
     let world = World::new(&["a", "b"]);
     let mut model = Model::new(0, &SIZES);
@@ -249,6 +254,7 @@ fn unknown_requests_from_a_newer_agent_are_rejected_and_unknown_fields_ignored()
 
 #[test]
 fn invalid_request_to_store_a_replica_is_rejected() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);
@@ -366,6 +372,7 @@ fn non_saving_rank_fetches_the_saved_shard_from_another_node() {
 
 #[test]
 fn ranks_that_swap_nodes_replicate_to_their_previous_nodes() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);

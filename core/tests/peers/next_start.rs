@@ -40,6 +40,7 @@ fn lose_memory(world: &Arc<World>, node: &str) {
 
 #[test]
 fn saves_continue_after_the_node_of_rank_0_loses_its_ram() {
+    let Some(_time) = simulated_time() else { return };
     for replicas in [1, 2] {
         let (world, job) = trained(replicas, Level::Peer);
         job.train([4], Level::Disk);
@@ -53,6 +54,7 @@ fn saves_continue_after_the_node_of_rank_0_loses_its_ram() {
 
 #[test]
 fn all_ranks_resume_from_an_older_step_if_the_user_allows_it() {
+    let Some(_time) = simulated_time() else { return };
     let (world, bucket) = (World::new(&NODES), tempfile::tempdir().unwrap());
     let url = Some(format!("file://{}/run", bucket.path().display()));
     for (step, bucket, level) in [(2, url.clone(), Level::Object), (3, None, Level::Peer)] {

@@ -54,6 +54,7 @@ fn events(job: &Job) -> String {
 
 #[test]
 fn each_node_in_turn_is_lost_and_rebuilt_from_parity() {
+    let Some(_time) = simulated_time() else { return };
     let (world, mut nodes) = (World::new(&NODES), NODES);
     // Three nodes have two ranks, and one has one.
     let mut job = start(&world, &nodes, 7);
@@ -78,6 +79,7 @@ fn each_node_in_turn_is_lost_and_rebuilt_from_parity() {
 
 #[test]
 fn parity_in_a_group_of_eight_uses_a_seventh_of_the_state_size_per_node() {
+    let Some(_time) = simulated_time() else { return };
     const STATE: usize = 7 * (4 << 20) - 4096;
     let nodes = ["a", "b", "c", "d", "e", "f", "g", "h"];
     let world = World::new(&nodes);
@@ -99,6 +101,7 @@ fn parity_in_a_group_of_eight_uses_a_seventh_of_the_state_size_per_node() {
 
 #[test]
 fn corrupt_chunk_without_a_replica_is_rebuilt_from_parity() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     let job = start(&world, &NODES, 4);
     assert_eq!(job.resume(), 0);
@@ -110,6 +113,7 @@ fn corrupt_chunk_without_a_replica_is_rebuilt_from_parity() {
 
 #[test]
 fn rebuild_reads_the_disk_copy_of_a_shard_that_is_truncated_in_ram() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&NODES);
     let start = |nodes: &[&str]| start_with(&world, nodes, 4, |config| config.disk_every = 1);
     let job = start(&NODES);
@@ -131,6 +135,7 @@ fn rebuild_reads_the_disk_copy_of_a_shard_that_is_truncated_in_ram() {
 
 #[test]
 fn damaged_parity_gives_an_error_and_no_wrong_bit() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     let job = start(&world, &NODES, 4);
     assert_eq!(job.resume(), 0);
@@ -147,6 +152,7 @@ fn damaged_parity_gives_an_error_and_no_wrong_bit() {
 
 #[test]
 fn job_that_cannot_use_parity_falls_back_to_replicas_and_logs_why() {
+    let Some(_time) = simulated_time() else { return };
     for (nodes, why) in
         [(&NODES[..2], "ranks on 3 nodes or more"), (&NODES[..], "agents are too old")]
     {
@@ -209,11 +215,13 @@ fn saves_wait_and_step_1_stays(then: impl Fn(&Arc<World>), expected_error: &str,
 
 #[test]
 fn save_waits_rather_than_overwrite_the_last_recoverable_step_after_a_node_loss() {
+    let Some(_time) = simulated_time() else { return };
     saves_wait_and_step_1_stays(|_| {}, "node d of this job is gone", "e");
 }
 
 #[test]
 fn save_waits_rather_than_overwrite_the_last_recoverable_step_after_a_node_reboot() {
+    let Some(_time) = simulated_time() else { return };
     saves_wait_and_step_1_stays(
         |world| world.begin("d"),
         "node d of this job has lost its RAM",
@@ -223,6 +231,7 @@ fn save_waits_rather_than_overwrite_the_last_recoverable_step_after_a_node_reboo
 
 #[test]
 fn node_lost_after_the_job_ended_cleanly_is_still_rebuilt_from_parity() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     let job = start(&world, &NODES, 4);
     assert_eq!(job.resume(), 0);

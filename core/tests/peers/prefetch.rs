@@ -5,7 +5,7 @@ use std::{path::Path, sync::atomic::Ordering, time::Duration};
 use tierkeep::{StartOptions, ids::Rank, persist::save::Level, restore::reader::Reader};
 
 use crate::{
-    common::{Model, SIZES, files, flip, read_all, wait},
+    common::{Model, SIZES, files, flip, read_all, time::simulated_time, wait},
     peers::world::{Job, World},
 };
 
@@ -25,6 +25,7 @@ fn lost() -> std::sync::Arc<World> {
 
 #[test]
 fn prefetch_fetches_a_shard_before_its_rank_starts() {
+    let Some(_time) = simulated_time() else { return };
     let world = lost();
     let a = world.machine("a");
     let came = a.host.prefetch(&a.destination(), None, &[0, 1], WITHIN).unwrap();
@@ -44,6 +45,7 @@ fn prefetch_fetches_a_shard_before_its_rank_starts() {
 
 #[test]
 fn prefetched_shard_is_verified_on_restore() {
+    let Some(_time) = simulated_time() else { return };
     let world = lost();
     let a = world.machine("a");
     a.host.prefetch(&a.destination(), None, &[0], WITHIN).unwrap();
@@ -68,6 +70,7 @@ fn prefetched_shard_is_verified_on_restore() {
 
 #[test]
 fn prefetch_reports_a_missing_or_already_local_shard() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let a = world.machine("a");
     let nothing = a.host.prefetch(&a.destination(), None, &[0], WITHIN).unwrap();
@@ -85,6 +88,7 @@ fn prefetch_reports_a_missing_or_already_local_shard() {
 
 #[test]
 fn damaged_replica_is_repaired_even_if_the_rank_reading_it_did_not_save_it() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);

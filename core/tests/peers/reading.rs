@@ -35,6 +35,7 @@ pub(super) fn open(world: &World, node: &str) -> Reader {
 
 #[test]
 fn copying_a_checkpoint_from_older_agents_survives_a_node_loss() {
+    let Some(_time) = simulated_time() else { return };
     let (world, to) = (trained(1), tempfile::tempdir().unwrap());
     world.older.lock().unwrap().extend(NODES.map(String::from));
     world.begin("z");
@@ -68,6 +69,7 @@ fn older_step_is_not_deleted_or_read_by_default_while_the_newest_is_unreachable(
 
 #[test]
 fn single_node_reader_explains_how_to_get_shards_from_other_nodes() {
+    let Some(_time) = simulated_time() else { return };
     let world = trained(1);
     let (copy, no_ram) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut request = StartOptions::default().wish;

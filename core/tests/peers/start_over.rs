@@ -48,6 +48,7 @@ fn saved_once(nodes: &[&str], replicas: u32) -> Arc<World> {
 
 #[test]
 fn job_on_spare_nodes_does_not_start_over_while_its_old_nodes_are_down() {
+    let Some(_time) = simulated_time() else { return };
     for nodes in [&NODES[..1], &NODES[..]] {
         let world = saved_once(nodes, 0);
         disconnect(&world, nodes);
@@ -63,6 +64,7 @@ fn job_on_spare_nodes_does_not_start_over_while_its_old_nodes_are_down() {
 
 #[test]
 fn fresh_start_on_spare_nodes_stays_valid_when_the_old_nodes_return() {
+    let Some(_time) = simulated_time() else { return };
     let world = saved_once(&["a"], 0);
     disconnect(&world, &["a"]);
     let ckpt = Checkpointer::open(leader(&world, "spare", 1, 0)).unwrap();
@@ -89,6 +91,7 @@ fn two_histories() -> Arc<World> {
 
 #[test]
 fn conflicting_run_histories_block_a_resume_until_one_is_chosen() {
+    let Some(_time) = simulated_time() else { return };
     for (choice, ranks) in [(Some(2), 3), (Some(1), 1), (None, 2)] {
         let world = two_histories();
         for (node, options) in [("a", StartOptions::default()), ("spare", accept_older())] {
@@ -113,6 +116,7 @@ fn conflicting_run_histories_block_a_resume_until_one_is_chosen() {
 
 #[test]
 fn diverged_histories_of_one_run_block_a_resume() {
+    let Some(_time) = simulated_time() else { return };
     let world = saved_once(&["a"], 0);
     for (node, other, step) in [("b", "c", 3), ("c", "b", 4)] {
         // Each side fetches step 2, and then trains where the other cannot see it.
@@ -132,6 +136,7 @@ fn diverged_histories_of_one_run_block_a_resume() {
 
 #[test]
 fn job_does_not_start_over_while_the_only_node_that_knows_a_step_is_complete_is_down() {
+    let Some(_time) = simulated_time() else { return };
     let world = saved_once(&NODES, 0);
     for node in ["b", "c", "spare"] {
         let root = world.machine(node).destination();
@@ -148,6 +153,7 @@ fn job_does_not_start_over_while_the_only_node_that_knows_a_step_is_complete_is_
 
 #[test]
 fn with_parity_a_missing_node_after_a_power_cut_blocks_the_resume() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&ALL);
     let job = start_with(&world, &NODES, 3, |config| config.disk_every = 1);
     assert_eq!(job.resume(), 0);
@@ -162,6 +168,7 @@ fn with_parity_a_missing_node_after_a_power_cut_blocks_the_resume() {
 
 #[test]
 fn all_ranks_raise_the_startup_error_of_rank_0() {
+    let Some(_time) = simulated_time() else { return };
     let world = trained(0);
     world.lose("c");
     let job = Job::start_within(&world, &["a", "b", "spare"], 3, 0, Duration::from_millis(500));
@@ -172,6 +179,7 @@ fn all_ranks_raise_the_startup_error_of_rank_0() {
 
 #[test]
 fn restarting_rank_does_not_mistake_a_dead_rank_0_for_a_running_one() {
+    let Some(_time) = simulated_time() else { return };
     let world = trained(0);
     // This leader fails, but only after the dead start's agent has lost its trainer.
     let mut options = StartOptions::default();
@@ -194,6 +202,7 @@ fn restarting_rank_does_not_mistake_a_dead_rank_0_for_a_running_one() {
 
 #[test]
 fn unresponsive_idle_node_does_not_block_a_new_run() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&ALL);
     world.hanging.lock().unwrap().insert("spare".into());
     assert_eq!(begin(leader(&world, "a", 1, 0), &StartOptions::default()).unwrap(), None);
@@ -201,6 +210,7 @@ fn unresponsive_idle_node_does_not_block_a_new_run() {
 
 #[test]
 fn unresponsive_node_that_has_the_run_blocks_the_resume() {
+    let Some(_time) = simulated_time() else { return };
     let world = saved_once(&["a"], 0);
     world.hanging.lock().unwrap().insert("a".into());
     assert_needs_fresh(&leader(&world, "b", 1, 0), "a (needed for step 2 ");
