@@ -19,11 +19,13 @@ pub const BLOCK_BYTES: usize = 8 << 10;
 #[must_use]
 pub fn pattern(len: usize, seed: u64) -> Vec<u8> {
     let mut x = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
-    let next = |_| {
+    let mut bytes = vec![0; len.next_multiple_of(8)];
+    for word in bytes.as_chunks_mut().0 {
         x ^= x << 13;
         x ^= x >> 7;
         x ^= x << 17;
-        x.to_le_bytes()[3]
-    };
-    (0..len).map(next).collect()
+        *word = x.to_le_bytes();
+    }
+    bytes.truncate(len);
+    bytes
 }

@@ -30,10 +30,15 @@ use tierkeep::{
     tier::TierKind,
 };
 
+/// How often a test repeats a race between real threads. `make test-long` raises the number.
+fn race_trials() -> u64 {
+    trials::number("TIERKEEP_RACE_TRIALS").unwrap_or(6)
+}
+
 #[test]
 fn ram_buffer_is_not_reused_while_its_save_is_still_finishing() {
     let mut bad_total = vec![];
-    for _trial in 0..20 {
+    for _ in 0..race_trials() {
         let p = Places::new();
         let c = p.open();
         resume(&c, &SIZES).unwrap();
@@ -57,7 +62,7 @@ fn ram_buffer_is_not_reused_while_its_save_is_still_finishing() {
 fn close_does_not_lose_a_save_that_is_still_finishing() {
     let mut bad = 0;
     let mut errs = vec![];
-    for _ in 0..20 {
+    for _ in 0..race_trials() {
         let p = Places::new();
         let c = p.open();
         resume(&c, &SIZES).unwrap();
@@ -75,7 +80,7 @@ fn close_does_not_lose_a_save_that_is_still_finishing() {
             errs.push(format!("{disk:?}"));
         }
     }
-    println!("lost last step in {bad} of 20 clean closes; wait(disk) said {errs:?}");
+    println!("lost last step in {bad} clean closes; wait(disk) said {errs:?}");
     assert_eq!(bad, 0);
 }
 

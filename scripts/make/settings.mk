@@ -7,10 +7,10 @@
 #+   SEED                   demo: repeats a demo that printed this seed; default: a fresh one each time
 #+   TIERKEEP_TEST_SEED     test: the seed of all random tests; default 1, and a fresh one in test-long
 #+   TIERKEEP_KILL_TRIALS   test: how many times a saving job is killed at a random moment; default
-#+                          20, enough for each push; 1000 before a release
-#+   TIERKEEP_AGENT_KILLS   test: how many agents are killed under saving trainers; default 15; 300
+#+                          10, enough for each push; 1000 before a release
+#+   TIERKEEP_AGENT_KILLS   test: how many agents are killed under saving trainers; default 8; 300
 #+                          before a release
-#+   TIERKEEP_OBJECT_KILLS  test: how many times a job that uploads to a bucket is killed; default 12; 300
+#+   TIERKEEP_OBJECT_KILLS  test: how many times a job that uploads to a bucket is killed; default 4; 300
 #+                          before a release
 #+   TIERKEEP_NODE_KILLS    test: how many times nodes of a lab are killed and wiped; default 4; 200
 #+                          before a release

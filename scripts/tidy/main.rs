@@ -38,6 +38,26 @@ fn source_files_meet_style_limits() {
     assert!(faults.is_empty(), "not tidy:\n{}", faults.join("\n"));
 }
 
+/// On real time, a timeout between simulated nodes can expire on a busy machine.
+#[test]
+fn tests_of_peers_use_simulated_time_or_give_a_reason() {
+    let mut faults = Vec::new();
+    for path in sources(&root().join("core/tests/peers"), &["rs"]) {
+        for test in read(&path).split("#[test]\n").skip(1) {
+            let (head, body) = test.split_once("{\n").expect("a function");
+            let first = body.lines().next().unwrap_or_default();
+            if !first.contains("simulated_time()") && !first.contains("// Real time: ") {
+                faults.push(format!("{}: {}", path.display(), head.trim()));
+            }
+        }
+    }
+    assert!(
+        faults.is_empty(),
+        "begin these tests with `simulated_time()`, or with a comment `// Real time: REASON`:\n{}",
+        faults.join("\n")
+    );
+}
+
 /// Whether `word` stands in `line` by itself: not as a part of a longer name.
 fn has_word(line: &str, word: &str) -> bool {
     let part_of_name = |char: char| char.is_alphanumeric() || char == '_';

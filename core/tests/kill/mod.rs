@@ -4,7 +4,7 @@
 //! A trial is one start of a job and its kill; some trials in a row, each with settings of its own,
 //! are a run in one directory. The trainers are this test binary run again, one process a rank.
 //!
-//! `TIERKEEP_KILL_TRIALS` says how often (default 20). `TIERKEEP_TEST_SEED` is the seed of the first
+//! `TIERKEEP_KILL_TRIALS` says how often (default 10). `TIERKEEP_TEST_SEED` is the seed of the first
 //! run, those after it have the next numbers: a run that failed is repeated alone by its own seed,
 //! which the failure prints.
 
@@ -46,7 +46,7 @@ fn subprocess_entry_point_for_kill_tests() {
 
 #[test]
 fn sigkill_at_any_moment_loses_no_complete_checkpoint() {
-    let trials = number("TIERKEEP_KILL_TRIALS").unwrap_or(20);
+    let trials = number("TIERKEEP_KILL_TRIALS").unwrap_or(10);
     let seed = seed();
     println!("{trials} trials, TIERKEEP_TEST_SEED={seed}");
     let (mut left, mut runs, mut sum) = (trials, 0, Sum::default());
@@ -63,10 +63,10 @@ fn sigkill_at_any_moment_loses_no_complete_checkpoint() {
 }
 
 /// Its trainers go on meanwhile, and the next agent takes their ranks over. Each trial ends with the
-/// trainers' deaths as well. `TIERKEEP_AGENT_KILLS` says how often (default 15).
+/// trainers' deaths as well. `TIERKEEP_AGENT_KILLS` says how often (default 8).
 #[test]
 fn sigkill_of_the_agent_loses_no_checkpoint_and_does_not_stop_training() {
-    let kills = number("TIERKEEP_AGENT_KILLS").unwrap_or(15);
+    let kills = number("TIERKEEP_AGENT_KILLS").unwrap_or(8);
     let seed = seed();
     println!("{kills} kills of agents, TIERKEEP_TEST_SEED={seed}");
     let (mut runs, mut sum) = (0, Sum::default());

@@ -6,7 +6,7 @@ use tierkeep::{StartOptions, checkpointer::Checkpointer, ids::Step, persist::sav
 use tierkeep_test_os::disk::{self, Health};
 
 use crate::{
-    common::{self, SIZES, time::simulated_time},
+    common::{self, SMALL, time::simulated_time},
     peers::{
         late_nodes::{ALL, accept_older, begin, cut_power, disconnect, leader},
         world::{Job, World},
@@ -141,7 +141,7 @@ fn recovered_disk_gets_the_run_metadata_before_the_next_checkpoint() {
     drop(job);
     ["b", "c"].into_iter().for_each(|node| world.lose(node));
     world.restart("a", |machine| tierkeep::testing::folders::remove(machine.ram.path()).unwrap());
-    assert_eq!(common::resume(&world.open("a", 1), &SIZES).unwrap(), 2);
+    assert_eq!(common::resume(&world.open("a", 1), &SMALL).unwrap(), 2);
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn job_restarts_beside_a_disk_that_cannot_be_read() {
                 let found =
                     ckpt.begin_with(&Default::default(), Default::default()).unwrap().unwrap();
                 assert_eq!(found.step().0, step);
-                crate::common::read_all(&found, &SIZES).unwrap();
+                crate::common::read_all(&found, &SMALL).unwrap();
             });
             job.train([step + 1], Level::Peer);
         }
@@ -261,7 +261,7 @@ fn steps_stay_durable_on_other_disks_and_follow_retention() {
 fn resume_unattended(job: &Job) -> u64 {
     job.each(|ckpt| {
         let found = ckpt.begin_with(&Default::default(), Default::default()).unwrap().unwrap();
-        common::read_all(&found, &SIZES).unwrap();
+        common::read_all(&found, &SMALL).unwrap();
         found.step().0
     })[0]
 }

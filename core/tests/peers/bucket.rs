@@ -55,7 +55,7 @@ fn job_resumes_from_the_bucket_on_a_different_node_count_after_cluster_loss() {
     let (world, bucket) = world(&["a", "b", "c", "d"]);
     let job = Job::start(&world, &["a", "b", "c", "d"], 4, 1);
     assert_eq!(job.resume(), 0);
-    job.train(1..=3, Level::Object);
+    job.train_large(1..=3, Level::Object);
     assert_eq!(sealed(bucket.path()), [1, 2, 3]);
     for (nodes, resumes) in
         [(vec!["e", "f", "g"], 3), (vec!["h"], 4), (vec!["i", "j", "k", "l", "m"], 5)]
@@ -67,7 +67,7 @@ fn job_resumes_from_the_bucket_on_a_different_node_count_after_cluster_loss() {
         let job = Job::start(&world, &nodes, 4, 1);
         assert_eq!(job.resume(), resumes);
         assert_eq!(came_from_bucket(&job), [1; 4]);
-        job.train([resumes + 1], Level::Object);
+        job.train_large([resumes + 1], Level::Object);
     }
     until("older ones are collected", || sealed(bucket.path()) == [4, 5, 6]);
     drop(job);
@@ -216,7 +216,7 @@ fn corrupt_only_copy_in_the_bucket_fails_one_restart_and_the_next_uses_an_older_
     let (world, bucket) = world(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);
-    job.train(1..=2, Level::Object);
+    job.train_large(1..=2, Level::Object);
     drop(job);
     for name in ["a", "b"] {
         world.lose(name);
@@ -277,7 +277,7 @@ fn survivors_upload_the_shards_of_a_lost_node_when_the_job_ends() {
             }
         });
         assert_eq!(job.resume(), 0);
-        job.train(1..=2, Level::Peer);
+        job.train_large(1..=2, Level::Peer);
         world.lose(lost);
         job.ckpts.retain(|(node, _)| node != lost);
         job.each(|ckpt| {
@@ -288,7 +288,7 @@ fn survivors_upload_the_shards_of_a_lost_node_when_the_job_ends() {
     }
 }
 
-mod slow {
+mod long {
     use super::*;
 
     #[test]

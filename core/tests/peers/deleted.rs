@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tierkeep::{Hint, StartOptions, checkpointer::Checkpointer, ids::Step, persist::save::Level};
 
 use crate::{
-    common::{self, SIZES, time::simulated_time},
+    common::{self, SMALL, time::simulated_time},
     peers::world::{Job, World},
 };
 
@@ -57,7 +57,7 @@ fn step_of_a_deleted_run_can_be_restored_if_requested_explicitly() {
     let mut options = StartOptions::default();
     options.wish.step = Some(Step(2));
     let ckpt = world.open("a", 1);
-    common::read_all(&ckpt.begin(&options).unwrap().unwrap(), &SIZES).unwrap();
+    common::read_all(&ckpt.begin(&options).unwrap().unwrap(), &SMALL).unwrap();
 }
 
 #[test]

@@ -505,7 +505,7 @@ fn disk_replicas_leave_space_for_local_checkpoints() {
     nodes.iter().for_each(|node| world.machine(node).host.limit(shares));
     let job = start(&world, &nodes, 0, |config| config.keep_last = 4);
     for step in 1..=5 {
-        job.train([step], Level::Disk);
+        job.train_large([step], Level::Disk);
         settle();
     }
     assert!(steps_on(&world, "a", 1).is_empty());

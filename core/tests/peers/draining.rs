@@ -9,7 +9,7 @@ use tierkeep::{
 };
 
 use crate::{
-    common::{Model, SIZES, wait},
+    common::{Model, SMALL, wait},
     peers::{
         train,
         world::{Job, World},
@@ -35,7 +35,7 @@ fn holder(world: &World, step: u64) -> String {
 fn draining_node_hands_off_its_replicas_and_receives_no_new_ones() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c"]);
-    let mut model = Model::new(0, &SIZES);
+    let mut model = Model::new(0, &SMALL);
     let ckpt = world.open("a", 1);
     ckpt.begin(&StartOptions::default()).unwrap();
     wait(&train(&ckpt, &mut model, 1), Level::Peer);
@@ -59,7 +59,7 @@ fn draining_node_holds_replicas_if_no_other_node_can() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     world.leave("b");
-    let mut model = Model::new(0, &SIZES);
+    let mut model = Model::new(0, &SMALL);
     let ckpt = world.open("a", 1);
     ckpt.begin(&StartOptions::default()).unwrap();
     wait(&train(&ckpt, &mut model, 1), Level::Peer);
@@ -89,7 +89,7 @@ fn newest_step_goes_to_disk_and_bucket_early_while_a_node_drains() {
         steps.map(|info| info.key.step.0).collect()
     };
     job.train([1], Level::Ram);
-    let saves = job.each(|ckpt| Model::at(ckpt.config().rank, &SIZES, 2).save(ckpt, 2).unwrap());
+    let saves = job.each(|ckpt| Model::at(ckpt.config().rank, &SMALL, 2).save(ckpt, 2).unwrap());
     saves.iter().for_each(|save| wait(save, Level::Ram));
     assert_eq!(sealed(), [0; 0], "nothing was due");
     // Rank 0, which chooses for both, is on the other one.

@@ -10,7 +10,7 @@ use tierkeep::{
 };
 
 use crate::{
-    common,
+    common::{self, time::simulated_time},
     peers::{
         parity,
         world::{Job, World},
@@ -63,7 +63,7 @@ pub(super) fn start(world: &World, nodes: &[&str], change: impl Fn(&mut Config))
 /// Trains a new run for two steps, and closes it.
 fn finish(world: &World, job: Job) {
     assert_eq!(job.resume(), 0);
-    job.train(1..=2, Level::Peer);
+    job.train_large(1..=2, Level::Peer);
     job.each(common::close);
     let has_ended = |(node, _): &(String, _)| world.machine(node).host.ranks().is_empty();
     until("the ranks have freed their slots", || job.ckpts.iter().all(has_ended));
@@ -106,7 +106,7 @@ fn replicas_of_a_closed_job_are_freed_after_the_idle_timeout() {
     until("the status has no run", || world.machine("a").host.across().is_empty());
     let job = start(&world, &TWO, |_| ());
     assert_eq!(job.resume(), 2);
-    job.train([3], Level::Peer);
+    job.train_large([3], Level::Peer);
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn replicas_of_a_crashed_job_are_freed_after_its_newest_step_is_on_disk() {
     let world = idle_at_once(&THREE);
     let job = start(&world, &["a"], |config| config.disk_every = 1000);
     assert_eq!(job.resume(), 0);
-    job.train(1..=3, Level::Peer);
+    job.train_large(1..=3, Level::Peer);
     drop(job);
     until_freed(&world, &THREE);
     assert_eq!(start(&world, &["a"], |_| ()).resume(), 3);
@@ -187,15 +187,15 @@ fn replicas_of_a_live_job_stay_although_its_step_is_on_disk() {
     let world = idle_at_once(&TWO);
     let job = start(&world, &["a"], |_| ());
     assert_eq!(job.resume(), 0);
-    job.train([1], Level::Peer);
-    job.train([2], Level::Disk);
+    job.train_large([1], Level::Peer);
+    job.train_large([2], Level::Disk);
     until("step 2 has its replica", || world.holders(2) == TWO);
     assert_kept(&world, &["b"]);
 }
 
 #[test]
 fn replicas_of_a_step_resumed_from_disk_are_not_freed_while_the_job_runs() {
-    let Some(_time) = common::time::simulated_time() else { return };
+    let Some(_time) = simulated_time() else { return };
     let world = idle_at_once(&TWO);
     finish(&world, start(&world, &["a"], |_| ()));
     until_freed(&world, &TWO);

@@ -7,7 +7,7 @@ use tierkeep::{StartOptions, persist::save::Level};
 use tierkeep_proto::peer::{self as wire, request::Ask};
 
 use crate::{
-    common::{self, SIZES},
+    common::{self, SIZES, time::simulated_time},
     peers::{
         PATIENCE,
         full_ram::manifest_of,
@@ -22,7 +22,7 @@ fn corrupt_only_replica_fails_one_restart_and_the_next_uses_the_previous_step() 
     let world = World::new(&["a", "b"]);
     let job = super::resumed::start(&world, &["a"], "copies"); // No step goes to disk.
     assert_eq!(job.resume(), 0);
-    job.train(1..=2, Level::Peer);
+    job.train_large(1..=2, Level::Peer);
     world.lose("a");
     drop(job);
     world.begin("c");
@@ -42,7 +42,7 @@ fn after_starting_over_without_its_lost_nodes_a_job_no_longer_waits_for_them() {
     let world = World::new(&["a", "b", "c", "d", "e"]);
     let job = Job::start(&world, &["a", "b", "c", "d"], 4, 1);
     assert_eq!(job.resume(), 0);
-    job.train([1], Level::Peer);
+    job.train_large([1], Level::Peer);
     drop(job);
     ["b", "c", "d", "e"].into_iter().for_each(|node| world.lose(node));
     world.begin("f");
@@ -58,7 +58,7 @@ fn download_begun_before_a_restart_does_not_write_to_the_buffers_of_the_new_job(
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a"], 1, 1);
     assert_eq!(job.resume(), 0);
-    job.train([1], Level::Peer);
+    job.train_large([1], Level::Peer);
     world.lose("a");
     drop(job);
     world.begin("c");
@@ -88,7 +88,7 @@ fn shard_restored_from_disk_after_a_reboot_is_replicated_again() {
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);
-    job.train([1], Level::Disk);
+    job.train_large([1], Level::Disk);
     wait_for_replicas(&world, &job, 1);
     world.restart("b", |machine| tierkeep::testing::folders::remove(machine.ram.path()).unwrap());
     drop(job); // Only now, because an agent soon frees the slots of an ended job whose step is on disk.
@@ -112,7 +112,7 @@ fn job_does_not_restart_from_scratch_while_a_missing_node_has_a_saved_step() {
     let world = World::without_disk_replicas(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);
-    job.train([1], Level::Peer);
+    job.train_large([1], Level::Peer);
     world.lose("b");
     drop(job);
     let ram = world.machine("a").ram.clone();
@@ -132,7 +132,7 @@ fn request_to_free_replicas_is_ignored_if_it_predates_a_job_restart() {
     for step in [1, 2] {
         let job = Job::start(&world, &["a"], 1, 1);
         assert_eq!(job.resume(), step - 1);
-        job.train([step], Level::Peer);
+        job.train_large([step], Level::Peer);
     }
     let is_held_after_release_by = |attempt| {
         a_asks_b(&world, Ask::Release(wire::Release { rank: 0, keep: vec![], attempt }));
@@ -148,9 +148,9 @@ fn replica_sent_before_a_job_restart_does_not_overwrite_a_newer_one() {
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a"], 1, 1);
     assert_eq!(job.resume(), 0);
-    job.train([1], Level::Peer);
+    job.train_large([1], Level::Peer);
     world.cut.lock().unwrap().insert(("a".into(), "b".into()));
-    job.train([9], Level::Ram);
+    job.train_large([9], Level::Ram);
     let (key, manifest) = manifest_of(&world.machine("a"), 9);
     let keep = vec![manifest_of(&world.machine("b"), 1).0];
     world.lose("a");
@@ -158,7 +158,7 @@ fn replica_sent_before_a_job_restart_does_not_overwrite_a_newer_one() {
     world.begin("c");
     let job = Job::start(&world, &["c"], 1, 1);
     assert_eq!(job.resume(), 1);
-    job.train([2], Level::Peer);
+    job.train_large([2], Level::Peer);
     let offer = wire::Offer {
         key: Some(key),
         manifest,
@@ -184,7 +184,7 @@ fn job_keeps_saving_after_rank_0_reboots_and_restores_from_disk() {
         };
         let job = start();
         assert_eq!(job.resume(), 0);
-        job.train([3], Level::Disk);
+        job.train_large([3], Level::Disk);
         wait_for_replicas(&world, &job, 3);
         drop(job);
         world.restart("a", |machine| {
@@ -192,7 +192,7 @@ fn job_keeps_saving_after_rank_0_reboots_and_restores_from_disk() {
         });
         let job = start();
         assert_eq!(job.resume(), 3);
-        job.train([4, 5], Level::Peer); // Step 5 needs the slot of step 3, and no step is due for disk.
+        job.train_large([4, 5], Level::Peer); // Step 5 needs the slot of step 3, and no step is due for disk.
     }
 }
 
@@ -207,7 +207,7 @@ fn a_asks_b(world: &World, ask: Ask) {
 
 #[test]
 fn a_job_that_has_shrunk_to_one_node_resumes_after_the_loss_of_that_node() {
-    let Some(_time) = crate::common::time::simulated_time() else { return };
+    let Some(_time) = simulated_time() else { return };
     for ranks in [1, 2] {
         let world = World::new(&["a", "b", "c"]);
         for (step, nodes, ranks, lost) in
@@ -215,7 +215,7 @@ fn a_job_that_has_shrunk_to_one_node_resumes_after_the_loss_of_that_node() {
         {
             let job = Job::start(&world, nodes, ranks, 1);
             assert_eq!(job.resume(), step);
-            job.train([step + 1], Level::Peer);
+            job.train_large([step + 1], Level::Peer);
             world.lose(lost);
         }
         assert_eq!(Job::start(&world, &["a"], ranks, 1).resume(), 2);

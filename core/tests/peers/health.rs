@@ -58,8 +58,8 @@ fn draining_a_node_that_does_not_run_rank_0_writes_the_newest_step_to_disk() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     let job = start(&world, 1, 10);
-    job.train([10], Level::Disk);
-    job.train([11], Level::Peer);
+    job.train_large([10], Level::Disk);
+    job.train_large([11], Level::Peer);
     let run = status(&world, "c");
     assert_eq!((steps(&run), run.level), ([11, 11, 10, 10, 0], health::Level::Ok), "{run:?}");
     let drained = world.machine("c").host.drain(PATIENCE);
@@ -73,7 +73,7 @@ fn status_of_a_finished_run_still_shows_its_upload_and_a_lost_node_after_a_reboo
     let (world, bucket) = (World::new(&NODES), tempfile::tempdir().unwrap());
     *world.bucket.lock().unwrap() = Some(format!("file://{}/run", bucket.path().display()));
     let job = start(&world, 0, 1);
-    job.train([10], Level::Object);
+    job.train_large([10], Level::Object);
     job.each(|ckpt| ckpt.close(PATIENCE, true).unwrap());
     drop(job);
     NODES.iter().for_each(|node| reboot(&world, node, "00010."));
@@ -88,7 +88,7 @@ fn status_does_not_count_a_committed_step_with_a_lost_shard() {
     let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&NODES);
     let job = start(&world, 1, 1);
-    job.train([1, 2, 3], Level::Disk);
+    job.train_large([1, 2, 3], Level::Disk);
     until("step 3 has its replicas", || steps(&status(&world, "a")) == [3, 3, 3, 0, 0]);
     assert_eq!(finding(&status(&world, "a"), "single_disk").0, health::Level::Warning);
     world.lose("c");
@@ -102,7 +102,7 @@ fn status_does_not_count_a_truncated_shard() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     let job = start(&world, 0, 1);
-    job.train([1, 2], Level::Disk);
+    job.train_large([1, 2], Level::Disk);
     let step = world.machine("b").destination().join(format!("{:020}", 2));
     let mut files = common::files(&step).into_iter();
     let payload = files.find(|file| file.extension().is_some_and(|it| it == "safetensors"));
@@ -119,7 +119,7 @@ fn status_does_not_count_a_truncated_shard() {
 fn damage_that_verify_has_recorded_is_shown_and_does_not_change_a_resume() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
-    start(&world, 0, 1).train([1], Level::Disk);
+    start(&world, 0, 1).train_large([1], Level::Disk);
     let reader = Reader::open(&world.machine("b").destination(), None).unwrap();
     let key = reader.steps().unwrap().remove(0).key;
     damage::record(&reader, &key, 2).unwrap();

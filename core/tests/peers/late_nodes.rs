@@ -11,7 +11,7 @@ use tierkeep::{
 };
 
 use crate::{
-    common::{self, Model, SIZES, wait},
+    common::{self, Model, SMALL, time::simulated_time, wait},
     peers::{
         parity::start_with,
         world::{Job, World},
@@ -96,7 +96,7 @@ fn job_resumes_when_the_missing_node_returns() {
     // The spare is lost at the fourth request. By then the leader has found c missing, and asks again.
     *world.answers.lock().unwrap() = Some(("spare".into(), 3));
     std::thread::scope(|scope| {
-        let resumed = scope.spawn(|| common::resume(&ckpt, &SIZES).unwrap());
+        let resumed = scope.spawn(|| common::resume(&ckpt, &SMALL).unwrap());
         while !resumed.is_finished() && world.answers.lock().unwrap().is_some() {
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -197,7 +197,7 @@ fn job_refuses_to_start_over_while_the_node_of_its_only_saving_rank_is_down() {
     });
     job.each(|ckpt| {
         assert!(ckpt.begin(&StartOptions::default()).unwrap().is_none());
-        wait(&Model::at(0, &SIZES, 2).save(ckpt, 2).unwrap(), Level::Disk);
+        wait(&Model::at(0, &SMALL, 2).save(ckpt, 2).unwrap(), Level::Disk);
     });
     drop(job);
     cut_power(&world);
@@ -261,7 +261,7 @@ fn node_that_has_a_checkpoint_refuses_to_join_a_job_that_started_over_without_it
 
 #[test]
 fn start_at_step_0_warns_if_most_nodes_are_lost() {
-    let Some(_time) = crate::common::time::simulated_time() else { return };
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c"]);
     world.lose("a");
     world.lose("b");

@@ -8,7 +8,7 @@ use tierkeep::{
 };
 
 use crate::{
-    common::{self, Model, SIZES, wait},
+    common::{self, Model, SMALL, time::simulated_time, wait},
     peers::world::{Job, World},
 };
 
@@ -93,7 +93,7 @@ fn step_held_only_in_the_ram_of_lost_nodes_is_abandoned_and_reported() {
     job.each(|ckpt| {
         let rank = ckpt.config().rank;
         if half.contains(&NODES[rank as usize]) {
-            wait(&Model::at(rank, &SIZES, 3).save(ckpt, 3).unwrap(), Level::Staged);
+            wait(&Model::at(rank, &SMALL, 3).save(ckpt, 3).unwrap(), Level::Staged);
         }
     });
     drop(job);
@@ -153,7 +153,7 @@ fn job_does_not_resume_in_a_network_partition_that_lacks_too_many_nodes() {
 
 #[test]
 fn node_cut_off_from_most_live_nodes_does_not_resume_automatically() {
-    let Some(_time) = common::time::simulated_time() else { return };
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     let job = Job::start(&world, &["a"], 4, 1);
     job.resume();

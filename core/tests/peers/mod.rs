@@ -112,7 +112,7 @@ fn four_node_job_loses_no_checkpoint_when_one_node_fails() {
     assert_eq!(job.resume(), 0);
     job.train(1..=3, Level::Peer);
     job.train([4], Level::Disk);
-    job.train([5], Level::Peer);
+    job.train_large([5], Level::Peer);
     world.lose("b");
     drop(job);
     world.begin("e");

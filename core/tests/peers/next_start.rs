@@ -9,7 +9,7 @@ use crate::common::time::simulated_time;
 use tierkeep::{StartOptions, ids::Step, persist::save::Level};
 
 use crate::{
-    common::{self, SIZES, read_all},
+    common::{self, SMALL, read_all},
     peers::{
         PATIENCE,
         lost_nodes::halves,
@@ -108,12 +108,12 @@ fn a_rank_resumes_from_a_checkpoint_that_its_node_has_begun_to_delete() {
     drop(job);
     let job = Job::start(&world, &["b", "a"], 2, 1);
     let found = job.ckpts[0].1.begin(&StartOptions::default()).unwrap().expect("a checkpoint");
-    read_all(&found, &SIZES).unwrap();
+    read_all(&found, &SMALL).unwrap();
     let on_disk = world.machine("a").destination().join(found.key.dir());
     let mark = on_disk.join("DELETED.json");
     std::fs::create_dir_all(&on_disk).unwrap();
     std::fs::write(&mark, b"").unwrap();
-    assert_eq!(common::resume(&job.ckpts[1].1, &SIZES).unwrap(), 3);
+    assert_eq!(common::resume(&job.ckpts[1].1, &SMALL).unwrap(), 3);
     let end = Instant::now() + PATIENCE;
     while mark.exists() || !has_manifest(on_disk.parent().unwrap()) {
         assert!(Instant::now() < end, "{on_disk:?} is incomplete or marked");

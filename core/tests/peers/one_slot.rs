@@ -95,6 +95,7 @@ fn the_documented_ram_is_enough_and_less_is_reported_before_the_first_save() {
 /// A test in `tier::object` compares the chart's number with the agent's buffers.
 #[test]
 fn systemd_unit_and_docs_match_the_memory_limit_of_the_helm_chart() {
+    // Real time: nothing here waits.
     let read = |file| {
         std::fs::read_to_string(format!("{}/../../{file}", env!("CARGO_MANIFEST_DIR"))).unwrap()
     };

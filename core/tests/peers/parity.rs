@@ -61,7 +61,7 @@ fn each_node_in_turn_is_lost_and_rebuilt_from_parity() {
     assert_eq!(job.resume(), 0);
     for (step, (at, new)) in (1..).zip(["e", "f", "g", "h"].into_iter().enumerate()) {
         world.flips.store(2, Ordering::Relaxed);
-        job.train([step], Level::Peer);
+        job.train_large([step], Level::Peer);
         let status = world.machine(nodes[0]).host.across().remove(0);
         assert!(status.without.iter().all(|(_, left)| *left == Some(step)), "{status:?}");
         world.lose(std::mem::replace(&mut nodes[at], new));
@@ -105,7 +105,7 @@ fn corrupt_chunk_without_a_replica_is_rebuilt_from_parity() {
     let world = World::new(&NODES);
     let job = start(&world, &NODES, 4);
     assert_eq!(job.resume(), 0);
-    job.train([1], Level::Peer);
+    job.train_large([1], Level::Peer);
     drop(job);
     common::flip(&files_of(&world, "c", "safetensors")[0], 8 << 20);
     assert_eq!(start(&world, &NODES, 4).resume(), 1);
@@ -139,7 +139,7 @@ fn damaged_parity_gives_an_error_and_no_wrong_bit() {
     let world = World::new(&NODES);
     let job = start(&world, &NODES, 4);
     assert_eq!(job.resume(), 0);
-    job.train([1], Level::Peer);
+    job.train_large([1], Level::Peer);
     drop(job);
     common::flip(&files_of(&world, "c", "xor")[0], 8 << 20);
     world.lose("b");
@@ -160,7 +160,7 @@ fn job_that_cannot_use_parity_falls_back_to_replicas_and_logs_why() {
         world.older.lock().unwrap().extend(nodes.get(2).map(|_| "a".to_owned()));
         let job = start(&world, nodes, 4);
         assert_eq!(job.resume(), 0);
-        job.train([1], Level::Peer);
+        job.train_large([1], Level::Peer);
         assert!(events(&job).contains(why));
         assert_eq!(nodes.iter().flat_map(|node| files_of(&world, node, "safetensors")).count(), 8);
     }
@@ -168,6 +168,7 @@ fn job_that_cannot_use_parity_falls_back_to_replicas_and_logs_why() {
 
 #[test]
 fn invalid_redundancy_setting_is_named_in_the_error() {
+    // Real time: nothing here waits.
     let check = |text: &str, replicas| {
         Config { redundancy: text.parse()?, replicas, ..Config::new("/runs/gpt".as_ref())? }.check()
     };
@@ -193,9 +194,9 @@ fn saves_wait_and_step_1_stays(then: impl Fn(&Arc<World>), expected_error: &str,
                 (Duration::from_secs(8), Duration::from_secs(12));
         });
         assert_eq!(job.resume(), 0);
-        job.train([1], Level::Peer);
+        job.train_large([1], Level::Peer);
         let chunks_wait = world.aim.lock().unwrap();
-        job.train([2], Level::Ram);
+        job.train_large([2], Level::Ram);
         world.lose("d");
         drop((chunks_wait, job.ckpts.pop()));
         then(&world);
@@ -235,7 +236,7 @@ fn node_lost_after_the_job_ended_cleanly_is_still_rebuilt_from_parity() {
     let world = World::new(&NODES);
     let job = start(&world, &NODES, 4);
     assert_eq!(job.resume(), 0);
-    job.train([1000], Level::Peer);
+    job.train_large([1000], Level::Peer);
     job.each(common::close);
     drop(job);
     world.lose("b");

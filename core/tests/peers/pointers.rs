@@ -12,7 +12,7 @@ use tierkeep::{
 use tierkeep_test_os::disk::Health;
 
 use crate::{
-    common::{self, Model, SIZES, time::simulated_time},
+    common::{self, Model, SMALL, time::simulated_time},
     peers::{
         broken_disk::break_disk,
         expiry::{start, until},
@@ -68,7 +68,7 @@ fn run_whose_first_write_to_disk_failed_does_not_start_over_while_its_node_is_aw
     let job = Job::start(&world, &["a"], 1, 0);
     assert_eq!(job.resume(), 0);
     break_disk(&world, "a", Health::ReadOnly);
-    let save = Model::at(0, &SIZES, 1).save(&job.ckpts[0].1, 1).unwrap();
+    let save = Model::at(0, &SMALL, 1).save(&job.ckpts[0].1, 1).unwrap();
     save.poll(Level::Disk, false, Duration::from_secs(60)).unwrap_err();
     disconnect(&world, &["a"]);
     let error = begin(leader(&world, "b", 1, 0), &StartOptions::default()).unwrap_err().chain();

@@ -16,7 +16,7 @@ fn lost() -> std::sync::Arc<World> {
     let world = World::without_disk_replicas(&["a", "b", "c"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);
-    job.train(1..=3, Level::Peer);
+    job.train_large(1..=3, Level::Peer);
     world.lose("a");
     drop(job);
     world.begin("a");
@@ -40,7 +40,7 @@ fn prefetch_fetches_a_shard_before_its_rank_starts() {
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 3);
     assert_eq!(world.fetched.load(Ordering::Relaxed), before, "it was fetched again");
-    job.train(4..=5, Level::Peer);
+    job.train_large(4..=5, Level::Peer);
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn damaged_replica_is_repaired_even_if_the_rank_reading_it_did_not_save_it() {
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);
-    job.train([1], Level::Peer);
+    job.train_large([1], Level::Peer);
     drop(job);
     let ram = world.machine("a").ram.path().to_owned();
     let is_replica = |file: &std::path::PathBuf| {

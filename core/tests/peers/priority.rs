@@ -36,7 +36,7 @@ fn an_agent_replicates_the_resumed_step_after_the_trainer_has_read_it() {
     let world = World::new(&["a", "b"]);
     let job = start_with(&world, &["a"], 1, |config| config.redundancy = Redundancy::Copies);
     assert_eq!(job.resume(), 0);
-    job.train([1], Level::Peer);
+    job.train_large([1], Level::Peer);
     world.restart("b", |machine| tierkeep::testing::folders::remove(machine.ram.path()).unwrap());
     is_sent_only_after_the_read(&job, || world.holders(1).contains(&"b".into()));
 }
@@ -47,7 +47,7 @@ fn an_agent_uploads_the_resumed_step_after_the_trainer_has_read_it() {
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a"], 1, 1);
     assert_eq!(job.resume(), 0);
-    job.train([1], Level::Disk);
+    job.train_large([1], Level::Disk);
     job.each(close);
     drop(job);
     let bucket = tempfile::tempdir().unwrap();

@@ -53,7 +53,7 @@ fn older_step_is_not_deleted_or_read_by_default_while_the_newest_is_unreachable(
     for (step, nodes) in [(1, ["a", "b"]), (2, ["a", "c"])] {
         let job = Job::start(&world, &nodes, 2, 0);
         assert_eq!(job.resume(), step - 1);
-        job.train([step], Level::Disk);
+        job.train_large([step], Level::Disk);
     }
     disconnect(&world, &["c"]);
     let (reader, mut request) = (open(&world, "a"), StartOptions::default().wish);

@@ -55,7 +55,7 @@ fn step_committed_while_an_agent_was_down_stays_on_its_disk() {
     };
     let job = Job { ckpts: [(0, "a"), (1, "b")].map(open).into() };
     assert_eq!(job.resume(), 0);
-    job.train([1], Level::Disk);
+    job.train_large([1], Level::Disk);
     let shards = || {
         let all = files(&world.machine("b").destination());
         let of_first = |file: &&std::path::PathBuf| {
@@ -71,7 +71,7 @@ fn step_committed_while_an_agent_was_down_stays_on_its_disk() {
             files(&b.destination()).into_iter().find(|file| file.ends_with("_whole")).unwrap();
         std::fs::remove_file(b.destination().join(mark)).unwrap();
     });
-    job.train([2, 3], Level::Disk);
+    job.train_large([2, 3], Level::Disk);
     // Step 2 has made the node look for what it may delete.
     assert_eq!(shards(), 1, "wait(disk) had returned for it");
 }

@@ -156,7 +156,7 @@ fn repair_skips_replicas_whose_metadata_is_corrupt_or_forged() {
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a"], 6, 1);
     job.resume();
-    job.train([1], Level::Peer);
+    job.train_large([1], Level::Peer);
     let elsewhere = tempfile::tempdir().unwrap();
     world.restart("b", |b| {
         let notes = notes(b);

@@ -61,7 +61,7 @@ fn rank_is_not_timed_out_while_it_waits_for_a_slow_copy_that_makes_progress() {
     });
 }
 
-mod slow {
+mod long {
     use super::*;
 
     #[test]

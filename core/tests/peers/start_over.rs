@@ -11,7 +11,7 @@ use tierkeep::{
 };
 
 use crate::{
-    common::{self, Model, SIZES, time::simulated_time, wait},
+    common::{self, Model, SMALL, time::simulated_time, wait},
     peers::{
         late_nodes::{
             ALL, NODES, accept_older, assert_needs_fresh, begin, cut_power, disconnect, leader,
@@ -69,7 +69,7 @@ fn fresh_start_on_spare_nodes_stays_valid_when_the_old_nodes_return() {
     disconnect(&world, &["a"]);
     let ckpt = Checkpointer::open(leader(&world, "spare", 1, 0)).unwrap();
     assert!(ckpt.begin(&fresh()).unwrap().is_none());
-    wait(&Model::at(0, &SIZES, 1).save(&ckpt, 1).unwrap(), Level::Disk);
+    wait(&Model::at(0, &SMALL, 1).save(&ckpt, 1).unwrap(), Level::Disk);
     drop(ckpt);
     reconnect(&world);
     assert_eq!(Job::start(&world, &["a"], 1, 0).resume(), 1);
@@ -226,10 +226,10 @@ fn node_loss_right_after_a_commit_loses_no_step() {
     let config = world.config("a", 0, 1, 1);
     let ckpt = Checkpointer::open(config).unwrap();
     assert!(ckpt.begin(&StartOptions::default()).unwrap().is_none());
-    wait(&Model::at(0, &SIZES, 1).save(&ckpt, 1).unwrap(), Level::Disk);
+    wait(&Model::at(0, &SMALL, 1).save(&ckpt, 1).unwrap(), Level::Disk);
     // The replica of step 2 is slower than the disk: no holder answers for a while.
     world.hanging.lock().unwrap().extend(["b", "c", "spare"].map(String::from));
-    let save = Model::at(0, &SIZES, 2).save(&ckpt, 2).unwrap();
+    let save = Model::at(0, &SMALL, 2).save(&ckpt, 2).unwrap();
     assert!(
         !save.poll(Level::Disk, false, Duration::from_secs(1)).unwrap(),
         "sealed without its replica"

@@ -8,7 +8,7 @@ use tierkeep::{
 };
 
 use crate::{
-    common::{self, Model, SIZES, time::simulated_time},
+    common::{self, Model, SMALL, time::simulated_time},
     peers::world::{Job, World},
 };
 
@@ -99,7 +99,7 @@ fn failed_restore_of_any_rank_reaches_the_other_node_and_no_later_start() {
                 Err(e) => e.chain(),
             }
         } else {
-            let save = Model::at(other.config().rank, &SIZES, 3).save(other, 3);
+            let save = Model::at(other.config().rank, &SMALL, 3).save(other, 3);
             save.and_then(|save| save.poll(Level::Disk, false, wait)).unwrap_err().chain()
         };
         assert!(text.contains(cause), "rank {refusing}: {text}");
@@ -130,7 +130,7 @@ fn restart_on_another_node_does_not_wait_for_an_agent_whose_trainer_is_dead() {
     drop(trained(&world, &["a"]));
     assert_eq!(world.machine("a").host.ranks().len(), 1, "its agent still has the rank");
     let config = Config { lock_wait: Duration::ZERO, ..world.config("c", 0, 1, 1) };
-    assert_eq!(common::resume(&Checkpointer::open(config).unwrap(), &SIZES).unwrap(), 2);
+    assert_eq!(common::resume(&Checkpointer::open(config).unwrap(), &SMALL).unwrap(), 2);
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn restart_waits_for_the_old_rank_0_to_exit() {
     let Config { lock_wait, attempt_wait, .. } = Config::new(&config.destination).unwrap();
     let new = Checkpointer::open(Config { lock_wait, attempt_wait, ..config }).unwrap();
     std::thread::scope(|scope| {
-        let resumed = scope.spawn(|| common::resume(&new, &SIZES).unwrap());
+        let resumed = scope.spawn(|| common::resume(&new, &SMALL).unwrap());
         std::thread::sleep(Duration::from_secs(30)); // The grace period of a pod.
         old.train([3], Level::Peer);
         drop(old);
@@ -160,7 +160,7 @@ fn job_replaced_during_a_partition_is_stopped_when_it_reconnects() {
     assert_eq!(new.resume(), 2);
     world.cut.lock().unwrap().clear();
     std::thread::sleep(Duration::from_secs(3));
-    let save = Model::at(0, &SIZES, 30).save(&old.ckpts[0].1, 30);
+    let save = Model::at(0, &SMALL, 30).save(&old.ckpts[0].1, 30);
     let error = save.and_then(|save| save.poll(Level::Disk, false, Duration::from_secs(20)));
     assert_eq!(error.unwrap_err().kind(), ErrorKind::Fenced);
     new.train([3], Level::Peer);

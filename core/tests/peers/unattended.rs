@@ -10,7 +10,7 @@ use tierkeep::{
 };
 
 use crate::{
-    common::{self, SIZES, time::simulated_time},
+    common::{self, SMALL, time::simulated_time},
     peers::{
         cut_off::replaced,
         forks::forked,
@@ -23,7 +23,7 @@ use crate::{
 fn start(world: &World, node: &str, fallback: Fallback) -> tierkeep::Result<(u64, String)> {
     let ckpt = Checkpointer::open(world.config(node, 0, 1, 0))?;
     let found = ckpt.begin_with(&StartOptions::default(), fallback)?.expect("a checkpoint");
-    common::read_all(&found, &SIZES)?;
+    common::read_all(&found, &SMALL)?;
     Ok((found.step().0, ckpt.attempt().unwrap().passed_over.join("\n")))
 }
 
@@ -49,7 +49,7 @@ fn most_recent_branch_continues_and_the_other_one_stays_readable() {
                 accept_older: false,
             };
             let (key, ..) = reader.choose(&request).unwrap();
-            common::read_all(&reader.state(&key, Rank(0)).unwrap(), &SIZES).unwrap();
+            common::read_all(&reader.state(&key, Rank(0)).unwrap(), &SMALL).unwrap();
         }
     }
 }

@@ -11,17 +11,18 @@ use std::{
 };
 
 use tierkeep::{
-    Error, Result,
+    Error, Result, StartOptions,
     agent::server::{AgentServer, Settings},
     checkpointer::Checkpointer,
     cluster::{ChunkSink, Chunks, Network, Ticket, placement::Node},
     config::bucket::Bucket,
+    format::chunk::CHUNK_BYTES,
     persist::save::Level,
     tier::Source,
 };
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
-use crate::common::{self, Model, SIZES, settings, wait};
+use crate::common::{self, Model, SIZES, SMALL, settings, wait};
 
 /// One agent, its disk and its memory.
 pub(crate) struct Machine {
@@ -561,15 +562,31 @@ impl Job {
 
     /// Where all ranks resume, every bit checked.
     pub(crate) fn resume(&self) -> u64 {
-        let steps = self.each(|ckpt| common::resume(ckpt, &SIZES).unwrap());
+        let steps = self.each(|ckpt| {
+            let Some(found) = ckpt.begin(&StartOptions::default()).unwrap() else { return 0 };
+            let is_large = found.manifest().payload.length > CHUNK_BYTES;
+            let sizes: &[usize] = if is_large { &SIZES } else { &SMALL };
+            common::read_all(&found, sizes).unwrap();
+            found.step().0
+        });
         assert!(steps.iter().all(|step| *step == steps[0]), "{steps:?}");
         steps[0]
     }
 
+    /// Saves the model [`SMALL`] at each step, and waits for `level`.
     pub(crate) fn train(&self, steps: impl IntoIterator<Item = u64>, level: Level) {
+        self.train_model(&SMALL, steps, level);
+    }
+
+    /// The same with [`SIZES`], for tests that need several chunks or that fill a memory budget.
+    pub(crate) fn train_large(&self, steps: impl IntoIterator<Item = u64>, level: Level) {
+        self.train_model(&SIZES, steps, level);
+    }
+
+    fn train_model(&self, sizes: &[usize], steps: impl IntoIterator<Item = u64>, level: Level) {
         for step in steps {
             self.each(|ckpt| {
-                let model = Model::at(ckpt.config().rank, &SIZES, step);
+                let model = Model::at(ckpt.config().rank, sizes, step);
                 wait(&model.save(ckpt, step).unwrap(), level);
             });
         }

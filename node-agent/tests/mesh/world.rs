@@ -158,7 +158,7 @@ impl Drop for Agent {
 
 /// A state of 10 MB that `seed` determines.
 pub(crate) fn bytes(seed: u8) -> Vec<u8> {
-    (0..10_000_000_u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8 ^ seed).collect()
+    tierkeep::testing::contract::pattern(10_000_000, seed.into())
 }
 
 pub(crate) fn save(ckpt: &Checkpointer, step: u64, data: &[u8]) -> Save {

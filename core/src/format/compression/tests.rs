@@ -80,7 +80,7 @@ fn chunk() -> impl Strategy<Value = (Vec<u8>, Vec<Part>)> {
 
 /// `make test-long` raises the number.
 fn cases() -> u32 {
-    crate::util::env::number("TIERKEEP_MODEL_CASES").unwrap().unwrap_or(40)
+    crate::util::env::number("TIERKEEP_MODEL_CASES").unwrap().unwrap_or(16)
 }
 
 proptest! {

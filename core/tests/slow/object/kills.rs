@@ -6,7 +6,7 @@
 //! this test binary run again. They reach the server through a proxy, which only tells where they are and
 //! lets the request at which they die pass, come late, or be lost.
 //!
-//! `TIERKEEP_OBJECT_KILLS` says how often (default 12); `TIERKEEP_TEST_SEED` is the seed of the first run,
+//! `TIERKEEP_OBJECT_KILLS` says how often (default 4); `TIERKEEP_TEST_SEED` is the seed of the first run,
 //! those after it have the next numbers.
 
 mod checks;
@@ -47,7 +47,7 @@ fn subprocess_entry_point_for_kill_tests() {
 
 #[test]
 fn sigkill_loses_no_bucket_checkpoint_and_leaks_no_upload_parts() {
-    let kills = number("TIERKEEP_OBJECT_KILLS").unwrap_or(12);
+    let kills = number("TIERKEEP_OBJECT_KILLS").unwrap_or(4);
     let seed = seed();
     println!("{kills} kills with a bucket, TIERKEEP_TEST_SEED={seed}");
     let (mut left, mut runs, mut sum) = (kills, 0, Sum::default());

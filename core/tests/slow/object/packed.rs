@@ -40,7 +40,16 @@ fn weights(count: usize, seed: u64) -> Vec<f32> {
         x
     };
     let unit = |bits: u64| (bits >> 40) as f32 / (1 << 24) as f32 - 0.5;
-    (0..count).map(|_| (0..4).map(|_| unit(next())).sum::<f32>() * 0.02).collect()
+    let mut weights = vec![0.0; count];
+    for weight in &mut weights {
+        *weight = (unit(next()) + unit(next())) * 0.02;
+    }
+    weights
+}
+
+fn bytes_of(weights: &[f32]) -> &[u8] {
+    // SAFETY: the same memory, and a float has no padding.
+    unsafe { std::slice::from_raw_parts(weights.as_ptr().cast(), size_of_val(weights)) }
 }
 
 fn spec(name: &str, dtype: Dtype, count: usize) -> Arc<TensorSpec> {
@@ -100,8 +109,7 @@ impl Model {
         // SAFETY: the targets are vectors of our own, of the lengths that were saved.
         let report = unsafe { found.read(&targets.into(), None) }.expect("read");
         assert!(report.damaged.is_empty(), "{:?}", report.damaged);
-        let bits = |all: &[f32]| all.iter().map(|w| w.to_bits()).collect::<Vec<_>>();
-        assert!(bits(&back.weights) == bits(&self.weights) && back.noise == self.noise);
+        assert!(bytes_of(&back.weights) == bytes_of(&self.weights) && back.noise == self.noise);
     }
 }
 

@@ -24,6 +24,8 @@ pub(crate) const NAME: &str =
     "00000000000000000001/00000001-aabbccdd/rank-000000-01020304.safetensors";
 /// Four parts, the last one short.
 const LEN: usize = (52 << 20) + 4321;
+/// Two parts, the last one short.
+const SHORT_LEN: usize = (17 << 20) + 4321;
 
 /// Bytes that a test holds, which may break off.
 pub(crate) struct TestPayload {
@@ -81,11 +83,18 @@ pub(crate) fn survives(
     what: &str,
     plan: impl Fn(&Request) -> Behavior + Send + Sync + 'static,
 ) -> Proxy {
+    survives_with(&TestPayload::new(1), what, plan)
+}
+
+fn survives_with(
+    held: &TestPayload,
+    what: &str,
+    plan: impl Fn(&Request) -> Behavior + Send + Sync + 'static,
+) -> Proxy {
     let proxy = Proxy::start(servers::s3_port(), plan);
     let place = servers::s3_at(proxy.port);
     let tier = open(&place);
-    let held = TestPayload::new(1);
-    let receipt = tier.put(NAME, &held).unwrap_or_else(|e| panic!("{what}: {}", e.chain()));
+    let receipt = tier.put(NAME, held).unwrap_or_else(|e| panic!("{what}: {}", e.chain()));
     drop(receipt);
     let direct = open(&servers::Place { url: place.url, ..servers::s3() });
     let there = direct.open(NAME).expect("open");
@@ -118,9 +127,10 @@ fn upload_survives_a_fault_in_any_one_request() {
         Behavior::AnswerCut,
         Behavior::Late(Duration::from_secs(1)),
     ];
+    let held = TestPayload { bytes: pattern(SHORT_LEN, 1), breaks_at: u64::MAX };
     for (kind, such) in kinds {
         for behavior in fates {
-            survives(&format!("{behavior:?} to a {kind}"), first(such, behavior));
+            survives_with(&held, &format!("{behavior:?} to a {kind}"), first(such, behavior));
         }
     }
 }

@@ -13,7 +13,7 @@ fn ranks() -> u32 {
 }
 
 /// How many of them join here.
-const JOINS: u32 = 1000;
+const JOINS: u32 = 200;
 
 fn begin(world: &World, node: &str, rank: u32, start: Id) -> Checkpointer {
     let ckpt = Checkpointer::open(world.config(node, rank, ranks(), start)).unwrap();

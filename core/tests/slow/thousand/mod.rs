@@ -126,7 +126,23 @@ const SLACK: u64 = 60;
 #[test]
 fn message_count_grows_linearly_with_the_node_count() {
     let Some(_time) = simulated_time() else { return };
-    let (half, full) = (Life::of(nodes_max() / 2), Life::of(nodes_max()));
+    assert_linear_message_count(16);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn message_count_grows_linearly_in_a_large_job() {
+        let Some(_time) = simulated_time() else { return };
+        assert_linear_message_count(nodes_max());
+    }
+}
+
+/// Compares a job on `nodes` nodes with one on half as many.
+fn assert_linear_message_count(nodes: usize) {
+    let half = Life::of(nodes / 2);
+    let full = Life::of(nodes);
     let counts = |life: &Life| {
         let nodes = life.nodes;
         [
