@@ -56,7 +56,6 @@ from tierkeep._hosts import (
     _trainer_files,
     _trainer_loop,
     _trainer_rollback,
-    _unfinished,
 )
 from tierkeep._hosts._accelerate_common import Order, RankState, State
 from tierkeep._hosts._carried_files import FILES
@@ -64,10 +63,12 @@ from tierkeep._hosts._patches import end_with, replaced, wrapped
 from tierkeep._hosts._trainer_log import Log, rows_of
 from tierkeep._hosts._trainer_own import OwnCheckpoints
 from tierkeep._hosts._trainer_stop import Ending
+from tierkeep._job import defaults, job, unfinished
+from tierkeep._job.decisions import Action
 from tierkeep._notes import add_note
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
-from tierkeep._run import _rollback, _stop
+from tierkeep._run import _rollback
 from tierkeep._settings import _ranks
 from tierkeep._settings._broadcast import broadcast
 from tierkeep._settings._checks import flag
@@ -141,6 +142,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     _named: str | None = None
     _rollback_to: str | None = None
     _has_steps_left = True
+    #: Whether `tierkeep run` has added this callback. It then says what the job resumes from.
+    _is_attached = False
 
     def __init__(
         self,
@@ -151,7 +154,10 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         **options: Any,
     ) -> None:
         self.ckpt: Checkpointer | None = None
+        self._job: job.Job | None = None
         self._stopped = False
+        #: How the process should exit if `_stopped`.
+        self._exit_code = job.TERMINATED
         self._open: dict[str, Any] = {"destination": destination, "every": every, **options}
         self._trainable_only = trainable_only
         self._log = Log()
@@ -187,7 +193,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         and exits with the code 143. If your script reads this property after `train`, tierkeep does
         neither, and leaves both decisions to the script.
         """
-        _unfinished.acknowledge()
+        unfinished.acknowledge()
         return self._stopped
 
     @stopped.setter
@@ -222,7 +228,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             InvalidError: The Trainer uses FSDP1 or `auto_find_batch_size`. tierkeep supports
                 neither here.
         """
-        _unfinished.will_train(os.fspath(self._open["destination"]))
+        unfinished.will_train(os.fspath(self._open["destination"]))
         _accelerate_common.check(trainer.accelerator)
         check_trainer(trainer)
         if trainer.args.auto_find_batch_size:
@@ -241,7 +247,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             around = self._subclass.around_own_save
             self._cleanup.enter_context(wrapped(trainer, "_save_checkpoint", around))
         if self._stopped:
-            _stop.forget()
+            job.train_again()
         self._resumes = self._unsaved = self._stopped = False
         if self not in trainer.callback_handler.callbacks:
             trainer.add_callback(self)
@@ -256,6 +262,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             _trainer_best.metric_of(args, self._best_is_result),
             "max" if args.greater_is_better else "min",
         )
+        way = defaults.of(defaults.TRAINER, is_launched=self._is_attached)
+        self._job = job.Job(ckpt, driver(ckpt), way, has_default_signals=self._is_attached)
         end_with(driver(ckpt).changes, self._cleanup)
         follows_trainer = not _best_model.is_chosen_by_user(self._open)
         self._evaluations = _trainer_best.Evaluations(ckpt.settings["metric"], follows_trainer)
@@ -358,6 +366,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
                 "trainer.train(resume_from_checkpoint=keeper.newest(trainer)), or start over with "
                 "fresh=True"
             )
+        assert self._job is not None
+        if self._has_steps_left and not self._is_attached:
+            self._job.say_start(state.global_step)
         self._begun_at = state.global_step
         self._epoch_ended_at = state.global_step if args.save_strategy == "epoch" else None
         if state.global_step and args.eval_on_start:  # It would count for early stopping.
@@ -450,11 +461,12 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
     ) -> None:
         """Stops the training after this step if the job was asked to stop."""
-        assert self.ckpt is not None
-        step = driver(self.ckpt).note_step(state.global_step)
-        if driver(self.ckpt).is_scheduled(step, step - 1):
+        assert self._job is not None
+        step = state.global_step
+        action = self._job.after_step(step, before=step - 1)
+        if action is not Action.CONTINUE:
             self._scheduled = step  # `on_step_begin` saves.
-        if driver(self.ckpt).stops_soon():
+        if action is Action.SAVE_AND_STOP:
             self._stopped = control.should_training_stop = True
 
     def on_evaluate(
@@ -531,11 +543,12 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
     ) -> None:
         """Waits until the newest checkpoint is on disk."""
-        assert self.ckpt is not None
-        ckpt, self.ckpt, self._held = self.ckpt, None, None
+        assert self._job is not None
+        ended = self._job
+        self.ckpt = self._job = self._held = None
         self._found, self._unsaved = None, False
         self._cleanup.close()
-        ckpt.close()
+        self._exit_code = ended.end()
         assert self._subclass is not None and self._ending is not None
         self._subclass.end(self._ending.will_continue(self._stopped))
         if self._resumes:  # No step was left.
@@ -543,14 +556,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             self._rng.put_back()
         if self._is_cut_short():
             assert self._trainer is not None
-            if ckpt.rank == 0:
-                logger.warning(
-                    "a signal has stopped training at step %d of %d: start the same command again "
-                    "to resume",
-                    *(state.global_step, state.max_steps),
-                )
             owners = [self._trainer, *self._trainer.model.modules()]
-            _unfinished.guard(os.fspath(self._open["destination"]), owners)
+            ended.guard_unfinished(state.global_step, os.fspath(self._open["destination"]), owners)
 
     def _load_best_model(self, load: Callable[[], None], is_own: bool) -> None:
         assert self._trainer is not None and self._held is not None

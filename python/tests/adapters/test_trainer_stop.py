@@ -12,8 +12,8 @@ from same import fingerprint
 from test_transformers import STEPS, all_of, data, make
 from transformers import EarlyStoppingCallback, TrainerCallback
 
-from tierkeep._hosts import _unfinished
 from tierkeep._hosts._stop_rules import StopRules
+from tierkeep._job import unfinished
 from tierkeep.transformers import CheckpointCallback
 
 
@@ -29,7 +29,7 @@ class Preempt(TrainerCallback):
 @pytest.fixture(autouse=True)
 def own_exit_code():
     yield
-    _unfinished.acknowledge()
+    unfinished.acknowledge()
 
 
 def train(keeper, out, at=None, *callbacks, **options):
@@ -221,16 +221,16 @@ def test_job_that_its_time_limit_has_stopped_continues(run, tmp_path):
 
 @pytest.mark.parametrize(
     ("ending", "code"),
-    [("", 143), ("sys.exit(0)", 143), ("sys.exit(3)", 3), ("_unfinished.acknowledge()", 0)],
+    [("", 143), ("sys.exit(0)", 143), ("sys.exit(3)", 3), ("unfinished.acknowledge()", 0)],
 )
 def test_stopped_script_ends_as_usual_but_not_with_success(tmp_path, ending, code):
     script = f"""
         import atexit, sys
         atexit.register(print, "handler")
-        from tierkeep._hosts import _unfinished
+        from tierkeep._job import unfinished
         log = open(sys.argv[1], "w")
         log.write("buffered")
-        _unfinished.guard("run", [])
+        unfinished.guard("run", [])
         {ending}
     """
     assert ended(python(script, tmp_path / "log")) == (code, "handler\n", "")

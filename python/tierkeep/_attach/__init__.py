@@ -6,7 +6,7 @@ the launcher with empty files in a folder:
 
 | file | meaning |
 |---|---|
-| `attached-<pid>` | a trainer has started with the callback |
+| `attached-<pid>` | a trainer has started with the callback, or a loop on the command's run |
 | `unprotected-<pid>` | an optimizer has stepped in a process without such a trainer |
 | `finished-<torchrun's restarts>` | the trainer has finished |
 """
@@ -23,7 +23,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from tierkeep._run import _stop
+from tierkeep._run import _status, _stop
 from tierkeep._settings._address import run_key
 from tierkeep._settings._checks import setting
 from tierkeep.errors import InvalidError
@@ -136,7 +136,7 @@ def finish_reading() -> None:
     """Reports a process that has only loaded a step, as a job does that was finished before."""
     if is_launched():
         _create(_report("finished", "reading"))
-        _log(f"this process has only loaded checkpoints, and has saved nothing to {run()}")
+        _status.show(f"this process has only loaded checkpoints, and has saved nothing to {run()}")
 
 
 def has_finished() -> bool:
@@ -166,7 +166,7 @@ def on_first_step() -> None:
         warn_unprotected(TITAN_IS_OFF)
     else:
         _create(_report("unprotected"))
-        _log(
+        _status.show(
             f"warning: this process trains outside the Transformers Trainer and Lightning, so it "
             f"saves NOTHING to {run()}: pass --folder with the folder of its checkpoints"
         )
@@ -177,13 +177,13 @@ def warn_unprotected(why: str) -> None:
     """Reports once that this process trains without tierkeep."""
     if is_launched():
         _create(_report("unprotected"))
-    _log(f"warning: tierkeep saves NOTHING, because {why}")
+    _status.show(f"warning: tierkeep saves NOTHING, because {why}")
 
 
 def announce(name: str, origin: object, destination: str | None = None) -> None:
     """Logs that the callback is attached to the class `name`, and what it resumes from."""
     start = f"resuming from {origin}" if origin else "starting at step 0"
-    _log(f"attached to {name}: {start}, saving to {destination or run()}")
+    _status.say(f"attached to {name}: {start}, saving to {destination or run()}")
 
 
 def announce_own(destination: str | os.PathLike[str], what: str) -> None:
@@ -191,22 +191,17 @@ def announce_own(destination: str | os.PathLike[str], what: str) -> None:
     path = os.fspath(destination)
     is_other = is_launched() and not is_run(path)
     unused = f", and nothing to {run()}" if is_other else ""
-    _log(f"the script's own {what} saves to {path}{unused}")
+    _status.show(f"the script's own {what} saves to {path}{unused}")
 
 
 def announce_own_callback(destination: str | os.PathLike[str]) -> None:
     """Results go only to the command's run, because a script's runs may share one output folder."""
     announce_own(destination, "CheckpointCallback")
     if not is_run(destination):
-        _log(
+        _status.show(
             "warning: this trainer's output folder is NOT stored: keep it, or start the command "
             f"with `tierkeep run {os.fspath(destination)}`"
         )
-
-
-def _log(text: str) -> None:
-    """The launcher's messages do not depend on how the tool has configured `logging`."""
-    print(f"tierkeep: {text}", file=sys.stderr)
 
 
 def _report(kind: str, key: str | None = None) -> Path:

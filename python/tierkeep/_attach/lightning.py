@@ -11,8 +11,7 @@ from tierkeep._attach import arguments, inputs, remedies
 from tierkeep._attach.arguments import Arguments, Effect
 from tierkeep._attach.lightning_results import ResultsCallback, beside_own
 from tierkeep._checkpointer import driver
-from tierkeep._hosts._unfinished import EXIT_CODE
-from tierkeep._run import _stop
+from tierkeep._job import job
 from tierkeep.lightning import CheckpointCallback
 
 _LIMITS = ("max_steps", "max_epochs")
@@ -35,6 +34,8 @@ _is_tuned = False
 class AttachedCallback(ResultsCallback):
     """Also checks that the run belongs to this model, data set and training arguments."""
 
+    _is_attached = True
+
     def __init__(self, trainer: Any, model: Any) -> None:
         super().__init__(
             **_attach.options(model), stop_on_sigterm=True, rollback_to=_attach.rollback_to()
@@ -45,11 +46,12 @@ class AttachedCallback(ResultsCallback):
         self._arguments.update(_hyperparameters(model, "model.hparams"))
         self.is_first_fit = True
         self._pid = os.getpid()
-        self.exit_code = EXIT_CODE
         self._is_checked = False
 
-    def _named_signals(self) -> frozenset[int]:
-        return frozenset()  # Those in the options are defaults, and not the script's choice.
+    def exit_if_stopped(self) -> None:
+        """After `fit`: the script would take a stopped job's model for finished."""
+        if self.stopped:
+            job.exit_with(self._exit_code)
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         _attach.begin()  # With `ddp_spawn`, this is another process.
@@ -62,8 +64,8 @@ class AttachedCallback(ResultsCallback):
             self._arguments.update(_hyperparameters(trainer.datamodule, "datamodule.hparams"))
             self._arguments.update(_of_optimizers(trainer))
         super().on_fit_start(trainer, pl_module)
-        if self.checkpointer is not None and not is_spawned:
-            self._wrapped.enter_context(driver(self.checkpointer).stopping_at_ctrl_c())
+        if self._job is not None and not is_spawned:
+            self._job.take_ctrl_c()
         self._is_checked = False
         if trainer.is_global_zero and self.checkpointer is not None:
             origin = f"step {trainer.global_step}" if trainer.global_step else trainer.ckpt_path
@@ -74,7 +76,6 @@ class AttachedCallback(ResultsCallback):
         super().on_train_start(trainer, pl_module)
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
-        self.exit_code = _stop.trainer_exit_code()
         self._check(trainer, is_finished=True)  # A finished job has no `on_train_start`.
         super().on_fit_end(trainer, pl_module)
 
@@ -148,6 +149,5 @@ def train(original: Callable[..., Any], trainer: Any, model: Any, *args: Any, **
     with _attach.training(), remedies.rewording_errors():
         result = original(trainer, model, *args, **kwargs)
         keeper.is_first_fit = False
-        if keeper.stopped:
-            raise SystemExit(keeper.exit_code)
+        keeper.exit_if_stopped()
     return result

@@ -15,8 +15,7 @@ from tierkeep._attach.arguments import Effect
 from tierkeep._attach.trainer_results import ResultsCallback, beside_own
 from tierkeep._checkpointer import driver
 from tierkeep._hosts._trainer_own import step_of
-from tierkeep._hosts._unfinished import EXIT_CODE
-from tierkeep._run import _stop
+from tierkeep._job import job
 from tierkeep._state._script import split_record
 from tierkeep.transformers import CheckpointCallback
 
@@ -27,6 +26,7 @@ class AttachedCallback(ResultsCallback):
     """Also checks that the run belongs to this model, data set and training arguments."""
 
     _train_gets_path = False  # It is attached to `Trainer.train`, below any subclass.
+    _is_attached = True
 
     def __init__(self, trainer: Any) -> None:
         super().__init__(**_attach.options(trainer.model))
@@ -39,7 +39,6 @@ class AttachedCallback(ResultsCallback):
         self._changed: dict[str, arguments.Change] = {}
         #: Ends with `train`, also after an exception.
         self.while_training = contextlib.ExitStack()
-        self.exit_code = EXIT_CODE
 
     def resume_path(self, trainer: Any, requested: Any) -> Any:
         """What replaces the script's `resume_from_checkpoint`."""
@@ -76,12 +75,14 @@ class AttachedCallback(ResultsCallback):
 
     def on_train_begin(self, *args: Any, **more: Any) -> None:
         super().on_train_begin(*args, **more)
-        assert self.ckpt is not None
-        self.while_training.enter_context(driver(self.ckpt).stopping_at_ctrl_c())
+        assert self._job is not None
+        self._job.take_ctrl_c()
+        self.while_training.callback(self._job.release_ctrl_c)
 
-    def on_train_end(self, *args: Any, **more: Any) -> None:
-        self.exit_code = _stop.trainer_exit_code()
-        super().on_train_end(*args, **more)
+    def exit_if_stopped(self) -> None:
+        """After `train`: the tool would take a stopped job's model for finished."""
+        if self.stopped:
+            job.exit_with(self._exit_code)
 
 
 def _log_overruled(named: str, path: str | None) -> None:
@@ -132,6 +133,5 @@ def train(
     with _attach.training(), remedies.rewording_errors(), keeper.while_training:
         path = keeper.resume_path(trainer, resume_from_checkpoint)
         result = original(trainer, path, *args, **kwargs)
-        if keeper.stopped:
-            raise SystemExit(keeper.exit_code)
+        keeper.exit_if_stopped()
     return result

@@ -9,18 +9,17 @@
 
 from __future__ import annotations
 
-import contextlib
 import enum
 import logging
-import signal
-import sys
 import weakref
 from collections.abc import Iterator, Mapping
-from typing import Any, NoReturn, Protocol
+from typing import Any, Protocol
 
-from tierkeep import _jax
+from tierkeep import _attach, _jax
 from tierkeep._facts import Restored
-from tierkeep._run import _stop
+from tierkeep._job import defaults
+from tierkeep._job.decisions import Action
+from tierkeep._job.job import Job
 from tierkeep._run._driver import Driver
 from tierkeep._settings._checks import flag, numbers
 from tierkeep._state import _script, _tree
@@ -80,6 +79,13 @@ class Loop:
         self._driver = driver
         self._accumulate = accumulate
         self._saves = not flag(restore.get("read_only"))
+        #: Whether `tierkeep run` has started the script for this run, and waits for its reports.
+        self._is_launched = self._saves and _attach.is_launched() and _attach.is_run(driver.name)
+        self._job = Job(ckpt, driver, defaults.of(defaults.LOOP, is_launched=self._is_launched))
+        if self._is_launched:
+            restore = _with_rollback_of_launcher(restore)
+            _attach.begin()
+            _attach.train_further()
         self._metrics: dict[str, float] | None = None
         self.total = total
         if data is not None and not _script.has_room_for_record(state):
@@ -102,8 +108,11 @@ class Loop:
         record = driver.script.saved_record if self.restored else None
         self._progress.load_numbers(record, driver.script.seeds)
         self._progress.load_position(record, accumulate or 1, is_needed=len(self) > 0)
-        if self._saves and len(self):
-            driver.listen()
+        if self._phase is _Phase.FINISHED:
+            self._report_finish()
+        elif self._saves:
+            self._job.say_start(self.start)
+            self._job.listen()
 
     @property
     def state(self) -> Any:
@@ -149,6 +158,11 @@ class Loop:
         if self._phase is not _Phase.FINISHED:
             self._save_last([_FINISHED])
             self._phase = _Phase.FINISHED
+            self._report_finish()
+
+    def _report_finish(self) -> None:
+        if self._is_launched:
+            _attach.finish()
 
     def __len__(self) -> int:
         return 0 if self._phase is _Phase.FINISHED else max(self.total - self._progress.step, 0)
@@ -162,12 +176,15 @@ class Loop:
                 f"this loop was left in step {self._progress.step}, which may be half done: call "
                 "ckpt.loop again, which restores the newest checkpoint"
             )
-        with self._driver.stopping_at_ctrl_c() if self._saves else contextlib.nullcontext():
+        if self._saves:
+            self._job.take_ctrl_c()
+        try:
             while len(self):
                 yield self._begin_step()
                 self._end_step()
-            if _stop.first_signal() == signal.SIGINT:
-                self._exit()
+            self._job.stop_if_interrupted(self._progress.step)
+        finally:
+            self._job.release_ctrl_c()
 
     def _first_phase(self) -> _Phase:
         warn = logger.warning if self._ckpt.rank == 0 else logger.debug
@@ -184,6 +201,8 @@ class Loop:
                 "and no step is left to train",
                 *(self.total, self.start, self.start),
             )
+        elif self._saves and self.restored and self.start == self.total:
+            self._job.say_finished(self.start)
         return _Phase.BETWEEN_STEPS if self.start < self.total else _Phase.FINISHED
 
     def _begin_step(self) -> Any:
@@ -223,29 +242,17 @@ class Loop:
             return
         if step >= self.total:
             self._save_last()
+            self._report_finish()
             return
-        is_due = self._driver.wants(step)
-        if self._driver.stops_soon() and self._may_stop():
+        action = self._job.after_step(step, has_gradients=self._driver.has_gradients)
+        if action is Action.SAVE_AND_STOP:
             self._save_last()
-            self._exit()
-        if is_due or self._metrics is not None:
+            self._job.stop(step)
+        if action is Action.SAVE or self._metrics is not None:
             self._save()
         elif step == self.start + 1:
             self._progress.text()  # Raises now what a save would raise hours later.
             self._driver.skip(self._state)
-
-    def _may_stop(self) -> bool:
-        """A script may accumulate gradients over several steps, and no checkpoint has those."""
-        if not self._driver.has_gradients():
-            return True
-        if self._ckpt.world_size == 1:
-            return False
-        logger.warning(
-            "the job stops at step %d with gradients that the optimizer has not used, and no "
-            "checkpoint has them: accumulate within a step, with loop(..., accumulate=)",
-            self._progress.step,
-        )
-        return True
 
     def _save_last(self, tags: list[str] | None = None) -> None:
         if self._saves:
@@ -270,18 +277,11 @@ class Loop:
                 self._progress.step,
             )
 
-    def _exit(self) -> NoReturn:
-        number = _stop.first_signal() or signal.SIGTERM  # Or only another rank has got one.
-        if self._ckpt.world_size > 1:
-            _stop.ignore_repeats()  # torchrun signals all ranks when the first one exits.
-        self._driver.best.may_be_misspelt = False  # The first evaluation may be yet to come.
-        is_interactive = number == signal.SIGINT and hasattr(sys, "ps1")
-        if is_interactive:
-            self._ckpt.wait_all()
-            raise KeyboardInterrupt(f"step {self._progress.step} is saved")
-        self._ckpt.close()
-        logger.info("step %d is saved: exiting with %d", self._progress.step, 128 + number)
-        _stop.exit_for(number)
+
+def _with_rollback_of_launcher(restore: Mapping[str, Any]) -> Mapping[str, Any]:
+    """`tierkeep run --rollback-to` replaces a request that the script may have from earlier."""
+    request = _attach.rollback_to()
+    return restore if request is None else {**restore, "rollback_to": request}
 
 
 def _jax_arrays(state: Any) -> list[Any]:

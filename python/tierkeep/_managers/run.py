@@ -17,7 +17,6 @@ from __future__ import annotations
 import atexit
 import functools
 import logging
-import signal
 import sys
 import weakref
 from collections.abc import Callable
@@ -27,11 +26,12 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 from tierkeep import _attach
 from tierkeep._attach import remedies, results
 from tierkeep._checkpointer import Checkpointer, driver
-from tierkeep._hosts._unfinished import EXIT_CODE
+from tierkeep._job import defaults, job
+from tierkeep._job.decisions import Action
 from tierkeep._managers import choice, plan, rollback
 from tierkeep._managers.base import Manager
 from tierkeep._managers.choice import Offer
-from tierkeep._run import _rollback, _stop
+from tierkeep._run import _rollback
 from tierkeep._settings._address import is_url
 from tierkeep._settings._checks import setting
 from tierkeep._settings._ranks import detect
@@ -64,6 +64,12 @@ class Run:
         self._plan = asked
         self.ckpt = Checkpointer(**_options(asked, first))
         self._driver = driver(self.ckpt)
+        self.job = job.Job(
+            self.ckpt,
+            self._driver,
+            defaults.of(defaults.MANAGER, is_launched=_attach.is_launched()),
+            has_default_signals="stop_signals" not in asked.options,
+        )
         self._driver.expect_unsaved_steps()
         self._begin()
         #: The request of `--rollback-to`, until the first step after it.
@@ -161,14 +167,16 @@ class Run:
             if self._stops:  # The other managers have now saved the last step too.
                 self.stop()
             self._decided = step
-            self._is_due = self._driver.wants(step) or step == self._replacing
             # A stop needs all managers. With several, it stays the framework's job.
             self._is_listening |= not self._needs_native
             if self._is_listening:
-                self._stops = self._driver.stops_soon()
-                if not self._stops and manager.is_preempted(step):
-                    self._stops = True
-                    self._driver.end_with(step)  # All ranks wait for it, so none may skip it.
+                self.job.take_ctrl_c()
+            is_preempted = functools.partial(manager.is_preempted, step)
+            action = self.job.after_step(
+                step, may_stop=self._is_listening, is_preempted=is_preempted
+            )
+            self._stops = action is Action.SAVE_AND_STOP
+            self._is_due = action is Action.SAVE or step == self._replacing
         return self._is_due or self._stops
 
     def save(
@@ -315,12 +323,13 @@ class Run:
     def stop(self) -> NoReturn:
         """Exits, because the script would take a half-trained model for finished."""
         self._forget()
-        self.ckpt.close()
+        self.job.stop(self._decided or 0, self._wait_for_native_saves)
+
+    def _wait_for_native_saves(self) -> None:
         for manager in list(_managers):
             manager.wait()
         # torchrun kills the other ranks soon after the first one has exited.
         self._driver.decide(lambda: None, lambda _: None)
-        raise SystemExit(EXIT_CODE)
 
     def leave(self, manager: Manager) -> None:
         """Closes the run with the manager that has saved to it."""
@@ -330,7 +339,10 @@ class Run:
     def close(self, error: BaseException | None) -> None:
         """Waits for the durable tiers, unless `error` ends the job."""
         self._forget()
-        is_clean = error is None or (isinstance(error, SystemExit) and not error.code)
+        is_clean = job.is_success(error)
+        loaded = _loaded.get(self._folder or "", _NOTHING)
+        if is_clean and not self._has_trained and loaded != _NOTHING:
+            self.job.say_untrained(loaded)
         if is_clean:
             self._report_result()
         self.ckpt.__exit__(None, error, None)
@@ -447,16 +459,13 @@ def _others(manager: Manager) -> list[Manager]:
 
 
 def _options(asked: plan.Plan, manager: Manager) -> dict[str, Any]:
-    signals = set(_stop.with_ignored() or _stop.defaults())
-    if manager.handles_sigterm():
-        signals.discard(signal.SIGTERM)
-    defaults = {
+    usual = {
         "every": _attach.default_every(asked.options),
-        "stop_signals": sorted(signals),
+        "stop_signals": job.default_signals(with_sigterm=not manager.handles_sigterm()),
         "check_state": False,  # The framework decides what belongs to the state.
     }
     names = ("replicas", "redundancy", "agent")
     has_chosen = any(setting(name, asked.options.get(name), "") != "" for name in names)
     if detect(None, None).world_size > 1 and not has_chosen:
-        return {**defaults, "replicas": 1, **asked.options}
-    return {**defaults, **asked.options}
+        return {**usual, "replicas": 1, **asked.options}
+    return {**usual, **asked.options}

@@ -55,6 +55,9 @@ class Driver:
         self.best = saver.best
         #: For patches that end with the Checkpointer.
         self.changes = session.changes
+        #: The run's URL or directory, and the lines that say what this start does.
+        self.name = session.name
+        self.status = session.status
         #: One answer from the reports of all ranks.
         self.decide = session.decide
         #: The paths that `fill` excludes by itself, for an adapter that loads an optimizer.

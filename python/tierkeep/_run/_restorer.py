@@ -240,6 +240,8 @@ class Restorer:
             self.prepare(state, bool(request.strict))
             if restored and restored.state is not state and _early.is_abstract(state):
                 _early.prepare(session, restored.state)
+            if found is not None and session.status.is_automatic:
+                session.status.resumed(found.step)
         return restored
 
     def kept_options(self, found: Found | None, state: Any = None) -> list[str]:

@@ -128,6 +128,8 @@ class Saver:
         # Whether `step` was called with a smaller number than before. The warning comes only once.
         self._went_back = False
         self._warns_of_unsaved = True
+        # Whether `stop_requested` has ended the script's loop.
+        self._has_stopped = False
         #: How the script can keep its last step.
         self.advice = "call save(step, state) after the loop"
         self._is_asked = False  # `step` has asked for the next save.
@@ -272,6 +274,7 @@ class Saver:
     def stop_requested(self) -> bool:
         """See `Checkpointer.stop_requested`."""
         stops = self._ranks_stop()
+        self._has_stopped |= stops
         self._restorer.after_stop.note_check(stops, calls_step=self._steps > 0)
         return stops
 
@@ -356,7 +359,14 @@ class Saver:
             if error is not None and not isinstance(error, FencedError):
                 run = self._session.run
                 raise with_way_out(error, newest, run, self._keeping.gc_flags())
+        self._say_stop()
         return newest
+
+    def _say_stop(self) -> None:
+        stop = self._restorer.after_stop.step
+        saved = self.saves.saved_step() if stop is None else min(stop, self.saves.saved_step())
+        if self._has_stopped and saved and self._session.status.is_automatic:
+            self._session.status.stopped(saved)
 
     def _send_to_all_tiers(self, last: Save) -> None:
         """No schedule applies to the last save of a job."""

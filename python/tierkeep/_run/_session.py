@@ -35,6 +35,7 @@ from tierkeep._facts import StepInfo
 from tierkeep._nodes import Nodes
 from tierkeep._nodes.group import Group
 from tierkeep._run._changes import Changes
+from tierkeep._run._status import Status
 from tierkeep._run._store_once import StoreOnce
 from tierkeep._settings import _numa
 from tierkeep._settings._address import is_url
@@ -81,6 +82,9 @@ class Session:
         self.shared_id: str | None = settings["attempt_id"]
         # The script may change its working directory before the first use of `handle`.
         self._path = path if is_url(path) else os.fsdecode(self._expected["destination"])
+        #: The bucket's URL if the run has one, and otherwise its directory.
+        self.name: str = self._expected.get("object") or self._path
+        self.status = Status(self.name, self.rank)
         self.nodes = Nodes(self._path, settings, agent, fresh)
         self.store_once = StoreOnce(self.nodes, settings, allow_pickle)
         self._is_set_up = False

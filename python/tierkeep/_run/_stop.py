@@ -166,12 +166,14 @@ class Listener:
         self._has_other_ranks = session.world_size > 1
 
     @contextlib.contextmanager
-    def with_ctrl_c(self) -> Iterator[None]:
-        """Adds SIGINT to the default signals, unless the script handles or ignores it."""
+    def with_ctrl_c(self, are_defaults: bool = False) -> Iterator[None]:
+        """Adds SIGINT to the default signals, unless the script handles or ignores it.
+        `are_defaults`: the wanted signals count as defaults, because an adapter has named them.
+        """
         changes = Changes()
         self._changes.make(changes, lambda: changes.undo)
         interrupts = signal.getsignal(signal.SIGINT) is signal.default_int_handler
-        if self._wanted is None and interrupts and _is_main_thread():
+        if (self._wanted is None or are_defaults) and interrupts and _is_main_thread():
             changes.make(changes.undo, functools.partial(self._install, signal.SIGINT))
             protect_workers(changes, frozenset({signal.SIGINT}))
         protect_workers(self._changes, self._wanted)  # The script may have imported torch since.
@@ -297,11 +299,6 @@ def is_requested() -> bool:
 def first_signal() -> int | None:
     """The signal that has asked this process to stop. Any other counts more than a Ctrl-C."""
     return _stop.first_signal if _stop.requested else None
-
-
-def trainer_exit_code() -> int:
-    """The exit code of a trainer that has stopped. Ask before `close`, which forgets a Ctrl-C."""
-    return 128 + (signal.SIGINT if first_signal() == signal.SIGINT else signal.SIGTERM)
 
 
 def exit_for(number: int) -> NoReturn:

@@ -8,24 +8,25 @@ import contextlib
 import functools
 import logging
 import os
-import signal
 from collections.abc import Callable, Iterable
 from typing import Any, Literal
 
 from tierkeep import _versions
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
-from tierkeep._hosts import _best_model, _unfinished
+from tierkeep._hosts import _best_model
 from tierkeep._hosts._patches import replaced, wrapped
 from tierkeep._hosts._stop_rules import ATTRIBUTE, StopRules, log_no_step_left
+from tierkeep._job import defaults, job, unfinished
+from tierkeep._job.decisions import Action
 from tierkeep._notes import add_note
 from tierkeep._rng import Rng
-from tierkeep._run import _rollback, _stop
+from tierkeep._run import _rollback
 from tierkeep._settings import _ignored
 from tierkeep._torch import _rates
 from tierkeep._versions.lightning import check_trainer
 from tierkeep.errors import InvalidError, MismatchError, TierkeepError
-from tierkeep.lightning import _best, _epoch_start, _host, _pruning, _repeats, _signals
+from tierkeep.lightning import _best, _epoch_start, _host, _pruning, _repeats
 from tierkeep.lightning._edits import Edits
 from tierkeep.lightning._state import LightningState, state_of, writers_of
 
@@ -104,6 +105,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         MismatchError: The checkpoint does not match this model.
     """
 
+    #: Whether `tierkeep run` has added this callback. It then says what the job resumes from.
+    _is_attached = False
+
     def __init__(
         self,
         destination: str | os.PathLike[str],
@@ -126,8 +130,10 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._state: dict[str, Any] = {}
         self._rest: LightningState | None = None
         self._rng: dict[str, Any] | None = None
-        self._handler: Any = None
+        self._job: job.Job | None = None
         self._stopped = False
+        # How the process should exit if `_stopped`.
+        self._exit_code = job.TERMINATED
         # Whether `trainer.should_stop` is set only because of the signal, with steps left.
         self._is_cut_short = False
         self._rules = StopRules(_host.EarlyStopping)
@@ -157,7 +163,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         and exits with the code 143. If your script reads this property after `fit`, tierkeep does
         neither, and leaves both decisions to the script.
         """
-        _unfinished.acknowledge()
+        unfinished.acknowledge()
         return self._stopped
 
     # -- start of fit ------------------------------------------------------------------------
@@ -165,7 +171,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Orders the callbacks: `_First` comes before all others, and this one after them."""
         if stage == "fit":
-            _unfinished.will_train(os.fspath(self._destination))
+            unfinished.will_train(os.fspath(self._destination))
             others = [c for c in trainer.callbacks if c is not self and not self._is_first(c)]
             # Make a new list, because Lightning is iterating over the old one.
             trainer.callbacks = [_First(self), *others, self]
@@ -181,12 +187,14 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         check_trainer(_host.PACKAGE, trainer, writers_of(trainer))
         self._ckpt = ckpt = self._open(trainer)
         if self._stopped:
-            _stop.forget()
+            job.train_again()
             self._stopped = self._is_cut_short = False
         limits = trainer.max_steps, trainer.max_epochs
         self._rules = StopRules(_host.EarlyStopping, limits, _hook_owners(trainer))
-        if self._stop_on_sigterm:
-            self._handler = _signals.listen(trainer, ckpt, self._named_signals())
+        own = defaults.TRAINER if self._stop_on_sigterm else defaults.LIGHTNING
+        way = defaults.of(own, is_launched=self._is_attached)
+        self._job = job.Job(ckpt, driver(ckpt), way, has_default_signals=self._is_attached)
+        self._job.listen_before_framework(self._requeue_signal(trainer))
         self._seen, self._is_due, self.restored = trainer.global_step, False, None
         was_ahead, self._is_ahead = self._is_ahead, False
         if not was_ahead and self._seen > 0 and self._seen >= (ckpt.latest_step() or 0):
@@ -215,8 +223,14 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             self._validations.put_best_back(trainer)
         self._watch(trainer)
 
-    def _named_signals(self) -> frozenset[int]:
-        return _stop.numbers(self._options.get("stop_signals")) or frozenset()
+    def _requeue_signal(self, trainer: Any) -> int | None:
+        """The signal on which Lightning requeues a Slurm job, unless the script stops at it."""
+        environment = trainer._accelerator_connector.cluster_environment
+        if not getattr(environment, "auto_requeue", False):
+            return None
+        number: int = environment.requeue_signal
+        named = None if self._is_attached else self._options.get("stop_signals")
+        return None if job.is_among(number, named) else number
 
     def _open(self, trainer: Any) -> Checkpointer:
         options = {"destination": self._destination, **self._options}
@@ -283,8 +297,11 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         is_below_minimum = trainer.should_stop and not _stops(trainer)
         if has_all_steps or has_all_epochs or is_out_of_time:
             log_no_step_left(step)
-        elif not is_below_minimum:
+            return
+        if not is_below_minimum:
             self._rules.log_resume(stop_record, step)
+        if self._job is not None and not (self._is_attached or _stops(trainer)):
+            self._job.say_start(step)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Puts back loaders and random numbers. This must wait until here, because loaders draw
@@ -293,8 +310,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if self._rest is None:
             return
         self._rest.begun = True
-        if self._handler is not None:
-            signal.signal(signal.SIGTERM, self._handler)
+        assert self._job is not None
+        self._job.take_sigterm_back()
         if self._rng is None:
             return
         if trainer.ckpt_path and trainer.strategy.restore_checkpoint_after_setup:
@@ -381,7 +398,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         # Otherwise Lightning would skip ReduceLROnPlateau at the end of a resumed epoch.
         trainer.fit_loop._restarting = False
         step, before = trainer.global_step, self._seen
-        if self._ckpt is None or self._validations is None:
+        if self._job is None or self._validations is None:
             return
         if step == before:
             if _stops(trainer) and step > self._validations.saved_step:
@@ -389,16 +406,16 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
                 self._save(trainer)
             self._validations.drop(trainer)
             return  # The batch has only accumulated gradients.
-        self._seen = driver(self._ckpt).note_step(step)
-        is_due = driver(self._ckpt).is_scheduled(step, before)
+        self._seen = step
+        action = self._job.after_step(step, before=before)
         ends_epoch = trainer.fit_loop.epoch_loop._num_ready_batches_reached()
         is_last = 0 < trainer.max_steps <= step
         is_last |= ends_epoch and 0 < trainer.max_epochs <= trainer.current_epoch + 1
         is_last |= _stops(trainer)
-        if self._stop_on_sigterm and driver(self._ckpt).stops_soon():
+        if action is Action.SAVE_AND_STOP:
             self._is_cut_short |= not is_last
             is_last = trainer.should_stop = self._stopped = True
-        self._is_due |= is_last or is_due
+        self._is_due |= is_last or action is Action.SAVE
         if not ends_epoch:
             self._save(trainer, may_skip=not (is_last or trainer.should_stop))
 
@@ -465,8 +482,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         """Closes within seconds. Saved checkpoints stay in the tiers that they have reached."""
-        if isinstance(exception, SystemExit) and trainer.received_sigterm and not exception.args:
-            exception.code = _unfinished.EXIT_CODE  # Lightning would exit with 0.
+        if trainer.received_sigterm:
+            job.name_termination(exception)
         ckpt = self._forget(trainer)
         if ckpt is not None:
             driver(ckpt).abort()
@@ -474,19 +491,20 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Waits until the newest checkpoint is on disk, and in the bucket where it goes there."""
         is_unfinished = self._is_cut_short and self._rest is not None and not self._rest.stop_record
-        ckpt = self._forget(trainer)
-        if ckpt is not None:
-            ckpt.close()
+        ended = self._job
+        self._forget(trainer)
+        if ended is None:
+            return
+        self._exit_code = ended.end()
         if is_unfinished:
-            if trainer.is_global_zero:
-                logger.warning("a signal has stopped training: start the same command again")
-            _unfinished.guard(os.fspath(self._destination), pl_module.modules())
+            run = os.fspath(self._destination)
+            ended.guard_unfinished(trainer.global_step, run, pl_module.modules())
 
     def _forget(self, trainer: Any) -> Checkpointer | None:
         if self._ckpt is not None and self._stop_on_sigterm:
             # After an exception Lightning does this later, and would put our handlers back.
             trainer._signal_connector.teardown()
-        self._handler = None
+        self._job = None
         trainer.callbacks = [one for one in trainer.callbacks if not self._is_first(one)]
         ckpt, self._ckpt, self._validations = self._ckpt, None, None
         self._state, self._rest, self._rng = {}, None, None

@@ -15,7 +15,6 @@ import functools
 import inspect
 import logging
 import os
-import signal
 import sys
 import threading
 import weakref
@@ -28,9 +27,9 @@ from orbax.checkpoint import multihost
 from tierkeep import _attach
 from tierkeep._checkpointer import driver
 from tierkeep._hosts._patches import replaced
+from tierkeep._job import job
 from tierkeep._managers import base, maxtext, plan, run
 from tierkeep._managers.orbax import items, trees
-from tierkeep._run import _stop
 from tierkeep._settings._address import run_key
 from tierkeep._settings._ranks import detect
 from tierkeep.errors import InvalidError
@@ -116,8 +115,7 @@ class Manager(base.Manager):
 
     def handles_sigterm(self) -> bool:
         state = sys.modules["jax._src.distributed"].global_state
-        has_python_handler = signal.getsignal(signal.SIGTERM) != signal.SIG_DFL
-        is_caught = not has_python_handler and not _stop.is_free(signal.SIGTERM)
+        is_caught = job.has_native_sigterm_handler()
         return is_caught and state.preemption_sync_manager is not None
 
     def is_preempted(self, step: int) -> bool:
@@ -222,7 +220,7 @@ class Manager(base.Manager):
     def is_stopping(self) -> bool:
         """Whether a single process has had a stop signal. JAX reports those of several."""
         opened = run.of(self)
-        return opened is not None and opened.ckpt.world_size == 1 and _stop.is_requested()
+        return opened is not None and opened.ckpt.world_size == 1 and opened.job.has_signal
 
     # -- saving ------------------------------------------------------------------------------
 

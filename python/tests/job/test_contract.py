@@ -1,0 +1,110 @@
+"""Every way in meets every event, one after the other on the same run."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from ways_in import Result, Starts
+
+#: The exit code after a signal at which the job saves its current step and stops. After the other
+#: events, it dies and loses the steps since its last save.
+UNDER_RUN = {"SIGTERM": 143, "SIGUSR1": 143, "SIGINT": 130}
+STOPS = {
+    "own adapter": {"SIGTERM": 143, "SIGUSR1": 143},
+    "loop": {"SIGTERM": 143, "SIGUSR1": 138, "SIGINT": 130},
+    "Trainer": {"SIGTERM": 143, "SIGUSR1": 143},
+    "Lightning": {},
+    "Lightning with stop_on_sigterm": {"SIGTERM": 143, "SIGUSR1": 143},
+    "Orbax": {"SIGTERM": 143, "SIGUSR1": 143},
+}
+EVENTS = ("SIGTERM", "SIGKILL", "SIGUSR1", "exception", "SIGINT")
+ENDLESS = 100_000
+
+slow, long = pytest.mark.slow, pytest.mark.long
+
+
+def case(way, how, ranks, *marks):
+    return pytest.param(way, how == "run", ranks, marks=marks, id=f"{way}-{how}-{ranks}")
+
+
+def lines(result: Result, pattern: str) -> int:
+    return len(re.findall(rf"^tierkeep: .*{pattern}", result.log, re.M))
+
+
+def assert_resumes(result: Result, step: int) -> None:
+    assert result.steps[:1] == [step + 1], result.log
+    assert lines(result, rf"resuming .*step {step}\b") == bool(step), result.log
+
+
+@pytest.mark.parametrize(
+    ("way", "is_launched", "ranks"),
+    [
+        case("own adapter", "alone", 1),
+        case("loop", "alone", 1, slow),
+        case("loop", "alone", 2, slow),
+        case("loop", "run", 1, slow),
+        case("loop", "run", 2, long),
+        case("Trainer", "alone", 1, long),
+        case("Trainer", "alone", 2, long),
+        case("Trainer", "run", 1, slow),
+        case("Trainer", "run", 2, long),
+        case("Lightning", "alone", 1, long),
+        case("Lightning with stop_on_sigterm", "alone", 1, long),
+        case("Lightning with stop_on_sigterm", "alone", 2, long),
+        case("Lightning", "run", 1, slow),
+        case("Lightning", "run", 2, long),
+        case("Orbax", "alone", 1, long),
+        case("Orbax", "run", 1, slow),
+    ],
+)
+def test_job_meets_each_event(run, monkeypatch, way, is_launched, ranks):
+    monkeypatch.setenv("TIERKEEP_KEEP_EVERY", "5")
+    job = Starts(way, run, is_launched=is_launched, ranks=ranks)
+    stops = UNDER_RUN if is_launched else STOPS[way]
+    saved = 0
+    for event in EVENTS:
+        scheduled = saved // 5 * 5 + 5
+        result = job.start(ENDLESS, event, at=scheduled + 2)
+        assert_resumes(result, saved)
+        assert result.weight is None, f"{event}: the script has used a half-trained model"
+        if event in stops:
+            saved = result.steps[-1]  # Several ranks may need some steps to agree.
+            assert saved == scheduled + 2 or ranks > 1, result.log
+            assert result.code == stops[event], result.log
+            assert lines(result, f"has stopped training, and step {saved} is saved") == 1
+        else:
+            saved = scheduled
+            assert result.code != 0, result.log
+            assert lines(result, "has stopped training") == 0, result.log
+
+    # The job finishes, is started again, and is extended.
+    total = saved + 6
+    result = job.start(total)
+    assert_resumes(result, saved)
+    assert (result.code, result.weight) == (0, total), result.log
+    result = job.start(total)
+    assert (result.code, result.steps, result.weight) == (0, [], total), result.log
+    assert lines(result, "no step (is )?left to train|trained nothing") == 1, result.log
+    result = job.start(total + 3)
+    assert_resumes(result, total)
+    assert (result.code, result.weight) == (0, total + 3), result.log
+
+    # It goes back, is killed, and does not return to the abandoned steps.
+    result = job.start(ENDLESS, "SIGKILL", at=12, back=5)
+    assert result.steps == list(range(6, 13)), result.log
+    # A script that loads an older step from its manager would load it at each start.
+    back = None if way == "Orbax" and not is_launched else 5
+    result = job.start(14, back=back)
+    assert_resumes(result, 10)
+    assert (result.code, result.weight) == (0, 14), result.log
+
+
+@pytest.mark.parametrize("way", ["Trainer", "Lightning", "Orbax"])
+def test_attached_job_resumes_after_a_kill(run, way):
+    """The quick sample of the table above. The examples are killed for the other ways in."""
+    job = Starts(way, run, is_launched=True, ranks=1)
+    assert job.start(9, "SIGKILL", at=7).code != 0
+    result = job.start(9)
+    assert_resumes(result, 5)
+    assert (result.code, result.weight) == (0, 9), result.log

@@ -1,0 +1,228 @@
+"""One small job for each way in, and a way to start it.
+
+Each step adds 1 to a weight, so the weight of a correct job equals its step. A script has `TOTAL`
+steps, goes back to the step `BACK` if that is set, calls `in_step` while it trains, and ends with
+`report`.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+import launching
+import ports
+import processes
+
+_HEAD = """
+import os, signal, sys
+signal.signal(signal.SIGINT, signal.default_int_handler)  # Background jobs ignore it.
+if link := os.environ.get("LINK"):
+    import launching
+    launching.enter(link)
+RUN, EVENT, BACK = os.environ["RUN"], os.environ["EVENT"], os.environ["BACK"] or None
+TOTAL, AT = int(os.environ["TOTAL"]), int(os.environ["AT"])
+RANKS = int(os.environ.get("WORLD_SIZE", 1))
+
+def in_step(step):
+    print("\\nSTEP", step, flush=True)
+    if step == AT and EVENT == "exception":
+        raise RuntimeError("the planned exception")
+    if step == AT and EVENT.startswith("SIG"):
+        signal.raise_signal(signal.Signals[EVENT])
+
+def report(weight):
+    print("\\nWEIGHT", round(float(weight)), flush=True)
+"""
+
+#: An adapter for a trainer that tierkeep does not know, as ARCHITECTURE.md describes it.
+_OWN_ADAPTER = """
+import tierkeep
+from tierkeep._checkpointer import driver
+from tierkeep._job import defaults
+from tierkeep._job.decisions import Action
+from tierkeep._job.job import Job
+
+state = {"weight": 0}
+with tierkeep.Checkpointer(RUN) as ckpt:
+    job = Job(ckpt, driver(ckpt), defaults.MANAGER)
+    restored = ckpt.restore(state, rollback_to=BACK)
+    start = restored.step if restored else 0
+    job.say_finished(start) if start == TOTAL else job.say_start(start)
+    for step in range(start + 1, TOTAL + 1):
+        in_step(step)
+        state["weight"] += 1
+        action = job.after_step(step)
+        if action is not Action.CONTINUE or step == TOTAL:
+            ckpt.save(step, state)
+        if action is Action.SAVE_AND_STOP:
+            job.stop(step)
+report(state["weight"])
+"""
+
+_LOOP = """
+import torch, tierkeep
+
+if RANKS > 1:
+    torch.distributed.init_process_group("gloo")
+state = {"weight": torch.zeros(1)}
+with tierkeep.Checkpointer(RUN) as ckpt:
+    for step in ckpt.loop(state, TOTAL, rollback_to=BACK):
+        in_step(step)
+        state["weight"] += 1
+        if RANKS > 1:
+            torch.distributed.barrier()
+report(state["weight"])
+"""
+
+_TRAINER = """
+import torch
+from transformers import Trainer, TrainingArguments
+
+class Net(torch.nn.Module):
+    def forward(self, x):
+        in_step(trainer.state.global_step + 1)
+        return {"loss": -self.weight.sum()}
+
+net = Net()
+net.weight = torch.nn.Parameter(torch.zeros(1))
+args = TrainingArguments(
+    "out", max_steps=TOTAL, optim="sgd", learning_rate=1, lr_scheduler_type="constant",
+    max_grad_norm=0, use_cpu=True, report_to="none", disable_tqdm=True,
+    ddp_backend="gloo" if RANKS > 1 else None,
+)
+trainer = Trainer(net, args, train_dataset=[{"x": 0.0}] * 64)
+path = None
+if not link:
+    from tierkeep.transformers import CheckpointCallback
+    path = CheckpointCallback(RUN).newest(trainer, rollback_to=BACK)
+trainer.train(resume_from_checkpoint=path)
+report(net.state_dict()["weight"])
+"""
+
+_LIGHTNING = """
+import torch, lightning
+
+class Net(lightning.LightningModule):
+    def training_step(self, batch):
+        in_step(self.global_step + 1)
+        return -self.weight.sum()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 1)
+
+net = Net()
+net.weight = torch.nn.Parameter(torch.zeros(1))
+callbacks = []
+if not link:
+    from tierkeep.lightning import CheckpointCallback
+    callbacks.append(CheckpointCallback(RUN, rollback_to=BACK, stop_on_sigterm=STOPS))
+trainer = lightning.Trainer(
+    max_steps=TOTAL, callbacks=callbacks, accelerator="cpu", devices=RANKS, logger=False,
+    enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False,
+)
+trainer.fit(net, torch.utils.data.DataLoader(range(8)))
+report(net.state_dict()["weight"])
+"""
+
+_ORBAX = """
+import numpy, orbax.checkpoint as ocp
+
+if not link:
+    import tierkeep
+    tierkeep.attach(RUN)
+options = ocp.CheckpointManagerOptions(should_save_fn=lambda step, _: step == TOTAL)
+with ocp.CheckpointManager(os.path.abspath("orbax"), options=options) as manager:
+    state = {"weight": numpy.zeros(1)}
+    start = int(BACK or 0) or manager.latest_step() or 0
+    if start:
+        state = manager.restore(start, args=ocp.args.StandardRestore(state))
+    for step in range(start + 1, TOTAL + 1):
+        in_step(step)
+        state = {"weight": state["weight"] + 1}
+        manager.save(step, args=ocp.args.StandardSave(state))
+report(state["weight"][0])
+"""
+
+SCRIPTS = {
+    "own adapter": _OWN_ADAPTER,
+    "loop": _LOOP,
+    "Trainer": _TRAINER,
+    "Lightning": "STOPS = False" + _LIGHTNING,
+    "Lightning with stop_on_sigterm": "STOPS = True" + _LIGHTNING,
+    "Orbax": _ORBAX,
+}
+
+
+class Result(NamedTuple):
+    code: int
+    #: The steps that the first rank has begun.
+    steps: list[int]
+    #: None if the script has not got to its end.
+    weight: int | None
+    #: Standard error of all ranks and of the launcher.
+    log: str
+
+
+class _Ranks:
+    """The processes of one start, as one process. Its output is that of the first rank."""
+
+    def __init__(self, ranks: list[processes.Process]) -> None:
+        self._ranks = ranks
+
+    def communicate(self, timeout: float) -> tuple[str, str]:
+        ended = [processes.ended(rank, timeout) for rank in self._ranks]
+        return ended[0][1], "".join(log for _, _, log in ended)
+
+    def kill(self) -> None:
+        for rank in self._ranks:
+            rank.kill()
+
+    def wait(self) -> int:
+        return max((rank.wait() for rank in self._ranks), key=abs)
+
+
+@functools.cache
+def _orbax_server() -> processes.OwnServer:
+    return processes.OwnServer(sys.executable, "orbax.checkpoint", JAX_PLATFORMS="cpu")
+
+
+class Starts:
+    """Starts the job of one way in again and again. It saves every five steps."""
+
+    def __init__(self, way: str, run: Path, *, is_launched: bool, ranks: int) -> None:
+        self._way = way
+        self._run = run
+        self._is_launched = is_launched
+        self._ranks = ranks
+
+    def start(self, total: int, event: str = "", at: int = 0, back: int | None = None) -> Result:
+        """`event` happens on all ranks within the step `at`."""
+        variables = {"RUN": str(self._run), "TOTAL": str(total), "EVENT": event, "AT": str(at)}
+        variables["TIERKEEP_EVERY"] = "5"
+        variables["BACK"] = "" if back is None or self._is_launched else str(back)
+        if self._is_launched:
+            flags = [] if back is None else ["--rollback-to", str(back)]
+            fork = functools.partial(self._fork, variables)
+            code, out, log = launching.run([str(self._run), *flags], fork, self._run.parent)
+        else:
+            code, out, log = processes.ended(self._fork(variables, ""))
+        lines = [line.split() for line in out.splitlines() if line.startswith(("STEP", "WEIGHT"))]
+        steps = [int(number) for word, number in lines if word == "STEP"]
+        weight = next((int(number) for word, number in lines if word == "WEIGHT"), None)
+        return Result(code, steps, weight, log)
+
+    def _fork(self, variables: dict[str, str], link: str) -> _Ranks:
+        script = f"import os\nos.chdir({str(self._run.parent)!r})\n{_HEAD}{SCRIPTS[self._way]}"
+        python = _orbax_server().python if self._way == "Orbax" else processes.python
+        if self._ranks == 1:
+            return _Ranks([python(script, LINK=link, **variables)])
+        size = str(self._ranks)
+        group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(ports.reserve())}
+        group |= {"WORLD_SIZE": size, "LOCAL_WORLD_SIZE": size, "GLOO_SOCKET_IFNAME": "lo"}
+        return _Ranks([
+            python(script, LINK=link, RANK=rank, LOCAL_RANK=rank, **group, **variables)
+            for rank in map(str, range(self._ranks))
+        ])  # fmt: skip

@@ -1,0 +1,5 @@
+"""The life cycle of a training job, which is the same for every way in.
+
+`job.py` has the class `Job`, which an adapter calls from its framework's hooks. `decisions.py` has
+its rules as pure functions, and `defaults.py` the few differences between the ways in.
+"""

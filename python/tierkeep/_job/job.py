@@ -1,0 +1,267 @@
+"""`Job`: one start of a training job, from its first step to its exit.
+
+An adapter translates its framework's hooks into these calls, and saves the state when it is told:
+
+    job = Job(ckpt, driver(ckpt), defaults.MANAGER)
+    ...                                   # restore
+    job.say_start(step)
+    job.listen()
+    job.take_ctrl_c()
+    for each step:
+        action = job.after_step(step)
+        if action is not Action.CONTINUE:
+            ckpt.save(step, state)
+        if action is Action.SAVE_AND_STOP:
+            job.stop(step)                # or let the framework's loop end, and call `end`
+
+# Invariants
+
+- All ranks get the same action for a step.
+- A stopped job never looks finished: it exits with the code of a signal, unless the script has
+  shown that it knows of the stop (`unfinished.py`).
+- Ctrl-C is a stop signal only from `take_ctrl_c` until `release_ctrl_c` or the end of the job.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterable
+from typing import Any, NoReturn, Protocol
+
+from tierkeep._job import decisions, unfinished
+from tierkeep._job.decisions import Action
+from tierkeep._job.defaults import Defaults
+from tierkeep._run import _stop
+from tierkeep._run._driver import Driver
+
+logger = logging.getLogger("tierkeep")
+
+#: The exit code of a job that SIGTERM has stopped.
+TERMINATED = unfinished.EXIT_CODE
+
+
+class Saves(Protocol):
+    """The public members of `Checkpointer` that a job uses."""
+
+    @property
+    def world_size(self) -> int: ...
+    def wait_all(self) -> None: ...
+    def close(self) -> None: ...
+
+
+class Job:
+    """Create it before the restore, on all ranks.
+
+    Args:
+        has_default_signals: the Checkpointer's `stop_signals` are the adapter's choice and not the
+            script's, so Ctrl-C may be added to them.
+    """
+
+    def __init__(
+        self, ckpt: Saves, driver: Driver, defaults: Defaults, *, has_default_signals: bool = False
+    ) -> None:
+        self._ckpt = ckpt
+        self._driver = driver
+        self._defaults = defaults
+        self._has_default_signals = has_default_signals
+        self._status = driver.status
+        self._status.leave_to_job()
+        self._ctrl_c: contextlib.ExitStack | None = None
+        #: Our handler of SIGTERM, if the framework is going to replace it.
+        self._sigterm: Any = None
+
+    # -- the beginning -----------------------------------------------------------------------
+
+    def say_start(self, step: int) -> None:
+        """Tells the user from which step the job resumes, if that is not 0."""
+        if step:
+            self._status.resumed(step)
+
+    def say_finished(self, step: int) -> None:
+        """Tells the user that this start trains nothing."""
+        self._status.finished(step)
+
+    def say_untrained(self, step: int) -> None:
+        """The same at the end of a script that has loaded `step`, and whose limit is unknown."""
+        self._status.untrained(step)
+
+    def listen(self) -> None:
+        """Installs the signal handlers before the first `after_step` does."""
+        if self._defaults.stops_at_signals:
+            self._driver.listen()
+
+    def take_ctrl_c(self) -> None:
+        """Makes the first Ctrl-C a stop signal, if this way in does that."""
+        if self._defaults.stops_at_ctrl_c and self._ctrl_c is None:
+            self._ctrl_c = contextlib.ExitStack()
+            self._ctrl_c.enter_context(self._driver.stopping_at_ctrl_c(self._has_default_signals))
+
+    def listen_before_framework(self, leave: int | None) -> None:
+        """`listen` for a framework that installs handlers of its own. It gets the signal `leave`,
+        unless the script handles or ignores that. Call `take_sigterm_back` afterwards.
+        """
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        if not (self._defaults.stops_at_signals and is_main_thread):
+            return
+        left = leave if leave is not None and _stop.is_free(leave) else None
+        self.listen()
+        if left is not None:
+            signal.signal(left, signal.SIG_DFL)
+        if left != signal.SIGTERM:
+            self._sigterm = signal.getsignal(signal.SIGTERM)
+
+    def take_sigterm_back(self) -> None:
+        """Replaces the framework's handler, which would exit without a save."""
+        if self._sigterm is not None:
+            signal.signal(signal.SIGTERM, self._sigterm)
+
+    def release_ctrl_c(self) -> None:
+        """Lets Ctrl-C interrupt the script again."""
+        ctrl_c, self._ctrl_c = self._ctrl_c, None
+        if ctrl_c is not None:
+            ctrl_c.close()
+
+    # -- each step ---------------------------------------------------------------------------
+
+    def after_step(
+        self,
+        step: int,
+        *,
+        before: int | None = None,
+        may_stop: bool = True,
+        is_preempted: Callable[[], bool] | None = None,
+        has_gradients: Callable[[], bool] | None = None,
+    ) -> Action:
+        """Decides about a step that has been trained. All ranks call this once for each step.
+
+        Args:
+            before: the step of the last call, for an adapter that saves in a later hook. It must
+                then call `Driver.allow_skip` itself.
+            may_stop: False if a signal is the framework's business.
+            is_preempted: whether the framework's ranks have agreed to stop.
+            has_gradients: for a script that may accumulate gradients over several steps.
+        """
+        is_due = self._is_due(step, before)
+        is_asked = may_stop and self._is_asked_to_stop(step, is_preempted)
+        loses_gradients = is_asked and has_gradients is not None and has_gradients()
+        action = decisions.after_step(
+            is_due=is_due,
+            is_asked_to_stop=is_asked,
+            has_gradients=loses_gradients,
+            ranks=self._ckpt.world_size,
+        )
+        if action is Action.SAVE_AND_STOP and loses_gradients:
+            logger.warning(
+                "the job stops at step %d with gradients that the optimizer has not used, and no "
+                "checkpoint has them: accumulate within a step, with loop(..., accumulate=)",
+                step,
+            )
+        return action
+
+    def _is_due(self, step: int, before: int | None) -> bool:
+        if before is None:
+            return self._driver.wants(step)
+        return self._driver.is_scheduled(self._driver.note_step(step), before)
+
+    def _is_asked_to_stop(self, step: int, is_preempted: Callable[[], bool] | None) -> bool:
+        if not self._defaults.stops_at_signals:
+            return False
+        if self._driver.stops_soon():
+            return True
+        if is_preempted is None or not is_preempted():
+            return False
+        self._driver.end_with(step)  # All ranks wait for it, so none may skip it.
+        return True
+
+    @property
+    def has_signal(self) -> bool:
+        """Whether this process has received a stop signal. Other ranks may not know yet."""
+        return _stop.is_requested()
+
+    # -- the end -----------------------------------------------------------------------------
+
+    def stop(self, step: int, wait: Callable[[], None] | None = None) -> NoReturn:
+        """Stores `step`, which the adapter has saved, and exits. `wait` runs in between."""
+        number = self._exit_signal()
+        if self._ckpt.world_size > 1:
+            _stop.ignore_repeats()  # torchrun signals all ranks when the first one exits.
+        self._driver.best.may_be_misspelt = False  # The first evaluation may be yet to come.
+        is_interactive = number == signal.SIGINT and hasattr(sys, "ps1")
+        if is_interactive:
+            self._ckpt.wait_all()
+            raise KeyboardInterrupt(f"step {step} is saved")
+        self._ckpt.close()
+        if wait is not None:
+            wait()
+        self._status.stopped(step)
+        if self._defaults.ends_main_thread:
+            _stop.exit_for(number)
+        raise SystemExit(128 + number)
+
+    def stop_if_interrupted(self, step: int) -> None:
+        """After the last step: a Ctrl-C that came during it must still end the script."""
+        if _stop.first_signal() == signal.SIGINT:
+            self.stop(step)
+
+    def end(self) -> int:
+        """Closes the job of a trainer, whose loop returns to the script also after a stop. Returns
+        the exit code for that case.
+        """
+        code = 128 + self._exit_signal()  # Closing forgets a Ctrl-C.
+        self._ckpt.close()
+        self.release_ctrl_c()
+        return code
+
+    def guard_unfinished(self, step: int, run: str, owners: Iterable[object]) -> None:
+        """After `end`, if a signal has cut the training short. `owners` can write the model."""
+        self._status.stopped(step)
+        unfinished.guard(run, owners)
+
+    def _exit_signal(self) -> int:
+        return decisions.exit_signal(self._defaults, _stop.first_signal())
+
+
+def train_again() -> None:
+    """The script trains again after a stop, so only a new signal stops it."""
+    _stop.forget()
+
+
+def exit_with(code: int) -> NoReturn:
+    """Exits with the result of `Job.end`, where no script would look at the stop."""
+    raise SystemExit(code)
+
+
+def name_termination(error: BaseException) -> None:
+    """For a framework that answers SIGTERM with a bare `SystemExit`, which means success."""
+    if isinstance(error, SystemExit) and not error.args:
+        error.code = TERMINATED
+
+
+def is_success(error: BaseException | None) -> bool:
+    """Whether a script that ends with `error` exits with 0."""
+    return error is None or (isinstance(error, SystemExit) and not error.code)
+
+
+def has_native_sigterm_handler() -> bool:
+    """Whether code outside Python handles SIGTERM, as JAX's preemption service does."""
+    has_python_handler = signal.getsignal(signal.SIGTERM) != signal.SIG_DFL
+    return not has_python_handler and not _stop.is_free(signal.SIGTERM)
+
+
+def is_among(number: int, stop_signals: Iterable[str | int] | None) -> bool:
+    """Whether the script has named this signal."""
+    return number in (_stop.numbers(stop_signals) or ())
+
+
+def default_signals(*, with_sigterm: bool = True) -> list[int]:
+    """The stop signals for a script that has named none. They include those that a batch script
+    ignores for the sake of its launcher.
+    """
+    signals = set(_stop.with_ignored() or _stop.defaults())
+    if not with_sigterm:
+        signals.discard(signal.SIGTERM)
+    return sorted(signals)
