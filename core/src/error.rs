@@ -4,6 +4,9 @@
 //! A message names the operation that failed, its object and the place. The cause is in `source` only;
 //! [`Error::chain`] prints it after the message.
 
+#[doc(hidden)]
+pub mod advice;
+
 use std::{io, path::PathBuf};
 
 use crate::ids::{Rank, Step};

@@ -420,7 +420,7 @@ fn rolled_back_step_is_readable_only_by_naming_the_job_launch_that_saved_it() {
     let error = reader.choose(&request).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "step 2 (attempt 1 has it, but a rollback or fresh=True abandoned it; \
+        "step 2 (attempt 1 has it, but a rollback or a fresh start abandoned it; \
          the run has step 1) was not found"
     );
     assert_eq!(error.hint(), Some(Hint::NameAttempt(1)));

@@ -99,7 +99,7 @@ fn job_resumes_from_the_newest_step_if_its_folder_was_replaced_by_an_older_backu
 
 #[test]
 fn job_resumes_from_a_step_in_ram_that_never_reached_the_disk() {
-    for (deleted, words) in [(&[][..], ""), (&[4], "step=2, rollback=True")] {
+    for (deleted, words) in [(&[][..], ""), (&[4], "rollback_to=2")] {
         let places = Places::new();
         let config = || Config { disk_every: 2, ..config(&places) };
         let ckpt = restart(config(), 0, "");

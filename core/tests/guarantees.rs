@@ -177,7 +177,10 @@ fn run_whose_checkpoints_are_all_damaged_starts_at_step_0_only_with_fresh() {
         }
         let error = resume(&places.open(), &SMALL).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Corrupt);
-        assert!(["step 1", "fresh=True"].iter().all(|it| error.chain().contains(it)), "{error}");
+        assert!(
+            ["step 1", "tierkeep rm --force"].iter().all(|it| error.chain().contains(it)),
+            "{error}"
+        );
         let fresh = StartOptions { fresh: true, ..StartOptions::default() };
         assert!(places.open().begin(&fresh).unwrap().is_none());
     }
@@ -204,7 +207,10 @@ fn committed_step_without_its_seal_and_a_manifest_does_not_start_at_step_0() {
     }
     let error = resume(&places.open(), &SMALL).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Corrupt);
-    assert!(["step 1", "fresh=True"].iter().all(|it| error.chain().contains(it)), "{error}");
+    assert!(
+        ["step 1", "tierkeep rm --force"].iter().all(|it| error.chain().contains(it)),
+        "{error}"
+    );
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::{
     path::Path,
 };
 
-use tierkeep::{Error, ErrorKind, Hint, config, tier::TierKind};
+use tierkeep::{Error, ErrorKind, Hint, config, error::advice, tier::TierKind};
 
 use crate::text::safe;
 
@@ -67,7 +67,7 @@ impl Failure {
     /// The reason, in one sentence.
     pub(crate) fn why(&self) -> String {
         match self {
-            Self::Core { error, .. } => error.chain(),
+            Self::Core { error, .. } => advice::spell(&error.chain(), None),
             Self::Own { why, .. } => why.clone(),
             Self::Output(e) => format!("could not write to stdout: {e}"),
         }

@@ -5,7 +5,7 @@
 //! the classes are defined in `tierkeep/errors.py`, and this module finds them by name.
 
 use pyo3::{prelude::*, types::PyModule};
-use tierkeep::{Error, ErrorKind, Hint};
+use tierkeep::{Error, ErrorKind, error::advice};
 
 /// Converts a result of the core for Python.
 pub(crate) trait Raise<T> {
@@ -43,32 +43,21 @@ pub(crate) fn exception(py: Python<'_>, error: &Error) -> PyErr {
         let class = PyModule::import(py, "tierkeep.errors")?.getattr(class_of(error))?;
         match error {
             Error::Mismatch(differences) => class.call1((error.to_string(), differences.clone())),
-            _ => class.call1((in_words(error),)),
+            _ => {
+                let call =
+                    PyModule::import(py, "tierkeep._advice")?.call_method0("current_call")?;
+                let call: Option<String> = call.extract()?;
+                class.call1((advice::message(error, call.as_deref()),))
+            }
         }
     };
     make().map_or_else(|failure| failure, PyErr::from_value)
 }
 
-/// The message for people, with the hint of the core as the arguments of Python functions.
-fn in_words(error: &Error) -> String {
-    let hint = match error.hint() {
-        None => return error.chain(),
-        Some(Hint::AcceptOlder) => {
-            "restore(accept_older=True) resumes without it, and so does TIERKEEP_ACCEPT_OLDER=1"
-                .into()
-        }
-        Some(Hint::NameAttempt(number)) => format!("attempt={number} restores it anyway"),
-        Some(Hint::RestoreFirst) => {
-            "call restore(state) before the first save, or start over at step 0 with fresh=True"
-                .into()
-        }
-        Some(Hint::Rollback) => {
-            "restore(state, step=..., read_only=True) only reads an older step; rollback=True \
-             goes back to it and abandons newer ones"
-                .into()
-        }
-    };
-    format!("{} ({hint})", error.chain())
+/// `text` with its remedies spelt for the user of `call`.
+#[pyfunction]
+pub(crate) fn spell_advice(text: &str, call: Option<&str>) -> String {
+    advice::spell(text, call)
 }
 
 /// An exception for arguments that cannot work.

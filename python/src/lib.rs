@@ -46,6 +46,7 @@ mod _tierkeep {
         command::command,
         compare::{are_disjoint, differing_tensors, plain_span},
         envelope::{KeyPair, encrypt},
+        errors::spell_advice,
         events::Events,
         folder::{choose_folder, may_fall_back, view_folder},
         found::Found,

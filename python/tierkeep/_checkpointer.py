@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
+from tierkeep._advice import WayIn
 from tierkeep._events import Callback
 from tierkeep._facts import Restored, StepInfo
 from tierkeep._loop.loop import Loop
@@ -429,6 +430,7 @@ class Checkpointer:
             accumulate = at_least_one("accumulate", accumulate)
             if data is None:
                 raise InvalidError("accumulate is a number of batches for each step: add data=")
+        self._session.advisor.way_in = WayIn.LOOP
         return Loop(self, self._driver, state, int(total), data, accumulate, restore)
 
     # -- reading -------------------------------------------------------------------------------

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
+from tierkeep._advice import Advisor
 from tierkeep._tierkeep import Events, flush_log
 
 logger = logging.getLogger("tierkeep")
@@ -54,9 +55,14 @@ class EventDispatcher:
     """
 
     def __init__(
-        self, events: Events, rank: int, world_size: int, callbacks: list[Callback]
+        self,
+        events: Events,
+        rank: int,
+        world_size: int,
+        callbacks: list[Callback],
+        advisor: Advisor,
     ) -> None:
-        arguments = (events, callbacks, rank, f"rank {rank}: " if world_size > 1 else "")
+        arguments = (events, callbacks, advisor, rank, f"rank {rank}: " if world_size > 1 else "")
         self._thread = threading.Thread(
             target=_dispatch_all, args=arguments, name="tierkeep-events", daemon=True
         )
@@ -68,7 +74,9 @@ class EventDispatcher:
             self._thread.join(timeout_s)
 
 
-def _dispatch_all(events: Events, callbacks: list[Callback], rank: int, prefix: str) -> None:
+def _dispatch_all(
+    events: Events, callbacks: list[Callback], advisor: Advisor, rank: int, prefix: str
+) -> None:
     while True:
         try:
             row = events.next(_SECONDS)
@@ -76,6 +84,7 @@ def _dispatch_all(events: Events, callbacks: list[Callback], rank: int, prefix: 
             return
         if row is not None:
             severity, kind, text, step = row
+            text = advisor.spell(text)
             # A tier that keeps failing for the same reason is an error only the first time.
             is_repeated = severity == "info" and kind.endswith("_failed")
             level = logging.DEBUG if is_repeated else _LEVELS[severity]

@@ -59,6 +59,7 @@ __all__ = [
     "settings_for",
     "size_in_bytes",
     "size_in_words",
+    "spell_advice",
     "split_path",
     "torch_dtypes",
     "view_folder",
@@ -535,6 +536,9 @@ def split_path(path: str) -> list[Any]:
     """The keys that lead to the place with this path; a key that is neither str nor int is a tuple
     of its typed JSON.
     """
+
+def spell_advice(text: str, call: str | None) -> str:
+    """`text` with its remedies spelt for the user of `call`, which is the value of a `WayIn`."""
 
 def flush_log() -> None:
     """Logs the core's warnings that belong to no handle."""

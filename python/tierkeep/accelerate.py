@@ -38,6 +38,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal
 
 from tierkeep import _versions
+from tierkeep._advice import WayIn
 
 _versions.check(__name__, "torch", "accelerate")
 
@@ -117,6 +118,7 @@ class Keeper:
             options = keeping(destination, limit, options)
         self._trained: dict[int, State] | None = {} if trainable_only else None
         self.ckpt = Checkpointer(destination, every=every, **options)
+        driver(self.ckpt).advisor.way_in = WayIn.ACCELERATE
         fix_loader_positions(driver(self.ckpt).changes)
         self._hooks = Hooks(accelerator)
         self._held: RankState | None = None

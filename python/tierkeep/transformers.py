@@ -36,10 +36,11 @@ import contextlib
 import functools
 import logging
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from typing import Any, Literal
 
 from tierkeep import _versions
+from tierkeep._advice import WayIn
 
 _versions.check(__name__, "torch", "transformers", "accelerate")
 
@@ -65,7 +66,6 @@ from tierkeep._hosts._trainer_own import OwnCheckpoints
 from tierkeep._hosts._trainer_stop import Ending
 from tierkeep._job import defaults, job, unfinished
 from tierkeep._job.decisions import Action
-from tierkeep._notes import add_note
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
 from tierkeep._run import _rollback
@@ -81,7 +81,7 @@ from tierkeep._versions.transformers import (
     expecting_lost,
     planning_resume,
 )
-from tierkeep.errors import InvalidError, TierkeepError
+from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
 
@@ -144,6 +144,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     _has_steps_left = True
     #: Whether `tierkeep run` has added this callback. It then says what the job resumes from.
     _is_attached = False
+    _way_in = WayIn.TRAINER
 
     def __init__(
         self,
@@ -264,6 +265,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         )
         way = defaults.of(defaults.TRAINER, is_launched=self._is_attached)
         self._job = job.Job(ckpt, driver(ckpt), way, has_default_signals=self._is_attached)
+        driver(ckpt).advisor.way_in = self._way_in
         end_with(driver(ckpt).changes, self._cleanup)
         follows_trainer = not _best_model.is_chosen_by_user(self._open)
         self._evaluations = _trainer_best.Evaluations(ckpt.settings["metric"], follows_trainer)
@@ -275,14 +277,13 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             native = _trainer_rollback.folder_for(ckpt, own, request.step, self._named)
             request = request._replace(is_native=native is not None)
         # This node's directory may lack checkpoints, so use the common decision of all ranks.
-        with _advice_for_newest():
-            self._found = found = driver(ckpt).find(
-                step,
-                attempt,
-                rollback=flag(rollback),
-                accept_older=flag(accept_older),
-                rollback_to=request,
-            )
+        self._found = found = driver(ckpt).find(
+            step,
+            attempt,
+            rollback=flag(rollback),
+            accept_older=flag(accept_older),
+            rollback_to=request,
+        )
         only: State = {"trainer": {"state": {}}}
         if found is not None:
             driver(ckpt).fill_part(found, only, ["trainer/state/*"])
@@ -363,8 +364,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             raise InvalidError(
                 f"the training begins at step {state.global_step}, the run has step "
                 f"{_step_of(found)}: call "
-                "trainer.train(resume_from_checkpoint=keeper.newest(trainer)), or start over with "
-                "fresh=True"
+                "trainer.train(resume_from_checkpoint=keeper.newest(trainer)). To start over, "
+                "pass rollback_to=0 to newest"
             )
         assert self._job is not None
         if self._has_steps_left and not self._is_attached:
@@ -417,8 +418,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         if found is not None:
             rest["trainer"]["sums"] = {}  # Takes those that the checkpoint has.
         has_files = found is not None and _markers.at(found.tree, "trainer", FILES)
-        with _advice_for_newest():
-            self._held.fill(found, skipped=[f"trainer/{FILES}"] if has_files else [], **self._how)
+        self._held.fill(found, skipped=[f"trainer/{FILES}"] if has_files else [], **self._how)
         self._resumes = found is not None
         if found is not None:
             _trainer_loop.put_sums_back(trainer, rest["trainer"]["sums"], self._loss)
@@ -629,15 +629,3 @@ def _step_of(found: Found | None) -> int:
 
 def _is_between_epochs(state: TrainerState) -> bool:
     return float(state.epoch).is_integer()
-
-
-@contextlib.contextmanager
-def _advice_for_newest() -> Iterator[None]:
-    try:
-        yield
-    except TierkeepError as error:
-        if "restore(" in str(error) or "exclude=" in str(error):
-            add_note(
-                error, "Under the Trainer, pass these arguments to keeper.newest(trainer, ...)"
-            )
-        raise

@@ -396,7 +396,7 @@ fn not_there(
     notes.extend(
         elsewhere
             .clone()
-            .map(|n| format!("attempt {n} has it, but a rollback or fresh=True abandoned it")),
+            .map(|n| format!("attempt {n} has it, but a rollback or a fresh start abandoned it")),
     );
     if request.step.is_some() {
         notes.extend(newest_steps(found, lineage));

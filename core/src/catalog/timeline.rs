@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 pub use self::split::{StartTimes, Times};
 use crate::{
     catalog::attempt::AttemptRecord,
-    error::{Error, Result},
+    error::{Error, Result, advice::Remedy},
     format::record,
     ids::Id,
     tier::{Tier, find_record},
@@ -239,8 +239,8 @@ pub(crate) fn files(tier: &dyn Tier) -> Result<Vec<String>> {
 pub fn advice(starts: usize, step: u64, older: Option<u64>) -> String {
     let remedy = match older {
         Some(older) => format!(
-            "If that checkpoint makes the job fail, try step {older}: restore(state, step={older}, \
-             rollback=True)"
+            "If that checkpoint makes the job fail, try step {older} with {}",
+            Remedy::go_back(older)
         ),
         None => "There is no older checkpoint to try: look for the cause in the job's log".into(),
     };

@@ -19,6 +19,9 @@ const REASON_CHARS_MAX: usize = 600;
 /// Ends an event in the log, and is not a part of the reason.
 pub(super) const LOGGED_ONCE: &str = " (later steps that fail for this reason are not logged)";
 
+/// Marks a [`blame`]. Other ranks get only that string, and its end may be cut off.
+const OVER_QUOTA: &str = "over quota: ";
+
 /// The tier that a save did not reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Stage {
@@ -53,7 +56,15 @@ impl FailedSaves {
 
 /// The reason with which `rank` fails a step for all ranks.
 pub(crate) fn blame(rank: Rank, error: &Error) -> String {
-    format!("{rank}: {}", error.chain())
+    let is_over_quota =
+        matches!(error, Error::Io { source, .. } if source.raw_os_error() == Some(libc::EDQUOT));
+    let mark = if is_over_quota { OVER_QUOTA } else { "" };
+    format!("{rank}: {mark}{}", error.chain())
+}
+
+/// Whether `reason` is the [`blame`] for a write that exceeded the user's disk quota.
+pub(crate) fn is_over_quota(reason: &str) -> bool {
+    reason.split_once(": ").is_some_and(|(_, cause)| cause.starts_with(OVER_QUOTA))
 }
 
 #[derive(Debug, Default)]
@@ -101,6 +112,15 @@ impl FailureLog {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_exceeded_quota_is_marked_for_other_ranks() {
+        let marks = [libc::EDQUOT, libc::EIO].map(|code| {
+            let source = std::io::Error::from_raw_os_error(code);
+            is_over_quota(&blame(Rank(1), &Error::Io { what: "write x".into(), source }))
+        });
+        assert_eq!(marks, [true, false]);
+    }
 
     #[test]
     fn failed_save_names_the_rank_that_caused_it() {

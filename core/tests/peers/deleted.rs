@@ -78,7 +78,7 @@ fn startup_is_refused_if_the_run_looks_deleted_but_one_of_its_nodes_is_down() {
     world.lose("b");
     let ckpt = Checkpointer::open(world.config("a", 0, 1, 1)).unwrap();
     let error = ckpt.begin(&StartOptions::default()).unwrap_err();
-    assert!(error.chain().contains("fresh=True"), "{}", error.chain());
+    assert!(error.chain().contains("tierkeep rm --force"), "{}", error.chain());
     assert_ne!(error.hint(), Some(Hint::AcceptOlder));
 }
 

@@ -67,7 +67,7 @@ pub(super) fn assert_needs_fresh(config: &Config, why: &str) {
     for options in [StartOptions::default(), accept_older()] {
         let error = begin(config.clone(), &options).unwrap_err().chain();
         assert!(error.contains(why) && error.contains("step 2"), "{error}");
-        assert!(error.contains("fresh=True"), "{error}");
+        assert!(error.contains("tierkeep rm --force"), "{error}");
     }
 }
 

@@ -145,7 +145,7 @@ fn job_does_not_resume_in_a_network_partition_that_lacks_too_many_nodes() {
     assert!(error.chain().contains(&missing), "{}", error.chain());
     // This side has no older step either.
     let error = lead(&world, half[0], true).0.unwrap_err().chain();
-    assert!(error.contains("fresh=True"), "{error}");
+    assert!(error.contains("tierkeep rm --force"), "{error}");
     world.cut.lock().unwrap().clear();
     let job = Job::start(&world, &NODES, 4, 1);
     assert_eq!(job.resume(), 2);

@@ -95,7 +95,7 @@ fn restart_without_an_agent_does_not_start_over_while_other_nodes_have_replicas(
     let (config, _disk) = without_agent(&world, "a");
     let error = begin(config, &StartOptions::default()).unwrap_err().chain();
     assert!(
-        error.contains("replicas of the last start") && error.contains("fresh=True"),
+        error.contains("replicas of the last start") && error.contains("tierkeep rm --force"),
         "{error}"
     );
 }

@@ -56,7 +56,7 @@ fn run_that_is_only_in_ram_does_not_start_over_while_its_node_is_away() {
     disconnect(&world, &["a"]);
     let error = begin(leader(&world, "b", 1, 0), &StartOptions::default()).unwrap_err().chain();
     assert!(error.contains("a (where the run had steps in RAM)"), "{error}");
-    assert!(error.contains("fresh=True"), "{error}");
+    assert!(error.contains("tierkeep rm --force"), "{error}");
     world.cut.lock().unwrap().clear();
     assert_eq!(Job::start(&world, &["b"], 1, 0).resume(), 1);
 }
@@ -254,7 +254,10 @@ fn node_that_was_away_learns_of_a_fresh_start() {
     std::thread::sleep(Duration::from_secs(5));
     world.lose("b");
     let error = begin(leader(&world, "a", 1, 0), &accept_older()).unwrap_err().chain();
-    assert!(error.contains("b (needed for step 1 ") && error.contains("fresh=True"), "{error}");
+    assert!(
+        error.contains("b (needed for step 1 ") && error.contains("tierkeep rm --force"),
+        "{error}"
+    );
 }
 
 #[test]

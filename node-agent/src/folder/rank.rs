@@ -11,6 +11,7 @@ use std::{
 use tierkeep::{
     Checkpointer, Config, Fallback, Hint, Level, Save, StartOptions,
     config::{bucket::Bucket, extra::ExtraConfig},
+    error::advice,
     ids::Step,
     restore::{fill::ShardRestore, shard::ShardReader},
     tier::object::address::parse_local,
@@ -152,9 +153,11 @@ impl Rank {
                 match event {
                     Some(event) if event.kind == "save_failed" => {} // `save` returns it.
                     Some(event) if event.kind == "other_ranks" => {} // It is about tensors.
-                    Some(event) if event.kind == "fresh" => {}       // Its advice is for scripts.
+                    Some(event) if event.kind == "fresh" => {} // The rollback logs its own line.
                     Some(event) if event.severity == Severity::Error => error(event.text),
-                    Some(event) if event.severity == Severity::Warning => warn(event.text),
+                    Some(event) if event.severity == Severity::Warning => {
+                        warn(advice::spell(&event.text, None))
+                    }
                     _ => {}
                 }
             }

@@ -187,7 +187,8 @@ def test_changed_job_gets_advice_that_works(root: Path, host: str) -> None:
     assert old_rate["steps"] == first["steps"][2:]
     assert new_rate["steps"] == [(3, 2 * first["steps"][2][1])]
     assert gone_back["steps"] == new_rate["steps"], gone_back.get("error")
-    assert "ZeRO 2, and the job has ZeRO 3. exclude=['optimizer']" in refused["error"]
+    assert "ZeRO 2, and the job has ZeRO 3" in refused["error"]
+    assert "exclude=['optimizer']) for one start" in refused["error"]
     assert changed["steps"][0][0] == 3
     assert "leave out ranks=" in one_saver["error"]
     torch.testing.assert_close(initialised["weights"], changed["weights"], rtol=0, atol=0)

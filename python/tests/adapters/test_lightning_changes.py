@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import ast
-import re
 from pathlib import Path
 from typing import Any
 
@@ -88,11 +86,12 @@ def test_job_resumes_in_its_second_fit(run: Path, stop: int) -> None:
 
 def test_the_callback_takes_the_remedies_that_messages_name(run: Path, caplog: Any) -> None:
     fit(Net(), 1, run)
-    with pytest.raises(tierkeep.MismatchError, match=r"(?s)strict=False.*CheckpointCallback"):
+    with pytest.raises(tierkeep.MismatchError, match=r"CheckpointCallback\(\.\.\., strict=False"):
         fit(Net(has_buffer=True), 1, run)
     fit(Net(lr=0.4, has_buffer=True), 1, run, strict=False)
-    paths = ast.literal_eval(re.findall(r"exclude=(\[.*?\])", caplog.text)[0])
-    assert fit(Net(lr=0.4), 2, run, exclude=paths).optimizers[0].param_groups[0]["lr"] == 0.1
+    assert "CheckpointCallback(..., rollback_to=STEP)" in caplog.text
+    newest = tierkeep.latest_step(run)
+    assert fit(Net(lr=0.4), 2, run, rollback_to=newest).optimizers[0].param_groups[0]["lr"] == 0.1
     assert fit(Net(), 1, run, step=2, rollback=True).global_step == 2
 
 

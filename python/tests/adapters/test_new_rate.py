@@ -1,8 +1,5 @@
 """The advice in the warning about a changed learning rate works under the trainers."""
 
-import ast
-import re
-
 import pytest
 import torch
 from accelerate import Accelerator
@@ -38,8 +35,12 @@ def under_accelerate(run, rate, steps, **how):
     return optimizer
 
 
-@pytest.mark.parametrize("train", [under_trainer, under_accelerate])
-def test_excluded_paths_of_the_warning_keep_the_new_rate(train, tmp_path, ram, caplog):
+@pytest.mark.parametrize(
+    ("train", "call"),
+    [(under_trainer, "keeper.newest(trainer, "), (under_accelerate, "keeper.restore(")],
+    ids=["trainer", "accelerate"],
+)
+def test_advice_of_the_warning_keeps_the_new_rate(train, call, tmp_path, ram, caplog):
     def rates(run, **how):
         train(tmp_path / run, 0.01, 2)
         optimizer = train(tmp_path / run, 0.001, 5, **how)
@@ -47,7 +48,10 @@ def test_excluded_paths_of_the_warning_keep_the_new_rate(train, tmp_path, ram, c
 
     try:
         assert rates("warned") == [0.01, 0.01]
-        advice = re.search(r"exclude=(\[.*?\])", caplog.text)
-        assert rates("advised", exclude=ast.literal_eval(advice[1])) == [0.001, 0.001]
+        assert f"{call}rollback_to=STEP)" in caplog.text
+        assert rates("advised", rollback_to=2) == [0.001, 0.001]
+        restarted = train(tmp_path / "advised", 0.001, 6, rollback_to=2)
+        assert [group["lr"] for group in restarted.param_groups] == [0.001, 0.001]
+        assert rates("excluded", exclude=["optimizer/param_groups/*/lr"]) == [0.001, 0.001]
     finally:
         AcceleratorState._reset_state(reset_partial_state=True)

@@ -11,7 +11,9 @@ import pytest
 import torch
 
 import tierkeep
-from tierkeep._attach import arguments, remedies
+from tierkeep._advice import WayIn
+from tierkeep._attach import arguments
+from tierkeep._checkpointer import driver
 
 
 def described(world_size: int = 1, module: str = "trl.trainer", **values: Any) -> Any:
@@ -117,14 +119,17 @@ def test_messages_name_no_function_to_call(run: Path, caplog) -> None:
         return {"model": torch.nn.ParameterList([torch.full((4,), value)])}
 
     with tierkeep.Checkpointer(run, every=10) as ckpt:
+        driver(ckpt).advisor.way_in = WayIn.ATTACHED
         ckpt.save(1, state(1.0)).wait("disk")
         ckpt.save(2, state(float("nan")))
         ckpt.step(3, state(1.0))
     with tierkeep.Checkpointer(run) as ckpt:
-        with pytest.raises(tierkeep.MismatchError) as raised, remedies.rewording_errors():
+        driver(ckpt).advisor.way_in = WayIn.ATTACHED
+        with pytest.raises(tierkeep.MismatchError) as raised:
             ckpt.restore({"other": torch.zeros(1)})
         ckpt.restore(state(1.0), rollback_to=0)
-    text = "\n".join([str(raised.value), *map(remedies.reworded, caplog.messages)])
+    notes = getattr(raised.value, "__notes__", [])
+    text = "\n".join([str(raised.value), *notes, *caplog.messages])
     for remedy in ("--rollback-to 1", "--rollback-to 0", "--step 2 --attempt 1", "Ctrl-C"):
         assert remedy in text
     assert "restore(" not in text and "save(" not in text, text

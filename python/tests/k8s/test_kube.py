@@ -111,7 +111,7 @@ def test_restricted_pods_resume_from_ram_even_as_another_user(
     job.start(cluster.nodes[:2], uid=2002)
     assert {event["tier"] for event in job.resumes(step)} == {"ram"}
     job.trains()
-    assert "fresh=True" not in job.log()
+    assert "To start over at step 0" not in job.log()
 
 
 def test_chart_upgrade_refuses_values_that_would_hide_the_runs(

@@ -103,12 +103,12 @@ def test_invalid_training_state_arguments_are_rejected() -> None:
 @pytest.mark.parametrize(
     ("form", "words"),
     [
-        (lambda model, optimizer: optimizer, "saved by the order of its parameters"),
+        (lambda _, optimizer: optimizer.state_dict(), "saved by the order of its parameters"),
         (lambda *both: [OptimizerState(*both)], "saved as something other than an optimizer"),
         (lambda *both: {"adam": OptimizerState(*both)}, "saved as something other"),
         (lambda *both: None, "saved as something other than an optimizer"),
     ],
-    ids=["itself", "list", "dict", "none"],
+    ids=["state_dict", "list", "dict", "none"],
 )
 def test_optimizer_saved_in_another_format_is_named_in_the_error(
     run: Path, form: Callable[..., Any], words: str

@@ -189,7 +189,7 @@ def test_saving_the_same_step_twice_keeps_the_first_checkpoint(run: Path) -> Non
         ckpt.restore(STATE)
         ckpt.save(3, STATE)
         assert ckpt.save(3, {"x": torch.ones(1)}).step == 3
-        with pytest.raises(tierkeep.InvalidError, match=r"older than step 3.*rollback=True"):
+        with pytest.raises(tierkeep.InvalidError, match=r"older than step 3.*rollback_to=STEP"):
             ckpt.save(2, STATE)
         with pytest.raises(tierkeep.InvalidError, match="step = -1"):
             ckpt.save(-1, STATE)
@@ -201,7 +201,7 @@ def test_saving_without_a_restore_is_refused_if_the_run_already_has_checkpoints(
         ckpt.save(1, STATE)
     with (
         tierkeep.Checkpointer(run) as ckpt,
-        pytest.raises(tierkeep.InvalidError, match="fresh=True"),
+        pytest.raises(tierkeep.InvalidError, match="rollback_to=0"),
     ):
         ckpt.save(2, STATE)
     with tierkeep.Checkpointer(run, fresh=True) as ckpt:
@@ -227,7 +227,7 @@ def test_rollback_persists_across_restarts(run: Path) -> None:
         assert ckpt.latest_step() == 1
         assert ckpt.restore(live).step == 1  # type: ignore[union-attr]
         with pytest.raises(
-            tierkeep.CheckpointNotFoundError, match=r"abandoned.*\(attempt=1 restores"
+            tierkeep.CheckpointNotFoundError, match=r"abandoned.*attempt=1 reads it"
         ):
             ckpt.restore(live, step=3, read_only=True)
         assert ckpt.restore(live, step=3, attempt=1, read_only=True).step == 3  # type: ignore[union-attr]

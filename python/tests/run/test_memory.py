@@ -116,7 +116,7 @@ def test_run_with_a_removed_directory_logs_where_it_resumes_from(
     with tierkeep.Checkpointer(run) as ckpt, caplog.at_level(logging.WARNING, "tierkeep"):
         found = ckpt.restore({"w": torch.zeros(250_000)})
     assert found is not None and found.step == 3
-    assert "it resumes from step 3" in caplog.text and "fresh=True" in caplog.text
+    assert "it resumes from step 3" in caplog.text and "rollback_to=0" in caplog.text
 
 
 # -- too little of it --------------------------------------------------------------------------

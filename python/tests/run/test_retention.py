@@ -233,9 +233,9 @@ def test_nan_weights_give_one_warning_whose_rollback_advice_works(run, caplog):
         for step in range(1, 41):
             ckpt.step(step, {"w": np.full(4, float(step) if step < 18 else np.nan)})
     [warning] = caplog.messages
-    assert "restore(state, step=17, rollback=True)" in warning
+    assert "restore(state, rollback_to=17)" in warning
     with tierkeep.Checkpointer(run) as ckpt:
-        assert ckpt.restore({"w": np.zeros(4)}, step=17, rollback=True).state["w"][0] == 17
+        assert ckpt.restore({"w": np.zeros(4)}, rollback_to=17).state["w"][0] == 17
 
 
 def test_slow_bucket_gets_the_final_save_as_well_as_all_long_term_checkpoints(run, caplog):

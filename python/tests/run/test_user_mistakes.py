@@ -137,9 +137,9 @@ def test_resume_from_nan_weights_explains_how_to_roll_back(
         assert ckpt.restore(job()).step == 3
     (logged,) = warnings(caplog)
     assert "the run resumes from step 3, which has NaN or infinity" in logged
-    assert "restore(state, step=2, rollback=True)" in logged
+    assert "restore(state, rollback_to=2)" in logged
     with tierkeep.Checkpointer(run, **CLOSED) as ckpt:
-        assert ckpt.restore(job(), step=2, rollback=True).step == 2
+        assert ckpt.restore(job(), rollback_to=2).step == 2
 
 
 def test_checkpoints_abandoned_by_a_fresh_start_can_be_recovered(
@@ -151,7 +151,7 @@ def test_checkpoints_abandoned_by_a_fresh_start_can_be_recovered(
         assert ckpt.restore(job()) is None
         ckpt.save(1, job()).wait("disk")
     (logged,) = warnings(caplog)
-    assert "to go back, call restore(state, step=2, attempt=1, rollback=True)" in logged
+    assert "`tierkeep restore RUN --step 2 --attempt 1 --to NEW`" in logged
     with tierkeep.Checkpointer(run, **CLOSED) as ckpt:
         assert ckpt.restore(job(), step=2, attempt=1, rollback=True).step == 2
 

@@ -144,7 +144,7 @@ def test_mismatched_initial_weights_raise_and_change_nothing(run: Path, source: 
     ) as caught:
         begin(run, {"net": nn.Linear(2, 2)}, source)
     assert "the source has ema/0, ema/1/deep, model/0.bias and 26 more" in str(caught.value)
-    assert "the state has net/bias, net/weight (restore(rename=" in str(caught.value)
+    assert "the state has net/bias, net/weight (restore(state, rename=" in str(caught.value)
 
 
 def test_new_model_head_keeps_its_initial_values_and_resumes_as_trained(

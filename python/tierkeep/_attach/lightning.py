@@ -7,7 +7,8 @@ from collections.abc import Callable
 from typing import Any
 
 from tierkeep import _attach
-from tierkeep._attach import arguments, inputs, remedies
+from tierkeep._advice import WayIn
+from tierkeep._attach import arguments, inputs
 from tierkeep._attach.arguments import Arguments, Effect
 from tierkeep._attach.lightning_results import ResultsCallback, beside_own
 from tierkeep._checkpointer import driver
@@ -35,6 +36,7 @@ class AttachedCallback(ResultsCallback):
     """Also checks that the run belongs to this model, data set and training arguments."""
 
     _is_attached = True
+    _way_in = WayIn.ATTACHED
 
     def __init__(self, trainer: Any, model: Any) -> None:
         super().__init__(
@@ -55,7 +57,6 @@ class AttachedCallback(ResultsCallback):
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         _attach.begin()  # With `ddp_spawn`, this is another process.
-        remedies.reword_log()
         is_spawned = os.getpid() != self._pid
         self._arguments.update(
             arguments.of_hardware(trainer.world_size, trainer.strategy.root_device)
@@ -146,7 +147,7 @@ def train(original: Callable[..., Any], trainer: Any, model: Any, *args: Any, **
     _attach.claim(trainer, continues=trainer.lightning_module is model)
     if keeper is None:
         trainer.callbacks.append(keeper := AttachedCallback(trainer, model))
-    with _attach.training(), remedies.rewording_errors():
+    with _attach.training():
         result = original(trainer, model, *args, **kwargs)
         keeper.is_first_fit = False
         keeper.exit_if_stopped()

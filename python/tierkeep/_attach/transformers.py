@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from tierkeep import _attach
-from tierkeep._attach import arguments, inputs, remedies
+from tierkeep._advice import WayIn
+from tierkeep._attach import arguments, inputs
 from tierkeep._attach.arguments import Effect
 from tierkeep._attach.trainer_results import ResultsCallback, beside_own
 from tierkeep._checkpointer import driver
@@ -27,6 +28,7 @@ class AttachedCallback(ResultsCallback):
 
     _train_gets_path = False  # It is attached to `Trainer.train`, below any subclass.
     _is_attached = True
+    _way_in = WayIn.ATTACHED
 
     def __init__(self, trainer: Any) -> None:
         super().__init__(**_attach.options(trainer.model))
@@ -129,8 +131,7 @@ def train(
             return original(trainer, resume_from_checkpoint, *args, **kwargs)
     _attach.claim(trainer, continues=False)
     keeper = keeper or AttachedCallback(trainer)
-    remedies.reword_log()
-    with _attach.training(), remedies.rewording_errors(), keeper.while_training:
+    with _attach.training(), keeper.while_training:
         path = keeper.resume_path(trainer, resume_from_checkpoint)
         result = original(trainer, path, *args, **kwargs)
         keeper.exit_if_stopped()

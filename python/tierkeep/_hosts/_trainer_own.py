@@ -49,7 +49,8 @@ class OwnCheckpoints:
         if later and path is None and step == 0:
             logger.warning(
                 "%s is from another run or an abandoned start, so this run does not use it. To "
-                "resume from it, pass its path to trainer.train",
+                "resume from it, name it as resume_from_checkpoint. In a script with a keeper, "
+                "write `keeper.newest(trainer) or PATH`, so that a restart takes the newest step",
                 later[0],
             )
         return path

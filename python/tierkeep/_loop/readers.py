@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sized
 from dataclasses import dataclass, field
 from typing import Any
 
+from tierkeep import _advice
 from tierkeep._loop.parts import Generators, States, set_epoch
 from tierkeep._loop.values import checksum, decode, encode
 from tierkeep._state import _encoded, _tree
@@ -197,10 +198,11 @@ class ByLoaderState(ByState):
             _loader_start.defer(loader)
             worlds = _data_position.WorldSizes(at.replicas, self.replicas())
             saved = decode(at.details["state"])
-            state = _data_position.fitted(loader, loader.state_dict(), saved, worlds, "data")
-            has_other_rows = not is_own and _data_position.replicas(loader) is None
-            _load(loader, state, is_own=not has_other_rows)
-            _loader_start.defer(loader)
+            with _advice.without_arguments():
+                state = _data_position.fitted(loader, loader.state_dict(), saved, worlds, "data")
+                has_other_rows = not is_own and _data_position.replicas(loader) is None
+                _load(loader, state, is_own=not has_other_rows)
+                _loader_start.defer(loader)
         elif not self._is_in_state:
             return _after(self.begin(at.epoch), at.batches)
         if loader.state_dict().get("_iterator_finished"):

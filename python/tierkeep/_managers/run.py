@@ -24,7 +24,8 @@ from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from tierkeep import _attach
-from tierkeep._attach import remedies, results
+from tierkeep._advice import WayIn
+from tierkeep._attach import results
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._job import defaults, job
 from tierkeep._job.decisions import Action
@@ -59,8 +60,6 @@ class Run:
     """One opening of the run. All ranks create it together."""
 
     def __init__(self, asked: plan.Plan, first: Manager) -> None:
-        if _attach.is_launched():
-            remedies.reword_log()
         self._plan = asked
         self.ckpt = Checkpointer(**_options(asked, first))
         self._driver = driver(self.ckpt)
@@ -70,6 +69,7 @@ class Run:
             defaults.of(defaults.MANAGER, is_launched=_attach.is_launched()),
             has_default_signals="stop_signals" not in asked.options,
         )
+        self._driver.advisor.way_in = WayIn.ATTACHED
         self._driver.expect_unsaved_steps()
         self._begin()
         #: The request of `--rollback-to`, until the first step after it.

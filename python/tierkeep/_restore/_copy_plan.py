@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from tierkeep import _jax
+from tierkeep import _advice, _jax
 from tierkeep._restore import _upload
 from tierkeep._restore._builder import Builder, Key, Make, Part, empty, key_of
 from tierkeep._restore._differences import Differences
@@ -304,7 +304,7 @@ class CopyPlan:
             self.cast[place(keys)] = (dtype, now)
             return {**facts, "cast_from": dtype}
         elif {dtype, now} <= _FLOATS and not _jax.is_array(live):
-            hint = "restore(state, cast=True) converts floats to the state's dtypes"
+            hint = _advice.offer("{} converts floats to the state's dtypes", "cast=True")
         what = f"saved as {dtype} {list(shape)}, in the state {now} {list(facts['shape'])}"
         self._differences.add(keys, what, hint)
         return None

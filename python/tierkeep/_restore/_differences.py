@@ -6,6 +6,7 @@ import logging
 from collections.abc import Sequence
 from typing import Literal
 
+from tierkeep import _advice
 from tierkeep._state._paths import Keys, place
 from tierkeep.errors import MismatchError
 
@@ -37,13 +38,18 @@ class Differences:
         self._lines: list[str] = []
         self._hints: dict[str, None] = {}
         self._is_error = False
+        #: The paths that only one side has, among the errors.
+        self._only: dict[str, list[str]] = {NOT_SAVED: [], NOT_LIVE: []}
         self._skipped: dict[str, list[str]] = {"the state": [], "the checkpoint": []}
 
     def add(self, where: Keys | str, what: str, hint: str | None = None) -> None:
         """Records an error. Each `hint` is printed once, below all differences."""
-        self._lines.append(f"{where if isinstance(where, str) else place(where)}: {what}")
+        path = where if isinstance(where, str) else place(where)
+        self._lines.append(f"{path}: {what}")
         self._is_error = True
-        if hint is not None:
+        if what in self._only:
+            self._only[what].append(path)
+        if hint:
             self._hints[hint] = None
 
     def only_in_state(self, keys: Keys) -> None:
@@ -58,6 +64,7 @@ class Differences:
         """Records a tensor or an object that the state lacks."""
         if self.strict:
             self._lines.append(f"{place(keys)}: {NOT_LIVE}")
+            self._only[NOT_LIVE].append(place(keys))
             self._is_error |= self.strict_both
         else:
             self._skipped["the checkpoint"].append(place(keys))
@@ -71,11 +78,7 @@ class Differences:
         text += [f"  {line}" for line in lines[:_LINES_MAX]]
         if count > _LINES_MAX:
             text.append(f"  and {count - _LINES_MAX} more (the exception's `differences` has all)")
-        sides = [any(line.endswith(end) for line in lines) for end in (NOT_SAVED, NOT_LIVE)]
-        if any(sides):
-            text.append("restore(state, strict=False) restores what both have")
-        if all(sides):
-            text.append("restore(state, rename={old: new}) restores a tensor that has a new name")
+        text += filter(None, _how_to_match(self._only[NOT_LIVE], self._only[NOT_SAVED]))
         raise MismatchError("\n".join([*text, *self._hints]), lines)
 
     def warn(self) -> None:
@@ -86,9 +89,34 @@ class Differences:
             if paths
         ]
         if skipped:
-            logger.warning("restore(strict=False) left out %s", " and ".join(skipped))
+            logger.warning("the restore left out %s", " and ".join(skipped))
         for warning in self.warnings:
             logger.warning("%s", warning)
+
+
+def _how_to_match(old: list[str], new: list[str]) -> list[str]:
+    """Lines of advice for the paths that only the checkpoint has, and those only in the state."""
+    if not old:
+        return [_advice.offer("{} restores what both have", "strict=False")] if new else []
+    if renames := _likely_renames(old, new):
+        # `strict=False` would drop a complete entry, such as the optimizer.
+        return [_advice.offer("If only the name has changed, use {}", f"rename={renames}")]
+    lines = []
+    if new:
+        lines.append(_advice.offer("If only a name has changed, use {}", "rename={old: new}"))
+    drops = "If you no longer need the saved values that the state lacks, {} drops them"
+    return [*lines, _advice.offer(drops, "strict=False")]
+
+
+def _likely_renames(old: list[str], new: list[str]) -> dict[str, str]:
+    """Pairs top-level entries if one name abbreviates the other, as `optim` does `optimizer`."""
+    renames = {}
+    for path in old[:_LINES_MAX]:
+        # Not by a ratio of equal letters, which would pair the layers `fc1` and `fc2`.
+        similar = [one for one in new if one.startswith(path) or path.startswith(one)]
+        if "/" not in path and len(similar) == 1 and similar[0] not in renames.values():
+            renames[path] = similar[0]
+    return renames
 
 
 def some(paths: Sequence[str], count: int = 3) -> str:

@@ -23,6 +23,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, cast
 
+from tierkeep import _advice
 from tierkeep._notes import add_note
 from tierkeep._restore._backup import Backup
 from tierkeep._rng import Rng
@@ -210,18 +211,16 @@ def _refused(row: Load, error: Exception, failed: list[str]) -> TierkeepError:
     kind = type(row.live).__name__
     method = "load_state_dict" if _tree.is_object(row.live) else "set_state"
     what = f"{row.where}: {kind}.{method} refuses the saved state ({_in_words(error)})"
+    advice = _advice.offer_exclusion(". To leave the object out, use {}", row.where)
     if failed:
         cls = _mixed(InvalidError, type(error))
         raised = cls(
             f"{what}. tierkeep could not undo the changes to {', '.join(failed)}: create the state "
-            f"again before you train with it; restore(exclude=[{row.where!r}]) skips the object"
+            f"again before you train with it{advice}"
         )
     else:
         cls = _mixed(MismatchError, type(error))
-        raised = cls(
-            f"{what}. The state is unchanged; restore(exclude=[{row.where!r}]) leaves it out",
-            [what],
-        )
+        raised = cls(f"{what}. The state is unchanged{advice}", [what])
     for note in getattr(error, "__notes__", ()):
         add_note(raised, note)
     return raised

@@ -13,6 +13,7 @@ from __future__ import annotations
 import itertools
 from typing import Any
 
+from tierkeep import _advice
 from tierkeep._restore import _arguments
 from tierkeep._restore._context import Context
 from tierkeep._restore._differences import some
@@ -163,10 +164,13 @@ class Objects:
         saved = job.saved_settings.get(place((*keys, _data_position.LENGTH)))
         length = _data_position.dataset_length(live)
         if saved is not None and saved != length:
+            advice = _advice.offer_exclusion(
+                "start at its first row with {}", where, otherwise=_advice.new_run()
+            )
             self._context.differences.warnings.append(
                 f"{where}: the position was saved in a dataset of {saved} rows, and the dataset "
                 f"has {length} now. The loader skips as many rows as it had read. If this is "
-                f"another dataset, restore(exclude={[where]}) starts at its first row"
+                f"another dataset, {advice}"
             )
         if _data_position.is_iterating(live):
             self._context.differences.warnings.append(

@@ -12,6 +12,7 @@ import contextlib
 from collections.abc import Callable
 from typing import Any
 
+from tierkeep import _advice
 from tierkeep._restore import _arguments
 from tierkeep._restore._context import Context
 from tierkeep._restore._loads import Load, Stage
@@ -45,7 +46,7 @@ class Optimizers:
     def match(self, tree: Any, live: Any, keys: Keys) -> None:
         """Plans an optimizer of torch, or one that names its parameters."""
         if isinstance(live, NamedOptimizer):
-            tree = with_live_names(tree, live.known_names())
+            tree = with_live_names(self._named_by_record(tree, live, keys), live.known_names())
             is_mapping = isinstance(tree, _markers.Mapping)
             live.expect(_optimizers.names_by_group(tree) if is_mapping else [])
         self._optimizers[place(keys)] = _optimizers.unnamed(live)
@@ -57,6 +58,14 @@ class Optimizers:
             self._differences.add(keys, difference)
         else:
             self._match_named(tree, live, keys)
+
+    def _named_by_record(self, tree: Any, live: NamedOptimizer, keys: Keys) -> Any:
+        """`tree` with names for its parameters, if a plain optimizer of the same ones saved it."""
+        paths = self._context.job.saved_params.get(place(keys), ())
+        names = [path.partition(".")[2] for path in paths]  # Without the model's key.
+        if not names or sorted(names) != sorted(map(str, live.tierkeep_params())):
+            return tree
+        return _optimizers.by_name(tree, names) or tree
 
     def state_of_holder(self, live: Any) -> Any:
         """`live.state_dict()`. Notes the parts of it that come from optimizers, whose new moments
@@ -161,10 +170,11 @@ class Optimizers:
         self._add_load(tree, live, now, like, keys)
 
     def _refuse_other_order(self, keys: Keys, what: str) -> None:
+        advice = _advice.offer_exclusion(", or reset it with {}", place(keys))
         self._differences.add(
             keys,
             f"saved with other parameters or in another order, and {what} cannot be matched by "
-            f"name. Give it the parameters as before, or pass restore(exclude={[place(keys)]})",
+            f"name. Give it the parameters as before{advice}",
         )
 
     def _add_load(self, tree: Any, live: Any, now: Any, like: Any, keys: Keys) -> None:
@@ -231,10 +241,10 @@ class Optimizers:
             why = "saved with other ranks, another sharding strategy or another optimizer"
         else:
             return None
+        advice = _advice.offer_exclusion(", or leave them out with {}", place(keys))
         return (
             f"{why}, but FSDP1's moments fit only the ranks and sharding that saved them. Start as "
-            f"before, or leave them out with restore(exclude={[place(keys)]}). To change ranks "
-            f"later, {_fsdp1.WAY_OUT}"
+            f"before{advice}. To change ranks later, {_fsdp1.WAY_OUT}"
         )
 
     def _moments_differ(
@@ -250,10 +260,8 @@ class Optimizers:
             moments = dict(getattr(of_param, "entries", ()))
             others = _optimizers.other_moments(live, moments)
             if others is not None:
-                return (
-                    f"saved by another optimizer: its state {others} "
-                    f"(restore(exclude={[place(keys)]}) leaves this optimizer as it is)"
-                )
+                advice = _advice.offer_exclusion(". To begin with a new one, use {}", place(keys))
+                return f"saved by another optimizer: its state {others}{advice}"
             param = params.get(index)
             # A parameter may get its shape when the model is restored.
             is_open = _tensors.is_lazy(param) or id(param) in self._context.resized

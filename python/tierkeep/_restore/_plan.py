@@ -211,9 +211,12 @@ def _renamed_params(
     """
     renamed = {}
     moves = {old.replace("/", "."): _rename.new_path(old, how) for old, _ in _rename.tensors(tree)}
-    for where, names in saved.items():
+    for old, names in saved.items():
+        where = old if callable(how) else _rename.new_path(old, how)
         known = {name.replace("/", "."): name for name in live.get(where, ())}
         new = [moves.get(name.replace("/", "."), name).replace("/", ".") for name in names]
         if set(new) == known.keys():
             renamed[where] = [known[name] for name in new]
+        elif not known:  # The optimizer may name its parameters itself.
+            renamed[where] = new
     return renamed

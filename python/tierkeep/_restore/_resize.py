@@ -15,6 +15,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
+from tierkeep import _advice
 from tierkeep._restore import _merge
 from tierkeep._restore._builder import Key, empty, key_of
 from tierkeep._restore._context import Context, Job
@@ -123,11 +124,11 @@ def compare_ranks(
                 is_layer = len(savers) > 1 and roles.is_in_model(keys)
                 paths["mapped" if is_layer or role == "mapped" else "value"][place(keys)] = None
     for path in paths["weight"] if is_strict else ():
+        nearest = ", or use {} to give each rank the values of the nearest rank"
         hint = (
             f"{change}, and tierkeep cannot divide per-rank weights or moments among other ranks. "
-            'Resume with the same ranks, or pass restore(state, strict="state") to give each rank '
-            "the values of the nearest rank"
-        )
+            "Resume with the same ranks"
+        ) + _advice.offer(nearest, 'strict="state"')
         differences.add(path, "the ranks saved different values", hint)
     if named := [*paths["weight"], *paths["value"]]:
         differences.warnings.append(

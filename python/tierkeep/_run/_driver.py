@@ -58,6 +58,8 @@ class Driver:
         #: The run's URL or directory, and the lines that say what this start does.
         self.name = session.name
         self.status = session.status
+        #: Spells the advice in messages. An adapter sets its `way_in`.
+        self.advisor = session.advisor
         #: One answer from the reports of all ranks.
         self.decide = session.decide
         #: The paths that `fill` excludes by itself, for an adapter that loads an optimizer.
@@ -120,7 +122,8 @@ class Driver:
         session, request = self._session, Request(include=include)
         self._restorer.check(state, request)
         part = Part(found, state, self._restorer.restore_options(request))
-        fill([part], session.run, session.settings["threads"])
+        with self.advisor.applied():
+            fill([part], session.run, session.settings["threads"])
 
     def wait_for_copy(self) -> None:
         """Waits for the background copy, as a guarded optimizer does before its step."""

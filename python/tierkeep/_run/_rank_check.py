@@ -27,6 +27,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
+from tierkeep import _advice
 from tierkeep._nodes.group import listed, store_of, until
 from tierkeep._nodes.place import read, replace
 from tierkeep._rng import positions
@@ -74,12 +75,14 @@ class RankCheck:
             parents = [keys[:depth] for depth in range(len(keys) + 1)]
             return any(map(included, parents)) and not any(map(excluded, parents))
 
+        advice = _advice.offer(" {} keeps the script's values at every start.", "exclude=...")
+
         def report(paths: list[Keys]) -> None:
             if named := self._name_new(filter(is_restored, paths)):
                 logger.warning(
                     "rank %d resumes with rank %d's values of %s, although its own were different: "
-                    "it did not save step %d. restore(exclude=...) keeps the script's values. %s",
-                    *(self._session.rank, found.rank, named, found.step, _ADVICE),
+                    "it did not save step %d.%s %s",
+                    *(self._session.rank, found.rank, named, found.step, advice, _ADVICE),
                 )
 
         is_foreign = found.rank != self._session.rank

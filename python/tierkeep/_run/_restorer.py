@@ -20,7 +20,7 @@ import numbers
 import os
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
 
 from tierkeep._facts import Restored
 from tierkeep._notes import add_note
@@ -46,6 +46,9 @@ from tierkeep._torch import _fsdp1, _loader_start
 from tierkeep.errors import InvalidError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 class Part(NamedTuple):
@@ -97,6 +100,19 @@ def _no_meta() -> dict[str, Any]:
     return {"metrics": {}, "tags": (), "saved_unix_ms": 0}
 
 
+def _advising(
+    method: Callable[Concatenate[Restorer, P], T],
+) -> Callable[Concatenate[Restorer, P], T]:
+    """Spells the advice in the method's errors and warnings for the session's way in."""
+
+    @functools.wraps(method)
+    def wrapper(self: Restorer, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        with self._session.advisor.applied():
+            return method(self, *args, **kwargs)
+
+    return wrapper
+
+
 class Restorer:
     """Begins a run or resumes it. The last arguments are those of `Checkpointer`."""
 
@@ -139,6 +155,7 @@ class Restorer:
 
     # -- filling a state ---------------------------------------------------------------------
 
+    @_advising
     def check(self, state: Any, request: Request) -> None:
         """Refuses a state that cannot be restored, or cannot be saved later."""
         if isinstance(state, numbers.Number | str | bytes | os.PathLike):
@@ -166,6 +183,7 @@ class Restorer:
             *what, *job, session.rank, session.world_size, request.cast, request.grow
         )
 
+    @_advising
     def restore(
         self,
         found: Found | None,
@@ -309,6 +327,7 @@ class Restorer:
 
     # -- beginning an attempt ----------------------------------------------------------------
 
+    @_advising
     def find(
         self,
         step: int | None = None,
@@ -386,6 +405,7 @@ class Restorer:
         self.script.record_rollbacks([str(request)])
         return found
 
+    @_advising
     def is_pending(self, request: _rollback.Rollback, newest: Found | None) -> bool:
         """Whether the run has yet to carry out `request`. Logs if not. All ranks call this."""
         done = _rollback.carried_out(self._session, request, newest)

@@ -19,6 +19,7 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from tierkeep import _advice
 from tierkeep._run._session import Session
 from tierkeep._state._script import split_record
 from tierkeep._tierkeep import Found
@@ -97,9 +98,9 @@ def log_repeat(request: Rollback, done: list[str]) -> None:
     others = (f"{request.step}:{number}" for number in itertools.count(2))
     logger.warning(
         "an earlier start has already had this request for step %d, and it counts only once, so "
-        "the run resumes from its newest step. To go back now, pass rollback_to=%r",
+        "the run resumes from its newest step. To go back now, use %s",
         request.step,
-        next(one for one in others if one not in done),
+        _advice.go_back(repr(next(one for one in others if one not in done))),
     )
 
 

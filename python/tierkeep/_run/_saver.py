@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from tierkeep import _jax
+from tierkeep import _advice, _jax
 from tierkeep._run import _stop
 from tierkeep._run._after_stop import stop_tag
 from tierkeep._run._agreement import Agreement
@@ -409,6 +409,8 @@ class Saver:
             why += f": every={self._policy.every}"
         else:
             why = "no save was due at the last step"
+        if session.advisor.way_in is _advice.WayIn.ATTACHED:
+            advice = "stop the job with one Ctrl-C or SIGTERM"
         logger.warning(
             "training reached step %d, but the next start begins at step %d, because %s. To keep "
             "the last step, %s",
@@ -485,10 +487,12 @@ class Saver:
         if number < 0:
             raise InvalidError(f"step = {number}: must be 0 or more, the number of completed steps")
         if self._restorer.failed_step is not None:
+            with self._session.advisor.applied():
+                start_over = _advice.go_back(0)
             raise InvalidError(
                 f"the restore of step {self._restorer.failed_step} failed, so this state does not "
                 "continue the run, and a save would replace good checkpoints. Call restore again "
-                "with a state that fits, or start over at step 0 with Checkpointer(..., fresh=True)"
+                f"with a state that fits, or start over at step 0 with {start_over}"
             )
         return number
 

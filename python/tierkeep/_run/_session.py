@@ -29,6 +29,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from tierkeep._advice import Advisor
 from tierkeep._cuda import Stager
 from tierkeep._events import Callback, EventDispatcher
 from tierkeep._facts import StepInfo
@@ -93,6 +94,7 @@ class Session:
         self._dispatcher: EventDispatcher | None = None
         self.stager = Stager()
         self.changes = Changes()
+        self.advisor = Advisor()
         #: The handle, after its first use.
         self.opened: Handle | None = None
         #: The size of the state that `restore` was given.
@@ -206,7 +208,9 @@ class Session:
         given = {**self._given, "numa_node": node}
         handle = Handle(self._path, given, self.allow_pickle, self.stager)
         rank, world = handle.settings["rank"], handle.settings["world_size"]
-        self._dispatcher = EventDispatcher(handle.events(), rank, world, self.callbacks)
+        self._dispatcher = EventDispatcher(
+            handle.events(), rank, world, self.callbacks, self.advisor
+        )
         return handle
 
     def begin(

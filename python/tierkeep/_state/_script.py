@@ -28,7 +28,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from tierkeep import _jax
+from tierkeep import _advice, _jax
 from tierkeep._export._models import Models
 from tierkeep._restore import _merge
 from tierkeep._rng import Rng, checksums, separate
@@ -50,6 +50,9 @@ _LOGGED_MAX = 4
 # If the state has more parameters than this outside of modules, their names are not recorded,
 # because every save would have to check them.
 _LOOSE_MAX = 1000
+# torch's schedulers with these settings compute each rate from the previous one. With a new value
+# they miss the new schedule, and once a rate is 0, all later ones are.
+_OF_RECURSIVE_SCHEDULES = ("T_max", "eta_min", "total_iters", "power", "start_factor", "end_factor")
 
 Values = dict[str, Any]
 #: Descriptions of the model and of the data set (`_attach/inputs.py`).
@@ -313,7 +316,7 @@ class Script:
             if is_setting and not _same(ours, now):
                 changed.append((path, ours, now))
         if changed and self._rank == 0:
-            _log_changes(changed)
+            _log_changes(changed, before)
 
 
 def _edited_options(values: Values, tree: Any) -> list[str]:
@@ -328,24 +331,50 @@ def _edited_options(values: Values, tree: Any) -> list[str]:
     return paths
 
 
-def _log_changes(changed: list[tuple[str, Any, Any]]) -> None:
-    # A learning rate is in several places: show it once, but exclude all of them.
+def _log_changes(changed: list[tuple[str, Any, Any]], values: Values) -> None:
+    # A learning rate is in several places: show it once.
     firsts: dict[str, str] = {}
     for path, ours, now in changed:
         may_be_secret = isinstance(ours, str) or isinstance(now, str)
         shown = path if may_be_secret else f"{path} {ours!r} -> {now!r}"
         firsts.setdefault(json.dumps([ours, now]), shown)
     summary, more = ", ".join([*firsts.values()][:_LOGGED_MAX]), len(firsts) - _LOGGED_MAX
-    # `exclude` with `lr` also keeps `initial_lr`, with which a scheduler begins.
-    paths = dict.fromkeys(path.replace("/initial_lr", "/lr") for path, _, _ in changed)
     logger.warning(
-        "restore put back saved settings that the script has changed since: %s%s "
-        "(restore(exclude=%r) keeps the new value%s)",
+        "restore put back saved settings that you have changed: %s%s%s",
         summary,
         f" and {more} more" if more > 0 else "",
-        list(paths),
-        "s" * (len(paths) > 1),
+        _how_to_apply([path for path, _, _ in changed], values),
     )
+
+
+def _how_to_apply(paths: list[str], values: Values) -> str:
+    """Sentences of advice for the changed settings at `paths`."""
+    has_optimizer = False
+    has_schedule = False
+    others = []
+    for path in paths:
+        owner, _, name = path.rpartition("/")
+        if "/param_groups/" in path:
+            has_optimizer = True
+        elif name in _OF_RECURSIVE_SCHEDULES and f"{owner}/last_epoch" in values:
+            has_schedule = True
+        else:
+            others.append(path)
+    text = ""
+    if has_optimizer:
+        # With `exclude`, each restart would undo a rate that training has lowered.
+        text += (
+            f". To apply the optimizer's new settings, use {_advice.go_back('STEP')} with the "
+            "run's newest step"
+        )
+    if has_schedule:
+        text += (
+            ". This scheduler cannot change its schedule during a run. To follow a new one, "
+            "compute the rate from the step, and set it in optimizer.param_groups before each step"
+        )
+    if others:
+        text += _advice.offer(". {} keeps your values at those paths", f"exclude={others}")
+    return text
 
 
 def _same(one: Any, other: Any) -> bool:

@@ -14,6 +14,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from tierkeep import _advice
 from tierkeep._versions import module_if_has
 from tierkeep.errors import InvalidError
 
@@ -134,13 +135,12 @@ def _warn(where: str, worlds: WorldSizes | None, why: str) -> None:
     assert worlds is not None
     logger.warning(
         "%s: %d ranks saved the position in the data, the job has %d ranks now, and %s. Until the "
-        "epoch ends, the job reads some rows twice and some never (restore(exclude=[%r]) starts "
-        "the epoch again instead)",
+        "epoch ends, the job reads some rows twice and some never%s",
         where,
         worlds.saved,
         worlds.now,
         why,
-        where,
+        _advice.offer_exclusion(". To start the epoch again instead, use {}", where),
     )
 
 

@@ -23,6 +23,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from tierkeep import _advice
 from tierkeep._notes import add_note
 from tierkeep._rng import Rng, imported_states, is_generator
 from tierkeep._state import _encoded, _tree
@@ -35,7 +36,6 @@ State = dict[str, Any]
 _PACKAGE = "torchdata.stateful_dataloader"
 #: So many items of a list or a dict are searched for loaders. It may hold millions of rows.
 _ITEMS_MAX = 1000
-_ADVICE = "If the dataset or the sampler has changed, name the loader in restore(exclude=...)"
 
 
 def defer(state: Any) -> None:
@@ -82,6 +82,9 @@ class _Deferred:
         #: The script's own generators that the restore has set.
         self.generators: set[Any] = set()
         self.is_skipped = False
+        # The loader starts after the restore, when the way in is no longer known.
+        remedy = _advice.offer_exclusion("name the loader in {}", None, otherwise="start a new run")
+        self._advice = f"If the dataset or the sampler has changed, {remedy}"
 
     def state_dict(self) -> State:
         if self._position is not None:
@@ -128,10 +131,12 @@ class _Deferred:
                 return _iterator_at(loader, position)
         except StopIteration as error:  # A loop could take this for the end of the epoch.
             raise InvalidError(
-                f"the data loader has fewer rows than it had read at the save. {_ADVICE}"
+                f"the data loader has fewer rows than it had read at the save. {self._advice}"
             ) from error
         except Exception as error:
-            add_note(error, f"(while moving the data loader to its restored position. {_ADVICE})")
+            add_note(
+                error, f"(while moving the data loader to its restored position. {self._advice})"
+            )
             raise
 
 

@@ -14,7 +14,7 @@ import logging
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from typing import Any
 
-from tierkeep import _jax
+from tierkeep import _advice, _jax
 from tierkeep._export._kinds import note_source
 from tierkeep._notes import add_note
 from tierkeep._restore import _rename
@@ -80,7 +80,7 @@ class Origin:
         except TierkeepError as error:
             add_note(error, f"(init_from={self.path!r})")
             if isinstance(error, MismatchError) and filling and filling.copies.misfits:
-                add_note(error, "restore(strict=False) keeps the script's values of another shape")
+                add_note(error, _not_strict("{} keeps the script's values of another shape"))
             raise
 
     def _source(self, allow_pickle: set[str]) -> tuple[Source, str]:
@@ -417,7 +417,8 @@ def _nothing(source: Source, weights: Iterable[Keys]) -> MismatchError:
     there, here = sorted(source.tensors), sorted(map(join_path, weights))
     return MismatchError(
         "no tensor of the source has the name of a tensor in the state: the source has "
-        f"{_some(there)}; the state has {_some(here)} (restore(rename=...) maps the names)",
+        f"{_some(there)}; the state has {_some(here)}"
+        + _advice.offer(" ({} maps the names)", "rename=..."),
         [f"{path}: not in the source" for path in here],
     )
 
@@ -427,22 +428,23 @@ def _incomplete(source: str, missing: Sequence[str], unused: Sequence[str]) -> M
     lines = [
         f"{source} would leave {len(missing)} of the state's tensors at their initial values:",
         *(f"  {line}" for line in differences),
-        "If they are new on purpose, such as a head or an adapter, use restore(state, "
-        "strict=False). Do not use include= or exclude=, which also apply when the run resumes.",
+        _not_strict(
+            "If they are new on purpose, such as a head or an adapter, use {}. Do not use include= "
+            "or exclude=, which also apply when the run resumes."
+        ),
     ]
     if unused:
-        lines.append(
-            f"Unused tensors of the source: {_some(unused)}. If these are the same weights under "
-            "other names, map them with restore(state, rename=...)."
-        )
+        advice = " If these are the same weights under other names, map them with {}."
+        advice = _advice.offer(advice, "rename=...")
+        lines.append(f"Unused tensors of the source: {_some(unused)}.{advice}")
     return MismatchError("\n".join(lines), differences)
 
 
 def _unsupported(paths: Sequence[str]) -> MismatchError:
     return MismatchError(
         f"{_some(paths)} would keep the initial weights: init_from fills modules and tensors, but "
-        "not the copies inside other objects. Pass restore(state, strict=False), and set these "
-        "from the model if the run starts at step 0",
+        "not the copies inside other objects"
+        + _not_strict(". Use {}, and set these from the model if the run starts at step 0"),
         [f"{path}: not filled by init_from" for path in paths],
     )
 
@@ -450,7 +452,7 @@ def _unsupported(paths: Sequence[str]) -> MismatchError:
 def _untied(pairs: Sequence[str]) -> MismatchError:
     return MismatchError(
         f"{_some(pairs)}: one tensor in the state, with different values in the source. Untie "
-        "them in the model, or pass restore(state, strict=False) to keep only one of the values",
+        "them in the model" + _not_strict(", or use {} to keep only one of the values"),
         [f"{pair}: tied in the state, and different in the source" for pair in pairs],
     )
 
@@ -460,10 +462,14 @@ def frozen_error(paths: Sequence[str]) -> MismatchError:
     return MismatchError(
         f"{_some(paths)}: frozen, and the source has other values. With trainable_only=True, "
         "tierkeep does not fill frozen parameters, because checkpoints leave them out. Load the "
-        "base model in the script at every start. If you do, and it differs on purpose, pass "
-        "restore(state, strict=False)",
+        "base model in the script at every start"
+        + _not_strict(". If you do, and it differs on purpose, use {}"),
         [f"{path}: frozen, and not the source's values" for path in paths],
     )
+
+
+def _not_strict(sentence: str) -> str:
+    return _advice.offer(sentence, "strict=False")
 
 
 def _some(names: Sequence[str]) -> str:

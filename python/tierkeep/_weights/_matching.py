@@ -9,6 +9,7 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from tierkeep import _advice
 from tierkeep._restore._differences import some
 from tierkeep._state._paths import Keys
 from tierkeep._tierkeep import join_path
@@ -108,7 +109,7 @@ def endings(names: Collection[str]) -> set[str]:
 def ambiguous(path: str, candidates: list[str], how: str) -> MismatchError:
     """The error for a part of the state that several parts of the source would fit."""
     what = f"{path or 'the state'}: several candidates fit: {some(candidates, 10)}"
-    return MismatchError(f"{what}. Choose one, as in restore(state, {how})", [what])
+    return MismatchError(what + _advice.offer(". Choose one, as in {}", how), [what])
 
 
 def match(view: View, names: Names, module: Any, live: Mapping[str, Any]) -> Match:

@@ -15,7 +15,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from tierkeep import _jax
+from tierkeep import _advice, _jax
 from tierkeep._notes import add_note
 from tierkeep._restore import _rename
 from tierkeep._restore._context import Job
@@ -273,7 +273,7 @@ class _Arranged:
             what = (
                 f"no entry of the state is among those of the checkpoint: {some(self.unused, 10)}"
             )
-            raise MismatchError(f"{what}. Map them with restore(state, rename=...)", [what])
+            raise MismatchError(what + _advice.offer(". Map them with {}", "rename=..."), [what])
         return _container(state, {at[0]: row for at, row in rows.items()})
 
     def _is_left_out(self, keys: Keys) -> bool:

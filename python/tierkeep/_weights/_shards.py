@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from tierkeep import _advice
 from tierkeep._restore import _rename
 from tierkeep._restore._builder import Key, Part, empty, key_of
 from tierkeep._state import _markers, _types
@@ -51,10 +52,11 @@ class Shards:
                     break
         if differ:
             lines = "".join(f"\n  {line}" for line in differ)
+            advice = _advice.offer(" ({} can leave them out)", "include=...")
             raise MismatchError(
                 f"{len(self._shards)} ranks saved the source, and other ranks save in this job. "
-                "tierkeep cannot choose between tensors that differ from rank to rank "
-                f"(restore(include=...) can leave them out):{lines}",
+                "tierkeep cannot choose between tensors that differ from rank to rank"
+                f"{advice}:{lines}",
                 differ,
             )
 

@@ -19,6 +19,7 @@ import types
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
+from tierkeep import _advice
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._hosts._patches import replaced
 from tierkeep._state._paths import Exclude
@@ -130,8 +131,10 @@ class HostedEngine:
 
         file = next((name for name in names if name.endswith("model_states.pt")), None)
         if why := self._differs(file, read, exclude):
-            advice = f"exclude={[self._optimizer_key]} resumes with a new optimizer"
-            raise MismatchError(f"DeepSpeed cannot load step {found.step}: {why}. {advice}", [why])
+            with run.advisor.applied():
+                sentence = ". To resume with a new optimizer, use {}"
+                what = why + _advice.offer_exclusion(sentence, self._optimizer_key)
+                raise MismatchError(f"DeepSpeed cannot load step {found.step}: {what}", [why])
         resized = repartition(engine, shards.own_names(), read)
 
         def load_file(path: str, **_: Any) -> Any:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Literal
 
 from tierkeep import _versions
+from tierkeep._advice import WayIn, go_back
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
 from tierkeep._hosts import _best_model
@@ -19,13 +20,12 @@ from tierkeep._hosts._patches import replaced, wrapped
 from tierkeep._hosts._stop_rules import ATTRIBUTE, StopRules, log_no_step_left
 from tierkeep._job import defaults, job, unfinished
 from tierkeep._job.decisions import Action
-from tierkeep._notes import add_note
 from tierkeep._rng import Rng
 from tierkeep._run import _rollback
 from tierkeep._settings import _ignored
 from tierkeep._torch import _rates
 from tierkeep._versions.lightning import check_trainer
-from tierkeep.errors import InvalidError, MismatchError, TierkeepError
+from tierkeep.errors import InvalidError, MismatchError
 from tierkeep.lightning import _best, _epoch_start, _host, _pruning, _repeats
 from tierkeep.lightning._edits import Edits
 from tierkeep.lightning._state import LightningState, state_of, writers_of
@@ -107,6 +107,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     #: Whether `tierkeep run` has added this callback. It then says what the job resumes from.
     _is_attached = False
+    _way_in = WayIn.LIGHTNING
 
     def __init__(
         self,
@@ -210,11 +211,14 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
                 trainer.ckpt_path
                 and trainer.ckpt_path != trainer._checkpoint_connector._hpc_resume_path
             ):
+                with driver(ckpt).advisor.applied():
+                    remedy = go_back("STEP")
                 logger.warning(
                     "fit(ckpt_path=...) is ignored, because %s has a checkpoint: training resumes "
-                    "from step %d. To go back to a step of the run, pass rollback_to='STEP'",
+                    "from step %d. To go back to a step of the run, use %s",
                     self._destination,
                     self.restored.step,
+                    remedy,
                 )
             self._go_on(trainer)
         follows_monitor = not _best_model.is_chosen_by_user(self._options)
@@ -235,6 +239,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     def _open(self, trainer: Any) -> Checkpointer:
         options = {"destination": self._destination, **self._options}
         ckpt = _best_model.open_run(options, *_best.ranking_of(trainer), self._state)
+        driver(ckpt).advisor.way_in = self._way_in
         signals = {} if self._stop_on_sigterm else {"stop_signals": "add stop_on_sigterm=True"}
         _ignored.warn("Lightning", ckpt.rank, options, _ignored.OVERLAP | signals)
         return ckpt
@@ -246,11 +251,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         numbers, rest.edits = Rng().state_dict(), Edits(trainer)
         try:
             restored = ckpt.restore(self._state, **how)
-        except TierkeepError as error:
-            if isinstance(error, MismatchError) and _pruning.add_masks(module, error.differences):
+        except MismatchError as error:
+            if _pruning.add_masks(module, error.differences):
                 return self._restore(trainer, ckpt)
-            if "restore(" in str(error):
-                add_note(error, "With Lightning, pass arguments of restore to CheckpointCallback")
             raise
         finally:
             rest.edits = None

@@ -165,7 +165,7 @@ def begin(ckpt: Checkpointer, run: str, step: int, before: int | None) -> None:
     if before is None:
         raise InvalidError(
             f"step {step} comes before all checkpoints of {run} (the newest is {found.step}): "
-            "to start over and abandon them, use fresh=True; for a new run, use another path"
+            "for a new run, use another path; to start over, remove the run with `tierkeep rm`"
         )
     if before != found.step:
         logger.warning("%s resumes from step %s and abandons newer steps", run, before)

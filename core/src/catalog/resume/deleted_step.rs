@@ -20,7 +20,7 @@ use crate::{
         seal_notes::{Absence, SealNotes},
         survey::{CheckpointListing, survey},
     },
-    error::{ErrorKind, Result},
+    error::{ErrorKind, Result, advice::Remedy},
     format::paths::{ATTEMPTS, CheckpointKey},
     tier::TierKind,
 };
@@ -132,11 +132,8 @@ impl DeletedStep {
             Some(_) if *parent < self.key => return None,
             Some(why) => {
                 let way_back = match &self.older {
-                    Some(older) => format!(
-                        "To go back, call restore(state, step={}, rollback=True)",
-                        older.step.0
-                    ),
-                    None => "To start over at step 0, use Checkpointer(..., fresh=True)".into(),
+                    Some(older) => format!("To go back, use {}", Remedy::go_back(older.step.0)),
+                    None => format!("To start over at step 0, use {}", Remedy::go_back(0)),
                 };
                 format!(
                     "{step} is no longer in {path}, but the run resumes from {resumed}, because {why}. \

@@ -6,11 +6,9 @@ use std::time::Duration;
 use super::{doubt::Risk, request::Fallback};
 use crate::{
     config::job::JobNames,
-    error::{Error, ErrorKind, Hint},
+    error::{Error, ErrorKind, Hint, advice::Remedy},
     format::paths::CheckpointKey,
 };
-
-const FRESH: &str = "fresh=True (in a bucket, `tierkeep reset`)";
 
 /// A checkpoint, and for messages its nodes.
 type Placed = (CheckpointKey, String);
@@ -59,9 +57,10 @@ impl Refusal {
     /// `wait` is how long a start waits for nodes.
     pub(crate) fn into_error(self, path: &str, wait: Duration) -> Error {
         let of_kind = |kind, message| Error::Shared { kind, message };
+        // A run that refuses to resume refuses a rollback too, and `fresh=True` would act at every restart.
         let start_over = format!(
-            "remove the run (`tierkeep rm --force {path}` on a node that has it), use `tierkeep reset` if \
-             it is in a bucket, or pass fresh=True once"
+            "remove the run (`tierkeep rm --force {path}` on a node that has it, or `tierkeep reset` if it \
+             is in a bucket)"
         );
         match self {
             Self::NotNew => Error::invalid(format!(
@@ -77,10 +76,11 @@ impl Refusal {
             Self::Histories(all) => Error::invalid(format!(
                 "{path} has {} histories (diverged series of checkpoints), because a job started while the \
                  nodes of an earlier job were unreachable: {}. To keep one, move {path} aside on the nodes \
-                 of the others, or call restore(state, step=N, rollback=True) once with its step (if \
-                 several have that step, run rank 0 on one of its nodes). To abandon all, {start_over}",
+                 of the others, or use {}. N is its step. If several have that step, run rank 0 on one of \
+                 its nodes. To abandon all, {start_over}",
                 all.len(),
-                all.join("; ")
+                all.join("; "),
+                Remedy::choose(None, None)
             )),
             Self::ForeignRecords => Error::invalid(format!(
                 "{path} still has records of a job that diverged from this run, in the bucket or on a node \
@@ -92,7 +92,7 @@ impl Refusal {
                  that a later start could not reach. {}. {}",
                 other.0.attempt.number,
                 keep(&other),
-                own.as_ref().map_or(format!("To start at step 0, use {FRESH}"), keep),
+                own.as_ref().map_or(format!("To start at step 0, {start_over}"), keep),
             )),
             Self::PartlyDeleted { nodes, away } => {
                 let (kind, doubt) = match away {
@@ -101,7 +101,8 @@ impl Refusal {
                 };
                 of_kind(kind, format!(
                     "{path} was deleted on {nodes}, but {doubt}. To start at step 0, {start_over}. To resume \
-                     the old run, name its newest step: restore(state, step=N)"
+                     the old run from its newest step N, use {}",
+                    Remedy::choose(None, None)
                 ))
             }
             Self::SilentTier { tier, needs } => silent_tier(&tier, needs),
@@ -142,12 +143,12 @@ fn silent_tier(tier: &str, needs: Option<Fallback>) -> Error {
     match needs {
         None => error(format!(
             "this run had checkpoints, and they can only be in {tier}. Start the job again when it is back. \
-             accept_older=True does not start a run over: that needs fresh=True"
+             accept_older=True does not start a run over: that needs another run path"
         )),
         Some(Fallback::AnyTier) => error(format!(
             "could not look for checkpoints in {tier}. Start the job again when it is back. \
-             TIERKEEP_ACCEPT_OLDER does not start at step 0 without that tier: \
-             restore(accept_older=True) does"
+             TIERKEEP_ACCEPT_OLDER does not start at step 0 without that tier. To do that, use {}",
+            Remedy::StartWithoutTier
         )),
         Some(_) => {
             error(format!("could not look for checkpoints in {tier}. It may hold a newer one"))
@@ -157,10 +158,8 @@ fn silent_tier(tier: &str, needs: Option<Fallback>) -> Error {
 }
 
 fn keep((key, place): &Placed) -> String {
-    let (step, attempt) = (key.step.0, key.attempt.number);
-    format!(
-        "To keep {key}{place}, call restore(state, step={step}, attempt={attempt}, rollback=True) once"
-    )
+    let remedy = Remedy::choose(Some(key.step.0), Some(key.attempt.number));
+    format!("To keep {key}{place}, use {remedy}")
 }
 
 fn other_job(
@@ -171,8 +170,8 @@ fn other_job(
 ) -> Error {
     let way_back = replaced.map(|attempt| {
         format!(
-            " That job has started the run over. To go back to a step of this job, call \
-             restore(state, step=N, attempt={attempt}, rollback=True)."
+            " That job has started the run over. To go back to step N of this job, use {}.",
+            Remedy::choose(None, Some(attempt))
         )
     });
     let way_on = theirs.iter().next().map(|name| {
@@ -180,7 +179,7 @@ fn other_job(
     });
     Error::invalid(format!(
         "{path} has the run of {}{}, and this is {}.{}{} Otherwise give this job a path of its own, or \
-         abandon the other job's steps with {FRESH}",
+         remove the other job's run with `tierkeep rm` (in a bucket, `tierkeep reset`)",
         theirs.describe(),
         stored.map(|stored| format!(" ({stored})")).unwrap_or_default(),
         own.describe(),

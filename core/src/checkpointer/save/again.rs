@@ -21,7 +21,7 @@ use crate::{
         Checkpointer, Inner, SaveRequest,
         snapshot::{CopyChecksums, Snapshot},
     },
-    error::{Error, Result},
+    error::{Error, Result, advice::Remedy},
     format::{
         manifest::{Meta, ShardManifest},
         paths::CheckpointKey,
@@ -353,8 +353,8 @@ impl Inner {
         };
         let way_out = match good {
             Some(good) => format!(
-                "tierkeep keeps step {good}, the newest without them; to go back to it, call \
-                 restore(state, step={good}, rollback=True)"
+                "tierkeep keeps step {good}, the newest without them; to go back to it, use {}",
+                Remedy::go_back(good)
             ),
             None => {
                 "every step since the job started has them; `tierkeep ls` marks the older steps \

@@ -15,7 +15,7 @@ use crate::{
         outcome::Outcome,
         save::Level,
     },
-    util::{events::add, notify::locked},
+    util::{events::add, failed_saves::is_over_quota, notify::locked},
 };
 
 /// The decisions about so many failed steps stay, for ranks that are behind.
@@ -32,10 +32,9 @@ impl DiskLane {
         state.now.take_if(|now| now.step == step);
         self.context.ledger().disk.set(step, Stage::Failed);
         state.has_leftovers = true;
-        // Another rank's error arrives as its text.
         let is_same_disk =
             !self.context.decisions.is_spread() || self.context.file_server.is_remote();
-        if is_same_disk && why.contains(&format!("(os error {})", libc::EDQUOT)) {
+        if is_same_disk && is_over_quota(why) {
             state.room.note_full();
         }
         let old = self.failed_steps().into_iter().nth_back(FAILED_KEPT);

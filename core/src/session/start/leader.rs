@@ -29,7 +29,10 @@ use crate::{
         survey::{InBucket, in_bucket, survey},
     },
     cluster::{ANSWER_WITHIN, inventory::Inventory, notice::delete_pointers},
-    error::{Error, Result},
+    error::{
+        Error, Result,
+        advice::{self, Remedy},
+    },
     format::{
         paths::{ATTEMPTS, CheckpointKey, ranks},
         record,
@@ -352,8 +355,8 @@ fn only_in_memory(
     let (path, step) = (storage.config.destination.display(), parent.step);
     let text = format!(
         "{path} did not exist or was empty, but this machine's memory still has the run: it resumes from \
-         step {step}. To start over at step 0, stop the job and run `tierkeep rm {path}`, or pass \
-         fresh=True once"
+         step {step}. To start over at step 0, stop the job and run `tierkeep rm {path}`, or use {}",
+        Remedy::go_back(0)
     );
     (storage.peers.is_none() && is_empty(&storage.disk) && storage.bucket.iter().all(is_empty))
         .then_some(("only_in_memory", Some(step), text))
@@ -372,8 +375,8 @@ fn report_parent(
     if plan.target == Target::Fresh {
         let text = format!(
             "the run starts over: step {step} and all older steps stay until `tierkeep gc \
-             --abandoned`; to go back, call restore(state, step={step}, attempt={attempt}, \
-             rollback=True)"
+             --abandoned`; to go back, use {}",
+            advice::copy(&step.to_string(), Some(&attempt.to_string()))
         );
         storage.event_log.warn("fresh", Some(step), text);
         return Ok(());
@@ -390,11 +393,8 @@ fn report_parent(
         found.key < key && is_complete && lineage.contains(&found.key)
     });
     let way_out = good.map_or("all older steps have them too".into(), |good| {
-        let step = good.key.step.0;
-        format!(
-            "to go back to the newest step without them, call restore(state, step={step}, \
-             rollback=True)"
-        )
+        let remedy = Remedy::go_back(good.key.step.0);
+        format!("to go back to the newest step without them, use {remedy}")
     });
     let text = format!("the run resumes from step {step}, which has NaN or infinity: {way_out}");
     storage.event_log.warn("non_finite", Some(step), text);

@@ -86,9 +86,7 @@ pub(super) fn needs_lost_nodes(pointer: &Pointer, older: Option<Survivor>) -> Op
     let nodes = list(&pointer.nodes);
     let otherwise = match older {
         Some(older) => fall_back(older.step),
-        None => {
-            "restore a backup, start over with fresh=True, or run `tierkeep rm --force RUN`".into()
-        }
+        None => "restore a backup, or start over with `tierkeep rm --force RUN`".into(),
     };
     let advice = format!(
         "bring {nodes} back, and do not wipe any disk. If the shards are gone for good, {otherwise}"
@@ -213,9 +211,7 @@ impl Situation<'_> {
         let otherwise = match (self.newest(), &self.run.bucket) {
             (Some(step), _) => fall_back(step),
             (None, Some(url)) => format!("look for a checkpoint in {url} with `tierkeep ls`"),
-            (None, None) => {
-                "restore a backup, start over with fresh=True, or run `tierkeep rm RUN`".into()
-            }
+            (None, None) => "restore a backup, or start over with `tierkeep rm RUN`".into(),
         };
         let first = if away.is_empty() && known.is_none() {
             "if its steps were only in RAM, a reboot has lost them. Otherwise check that the disks of \
