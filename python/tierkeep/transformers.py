@@ -369,7 +369,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             )
         assert self._job is not None
         if self._has_steps_left and not self._is_attached:
-            self._job.say_start(state.global_step)
+            self._job.report_start(state.global_step)
         self._begun_at = state.global_step
         self._epoch_ended_at = state.global_step if args.save_strategy == "epoch" else None
         if state.global_step and args.eval_on_start:  # It would count for early stopping.

@@ -32,7 +32,7 @@ def test_only_a_single_rank_puts_a_stop_off_for_its_gradients(
 
 
 @pytest.mark.parametrize("way", ["LOOP", "TRAINER", "LIGHTNING", "MANAGER"])
-def test_all_ways_in_stop_alike_under_the_launcher(way):
+def test_all_ways_in_stop_identically_under_the_launcher(way):
     row = defaults.of(getattr(defaults, way), is_launched=True)
     assert row.stops_at_signals and row.stops_at_ctrl_c
     received = (None, signal.SIGTERM, signal.SIGUSR1, signal.SIGINT)
@@ -53,7 +53,7 @@ def train_until_sigterm(run):
 
 
 @pytest.mark.parametrize("is_quiet", [False, True])
-def test_script_with_its_own_loop_says_that_it_stops_and_resumes(
+def test_script_with_its_own_loop_reports_that_it_stops_and_resumes(
     run, capsys, monkeypatch, is_quiet
 ):
     monkeypatch.setenv("TIERKEEP_QUIET", str(int(is_quiet)))

@@ -50,7 +50,7 @@ with tierkeep.Checkpointer(RUN) as ckpt:
     job = Job(ckpt, driver(ckpt), defaults.MANAGER)
     restored = ckpt.restore(state, rollback_to=BACK)
     start = restored.step if restored else 0
-    job.say_finished(start) if start == TOTAL else job.say_start(start)
+    job.report_finished(start) if start == TOTAL else job.report_start(start)
     for step in range(start + 1, TOTAL + 1):
         in_step(step)
         state["weight"] += 1

@@ -183,7 +183,7 @@ def warn_unprotected(why: str) -> None:
 def announce(name: str, origin: object, destination: str | None = None) -> None:
     """Logs that the callback is attached to the class `name`, and what it resumes from."""
     start = f"resuming from {origin}" if origin else "starting at step 0"
-    _status.say(f"attached to {name}: {start}, saving to {destination or run()}")
+    _status.report(f"attached to {name}: {start}, saving to {destination or run()}")
 
 
 def announce_own(destination: str | os.PathLike[str], what: str) -> None:

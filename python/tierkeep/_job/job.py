@@ -4,7 +4,7 @@ An adapter translates its framework's hooks into these calls, and saves the stat
 
     job = Job(ckpt, driver(ckpt), defaults.MANAGER)
     ...                                   # restore
-    job.say_start(step)
+    job.report_start(step)
     job.listen()
     job.take_ctrl_c()
     for each step:
@@ -76,16 +76,16 @@ class Job:
 
     # -- the beginning -----------------------------------------------------------------------
 
-    def say_start(self, step: int) -> None:
+    def report_start(self, step: int) -> None:
         """Tells the user from which step the job resumes, if that is not 0."""
         if step:
             self._status.resumed(step)
 
-    def say_finished(self, step: int) -> None:
+    def report_finished(self, step: int) -> None:
         """Tells the user that this start trains nothing."""
         self._status.finished(step)
 
-    def say_untrained(self, step: int) -> None:
+    def report_untrained(self, step: int) -> None:
         """The same at the end of a script that has loaded `step`, and whose limit is unknown."""
         self._status.untrained(step)
 

@@ -111,7 +111,7 @@ class Loop:
         if self._phase is _Phase.FINISHED:
             self._report_finish()
         elif self._saves:
-            self._job.say_start(self.start)
+            self._job.report_start(self.start)
             self._job.listen()
 
     @property
@@ -202,7 +202,7 @@ class Loop:
                 *(self.total, self.start, self.start),
             )
         elif self._saves and self.restored and self.start == self.total:
-            self._job.say_finished(self.start)
+            self._job.report_finished(self.start)
         return _Phase.BETWEEN_STEPS if self.start < self.total else _Phase.FINISHED
 
     def _begin_step(self) -> Any:

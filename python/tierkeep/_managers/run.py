@@ -342,7 +342,7 @@ class Run:
         is_clean = job.is_success(error)
         loaded = _loaded.get(self._folder or "", _NOTHING)
         if is_clean and not self._has_trained and loaded != _NOTHING:
-            self.job.say_untrained(loaded)
+            self.job.report_untrained(loaded)
         if is_clean:
             self._report_result()
         self.ckpt.__exit__(None, error, None)

@@ -359,10 +359,10 @@ class Saver:
             if error is not None and not isinstance(error, FencedError):
                 run = self._session.run
                 raise with_way_out(error, newest, run, self._keeping.gc_flags())
-        self._say_stop()
+        self._report_stop()
         return newest
 
-    def _say_stop(self) -> None:
+    def _report_stop(self) -> None:
         stop = self._restorer.after_stop.step
         saved = self.saves.saved_step() if stop is None else min(stop, self.saves.saved_step())
         if self._has_stopped and saved and self._session.status.is_automatic:

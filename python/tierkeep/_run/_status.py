@@ -15,7 +15,7 @@ from tierkeep._settings._checks import switch
 _PREFIX = "tierkeep: "
 
 
-def say(text: str) -> None:
+def report(text: str) -> None:
     """Prints a status line, unless the user has turned them off."""
     if not switch("TIERKEEP_QUIET"):
         show(text)
@@ -45,29 +45,29 @@ class Status:
 
     def resumed(self, step: int) -> None:
         """Training continues after `step`."""
-        self._say(f"resuming {self._run} from step {step}")
+        self._report(f"resuming {self._run} from step {step}")
 
     def stopped(self, step: int) -> None:
         """A signal has stopped training, and `step` is stored."""
-        self._say(
+        self._report(
             f"a signal has stopped training, and step {step} is saved in {self._run}. Start the "
             "same command again to resume"
         )
 
     def finished(self, step: int) -> None:
         """This start will train nothing."""
-        self._say(
+        self._report(
             f"{self._run} is at step {step}, and this job has no step left to train. To continue "
             "the run, raise the job's limit. To train another model, use another path"
         )
 
     def untrained(self, step: int) -> None:
         """The script ends after it has only loaded `step`."""
-        self._say(
+        self._report(
             f"this job has loaded step {step} and trained nothing, so {self._run} is unchanged"
         )
 
-    def _say(self, text: str) -> None:
+    def _report(self, text: str) -> None:
         if self._is_shown:
             show(text)
 

@@ -304,7 +304,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if not is_below_minimum:
             self._rules.log_resume(stop_record, step)
         if self._job is not None and not (self._is_attached or _stops(trainer)):
-            self._job.say_start(step)
+            self._job.report_start(step)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Puts back loaders and random numbers. This must wait until here, because loaders draw
