@@ -73,7 +73,7 @@ fn job_resumes_from_ram_if_all_checkpoints_on_disk_were_deleted() {
     let places = Places::new();
     killed(config(&places));
     delete(&places, &[1, 2, 3]);
-    restart(config(&places), 3, "fresh=True");
+    restart(config(&places), 3, "rollback_to=0");
     restart(config(&places), 3, "");
 }
 
@@ -93,7 +93,7 @@ fn job_resumes_from_the_newest_step_if_its_folder_was_replaced_by_an_older_backu
                 fs::copy(old.join(file), run.join(file)).unwrap();
             }
         }
-        restart(config(&places), 3, "older copy. To go back, call restore(state, step=2,");
+        restart(config(&places), 3, "older copy. To go back, use restore(state, rollback_to=2)");
     }
 }
 
@@ -133,7 +133,7 @@ fn step_deleted_from_disk_but_still_in_the_bucket_is_resumed_with_a_warning() {
     train(&ckpt, &SMALL, 1..=3);
     close(&ckpt);
     delete(&places, &[3]);
-    restart(config(), 3, "the bucket still has it. To go back, call restore(state, step=2,");
+    restart(config(), 3, "the bucket still has it. To go back, use restore(state, rollback_to=2)");
 }
 
 #[test]

@@ -75,7 +75,8 @@ def without_arguments() -> Iterator[None]:
 
 def current_call() -> str | None:
     """The value of the current `WayIn`. The extension calls this for each error of the core."""
-    return _current.get().value
+    call: str | None = _current.get().value
+    return call
 
 
 def offer(sentence: str, arguments: str, *, otherwise: str = "") -> str:

@@ -24,15 +24,15 @@ const ENCODED_START: &str = "restore(state, ";
 /// Follows a remedy that would lose training if a restart used it again.
 const FOR_ONE_START: &str = " for one start (remove it before the job restarts)";
 
-/// Advice of agents up to 0.2.2, and what replaces it. `fresh=True` starts the run over at every restart.
-/// A run that refuses to resume refuses a rollback too, so it has to be removed.
-const RELEASED: [(&str, &str); 7] = [
+/// How [`Remedy::Fresh`] is encoded. It is no argument of `restore`.
+const FRESH: &str = "fresh=True for one start (remove it before the job restarts)";
+
+/// Advice of agents up to 0.2.2, and its current form.
+const RELEASED: [(&str, &str); 5] = [
     ("call restore(state, step=", "use restore(state, step="),
     ("Checkpointer(..., fresh=True)", "restore(state, rollback_to=0)"),
-    (", or pass fresh=True once", ""),
-    ("that needs fresh=True", "that needs another run path"),
-    ("use fresh=True", "use `tierkeep rm`"),
-    ("with fresh=True", "with `tierkeep rm`"),
+    ("pass fresh=True once", "use fresh=True for one start (remove it before the job restarts)"),
+    ("fresh=True (in a bucket, `tierkeep reset`)", FRESH),
     ("restore(accept_older=True) does", "use restore(state, accept_older=True)"),
 ];
 
@@ -46,6 +46,8 @@ pub(crate) enum Remedy {
     Choose { step: String, attempt: Option<String> },
     /// Start at step 0, although a tier that does not answer may have checkpoints.
     StartWithoutTier,
+    /// Abandon all steps of a run that refuses to resume, and so refuses a rollback too.
+    Fresh,
 }
 
 impl Remedy {
@@ -75,7 +77,8 @@ impl Remedy {
             (Self::StartWithoutTier, Some(call)) => {
                 call.replace("{}", "accept_older=True") + FOR_ONE_START
             }
-            (Self::StartWithoutTier, None) => "another run path".into(),
+            (Self::Fresh, Some(_)) => FRESH.into(),
+            (Self::StartWithoutTier | Self::Fresh, None) => "another run path".into(),
         }
     }
 
@@ -124,6 +127,7 @@ pub fn spell(text: &str, call: Option<&str>) -> String {
     for (released, current) in RELEASED {
         text = text.replace(released, current);
     }
+    text = text.replace(FRESH, &Remedy::Fresh.spelt(call));
     let mut spelt = String::new();
     let mut rest = text.as_str();
     while let Some(at) = rest.find(ENCODED_START) {
@@ -192,6 +196,7 @@ mod tests {
             Remedy::choose(Some(3), None),
             Remedy::choose(Some(3), Some(2)),
             Remedy::StartWithoutTier,
+            Remedy::Fresh,
         ];
         for remedy in remedies {
             for call in [Some(ENCODED), TRAINER, None] {
@@ -218,8 +223,10 @@ mod tests {
                 "To start over at step 0, use Checkpointer(..., fresh=True)",
                 "To start over at step 0, use keeper.newest(trainer, rollback_to=0)",
             ),
-            ("run `tierkeep rm a`, or pass fresh=True once", "run `tierkeep rm a`"),
-            ("To start at step 0, use fresh=True", "To start at step 0, use `tierkeep rm`"),
+            (
+                "or pass fresh=True once",
+                "or use fresh=True for one start (remove it before the job restarts)",
+            ),
         ];
         for (released, safe) in texts {
             assert_eq!(spell(released, TRAINER), safe);

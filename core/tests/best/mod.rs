@@ -231,7 +231,7 @@ fn checkpoints_with_nan_or_infinity_never_evict_the_last_finite_one() {
         logged,
         [
             "non_finite: step 3 has NaN or infinity in layer: tierkeep keeps step 2, the newest without \
-             them; to go back to it, call restore(state, step=2, rollback=True)"
+             them; to go back to it, use restore(state, rollback_to=2)"
         ]
     );
     close(&ckpt);

@@ -95,9 +95,7 @@ fn startup_is_refused_if_the_run_was_deleted_locally_but_other_disks_have_replic
 #[test]
 fn step_counts_as_deleted_only_if_no_node_has_it_on_disk() {
     let Some(_time) = simulated_time() else { return };
-    for (nodes, step, words) in
-        [(&NODES[..], 1, "was deleted"), (&["a"], 2, "step=1, rollback=True")]
-    {
+    for (nodes, step, words) in [(&NODES[..], 1, "was deleted"), (&["a"], 2, "rollback_to=1")] {
         let world = World::new(&NODES);
         let job = start(&world, &["a", "b"]);
         job.resume();

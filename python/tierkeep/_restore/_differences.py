@@ -110,7 +110,7 @@ def _how_to_match(old: list[str], new: list[str]) -> list[str]:
 
 def _likely_renames(old: list[str], new: list[str]) -> dict[str, str]:
     """Pairs top-level entries if one name abbreviates the other, as `optim` does `optimizer`."""
-    renames = {}
+    renames: dict[str, str] = {}
     for path in old[:_LINES_MAX]:
         # Not by a ratio of equal letters, which would pair the layers `fc1` and `fc2`.
         similar = [one for one in new if one.startswith(path) or path.startswith(one)]

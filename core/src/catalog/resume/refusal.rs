@@ -57,10 +57,10 @@ impl Refusal {
     /// `wait` is how long a start waits for nodes.
     pub(crate) fn into_error(self, path: &str, wait: Duration) -> Error {
         let of_kind = |kind, message| Error::Shared { kind, message };
-        // A run that refuses to resume refuses a rollback too, and `fresh=True` would act at every restart.
         let start_over = format!(
             "remove the run (`tierkeep rm --force {path}` on a node that has it, or `tierkeep reset` if it \
-             is in a bucket)"
+             is in a bucket), or use {}",
+            Remedy::Fresh
         );
         match self {
             Self::NotNew => Error::invalid(format!(
@@ -143,7 +143,8 @@ fn silent_tier(tier: &str, needs: Option<Fallback>) -> Error {
     match needs {
         None => error(format!(
             "this run had checkpoints, and they can only be in {tier}. Start the job again when it is back. \
-             accept_older=True does not start a run over: that needs another run path"
+             accept_older=True does not start a run over: that needs {}",
+            Remedy::Fresh
         )),
         Some(Fallback::AnyTier) => error(format!(
             "could not look for checkpoints in {tier}. Start the job again when it is back. \
@@ -177,9 +178,10 @@ fn other_job(
     let way_on = theirs.iter().next().map(|name| {
         format!(" If both are the same job, pass job={name:?} or set TIERKEEP_JOB to that name.")
     });
+    let fresh = Remedy::Fresh;
     Error::invalid(format!(
         "{path} has the run of {}{}, and this is {}.{}{} Otherwise give this job a path of its own, or \
-         remove the other job's run with `tierkeep rm` (in a bucket, `tierkeep reset`)",
+         abandon the other job's steps with {fresh}",
         theirs.describe(),
         stored.map(|stored| format!(" ({stored})")).unwrap_or_default(),
         own.describe(),
