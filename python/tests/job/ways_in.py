@@ -25,6 +25,7 @@ if link := os.environ.get("LINK"):
 RUN, EVENT, BACK = os.environ["RUN"], os.environ["EVENT"], os.environ["BACK"] or None
 TOTAL, AT = int(os.environ["TOTAL"]), int(os.environ["AT"])
 RANKS = int(os.environ.get("WORLD_SIZE", 1))
+os.chdir(os.path.dirname(RUN))
 
 def in_step(step):
     print("\\nSTEP", step, flush=True)
@@ -215,7 +216,7 @@ class Starts:
         return Result(code, steps, weight, log)
 
     def _fork(self, variables: dict[str, str], link: str) -> _Ranks:
-        script = f"import os\nos.chdir({str(self._run.parent)!r})\n{_HEAD}{SCRIPTS[self._way]}"
+        script = _HEAD + SCRIPTS[self._way]
         python = _orbax_server().python if self._way == "Orbax" else processes.python
         if self._ranks == 1:
             return _Ranks([python(script, LINK=link, **variables)])

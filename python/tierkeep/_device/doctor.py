@@ -38,6 +38,7 @@ def main(task: dict[str, Any]) -> int:
     # The settings of a job must not send the trial to its bucket or its agent.
     for name in [name for name in os.environ if name.startswith("TIERKEEP_")]:
         del os.environ[name]
+    os.environ["TIERKEEP_QUIET"] = "1"  # The runs of the check mean nothing to the user.
     findings = task["findings"]
     width = max(len(one["topic"]) for one in [*findings, _finding("ok", "")])
     for one in _check(Path(task["ram_dir"])):
