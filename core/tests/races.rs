@@ -32,7 +32,7 @@ use tierkeep::{
 
 /// How often a test repeats a race between real threads. `make test-long` raises the number.
 fn race_trials() -> u64 {
-    trials::number("TIERKEEP_RACE_TRIALS").unwrap_or(6)
+    trials::number("TIERKEEP_TEST_RACE_TRIALS").unwrap_or(6)
 }
 
 #[test]

@@ -5,8 +5,8 @@ use super::{Persister, turns::Thread};
 impl Persister {
     /// Describes a copy that has not ended, or a thread that has not confirmed that it is idle.
     ///
-    /// `woken_at` is the version (`persist::turns`) at which an earlier call woke the threads. If anything has
-    /// changed since, this wakes them again.
+    /// `woken_at` is the version (`persist::turns`) at which an earlier call woke the threads. If anything
+    /// has changed since, this wakes them again.
     pub(crate) fn unfinished_work(&self, woken_at: &mut Option<u64>) -> Option<String> {
         if let Some(copy) = self.unfinished_copy() {
             return Some(copy);

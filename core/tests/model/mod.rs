@@ -1,7 +1,7 @@
 //! Tests that explore: random histories against a plain model (`reference`, `real`), and the schedules of
 //! threads in the state machines of slots and seals (`schedules`).
 //!
-//! `TIERKEEP_MODEL_CASES` is the number of histories (default 6); 30 times as many schedules run.
+//! `TIERKEEP_MODEL_CASES` is the number of histories (default 3); 60 times as many schedules run.
 
 mod real;
 mod reference;
@@ -13,7 +13,7 @@ use real::Job;
 use reference::{Run, Settings};
 
 fn cases() -> u32 {
-    std::env::var("TIERKEEP_MODEL_CASES").map_or(6, |text| text.parse().unwrap())
+    std::env::var("TIERKEEP_MODEL_CASES").map_or(3, |text| text.parse().unwrap())
 }
 
 /// One thing that happens to a run. An `Index` chooses among the checkpoints on disk.

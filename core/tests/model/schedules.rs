@@ -35,7 +35,7 @@ use crate::{common, model::cases};
 
 /// Calls `test` with random schedules, and with those that PCT takes to find bugs of few preemptions.
 fn explore(test: impl Fn() + Clone + Send + Sync + 'static) {
-    let (count, mut config) = (15 * cases() as usize, shuttle::Config::new());
+    let (count, mut config) = (30 * cases() as usize, shuttle::Config::new());
     config.stack_size = 1 << 20;
     let seed = common::trials::seed();
     let random = shuttle::scheduler::RandomScheduler::new_from_seed(seed, count);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tierkeep::{StartOptions, agent::server::RankView, persist::save::Level};
 
 use crate::{
-    common::{self, Model, SIZES, time::simulated_time, wait},
+    common::{self, Model, SIZES, wait},
     peers::{PATIENCE, train, world::World},
 };
 
@@ -15,7 +15,7 @@ fn rank_at(world: &World, node: &str) -> RankView {
 
 #[test]
 fn transfers_between_nodes_are_counted_on_both_sides() {
-    let Some(_time) = simulated_time() else { return };
+    // Real time: a transfer takes no simulated time.
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);

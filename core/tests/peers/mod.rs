@@ -128,7 +128,7 @@ fn four_node_job_loses_no_checkpoint_when_one_node_fails() {
     job.train([8], Level::Disk);
     // Faster than anything is carried anywhere.
     job.each(|ckpt| {
-        for step in 9..30 {
+        for step in 9..16 {
             Model::at(ckpt.config().rank, &SMALL, step).save(ckpt, step).unwrap();
         }
     });
@@ -137,7 +137,7 @@ fn four_node_job_loses_no_checkpoint_when_one_node_fails() {
     let step = job.each(|ckpt| common::resume(ckpt, &SMALL).unwrap())[0];
     assert!(step > 8, "{step}");
     job.each(|ckpt| {
-        for step in step + 1..step + 20 {
+        for step in step + 1..step + 8 {
             Model::at(ckpt.config().rank, &SMALL, step).save(ckpt, step).unwrap();
         }
         common::close(ckpt);

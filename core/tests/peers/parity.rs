@@ -78,28 +78,6 @@ fn each_node_in_turn_is_lost_and_rebuilt_from_parity() {
 }
 
 #[test]
-fn parity_in_a_group_of_eight_uses_a_seventh_of_the_state_size_per_node() {
-    let Some(_time) = simulated_time() else { return };
-    const STATE: usize = 7 * (4 << 20) - 4096;
-    let nodes = ["a", "b", "c", "d", "e", "f", "g", "h"];
-    let world = World::new(&nodes);
-    let job = start(&world, &nodes, 8);
-    assert_eq!(job.resume(), 0);
-    for step in 1..=3 {
-        job.each(|ckpt| {
-            wait(
-                &Model::at(ckpt.config().rank, &[STATE], step).save(ckpt, step).unwrap(),
-                Level::Peer,
-            )
-        });
-    }
-    for node in nodes {
-        let times = world.machine(node).host.memory().unwrap().0 as f64 / STATE as f64;
-        assert!((2.14..2.3).contains(&times), "{node} has {times} times its state in RAM");
-    }
-}
-
-#[test]
 fn corrupt_chunk_without_a_replica_is_rebuilt_from_parity() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
@@ -242,4 +220,30 @@ fn node_lost_after_the_job_ended_cleanly_is_still_rebuilt_from_parity() {
     world.lose("b");
     world.begin("e");
     assert_eq!(start(&world, &["a", "e", "c", "d"], 4).resume(), 1000);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn parity_in_a_group_of_eight_uses_a_seventh_of_the_state_size_per_node() {
+        let Some(_time) = simulated_time() else { return };
+        const STATE: usize = 7 * (4 << 20) - 4096;
+        let nodes = ["a", "b", "c", "d", "e", "f", "g", "h"];
+        let world = World::new(&nodes);
+        let job = start(&world, &nodes, 8);
+        assert_eq!(job.resume(), 0);
+        for step in 1..=3 {
+            job.each(|ckpt| {
+                wait(
+                    &Model::at(ckpt.config().rank, &[STATE], step).save(ckpt, step).unwrap(),
+                    Level::Peer,
+                )
+            });
+        }
+        for node in nodes {
+            let times = world.machine(node).host.memory().unwrap().0 as f64 / STATE as f64;
+            assert!((2.14..2.3).contains(&times), "{node} has {times} times its state in RAM");
+        }
+    }
 }

@@ -68,7 +68,7 @@ fn rm_must_be_forced_if_no_node_of_the_last_job_answers() {
 
 #[test]
 fn delayed_rm_does_not_delete_a_new_run_or_a_restored_backup_at_the_same_path() {
-    let Some(_time) = simulated_time() else { return };
+    // Real time: the agent compares the times of files with its clock.
     let (world, backup) = (trained(), tempfile::tempdir().unwrap());
     let (reader, (key, savers, _)) = open(&world, "a").choose_now(&Default::default()).unwrap();
     let copy = |from: &tierkeep::Reader, to: &std::path::Path| {

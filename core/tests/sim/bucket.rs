@@ -4,7 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
 
@@ -54,6 +54,9 @@ pub struct Bucket {
     denied: Mutex<BTreeMap<Denial, Option<String>>>,
 }
 
+/// The bucket of this seed, if it has one.
+pub static CURRENT: OnceLock<Arc<Bucket>> = OnceLock::new();
+
 impl Bucket {
     /// Creates the bucket of a run. All processes reach it by its address.
     pub fn create(run: &str, latency: Duration) -> Arc<Self> {
@@ -66,6 +69,7 @@ impl Bucket {
             denied: Mutex::default(),
         });
         object::SIMULATED.set(bucket.clone()).unwrap();
+        CURRENT.get_or_init(|| bucket.clone());
         bucket
     }
 

@@ -137,7 +137,7 @@ impl Large {
         place(&nodes, &shards, 1).holders.into_iter().flatten().collect()
     }
 
-    /// Starts the job, which must resume from one of the `expected` steps. `None`: the leader decides nothing.
+    /// Starts the job, which must resume from an `expected` step. `None`: the leader decides nothing.
     fn start(
         &self,
         what: &str,

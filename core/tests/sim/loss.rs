@@ -19,7 +19,7 @@ pub fn report(violation: String, check: impl FnOnce() -> Outcome<()>) -> String 
 }
 
 /// Each test runs a scenario, and causes a violation that its model knows nothing about.
-mod tests {
+mod reports {
     use std::{
         fs,
         os::unix::fs::FileExt,
@@ -27,10 +27,10 @@ mod tests {
         time::Duration,
     };
 
-    use tierkeep::tier::{Tier, object};
+    use tierkeep::tier::Tier;
 
     use crate::{
-        claims,
+        bucket, claims,
         cluster::Cluster,
         common,
         job::{self, Job, Outcome},
@@ -84,7 +84,8 @@ mod tests {
                 file.write_all_at(&vec![0xaa; length], 0).unwrap();
             }
         }
-        if let Some(bucket) = object::SIMULATED.get() {
+        if let Some(bucket) = bucket::CURRENT.get() {
+            bucket.end_faults(); // The seed may have chosen an outage.
             delete_payloads(&**bucket, "");
         }
     }

@@ -117,13 +117,6 @@ fn burst_of_rejections_and_connection_resets_only_delays_uploads() {
 }
 
 #[test]
-fn bucket_that_throttles_every_first_request_passes_the_storage_contract() {
-    let proxy = Proxy::start(servers::s3_port(), each(1, Behavior::Refused(503, "SlowDown")));
-    let place = servers::s3_at(proxy.port);
-    contract::holds(&|| Box::new(open(&place)) as Box<dyn Tier>);
-}
-
-#[test]
 fn bucket_rejecting_writes_is_logged_once_blocks_nothing_and_catches_up() {
     let is_closed = Arc::new(AtomicBool::new(false));
     let flag = is_closed.clone();
@@ -168,4 +161,15 @@ fn bucket_rejecting_writes_is_logged_once_blocks_nothing_and_catches_up() {
     assert!(!logged.iter().any(|text| text.contains("did not reach the bucket")), "{logged:?}");
     close(&ckpt);
     assert_eq!(steps(&Place { url: place.url, ..servers::s3() }).last(), Some(&12));
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn bucket_that_throttles_every_first_request_passes_the_storage_contract() {
+        let proxy = Proxy::start(servers::s3_port(), each(1, Behavior::Refused(503, "SlowDown")));
+        let place = servers::s3_at(proxy.port);
+        contract::holds(&|| Box::new(open(&place)) as Box<dyn Tier>);
+    }
 }

@@ -116,70 +116,6 @@ fn resumed_step_deleted_from_the_bucket_during_startup_is_uploaded_again() {
     assert_eq!(steps(&place), [1]);
 }
 
-#[test]
-fn requests_of_readers_and_starts_do_not_grow_with_kept_steps() {
-    let (kept, world) = (28_u64, 2_u32);
-    let proxy = Proxy::start(servers::s3_port(), |_| Behavior::Passes);
-    let place = servers::s3_at(proxy.port);
-    let start = |places: &Places, rank| {
-        let mut bucket = config(places, &place).bucket;
-        bucket.as_mut().unwrap().keep_every = Some(1);
-        hooked(Config { bucket, ..places.config_of(rank, world) }, |_| ())
-    };
-    let places = Places::new();
-    let ranks = Vec::from_iter((0..world).map(|rank| start(&places, rank)));
-    ranks.iter().for_each(|rank| assert_eq!(resume(rank, &[8]).unwrap(), 0));
-    for step in 1..=kept {
-        let saves = Vec::from_iter(ranks.iter().map(|rank| save(rank, &[8], step)));
-        saves.iter().for_each(|save| wait(save, Level::Object));
-    }
-    ranks.iter().rev().for_each(close);
-
-    let at_most = |max: u64, what: &str, work: &dyn Fn()| {
-        // The renewals of a job's lease depend on time.
-        let count = || proxy.count(|request| !request.target.contains(".live"));
-        let before = count();
-        work();
-        let made = count() - before;
-        println!("{what}: {made} requests");
-        assert!(made as u64 <= max, "{what}: {made} requests\n{}", proxy.last(60));
-    };
-    let reader = || Reader::open_with(place.url.as_ref(), None, &place.options).unwrap();
-    let flat_listings =
-        || proxy.count(|it| it.target.contains("list-type") && !it.target.contains("delimiter"));
-    let before = flat_listings();
-    at_most(30, "latest_step", &|| assert_eq!(reader().latest_step().unwrap(), Some(Step(kept))));
-    assert_eq!(flat_listings() - before, 1, "with many ranks, a listing of all steps is long");
-    for step in [None, Some(Step(2))] {
-        at_most(30, "load", &|| {
-            let reader = reader();
-            let (key, ..) = reader.choose(&ResumeRequest { step, ..Default::default() }).unwrap();
-            assert_eq!(reader.state(&key, Rank(0)).unwrap().key.step, step.unwrap_or(Step(kept)));
-        });
-    }
-    let listed = || reader().overview_checking(|_| false).unwrap().steps;
-    at_most(2 * kept, "ls", &|| assert_eq!(listed().len() as u64, kept));
-    let empty = Places::new();
-    let leader = start(&empty, 0);
-    at_most(30, "start", &|| assert_eq!(resume(&leader, &[8]).unwrap(), kept));
-    drop(leader);
-
-    // Each of these steps loses another file. A check of all manifests is the reference.
-    let (bucket, files) = (open(&place), 2 * world as usize);
-    for (index, info) in listed().iter().enumerate().take(files + 1) {
-        bucket.delete(&info.key.file(&bucket.list(&info.key.dir()).unwrap()[index].name)).unwrap();
-    }
-    let (short, full) = (listed(), reader().steps().unwrap());
-    assert_eq!(
-        short.iter().filter(|it| matches!(it.reach, Availability::Broken(_))).count(),
-        files
-    );
-    for (mut short, full) in short.into_iter().zip(full) {
-        short.saved_unix_ms = full.saved_unix_ms;
-        assert_eq!(format!("{short:?}"), format!("{full:?}"));
-    }
-}
-
 /// Holds the threads that pass, until the test opens it.
 #[derive(Default)]
 struct Barrier {
@@ -272,4 +208,81 @@ fn step_is_deleted_once_while_its_readers_have_time() {
     close(&ckpt);
     let marked = marked.lock().unwrap();
     assert_eq!(marked.len(), 5, "{marked:?}");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn requests_of_readers_and_starts_do_not_grow_with_kept_steps() {
+        let (kept, world) = (28_u64, 2_u32);
+        let proxy = Proxy::start(servers::s3_port(), |_| Behavior::Passes);
+        let place = servers::s3_at(proxy.port);
+        let start = |places: &Places, rank| {
+            let mut bucket = config(places, &place).bucket;
+            bucket.as_mut().unwrap().keep_every = Some(1);
+            hooked(Config { bucket, ..places.config_of(rank, world) }, |_| ())
+        };
+        let places = Places::new();
+        let ranks = Vec::from_iter((0..world).map(|rank| start(&places, rank)));
+        ranks.iter().for_each(|rank| assert_eq!(resume(rank, &[8]).unwrap(), 0));
+        for step in 1..=kept {
+            let saves = Vec::from_iter(ranks.iter().map(|rank| save(rank, &[8], step)));
+            saves.iter().for_each(|save| wait(save, Level::Object));
+        }
+        ranks.iter().rev().for_each(close);
+
+        let at_most = |max: u64, what: &str, work: &dyn Fn()| {
+            // The renewals of a job's lease depend on time.
+            let count = || proxy.count(|request| !request.target.contains(".live"));
+            let before = count();
+            work();
+            let made = count() - before;
+            println!("{what}: {made} requests");
+            assert!(made as u64 <= max, "{what}: {made} requests\n{}", proxy.last(60));
+        };
+        let reader = || Reader::open_with(place.url.as_ref(), None, &place.options).unwrap();
+        let flat_listings = || {
+            proxy.count(|it| it.target.contains("list-type") && !it.target.contains("delimiter"))
+        };
+        let before = flat_listings();
+        at_most(30, "latest_step", &|| {
+            assert_eq!(reader().latest_step().unwrap(), Some(Step(kept)))
+        });
+        assert_eq!(flat_listings() - before, 1, "with many ranks, a listing of all steps is long");
+        for step in [None, Some(Step(2))] {
+            at_most(30, "load", &|| {
+                let reader = reader();
+                let (key, ..) =
+                    reader.choose(&ResumeRequest { step, ..Default::default() }).unwrap();
+                assert_eq!(
+                    reader.state(&key, Rank(0)).unwrap().key.step,
+                    step.unwrap_or(Step(kept))
+                );
+            });
+        }
+        let listed = || reader().overview_checking(|_| false).unwrap().steps;
+        at_most(2 * kept, "ls", &|| assert_eq!(listed().len() as u64, kept));
+        let empty = Places::new();
+        let leader = start(&empty, 0);
+        at_most(30, "start", &|| assert_eq!(resume(&leader, &[8]).unwrap(), kept));
+        drop(leader);
+
+        // Each of these steps loses another file. A check of all manifests is the reference.
+        let (bucket, files) = (open(&place), 2 * world as usize);
+        for (index, info) in listed().iter().enumerate().take(files + 1) {
+            bucket
+                .delete(&info.key.file(&bucket.list(&info.key.dir()).unwrap()[index].name))
+                .unwrap();
+        }
+        let (short, full) = (listed(), reader().steps().unwrap());
+        assert_eq!(
+            short.iter().filter(|it| matches!(it.reach, Availability::Broken(_))).count(),
+            files
+        );
+        for (mut short, full) in short.into_iter().zip(full) {
+            short.saved_unix_ms = full.saved_unix_ms;
+            assert_eq!(format!("{short:?}"), format!("{full:?}"));
+        }
+    }
 }

@@ -161,24 +161,6 @@ fn bucket_checkpoint_with_a_missing_or_damaged_shard_is_skipped_and_reported() {
 }
 
 #[test]
-fn any_directory_name_is_a_valid_run_name_in_a_bucket() {
-    let (places, _place) = backed_up();
-    let from = Reader::open(&places.destination(), Some(places.ram())).expect("open");
-    let key = from.steps().expect("steps").pop().expect("a step").key;
-    for place in [servers::s3(), servers::gcs()] {
-        for name in ["lr=0.1,bs=32", "my run", "2026-12-18T10:00+01:00", "größe", "a[1] {b}", "50%"]
-        {
-            let place =
-                Place { url: format!("{}/{name}", place.url), options: place.options.clone() };
-            copy(&from, &key, &place.url, &place).unwrap_or_else(|e| panic!("{name}: {e:?}"));
-            assert_eq!(resumes_at(&place), Some(3), "{}", place.url);
-            let shard = reader(&place).shard(&key, Rank(0)).expect("shard");
-            assert!(shard.verify().is_empty(), "{}", place.url);
-        }
-    }
-}
-
-#[test]
 fn two_runs_do_not_share_a_prefix() {
     let (_places, place) = backed_up();
     let other = Places::new();
@@ -191,4 +173,27 @@ fn two_runs_do_not_share_a_prefix() {
     let e = copy(&from, &key, &place.url, &place).expect_err("another run lies there");
     assert!(e.kind() == ErrorKind::Invalid && e.chain().contains("another run"), "{}", e.chain());
     assert_eq!(resumes_at(&place), Some(3));
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn any_directory_name_is_a_valid_run_name_in_a_bucket() {
+        let (places, _place) = backed_up();
+        let from = Reader::open(&places.destination(), Some(places.ram())).expect("open");
+        let key = from.steps().expect("steps").pop().expect("a step").key;
+        for place in [servers::s3(), servers::gcs()] {
+            for name in
+                ["lr=0.1,bs=32", "my run", "2026-12-18T10:00+01:00", "größe", "a[1] {b}", "50%"]
+            {
+                let place =
+                    Place { url: format!("{}/{name}", place.url), options: place.options.clone() };
+                copy(&from, &key, &place.url, &place).unwrap_or_else(|e| panic!("{name}: {e:?}"));
+                assert_eq!(resumes_at(&place), Some(3), "{}", place.url);
+                let shard = reader(&place).shard(&key, Rank(0)).expect("shard");
+                assert!(shard.verify().is_empty(), "{}", place.url);
+            }
+        }
+    }
 }

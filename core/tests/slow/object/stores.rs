@@ -53,35 +53,6 @@ fn store_without_full_object_checksums_verifies_part_checksums() {
     });
 }
 
-#[test]
-fn store_that_rejects_newer_checksums_falls_back_to_md5() {
-    let plan = |request: &Request| match has(request, "x-amz-checksum") {
-        true => Behavior::Refused(400, "InvalidArgument"),
-        false => Behavior::Passes,
-    };
-    let proxy = survives("B2", plan);
-    let checked = |request: &Request| request.is_part() && has(request, "content-md5:");
-    assert_eq!(proxy.count(checked), 4, "each part has its checksum");
-    let asked = |request: &Request| has(request, "x-amz-checksum-mode");
-    assert_eq!(proxy.count(asked), 1, "it is asked for checksums once");
-    // Whose users have set this switch for the AWS tools.
-    let proxy = Proxy::start(servers::s3_port(), plan);
-    let mut place = servers::s3_at(proxy.port);
-    let switch = "aws_request_checksum_calculation";
-    place.options.insert(switch.into(), "when_required".into());
-    open(&place).put(NAME, &TestPayload::new(8)).map(drop).expect("put");
-    assert_eq!(proxy.count(|request| has(request, "x-amz-checksum")), 0);
-    // No checksum of the whole object would notice parts of another payload.
-    let other = NAME.replace("01020304", "01020305");
-    open(&place).put(&other, &dying()).map(drop).expect_err("it broke off");
-    let held = TestPayload::new(12);
-    open(&place).put(&other, &held).map(drop).expect("put");
-    assert!(read_bytes(&*open(&place).open(&other).expect("open")) == held.bytes);
-    place.options.insert(switch.into(), "never".into());
-    let e = tierkeep::tier::object::open(&place.url, &place.options).map(drop).expect_err("never");
-    assert!(e.chain().contains("when_required"), "{}", e.chain());
-}
-
 /// A store that takes the newer checksums and ignores them, as Ceph 19 does.
 pub(crate) fn ignoring_checksums(
     plan: impl Fn(&Request) -> Behavior + Send + Sync + 'static,
@@ -400,5 +371,39 @@ impl Payload for Few {
         scratch.ensure(len);
         scratch[..len].fill(7);
         Ok(&scratch[..len])
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn store_that_rejects_newer_checksums_falls_back_to_md5() {
+        let plan = |request: &Request| match has(request, "x-amz-checksum") {
+            true => Behavior::Refused(400, "InvalidArgument"),
+            false => Behavior::Passes,
+        };
+        let proxy = survives("B2", plan);
+        let checked = |request: &Request| request.is_part() && has(request, "content-md5:");
+        assert_eq!(proxy.count(checked), 4, "each part has its checksum");
+        let asked = |request: &Request| has(request, "x-amz-checksum-mode");
+        assert_eq!(proxy.count(asked), 1, "it is asked for checksums once");
+        // Whose users have set this switch for the AWS tools.
+        let proxy = Proxy::start(servers::s3_port(), plan);
+        let mut place = servers::s3_at(proxy.port);
+        let switch = "aws_request_checksum_calculation";
+        place.options.insert(switch.into(), "when_required".into());
+        open(&place).put(NAME, &TestPayload::new(8)).map(drop).expect("put");
+        assert_eq!(proxy.count(|request| has(request, "x-amz-checksum")), 0);
+        // No checksum of the whole object would notice parts of another payload.
+        let other = NAME.replace("01020304", "01020305");
+        open(&place).put(&other, &dying()).map(drop).expect_err("it broke off");
+        let held = TestPayload::new(12);
+        open(&place).put(&other, &held).map(drop).expect("put");
+        assert!(read_bytes(&*open(&place).open(&other).expect("open")) == held.bytes);
+        place.options.insert(switch.into(), "never".into());
+        let e =
+            tierkeep::tier::object::open(&place.url, &place.options).map(drop).expect_err("never");
+        assert!(e.chain().contains("when_required"), "{}", e.chain());
     }
 }

@@ -21,43 +21,47 @@ fn begin(world: &World, node: &str, rank: u32, start: Id) -> Checkpointer {
     ckpt
 }
 
-#[test]
-fn joining_rank_puts_little_load_on_the_agent_of_rank_0() {
-    let at = names(2);
-    let world = World::new(&at, Duration::ZERO);
-    for attempts in [1, 50] {
-        let mut leader = None;
-        let mut start = Id::random().unwrap();
-        for _ in 0..attempts {
-            drop(leader.take());
-            start = Id::random().unwrap();
-            leader = Some(begin(&world, &at[0], 0, start));
-        }
-        let second = begin(&world, &at[1], 1, start);
-        let mut request = world.joined.lock().unwrap().take().expect("rank 1 has joined");
-        let (begun, mut bytes) = (cpu(), 0);
-        for rank in 2..2 + JOINS {
-            let Some(Ask::Joins(joins)) = &mut request.ask else { panic!("{request:?}") };
-            let join = &mut joins.claims[0];
-            (join.rank, join.nonce) = (rank, Id::random().unwrap().0.to_vec());
-            let reply = world.answer(&at[0], request.clone());
-            assert!(
-                matches!(reply.answer, Some(Answer::Admitted(ref all)) if all.ranks[0].failure.is_none()),
-                "{reply:?}"
+mod long {
+    use super::*;
+
+    #[test]
+    fn joining_rank_puts_little_load_on_the_agent_of_rank_0() {
+        let at = names(2);
+        let world = World::new(&at, Duration::ZERO);
+        for attempts in [1, 50] {
+            let mut leader = None;
+            let mut start = Id::random().unwrap();
+            for _ in 0..attempts {
+                drop(leader.take());
+                start = Id::random().unwrap();
+                leader = Some(begin(&world, &at[0], 0, start));
+            }
+            let second = begin(&world, &at[1], 1, start);
+            let mut request = world.joined.lock().unwrap().take().expect("rank 1 has joined");
+            let (begun, mut bytes) = (cpu(), 0);
+            for rank in 2..2 + JOINS {
+                let Some(Ask::Joins(joins)) = &mut request.ask else { panic!("{request:?}") };
+                let join = &mut joins.claims[0];
+                (join.rank, join.nonce) = (rank, Id::random().unwrap().0.to_vec());
+                let reply = world.answer(&at[0], request.clone());
+                assert!(
+                    matches!(reply.answer, Some(Answer::Admitted(ref all)) if all.ranks[0].failure.is_none()),
+                    "{reply:?}"
+                );
+                bytes += prost::Message::encoded_len(&reply);
+            }
+            let each = (cpu() - begun) / f64::from(JOINS);
+            println!(
+                "attempt {}: a join costs {:.3} ms of CPU and {} bytes, {} joins {:.1} s",
+                if attempts == 1 { 1 } else { attempts + 1 },
+                each * 1e3,
+                bytes / JOINS as usize,
+                ranks(),
+                each * f64::from(ranks())
             );
-            bytes += prost::Message::encoded_len(&reply);
+            assert!(bytes / (JOINS as usize) < 1024, "records go to nodes that have them");
+            drop((leader, second));
         }
-        let each = (cpu() - begun) / f64::from(JOINS);
-        println!(
-            "attempt {}: a join costs {:.3} ms of CPU and {} bytes, {} joins {:.1} s",
-            if attempts == 1 { 1 } else { attempts + 1 },
-            each * 1e3,
-            bytes / JOINS as usize,
-            ranks(),
-            each * f64::from(ranks())
-        );
-        assert!(bytes / (JOINS as usize) < 1024, "records go to nodes that have them");
-        drop((leader, second));
+        world.end();
     }
-    world.end();
 }

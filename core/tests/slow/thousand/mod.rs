@@ -133,6 +133,27 @@ mod long {
     use super::*;
 
     #[test]
+    fn ranks_on_one_node_batch_their_messages() {
+        let Some(_time) = simulated_time() else { return };
+        let at = names(8);
+        let world = World::new(&at, Duration::from_millis(5));
+        let job = Job::start(&world, &at, 64);
+        assert_eq!(job.resume(), 0);
+        job.save(1, &[Level::Peer, Level::Disk]);
+        let counted = world.counted(|| job.save(2, &[Level::Peer, Level::Disk]));
+        report("a checkpoint of eight ranks a node", at.len(), &counted);
+        let asked = total(&counted.0);
+        assert!(
+            asked <= OF_EIGHT_RANKS * at.len() as u64,
+            "{asked} messages of {} nodes",
+            at.len()
+        );
+        assert!(counted.0.contains_key("Batch"), "each message went alone: {:?}", counted.0);
+        drop(job);
+        world.end();
+    }
+
+    #[test]
     fn message_count_grows_linearly_in_a_large_job() {
         let Some(_time) = simulated_time() else { return };
         assert_linear_message_count(nodes_max());
@@ -169,20 +190,3 @@ fn assert_linear_message_count(nodes: usize) {
 /// (7). Their agent hears what all decided (6). What several ranks say at the same time goes in one message,
 /// so it is about half of that.
 const OF_EIGHT_RANKS: u64 = 8 * 7 + 6;
-
-#[test]
-fn ranks_on_one_node_batch_their_messages() {
-    let Some(_time) = simulated_time() else { return };
-    let at = names(8);
-    let world = World::new(&at, Duration::from_millis(5));
-    let job = Job::start(&world, &at, 64);
-    assert_eq!(job.resume(), 0);
-    job.save(1, &[Level::Peer, Level::Disk]);
-    let counted = world.counted(|| job.save(2, &[Level::Peer, Level::Disk]));
-    report("a checkpoint of eight ranks a node", at.len(), &counted);
-    let asked = total(&counted.0);
-    assert!(asked <= OF_EIGHT_RANKS * at.len() as u64, "{asked} messages of {} nodes", at.len());
-    assert!(counted.0.contains_key("Batch"), "each message went alone: {:?}", counted.0);
-    drop(job);
-    world.end();
-}
