@@ -62,7 +62,7 @@ test-delays: $(SETUP) develop
 
 long-rust: system-tools
 	@export NEXTEST_PROFILE=long TIERKEEP_KILL_TRIALS=1000 TIERKEEP_AGENT_KILLS=300 TIERKEEP_OBJECT_KILLS=300 \
-		TIERKEEP_MODEL_CASES=200 TIERKEEP_RACE_TRIALS=100 TIERKEEP_SWIM_AGENTS=300 PROPTEST_CASES=2000; \
+		TIERKEEP_MODEL_CASES=200 TIERKEEP_TEST_RACE_TRIALS=100 TIERKEEP_SWIM_AGENTS=300 PROPTEST_CASES=2000; \
 	$(call rust-tests,rust-long,--tests --profile optimized,--include-ignored --skip swim::crowd)
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SEEDS=500
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SCENARIO=requeue SEEDS=2000
@@ -72,7 +72,7 @@ long-rust: system-tools
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim NODES=1000 SEEDS=3
 
 long-python: system-tools $(ZOO) compile wheel
-	$(call python-tests,default,--tier slow --numprocesses 3 --dist loadfile)
+	TIERKEEP_MODEL_CASES=50 $(call python-tests,default,--tier slow --numprocesses 3 --dist loadfile)
 	TIERKEEP_NODE_KILLS=40 $(call python-tests,system,--timeout 3600)
 	$(call python-tests,long,$(addprefix --ignore ,python/tests/cluster/test_machines.py $(TOOL_TESTS) \
 		$(PRETRAINING_TESTS) $(SLURM_TESTS) $(KUBE_TESTS)))

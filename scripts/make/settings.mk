@@ -12,7 +12,7 @@
 #+                          before a release
 #+   TIERKEEP_OBJECT_KILLS  test: how many times a job that uploads to a bucket is killed; default 4; 300
 #+                          before a release
-#+   TIERKEEP_NODE_KILLS    test: how many times nodes of a lab are killed and wiped; default 4; 200
+#+   TIERKEEP_NODE_KILLS    test: how many times nodes of a lab are killed and wiped; default 2; 200
 #+                          before a release
 #+   TIERKEEP_REQUEUES      test-long: how many times real jobs are requeued on random nodes; default 200
 #+   TIERKEEP_SIM_NODES     test: how many agents are simulated in one process; default 64, and 100

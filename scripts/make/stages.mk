@@ -61,4 +61,4 @@ system-rust: system-tools
 
 # The slow tests use the cores while the others wait for their nodes.
 system-python: system-tools compile develop
-	$(call python-tests,system,--tier slow --numprocesses 2 --dist loadfile)
+	$(call python-tests,system,--tier slow --numprocesses 3 --dist loadfile)

@@ -103,6 +103,8 @@ def train(run: Path, seed: int, stop: int, **loading: Any) -> tuple[int, dict[in
     return begin, losses, fingerprint({**state, "rng": tierkeep.Rng()})
 
 
+@pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("stop", [2, STEPS, STEPS + 3], ids=["first", "end of", "second"])
 @pytest.mark.parametrize(
     "loading", [{}, {"num_workers": 1}, {"num_workers": 2, "persistent_workers": True}], ids=len
@@ -395,6 +397,7 @@ RANKS = """
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["DDP", pytest.param("FSDP2", marks=pytest.mark.long)])
 def test_two_ranks_resume_and_replicated_state_is_saved_once(run: Path, kind: str) -> None:
     results = [ended(rank) for rank in start(2, RANKS, run, 6, kind)]

@@ -16,6 +16,7 @@ QUICK += [327, 310, 389]
 LONG = [pytest.param(1000 * SEED + n, marks=pytest.mark.long) for n in range(300)]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", [*QUICK, *LONG])
 def test_interrupted_job_ends_as_an_undisturbed_one(
     seed: int, caplog: pytest.LogCaptureFixture

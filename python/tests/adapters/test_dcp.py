@@ -333,6 +333,8 @@ ALONE = """
 """
 
 
+@pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "mode",
     [
@@ -355,7 +357,7 @@ def test_dcp_saves_and_loads_on_two_ranks(run: Path, mode: str) -> None:
             assert "this rank cannot" in json.loads(out)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_dcp_checkpoint_loads_on_any_other_device_mesh(run: Path) -> None:
     jobs = [job for a, b in itertools.combinations(JOBS, 2) for job in (a, b)] + [JOBS[0]]
     results = [ended(rank, 400) for rank in start(5, JOB, run, json.dumps(jobs), "dcp")]

@@ -84,6 +84,7 @@ REOPENED = """
 """
 
 
+@pytest.mark.slow
 def test_rank_that_reopens_the_run_saves_with_the_others(run: Path) -> None:
     results = [ended(rank) for rank in start(2, REOPENED, run)]
     assert all(code == 0 for code, *_ in results), results
@@ -193,6 +194,7 @@ def test_a_run_may_begin_with_step_0(run: Path) -> None:
     assert lineage(run) == [0, 1]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("keep_last", [1, 9])
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("steps", [[0], [3], [2, 3]])

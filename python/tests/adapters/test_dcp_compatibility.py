@@ -240,6 +240,7 @@ RESHARDED = """
 """
 
 
+@pytest.mark.long
 def test_tensors_load_with_every_kind_of_different_sharding(run: Path) -> None:
     results = [ended(rank) for rank in start(2, RESHARDED, run)]
     assert all(code == 0 for code, *_ in results), "".join(errors for *_, errors in results)

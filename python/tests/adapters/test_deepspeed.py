@@ -400,7 +400,7 @@ JOB = """
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_two_ranks_resume_bit_for_bit_at_every_zero_stage(run: Path, opened: Open) -> None:
     results = [ended(rank) for rank in start(2, JOB, run)]
     assert all(code == 0 for code, *_ in results), results

@@ -50,7 +50,7 @@ def test_dcp_saves_and_loads_with_only_a_tierkeep_url(run: Path) -> None:
     assert tierkeep.load(run, 5)["lr"] == 0.1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_tierkeep_url_works_without_importing_tierkeep(run: Path) -> None:
     entry_points = {e.name: e.value for e in importlib.metadata.entry_points(group="fsspec.specs")}
     assert entry_points["tierkeep"] == "tierkeep.fsspec.FileSystem"
@@ -65,7 +65,7 @@ def test_tierkeep_url_works_without_importing_tierkeep(run: Path) -> None:
     assert tierkeep.load(run)["w"].sum() == 3
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_tierkeep_urls_work_if_fsspec_is_used_before_torch_is_imported(run: Path) -> None:
     script = (
         "import fsspec, sys\n"

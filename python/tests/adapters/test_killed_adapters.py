@@ -1,4 +1,4 @@
-"""Two ranks are killed and resume through each adapter, and end as an undisturbed job does.
+"""A job is killed and resumes through each adapter, and ends as an undisturbed job does.
 
 test_transformers.py and test_accelerate.py have this test for their adapters.
 """
@@ -54,7 +54,8 @@ FSDP2 = """
 
     def sharded(seed):
         net = build(seed)
-        fully_shard(net, mesh=torch.distributed.init_device_mesh("cpu", (2,)))
+        shape = (torch.distributed.get_world_size(),)
+        fully_shard(net, mesh=torch.distributed.init_device_mesh("cpu", shape))
         return net, torch.optim.AdamW(net.parameters(), lr=0.1)
 
     def update(net, optimizer, step):
@@ -114,7 +115,8 @@ LIGHTNING = """
         module = Module()
         module.net, module.stop, module.steps = build(seed), stop, []
         trainer = pl.Trainer(
-            accelerator="cpu", devices=2, strategy="ddp", max_steps=6, logger=False,
+            accelerator="cpu", devices=torch.distributed.get_world_size(),
+            strategy="ddp", max_steps=6, logger=False,
             enable_progress_bar=False, enable_model_summary=False, **options)
         trainer.fit(module, torch.utils.data.DataLoader(range(6)), ckpt_path=ckpt_path)
         return module.steps[0], weights(module)
@@ -202,13 +204,26 @@ JOBS = {
 }
 
 
-def results(adapter: str, run: Path, turn: str, code: int) -> list[Any]:
-    ranks = [ended(rank) for rank in start(2, "".join([*JOBS[adapter], MAIN]), run, turn)]
-    assert [rank[0] for rank in ranks] == [code, code], "\n".join(rank[2] for rank in ranks)
+def results(adapter: str, world: int, run: Path, turn: str, code: int) -> list[Any]:
+    ranks = [ended(rank) for rank in start(world, "".join([*JOBS[adapter], MAIN]), run, turn)]
+    assert [rank[0] for rank in ranks] == [code] * world, "\n".join(rank[2] for rank in ranks)
     return [json.loads(out.partition("RESULT")[2].splitlines()[0]) for _, out, _ in ranks]
 
 
+def assert_resumes(adapter: str, world: int, run: Path) -> None:
+    undisturbed = results(adapter, world, run, "first", -signal.SIGKILL)
+    resumed = results(adapter, world, run, "second", 0)
+    assert resumed == [[4, weights] for _, weights in undisturbed]
+
+
+# test_examples.py kills a single rank of the other two.
+@pytest.mark.parametrize("adapter", ["dcp", "lightning io", "deepspeed", "orbax"])
+def test_killed_rank_resumes_bit_for_bit(run: Path, adapter: str) -> None:
+    assert_resumes(adapter, 1, run)
+
+
+@pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("adapter", JOBS)
 def test_two_killed_ranks_resume_bit_for_bit(run: Path, adapter: str) -> None:
-    undisturbed = results(adapter, run, "first", -signal.SIGKILL)
-    assert results(adapter, run, "second", 0) == [[4, weights] for _, weights in undisturbed]
+    assert_resumes(adapter, 2, run)

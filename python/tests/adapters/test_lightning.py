@@ -233,6 +233,8 @@ def ends_the_same(run: Path, stops: Any, **options: Any) -> None:
 STOPS = (1, 2, STEPS, STEPS + 3)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("stops", "options"),
     [
@@ -277,6 +279,7 @@ def saved_steps(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return steps
 
 
+@pytest.mark.slow
 def test_missed_save_interval_is_saved_at_the_next_step(
     run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -328,6 +331,7 @@ class Hooks(Net):
         type(self).loaded = checkpoint["mine"]
 
 
+@pytest.mark.long
 def test_state_of_other_callbacks_and_hooks_is_restored(run: Path, tmp_path: Path) -> None:
     best = tmp_path / "best"
     callbacks = [
@@ -393,6 +397,8 @@ def test_second_fit_continues_from_the_in_memory_state(run: Path) -> None:
     assert tierkeep.load(run)["lightning"]["global_step"] == 3 * STEPS
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("step", [1, STEPS - 1, STEPS])
 def test_a_sigterm_ends_the_training_after_a_step_that_is_saved(run: Path, step: int) -> None:
     baseline, _, _ = fit(run / "whole")
@@ -420,6 +426,7 @@ def test_second_fit_after_sigterm_runs_to_completion(run):
     assert ends == [2, 2 * STEPS]
 
 
+@pytest.mark.slow
 def test_lightning_ckpt_file_is_used_until_the_run_has_a_checkpoint(
     run: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -442,6 +449,7 @@ class Stream(IterableDataset[torch.Tensor]):
         return iter(Rows().rows)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loader", [DataLoader, StatefulDataLoader])
 def test_a_loader_without_a_length_can_be_trained_with(run: Path, loader: Any) -> None:
     for epochs in (1, 2):
@@ -466,6 +474,7 @@ class Untrained(Net):
         return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("net", "callback"), [(Net, Keyed), (Untrained, Counts)])
 def test_customized_lightning_training_loops_can_be_saved(
     run: Path, net: Any, callback: Any
@@ -487,6 +496,7 @@ class TriesRates(LearningRateFinder):  # type: ignore[misc]
         self.lr_find(trainer, pl_module)
 
 
+@pytest.mark.slow
 def test_trial_steps_of_the_tuner_are_not_saved(run: Path) -> None:
     def last_step(*callbacks: Any) -> int:
         tries = TriesRates(num_training_steps=3 * STEPS, attr_name="lr")
@@ -508,7 +518,7 @@ def test_setup_that_cannot_resume_is_named_in_the_error(run: Path) -> None:
         CheckpointCallback(run).on_fit_start(Trains(), None)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_two_ranks_resume_exactly_under_every_strategy(run: Path) -> None:
     ranks = [ended(rank) for rank in start(2, JOB, run)]
     assert [code for code, *_ in ranks] == [0, 0], ranks
@@ -561,6 +571,7 @@ class Finetuned(Net):
         return torch.optim.AdamW([p for p in self.parameters() if p.requires_grad], lr=0.1)
 
 
+@pytest.mark.slow
 def test_finetuning_resumes_before_and_after_the_backbone_is_unfrozen(run: Path) -> None:
     def finetuning() -> Any:
         return BackboneFinetuning(unfreeze_backbone_at_epoch=1, train_bn=False)

@@ -106,6 +106,7 @@ def test_keep_best_keeps_the_weights_that_were_validated(run, tmp_path, seed):
     assert tierkeep.load(run, best)["model"]["count"] == best
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_all_best_files_are_those_of_an_undisturbed_run(run, tmp_path, caplog, seed):
     pick = random.Random(seed)
@@ -152,6 +153,7 @@ def test_older_best_file_on_a_former_node_is_replaced(run, tmp_path):
     assert "--step 4" in subprocess.run(export, capture_output=True, text=True).stderr
 
 
+@pytest.mark.sample(1)
 @needs("lightning", "2.6", "WeightAveraging")
 @pytest.mark.parametrize("is_stochastic", [False, True])
 def test_export_names_the_averaged_weights(run, tmp_path, is_stochastic):

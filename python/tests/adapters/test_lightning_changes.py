@@ -51,6 +51,7 @@ def fit(net: Net, epochs: int, run: Path | None, path: Any = None, **options: An
     return trains
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("edit", EDITS)
 def test_strict_loading_and_edits_of_a_hook_apply(run: Path, tmp_path: Path, edit: str) -> None:
     class Edited(Net):
@@ -65,6 +66,7 @@ def test_strict_loading_and_edits_of_a_hook_apply(run: Path, tmp_path: Path, edi
     assert fingerprint(ours.state_dict()) == fingerprint(own.state_dict())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("stop", [2, 3, 5])
 def test_job_resumes_in_its_second_fit(run: Path, stop: int) -> None:
     def job(run: Path, stop: int | None = None) -> Any:
@@ -95,6 +97,7 @@ def test_the_callback_takes_the_remedies_that_messages_name(run: Path, caplog: A
     assert fit(Net(), 1, run, step=2, rollback=True).global_step == 2
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("stop", [1, 4, 5, 7])
 def test_what_the_start_of_an_epoch_does_applies_exactly_once(run: Path, stop: int) -> None:
     class Scheduled(Net):

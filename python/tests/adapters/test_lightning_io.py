@@ -48,6 +48,7 @@ def names(directory: Path) -> set[str]:
     return {path.name for path in directory.glob("*.ckpt")}
 
 
+@pytest.mark.slow
 def test_model_checkpoint_callback_finds_and_removes_its_checkpoints(run: Path) -> None:
     trains, callback, model = checkpointed(run, epochs=2, save_top_k=2, save_last=True)
     assert names(run) == {f"epoch={e}-step={STEPS * (e + 1)}.ckpt" for e in (0, 1)} | {"last.ckpt"}
@@ -134,6 +135,7 @@ def test_checkpoints_referenced_by_ckpt_files_reach_the_bucket(run: Path, disk: 
         assert io.load_checkpoint(run / name)["w"].tolist() == [step] * 3
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("removes", [False, True])
 @pytest.mark.parametrize("where", ["pin", "write", "unpin"])
 def test_killed_process_leaves_no_stale_checkpoint_pin(

@@ -67,6 +67,7 @@ ENDINGS = {
 }
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_finished_job_trains_again_only_with_a_higher_limit(run, caplog, ending):
     first, again, longer = (fit(run / "same", **ENDINGS[ending](n))[2] for n in (1, 1, 3))
@@ -151,6 +152,7 @@ def test_error_in_a_repeated_hook_is_logged_and_ends_no_job(run, caplog):
     assert caplog.text.count("NeedsLastEpoch.on_train_epoch_start raised IndexError") == 1
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP])
 def test_lightning_requeues_its_job_which_resumes_exactly(
     run, tmp_path, monkeypatch, caplog, number

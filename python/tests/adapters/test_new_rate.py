@@ -10,6 +10,8 @@ from transformers import Trainer, TrainingArguments
 from tierkeep.accelerate import Keeper
 from tierkeep.transformers import CheckpointCallback
 
+pytestmark = pytest.mark.slow
+
 
 def under_trainer(run, rate, steps, **how):
     args = TrainingArguments(

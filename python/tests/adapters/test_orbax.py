@@ -71,6 +71,7 @@ def on_disk(run: Path) -> set[int]:
 # -- the manager -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_orbax_manager_retains_and_lists_steps_as_usual(root: Path) -> None:
     with manager(root, max_to_keep=2, save_interval_steps=2) as one:
         assert one.latest_step() is None
@@ -145,6 +146,7 @@ def test_orbax_placeholder_is_not_restored(root):
 SHARDINGS = [((4,), ("a",)), ((2, 2), (None, "b")), ((2, 2), ("a", "b")), ((1,), ())]
 
 
+@pytest.mark.slow
 def test_arrays_come_back_on_the_sharding_of_the_target(root: Path) -> None:
     full = jnp.arange(96.0).reshape(8, 12)
     with manager(root) as one:
@@ -159,6 +161,7 @@ def test_arrays_come_back_on_the_sharding_of_the_target(root: Path) -> None:
                 assert np.array_equal(np.asarray(x), np.asarray(full))
 
 
+@pytest.mark.slow
 def test_values_keep_their_saved_types_without_a_restore_target(root: Path) -> None:
     key = jax.random.key(7, impl="rbg")
     state = {"x": put(jnp.arange(8), mesh(4), "a"), "n": np.arange(3), "i": 3, "f": 0.5, "key": key}
@@ -283,6 +286,7 @@ def test_orbax_does_not_list_a_step_whose_save_failed(root: Path) -> None:
         assert one.latest_step() is None
 
 
+@pytest.mark.slow
 def test_step_left_uncommitted_by_a_dead_process_is_saved_again(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -369,7 +373,7 @@ for step in range(last + 1, 6):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "scheme"), [("DISK", ""), ("OBJECT", "file://")])
 def test_job_with_a_schedule_restarts_after_kills(root, ram, tmp_path, monkeypatch, name, scheme):
     monkeypatch.setenv(f"TIERKEEP_{name}_EVERY", "3")
@@ -389,6 +393,7 @@ def test_job_with_a_schedule_restarts_after_kills(root, ram, tmp_path, monkeypat
         assert one.save(4, args=Save({"w": np.full(1, 4)}))
 
 
+@pytest.mark.slow
 def test_checkpoints_follow_the_retention_policy_of_orbax(root: Path) -> None:
     run = root / "tierkeep/default"
     kept = {"best_fn": lambda metrics: metrics["good"], "max_to_keep": 2}
@@ -418,6 +423,7 @@ def test_pinned_step_survives_deletion_by_orbax(root: Path) -> None:
     assert tierkeep.load(run, 1)["step"] == 1
 
 
+@pytest.mark.slow
 @needs("orbax-checkpoint", "0.12.1", "AtomicityMode")
 @pytest.mark.parametrize("elsewhere", [None, "arrays/gpt"])
 def test_orbax_deletes_no_run_when_it_cleans_up(
@@ -450,6 +456,7 @@ def test_orbax_deletes_no_run_when_it_cleans_up(
     assert pinned(run) == {1, 2, 3}
 
 
+@pytest.mark.slow
 def test_training_can_resume_from_an_older_step(root: Path) -> None:
     saved(root, 1, 2, 3)
     with manager(root) as one:
@@ -475,6 +482,7 @@ def test_process_continues_from_the_step_it_restored(
         assert [info.step for info in ckpt.steps() if info.in_lineage] == [1, 4]
 
 
+@pytest.mark.slow
 def test_a_step_is_deleted_and_saved_again_by_one_process(root: Path) -> None:
     with manager(root) as one:
         for step in (1, 2, 3):
@@ -518,6 +526,7 @@ def test_orbax_v1_api_saves_and_loads(root: Path) -> None:
         v1.load(root / "5")  # Without the context: an error, not an empty tree.
 
 
+@pytest.mark.slow
 @needs("orbax-checkpoint", "0.12", "the v1 API that `context` uses")
 def test_orbax_v1_checkpointer_follows_its_retention_policy(root: Path) -> None:
     class Quick(tierkeep.orbax.PyTreeHandler):
@@ -590,7 +599,7 @@ JOB = """
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_several_processes_commit_their_shards_as_one_step(root: Path) -> None:
     for world, expected in ((2, "0 [2, 3]"), (1, "3 [5, 6]")):
         results = [ended(rank) for rank in start(world, JOB, root)]

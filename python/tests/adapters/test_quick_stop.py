@@ -72,6 +72,7 @@ torch.save(net.state_dict(), "final.pt")
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "trainer", ["transformers", pytest.param("lightning", marks=pytest.mark.long)]
 )

@@ -12,6 +12,8 @@ from versions import needs
 
 import tierkeep
 
+pytestmark = pytest.mark.slow
+
 DCP = """
     import contextlib, sys
     import torch

@@ -37,6 +37,7 @@ def state(at: float) -> dict[str, Any]:
     return {"model": {"w": torch.arange(6.0) + at, "b": torch.ones(2)}, "step": int(at)}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["with_sync_save", "with_async_save"])
 def test_a_manager_saves_to_a_run_and_loads_from_it(run: Path, kind: str) -> None:
     assert newest(run) is None
@@ -145,6 +146,7 @@ def test_job_continues_from_the_older_step_that_it_loaded(run: Path) -> None:
         assert [info.step for info in ckpt.steps() if info.in_lineage] == [10, 40]
 
 
+@pytest.mark.slow
 def test_written_file_equals_a_bytesio_after_random_writes_and_seeks(run: Path) -> None:
     storage, expected, draw = StorageConfig().create_storage(), io.BytesIO(), random.Random(1)
     with storage.stream_write(run / "step_1" / "file") as stream:

@@ -65,6 +65,7 @@ def job(keeper, out, scores, watch=None, **options):
     return trainer
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_job_ends_with_the_best_model_without_its_output_dir(run, tmp_path, caplog, seed):
     pick, out = random.Random(seed), tmp_path / "out"
@@ -129,6 +130,7 @@ def test_best_model_that_keep_best_has_not_ranked(run, tmp_path, caplog, monkeyp
         assert "the file of a best model" in export(run, tmp_path / "4.pt", "--step=4").stderr
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "options", [LOADS_BEST, pytest.param({"save_strategy": "best"}, marks=NAMES_BEST)]
 )
@@ -162,6 +164,7 @@ def test_final_model_has_the_work_of_a_later_callback_at_each_epochs_end(run, tm
     assert ends[1:] == [train(None)] * 2
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("damage", [os.remove, lambda file: os.truncate(file, 100)])
 def test_damaged_best_model_comes_from_the_run(run, tmp_path, damage):
     scores, watch = range(11, 0, -1), Watch(("step", 9))

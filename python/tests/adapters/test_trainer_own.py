@@ -46,6 +46,8 @@ HISTORIES = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", HISTORIES)
 def test_only_a_checkpoint_that_continues_the_run_is_used(tmp_path: Path, name: str) -> None:
     starts, step = HISTORIES[name]

@@ -123,6 +123,8 @@ def train(
     return trainer
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("cls", [WithCheckpoint, WithOptimizer, WithModel, NeedsWeights, OwnFormat])
 def test_files_of_a_subclass_and_parameters_of_a_loss_come_back(tmp_path, caplog, cls):
     expected = train(tmp_path, net(), 7, cls, keeps=False).model.state_dict()
@@ -177,6 +179,7 @@ def with_backup(root: Path, crash: int = 0, keeps: bool = True, fails: bool = Fa
     return files
 
 
+@pytest.mark.slow
 def test_subclass_writes_the_same_files_as_without_tierkeep(tmp_path):
     expected = with_backup(tmp_path / "plain", keeps=False)
     foreign = tmp_path / "ours/out/checkpoint-2/penalty"
@@ -227,20 +230,22 @@ def test_files_of_each_rank_come_back(run, kind):
     assert not list(Path(f"{run}-out").iterdir())
 
 
+@pytest.mark.slow
 def test_newest_takes_the_arguments_that_errors_name(tmp_path):
     for stop in (2, 4):  # A slow disk may skip any step but the last.
         train(tmp_path, net(), stop)
     larger = net()
     larger.register_buffer("count", torch.zeros(1))
     changes = [
-        (net(), {"step": 2}, {"rollback": True}),
+        (net(), {"step": 2}, {"step": None, "rollback_to": 2}),
         (net().double(), {}, {"cast": True}),
         (larger, {}, {"strict": False}),
     ]
     for stop, (model, how, remedy) in enumerate(changes, 3):
-        with pytest.raises(tierkeep.TierkeepError, match=rf"(?s){next(iter(remedy))}=.*newest\("):
+        advice = rf"keeper\.newest\(trainer, {[*remedy][-1]}="
+        with pytest.raises(tierkeep.TierkeepError, match=advice):
             train(tmp_path, model, stop, **how)
-        trainer = train(tmp_path, model, stop, **how, **remedy)
+        trainer = train(tmp_path, model, stop, **how | remedy)
         assert (trainer.state.global_step, trainer.penalty) == (stop, 0.1)
 
 
@@ -249,6 +254,8 @@ class Stream(torch.utils.data.IterableDataset):
         return ({"input": row} for row in torch.arange(24.0).view(6, 4))
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("stop", "crashes"), [(3, False), (4, True), (5, False), (8, True)])
 def test_stream_resumes_in_its_epoch_with_the_same_evaluations(tmp_path, stop, crashes):
     def job(name: str | None, stop: int = 0) -> Any:
@@ -284,6 +291,7 @@ def with_new_head(base: int, head: int) -> Any:
     return peft.get_peft_model(model, peft.LoraConfig(target_modules=["0"], modules_to_save=["2"]))
 
 
+@pytest.mark.slow
 def test_unused_original_of_a_trained_head_is_not_part_of_the_base(tmp_path):
     train(tmp_path, with_new_head(0, 1), 2)
     assert train(tmp_path, with_new_head(0, 2), 3).penalty == 0.1

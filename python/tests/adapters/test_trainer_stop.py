@@ -38,6 +38,7 @@ def train(keeper, out, at=None, *callbacks, **options):
     return trainer
 
 
+@pytest.mark.slow
 def test_no_final_model_is_written_until_the_script_has_read_stopped(run, tmp_path):
     trainer = train(keeper := CheckpointCallback(run, every=100), tmp_path / "out", at=3)
     writers = [
@@ -58,6 +59,7 @@ def test_no_final_model_is_written_until_the_script_has_read_stopped(run, tmp_pa
         assert (tmp_path / f"partial-{number}").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("last", "patience"), [(3 * STEPS, 100), (4, 1)])
 def test_signal_in_the_last_step_is_a_finished_run(run, tmp_path, last, patience):
     early = EarlyStoppingCallback(patience, early_stopping_threshold=100)
@@ -67,6 +69,7 @@ def test_signal_in_the_last_step_is_a_finished_run(run, tmp_path, last, patience
     assert (tmp_path / "final/model.safetensors").exists()
 
 
+@pytest.mark.slow
 def test_stop_within_an_epoch_leaves_the_trainers_checkpoints_alone(run, tmp_path):
     options = {"eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_end": True}
     (undisturbed := make(tmp_path / "undisturbed", 0, **options)).train()
@@ -128,6 +131,8 @@ ENDINGS = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_finished_job_trains_again_only_with_a_higher_limit(run, tmp_path, caplog, ending):
     def job(n, keeper=None):
@@ -147,12 +152,14 @@ def test_finished_job_trains_again_only_with_a_higher_limit(run, tmp_path, caplo
     assert job(3, CheckpointCallback(run, every=100))[0] == job(3)[0] > expected[0]
 
 
+@pytest.mark.slow
 def test_job_whose_epochs_end_early_is_finished_after_the_last_one(run, tmp_path):
     for _ in range(2):
         trainer = train(CheckpointCallback(run), tmp_path / "out", None, ShortEpochs())
         assert trainer.state.global_step == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_stream", [False, True])
 def test_paused_job_continues_until_it_stops_early(run, tmp_path, caplog, is_stream):
     def job(keeper, *more):
@@ -168,6 +175,7 @@ def test_paused_job_continues_until_it_stops_early(run, tmp_path, caplog, is_str
     assert caplog.text.count("tierkeep_finished") == 2
 
 
+@pytest.mark.slow
 def test_signal_does_not_finish_a_job_whose_callback_always_has_the_attribute(run, tmp_path):
     stopper = StopAt(4)
     stopper.tierkeep_finished = True
@@ -176,6 +184,7 @@ def test_signal_does_not_finish_a_job_whose_callback_always_has_the_attribute(ru
     assert steps == [2, 4, 4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause", [3, 100])
 def test_record_of_an_earlier_release_counts_only_for_early_stopping(
     run, tmp_path, monkeypatch, pause
@@ -192,6 +201,7 @@ def test_record_of_an_earlier_release_counts_only_for_early_stopping(
     assert job() == 6
 
 
+@pytest.mark.slow
 def test_interrupted_job_keeps_its_patience_with_the_trainers_defaults(run, tmp_path):
     def job(keeper, *more):
         early = EarlyStoppingCallback(3, 100)
@@ -213,12 +223,14 @@ def test_early_stop_is_recognized_in_the_trainers_own_checkpoint(run, tmp_path):
     assert again.state.global_step == first.state.global_step
 
 
+@pytest.mark.slow
 def test_job_that_its_time_limit_has_stopped_continues(run, tmp_path):
     for step in (1, 2):
         trainer = train(CheckpointCallback(run), tmp_path / "out", None, TimeLimit(0))
         assert trainer.state.global_step == step
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("ending", "code"),
     [("", 143), ("sys.exit(0)", 143), ("sys.exit(3)", 3), ("unfinished.acknowledge()", 0)],

@@ -14,6 +14,7 @@ import tierkeep.transformers
 from tierkeep.transformers import CheckpointCallback
 
 
+@pytest.mark.slow
 def test_best_model_is_not_saved_as_the_last_step(run, tmp_path):
     options = {"eval_strategy": "epoch", "save_strategy": "epoch", "greater_is_better": True}
     last = make(tmp_path / "last", 0, **options)
@@ -26,6 +27,7 @@ def test_best_model_is_not_saved_as_the_last_step(run, tmp_path):
     assert fingerprint(best.model) == fingerprint(last.model)
 
 
+@pytest.mark.slow
 def test_checkpoint_without_the_running_loss_resumes(run, tmp_path, monkeypatch):
     """Earlier releases of tierkeep wrote these under transformers 4."""
     baseline = make(tmp_path / "baseline", 0)
@@ -54,6 +56,8 @@ def test_trainer_without_a_replaced_method_is_refused_at_the_start(run, tmp_path
         CheckpointCallback(run).newest(make(tmp_path / "out", 0))
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("ending", ["finishes", "raises", "never trains"])
 def test_close_leaves_no_patch_behind(run, tmp_path, ending):
     killed(run, tmp_path / "out", 3)

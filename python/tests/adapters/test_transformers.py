@@ -154,6 +154,8 @@ SHUFFLES: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("shuffle", SHUFFLES)
 @pytest.mark.parametrize("at", [3, STEPS + 1, STEPS + 3], ids=["first", "end of", "second"])
 def test_training_resumes_mid_epoch_bit_for_bit(
@@ -176,6 +178,7 @@ def test_training_resumes_mid_epoch_bit_for_bit(
     assert tierkeep.load(run, include=["trainer/*"])["trainer"]["state"]["global_step"] == 15
 
 
+@pytest.mark.slow
 def test_automatic_schedule_saves_kept_steps_and_the_last_one(run: Path, tmp_path: Path) -> None:
     callback = CheckpointCallback(
         run, every="auto", keep_every=7, keep_last=15, disk_bytes_per_day_max=1
@@ -185,6 +188,7 @@ def test_automatic_schedule_saves_kept_steps_and_the_last_one(run: Path, tmp_pat
     assert {int(seal.parts[-3]) for seal in run.glob("*/*/CHECKPOINT.json")} - {1} == {7, 14, 15}
 
 
+@pytest.mark.slow
 def test_language_model_with_tied_weights_resumes(run: Path, tmp_path: Path) -> None:
     def language(output: Path, seed: int, *callbacks: Any) -> Trainer:
         config = GPT2Config(vocab_size=32, n_positions=8, n_embd=8, n_layer=1, n_head=2)
@@ -215,6 +219,7 @@ def test_language_model_with_tied_weights_resumes(run: Path, tmp_path: Path) -> 
     assert all_of(trainer) == all_of(baseline)
 
 
+@pytest.mark.slow
 @needs("transformers", "5.6", "a final loss that allows for a resume")
 def test_final_reported_loss_covers_the_steps_after_the_resume(run: Path, tmp_path: Path) -> None:
     options: dict[str, Any] = {"logging_steps": 1, "lr_scheduler_type": "linear"}
@@ -230,6 +235,7 @@ def test_final_reported_loss_covers_the_steps_after_the_resume(run: Path, tmp_pa
     assert done.training_loss == pytest.approx(sum(losses[6:]) / len(losses[6:]), rel=1e-6)
 
 
+@pytest.mark.slow
 def test_newer_of_trainer_and_tierkeep_checkpoints_is_used_if_complete(
     run: Path, tmp_path: Path
 ) -> None:
@@ -268,6 +274,7 @@ def test_newer_of_trainer_and_tierkeep_checkpoints_is_used_if_complete(
         assert ckpt.latest_step() == 15
 
 
+@pytest.mark.slow
 def test_second_train_call_after_sigterm_runs_to_completion(run, tmp_path):
     class RequestStop(TrainerCallback):
         def on_step_end(self, args, state, control, **more):
@@ -282,6 +289,8 @@ def test_second_train_call_after_sigterm_runs_to_completion(run, tmp_path):
     assert ends == [(True, 3), (False, trainer.state.max_steps)]
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("at", [7, STEPS], ids=["within", "end of"])
 def test_sigterm_mid_epoch_saves_and_stops_training(
     run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, at: int
@@ -308,6 +317,8 @@ def test_sigterm_mid_epoch_saves_and_stops_training(
     assert all_of(trainer) == all_of(baseline)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("at", [7, 2 * STEPS], ids=["within", "end of"])
 def test_job_stopped_mid_epoch_keeps_its_best_model(
     run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, at: int
@@ -332,6 +343,8 @@ def test_job_stopped_mid_epoch_keeps_its_best_model(
     assert all_of(trainer) == all_of(baseline)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("rows", "kind"), [(1, numpy.ndarray), (1000, list)], ids=["bytes", "0.1.0"]
 )
@@ -365,6 +378,7 @@ def test_a_save_encodes_only_the_new_rows_of_a_log(monkeypatch: pytest.MonkeyPat
         assert _trainer_log.rows_of(log.stored(changed)) == changed
 
 
+@pytest.mark.slow
 def test_train_call_that_would_not_resume_is_refused(run: Path, tmp_path: Path) -> None:
     killed(run, tmp_path / "out", 4)
     callback = CheckpointCallback(run)
@@ -383,6 +397,7 @@ def test_train_call_that_would_not_resume_is_refused(run: Path, tmp_path: Path) 
     assert tierkeep.load(run, include=["trainer/*"])["trainer"]["state"]["global_step"] == 2
 
 
+@pytest.mark.slow
 def test_node_that_sees_fewer_checkpoints_resumes_from_the_agreed_step(
     run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -416,6 +431,7 @@ class Stop(TrainerCallback):  # type: ignore[misc]
         control.should_epoch_stop = state.global_step % 3 == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("why", ["evaluation", "epochs"])
 def test_the_last_step_is_saved_whatever_ends_the_training(
     run: Path, tmp_path: Path, why: str
@@ -444,6 +460,7 @@ class Wide(nn.Module):
         return (self.weight[:6] * x).sum() * 0, x
 
 
+@pytest.mark.slow
 @needs("transformers", "5.5", "_finalize_training")
 def test_weights_swapped_in_after_training_are_not_saved_as_the_last_step(
     run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -575,6 +592,7 @@ def parse_report(out: str) -> Any:
     return json.loads(next(line for line in out.splitlines() if line.startswith('{"')))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [pytest.param("DDP", marks=pytest.mark.long), "FSDP2"])
 def test_two_ranks_resume_and_only_rank_0_saves_replicated_state(run: Path, kind: str) -> None:
     results = [ended(rank) for rank in start(2, RANKS, run, 7, kind)]

@@ -72,6 +72,7 @@ TOO_OLD = """
 """
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("adapter", "module", "version"),
     [
@@ -124,7 +125,9 @@ job(f"{run}/half")
 """
 
 
-def test_library_that_is_blocked_or_half_imported_harms_nothing(run):
+@pytest.mark.slow
+def test_library_that_is_blocked_or_half_imported_harms_nothing(run, monkeypatch):
+    monkeypatch.setenv("TIERKEEP_QUIET", "1")
     sources = "".join(file.read_text() for file in (PYTHON / "tierkeep").rglob("*.py"))
     lookups = r'(?:modules\[|modules\.get\(|if_has\()"([\w.]+)"|"([\w.]+)" (?:not )?in sys\.modules'
     names = {"".join(groups) for groups in re.findall(lookups, sources)}

@@ -101,6 +101,7 @@ def train(run: Path, step: int) -> list[str]:
     return done.stdout.split("\n")
 
 
+@pytest.mark.slow
 def test_trainer_killed_right_after_the_copy_to_ram_loses_nothing(agent: Agent, run: Path) -> None:
     assert train(run, 1)[0] == "None 0"
     until(lambda: any(run.glob("*/*/CHECKPOINT.json")), "the agent's copy to disk")
@@ -134,6 +135,8 @@ def test_agent_upgrade_loses_no_checkpoint(agent: Agent, run: Path) -> None:
     assert ckpt.last_error is None
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("way", ["with", "at exit"])
 def test_rank_that_died_of_an_exception_resumes_from_ram(agent: Agent, run: Path, way: str) -> None:
     """As the others do when one of them dies, and its end is told by a collective that fails."""

@@ -110,6 +110,7 @@ def test_cordoned_node_flushes_the_newest_step_and_recovers_on_uncordon(
     assert agent.stop(signal.SIGTERM) == 0
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("sign", ["karpenter.sh/disrupted", "its host is shutting down"])
 def test_agent_on_a_terminating_node_uploads_the_last_save(
     node: Node, tmp_path: Path, sign: str

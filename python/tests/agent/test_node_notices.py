@@ -87,6 +87,7 @@ def start(node: Node, sources: str) -> Agent:
     return node.agent
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("cloud", "item", "text", "why"),
     [

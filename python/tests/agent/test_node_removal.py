@@ -146,6 +146,7 @@ def doomed(tmp_path: Path, ram: Path) -> Iterator[Doomed]:
     node.close()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("order", ORDERS, ids=lambda order: order.__name__)
 def test_last_step_survives_the_removal_of_its_node(
     doomed: Doomed, order: Callable[[Doomed], None]

@@ -234,6 +234,7 @@ def words(tab: Tab) -> str:
     return " ".join(tab.text("body").split())
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("data", "how", "verdict", "more"), [s[1:] for s in STATES], ids=[s[0] for s in STATES]
 )

@@ -230,6 +230,7 @@ def test_signing_keys_come_from_the_api_server_and_are_cached_for_outages(node: 
     assert "could not save" not in node.agent.log.read_text()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kernel", ["this", "before 6.5"])
 def test_dead_trainer_in_another_pid_namespace_can_restart_in_place(
     node: Node, kernel: str

@@ -115,6 +115,7 @@ def start(body: str, run: Path, attached: bool = True, **variables: object) -> R
     return Result(process.returncode, out.partition("weights:")[2], log, kinds)
 
 
+@pytest.mark.slow
 @each_trainer
 def test_stopped_and_finished_jobs_resume(trainer: str, run: Path) -> None:
     # This also leaves a later checkpoint in the trainer's folder, which must not be resumed.
@@ -138,6 +139,7 @@ def test_list_of_batches_resumes_within_an_epoch(run: Path) -> None:
     assert resumed.weights == start(body, run, attached=False).weights
 
 
+@pytest.mark.long
 @each_trainer
 def test_edit_is_named_and_fails_a_finished_job(trainer: str, run: Path) -> None:
     stopped = start(trainer, run, SIGNAL=int(signal.SIGINT))
@@ -183,6 +185,7 @@ def test_job_goes_back_to_a_step_that_only_the_trainer_has(run: Path) -> None:
     assert moved == ["abandoned-checkpoint-6", "abandoned-checkpoint-8"]
 
 
+@pytest.mark.slow
 @each_trainer
 def test_other_model_or_data_is_not_resumed(trainer: str, run: Path) -> None:
     expected = start(trainer, run).weights
@@ -199,6 +202,7 @@ def test_other_model_or_data_is_not_resumed(trainer: str, run: Path) -> None:
     assert "data set has changed" in unseeded.log and "model has changed" not in unseeded.log
 
 
+@pytest.mark.long
 @each_trainer
 def test_other_scale_of_lora_is_not_resumed(trainer: str, run: Path) -> None:
     assert start(trainer, run, ALPHA=4).code == 0
@@ -212,6 +216,7 @@ def test_second_trainer_does_not_resume_the_first(trainer: str, run: Path) -> No
     assert tierkeep.latest_step(run) == 8
 
 
+@pytest.mark.slow
 @each_trainer
 def test_script_keeps_its_own_callback(trainer: str, run: Path) -> None:
     result = start(trainer, run, OWN=run.with_name("own"))
@@ -220,6 +225,7 @@ def test_script_keeps_its_own_callback(trainer: str, run: Path) -> None:
     assert tierkeep.latest_step(run.with_name("own")) == 8
 
 
+@pytest.mark.slow
 def test_half_written_checkpoint_that_the_tool_passes_is_skipped(run: Path) -> None:
     (run.parent / "out/checkpoint-2").mkdir(parents=True)
     result = start("transformers", run, FROM="out/checkpoint-2")
@@ -265,6 +271,7 @@ def test_plain_loop_is_reported_at_its_first_step(run: Path) -> None:
     assert "--folder" in result.log and result.reports == {"unprotected"}
 
 
+@pytest.mark.long
 @each_trainer
 def test_stop_signal_that_the_batch_script_ignores_still_stops(trainer: str, run: Path) -> None:
     ignoring = "import signal; signal.signal(signal.SIGUSR1, signal.SIG_IGN)\n" + TRAINERS[trainer]

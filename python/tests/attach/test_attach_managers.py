@@ -13,6 +13,7 @@ pytestmark = pytest.mark.system
 QUICK = [1, 29]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", QUICK)
 def test_interrupted_job_resumes_and_ends_with_a_native_step(seed, caplog):
     caplog.set_level(logging.DEBUG, "comparison")

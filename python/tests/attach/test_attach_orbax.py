@@ -472,6 +472,7 @@ def test_command_stops_at_sigterm_and_ends_with_a_native_step(run, folder):
         assert manager.restore(9)["w"][0] == sum(range(10))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("every", [4, pytest.param(100, marks=pytest.mark.long)])
 def test_last_native_step_is_a_result_if_the_run_lacks_it(run, folder, monkeypatch, every):
     monkeypatch.setenv("TIERKEEP_EVERY", str(every))

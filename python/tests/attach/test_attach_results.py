@@ -17,6 +17,8 @@ from agents import COMMAND
 from comparison.starts import STAND_IN
 from safetensors.torch import load, load_file
 
+pytestmark = pytest.mark.slow
+
 HEAD = """
 import json, os, pathlib, sys, torch
 from sys import modules
@@ -139,6 +141,7 @@ def undisturbed(run: Path, *steps: int) -> dict[str, bytes]:
     return {f"checkpoint-{step}": found[f"checkpoint-{step}"] for step in steps}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_wiped", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_best_and_last_model_reach_each_new_folder(run: Path, is_wiped: bool) -> None:
     expected = undisturbed(run, 2, 8)
@@ -157,7 +160,7 @@ def test_best_and_last_model_reach_each_new_folder(run: Path, is_wiped: bool) ->
         assert (results / "checkpoint-8/optimizer.pt").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_own_callback_keeps_the_best_model_through_a_wipe(run: Path) -> None:
     expected = undisturbed(run, 2, 8)
     start(run, TRAINER + "trainer.save_model()", 143, SIGNAL="15", OWN=str(run))
@@ -166,6 +169,7 @@ def test_own_callback_keeps_the_best_model_through_a_wipe(run: Path) -> None:
     assert models(stored(run)) == expected
 
 
+@pytest.mark.long
 def test_job_without_checkpoints_or_a_data_loader_ends_with_a_model(run: Path) -> None:
     start(run, TRAINER, ARGS='{"save_strategy": "no"}', STREAMS="1")
     assert list(models(stored(run))) == ["tierkeep-model-8"]
@@ -186,6 +190,7 @@ def seen(run: Path) -> list[str]:
     return json.loads(run.with_name("seen.json").read_text())
 
 
+@pytest.mark.long
 def test_script_sees_neither_the_exported_model_nor_its_earlier_results(run: Path) -> None:
     hooks = """
 class Ends(TrainerCallback):
@@ -207,7 +212,7 @@ trainer.save_model = lambda *_, **__: os._exit(9)
         shutil.rmtree(run.with_name("out"))
 
 
-@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("script", [TRAINER, LIGHTNING], ids=["transformers", "lightning"])
 def test_results_outlast_failures_and_more_steps_on_new_machines(run: Path, script: str) -> None:
     for report, (steps, code) in enumerate([(4, 3), (4, 0), (8, 3), (8, 0)]):
@@ -218,7 +223,7 @@ def test_results_outlast_failures_and_more_steps_on_new_machines(run: Path, scri
     assert sorted(path.name for path in stored(run).rglob("eval/*")) == ["0", "1", "2", "3"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_file_from_between_two_fits_is_back_during_training(run: Path) -> None:
     stages = """
 if not (out / "stage").exists():
@@ -232,7 +237,6 @@ trainer.fit(net, torch.utils.data.DataLoader(rows, 8))
         shutil.rmtree(run.with_name("out"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "script",
     [TRAINER, LIGHTNING.replace("logger=logger", "logger=False, default_root_dir=out")],
@@ -245,7 +249,6 @@ def test_renamed_folder_gets_a_warning(run: Path, script: str) -> None:
     assert not models(run.with_name("published"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_lora", [False, True])
 def test_exported_model_has_the_files_of_save_model(run: Path, has_lora: bool) -> None:
     script = """
@@ -289,6 +292,7 @@ def test_model_that_cannot_be_exported_gets_a_warning(run: Path) -> None:
     assert "the last model is NOT exported" in log
 
 
+@pytest.mark.long
 def test_results_that_cannot_be_stored_fail_the_command(run: Path) -> None:
     run.with_name("out").mkdir()
     with (run.with_name("out") / "final.pt").open("wb"):  # Its writer outlives the command.

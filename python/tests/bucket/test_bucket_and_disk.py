@@ -20,6 +20,7 @@ KILLED = """
 """
 
 
+@pytest.mark.slow
 def test_reader_of_the_url_finds_the_ram_of_its_own_run_only(ram: Path, tmp_path: Path) -> None:
     urls = {step: f"file://{tmp_path}/bucket{step}/gpt" for step in (3, 5)}
     for step, url in urls.items():

@@ -159,6 +159,7 @@ def test_the_command_restores_from_a_bucket_with_the_job_down(
     same(tierkeep.load(to, ram_dir=ram), 1)
 
 
+@pytest.mark.long
 def test_doctor_checks_a_bucket_and_leaves_no_objects(url: str, options: dict[str, str]) -> None:
     flags = [word for name, value in options.items() for word in ("--option", f"{name}={value}")]
 
@@ -234,6 +235,7 @@ def _rss(pid: int) -> int:
     return int(text.split("VmRSS:")[1].split()[0]) << 10
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_disk", [pytest.param(True, marks=pytest.mark.long), False])
 def test_bucket_outage_is_reported_and_does_not_block_training(
     tmp_path: Path, agent: Agent, has_disk: bool

@@ -36,6 +36,8 @@ def command(*words):
     return subprocess.run([COMMAND, *map(str, words)], check=True, stdout=subprocess.PIPE).stdout
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("has_agent", [False, True])
 def test_each_url_resumes_its_own_steps_on_any_disk(urls, tmp_path, has_agent, request):
     if has_agent:
@@ -64,6 +66,7 @@ def test_first_url_keeps_the_usual_folder_and_the_second_logs_its_own_once(run, 
     assert train(urls[1], run.parent, "d") == "bbc"
 
 
+@pytest.mark.slow
 def test_jobs_of_two_ranks_that_start_at_once_get_a_folder_each(run, urls):
     ranks = [
         tierkeep.Checkpointer(url, disk=run.parent, rank=rank, world_size=2)
@@ -91,6 +94,7 @@ def test_copy_in_another_bucket_continues_apart_from_its_original(run, urls):
     assert train(urls[0], run.parent, "a") == "aa"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["download", "rename", "drop"])
 def test_run_that_has_left_its_bucket_can_get_another(run, urls, tmp_path, how):
     train(urls[0], run.parent, "a")
@@ -125,6 +129,7 @@ def test_folder_of_an_earlier_release_stays_with_its_url(run, ram, urls, tmp_pat
     assert tierkeep.load(run) == {"letters": "aa"}
 
 
+@pytest.mark.slow
 def test_runs_that_an_earlier_release_has_mixed_are_separated(run, ram, urls, tmp_path, caplog):
     train(urls[0], run.parent, "a")
     train(run, None, "-")
@@ -144,6 +149,7 @@ def test_leader_refuses_a_folder_that_its_rank_took_for_its_own(run, urls, monke
         train(urls[1], run.parent, "b")
 
 
+@pytest.mark.slow
 def test_commands_use_the_folder_of_their_url(run, urls, tmp_path):
     out = tmp_path / "out"
     script = 'ls "$0"; mkdir "$0/step-$1"; echo 1 > "$0/step-$1/done"'

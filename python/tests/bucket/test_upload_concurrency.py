@@ -16,6 +16,8 @@ import pytest
 from agents import Agent
 from shared_memory import RAM_PARENT
 
+pytestmark = pytest.mark.slow
+
 TRAINER = """
 import sys, numpy, tierkeep
 ckpt = tierkeep.Checkpointer("s3://bucket/run", agent=sys.argv[1])
@@ -72,6 +74,7 @@ class Handler(BaseHTTPRequestHandler):
         self.reply(412 if exists else 200)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("has_agent", "buffers", "parts"),
     [

@@ -143,6 +143,7 @@ def test_gc_needs_force_if_half_of_the_nodes_are_down() -> None:
         assert not first.exists()
 
 
+@pytest.mark.long
 def test_gc_keeps_an_older_good_checkpoint_if_the_newest_is_damaged(lab: Lab) -> None:
     run, owner, node = f"{lab.here}/disk/last", User(lab, OWNER), lab.nodes[3]
     stop(owner.train(lab.nodes[:2], run, [1, 2, 3], keep_last=9))

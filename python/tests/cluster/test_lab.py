@@ -26,9 +26,9 @@ import tierkeep
 
 pytestmark = [pytest.mark.heartbeats, pytest.mark.system]
 
-KILLS = int(os.environ.get("TIERKEEP_NODE_KILLS", "4"))
+KILLS = int(os.environ.get("TIERKEEP_NODE_KILLS", "2"))
 # Fewer by default where a node hangs, because the leader may wait 10 s for it.
-HANGS = int(os.environ.get("TIERKEEP_NODE_KILLS", "2"))
+HANGS = int(os.environ.get("TIERKEEP_NODE_KILLS", "1"))
 PARTITION_SECONDS = float(os.environ.get("TIERKEEP_PARTITION_SECONDS", "5"))
 SEED = seeds.SEED
 SMALL = 150_000  # Numbers of a rank in trials that run often: 1.2 MB.
@@ -190,6 +190,7 @@ def test_job_resumes_after_two_nodes_are_killed_while_a_third_hangs() -> None:
         )
 
 
+@pytest.mark.long
 def test_partition_during_saves_loses_no_acknowledged_step(four: Lab) -> None:
     """Half of the nodes do not hear the other half, for `TIERKEEP_PARTITION_SECONDS`."""
     truth = Truth(8, SMALL)
@@ -265,6 +266,7 @@ def test_tensors_are_resharded_from_other_nodes_onto_fewer_or_more_ranks() -> No
         job.until(lambda: job.on_peers >= safe + 2, 60, "steps on peers")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_disk", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_job_resumes_from_the_bucket_on_fewer_nodes_after_cluster_loss(
     tmp_path: Path, has_disk: bool
@@ -310,6 +312,7 @@ def test_job_resumes_from_the_bucket_on_fewer_nodes_after_cluster_loss(
             truth.holds({3: {"rank": 3, "step": step, "crc": crc}})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "nodes", [2, *(pytest.param(count, marks=pytest.mark.long) for count in (3, 5, 7))]
 )

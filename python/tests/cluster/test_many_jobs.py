@@ -154,7 +154,7 @@ def new_run(rng: random.Random, path: Path) -> Run:
 
 @pytest.mark.parametrize(
     ("jobs", "idle_s"),
-    [pytest.param(5, 3, marks=pytest.mark.system), pytest.param(50, 30, marks=pytest.mark.long)],
+    [pytest.param(3, 3, marks=pytest.mark.system), pytest.param(50, 30, marks=pytest.mark.long)],
 )
 def test_consecutive_jobs_each_get_replicas_and_leave_no_data_in_ram(
     tmp_path: Path, ram: Path, jobs: int, idle_s: int

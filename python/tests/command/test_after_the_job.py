@@ -48,6 +48,7 @@ def output(*args: object) -> str:
     return subprocess.check_output([COMMAND, *map(str, args)], text=True, timeout=60)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("world", [1, 2])
 def test_deleted_step_stays_deleted(
     run: Path, world: int, owner: Agent | None, caplog: pytest.LogCaptureFixture
@@ -70,6 +71,8 @@ def test_deleted_step_stays_deleted(
     assert not (run / f"{3:020}").exists()
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("world", [1, 2])
 def test_finished_run_leaves_only_the_tensor_files_of_its_two_newest_checkpoints(
     run: Path, world: int
@@ -78,6 +81,8 @@ def test_finished_run_leaves_only_the_tensor_files_of_its_two_newest_checkpoints
     assert len(list(run.rglob("*.safetensors"))) == 2 * world
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 def test_gc_lists_and_deletes_a_temporary_file_left_by_a_crash(run: Path) -> None:
     train(run, 1, "crash")
     (left,) = run.glob("_staging/free-*")

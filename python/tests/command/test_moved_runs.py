@@ -36,6 +36,7 @@ def train(run, losses, **restore):
     return [(it.step, it.pinned, tierkeep.load(run, it.step)["w"][0]) for it in steps]
 
 
+@pytest.mark.slow
 def test_a_copy_of_all_steps_ends_like_its_original(run, bucket, tmp_path):
     rng = random.Random(SEED)
     train(run, [0.0, 1.0])
@@ -53,6 +54,7 @@ def test_a_copy_of_all_steps_ends_like_its_original(run, bucket, tmp_path):
     assert steps[:2] == [(1, False, 0.0), (2, True, 1.0)]
 
 
+@pytest.mark.slow
 def test_commands_warn_if_the_newest_step_has_nan(run, tmp_path):
     train(run, [1.0])
     assert "NaN" not in command("export", run, "--to", tmp_path / "good.safetensors")
@@ -71,6 +73,7 @@ def train_in_folder(run, out, number, files, *flags):
     return left
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["copy", "bucket"])
 def test_other_files_follow_their_run(run, bucket, tmp_path, change):
     out, flags = tmp_path / "out", ("--disk", run.parent) if change == "bucket" else ()
@@ -86,6 +89,8 @@ def test_other_files_follow_their_run(run, bucket, tmp_path, change):
         assert read(tmp_path / "of-disk") == step(3)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("has_agent", [False, True])
 def test_a_start_without_the_bucket_gets_no_outdated_file(
     run, bucket, tmp_path, has_agent, request
@@ -109,6 +114,8 @@ def unreadable(folder):
     hidden.rename(folder)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("recovers_in_time", [False, True])
 def test_a_disk_error_brings_no_outdated_file_back(run, bucket, tmp_path, recovers_in_time):
     out = tmp_path / "out"

@@ -52,6 +52,8 @@ def columns(data: Any, *keys: str) -> list[tuple[Any, ...]]:
     return [tuple(start[key] for key in keys) for start in data["starts"]]
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("owner", ["ram", "agent"])
 def test_report_has_the_exact_steps_lost_by_sigkill(run, owner, request):
     request.getfixturevalue(owner)
@@ -85,6 +87,7 @@ def test_report_needs_only_the_bucket(ram, tmp_path):
     assert len(list(tmp_path.glob("bucket/run/_timeline/*"))) == 1
 
 
+@pytest.mark.slow
 def test_three_starts_without_progress_name_an_older_step(run, caplog):
     for _ in range(5):
         train(run, 20)  # A finished job is not stuck.

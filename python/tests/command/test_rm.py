@@ -26,6 +26,7 @@ def rm(run: Path, *flags: str) -> int:
     return subprocess.run([COMMAND, "rm", run, *flags], check=False).returncode
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_folder", [True, False])
 def test_rm_deletes_the_folder_and_the_memory_of_a_killed_job(
     run: Path, ram: Path, has_folder: bool
@@ -49,6 +50,7 @@ def test_rm_deletes_neither_a_run_in_use_nor_the_users_files(run: Path, ram: Pat
     assert [file.name for file in run.iterdir()] == ["notes.txt"]
 
 
+@pytest.mark.slow
 def test_job_that_starts_during_rm_waits_and_begins_at_step_0(run: Path) -> None:
     subprocess.run([sys.executable, "-c", KILLED, run], check=False)
     for step in range(10, 2000):

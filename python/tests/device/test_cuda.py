@@ -72,6 +72,8 @@ def train(state: dict[str, Any]) -> None:
     state["host"] += 1
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @captures
 def test_cuda_tensors_are_saved_bit_for_bit(run: Path, capture: Capture) -> None:
     state = make()
@@ -94,6 +96,8 @@ def test_cuda_tensors_are_saved_bit_for_bit(run: Path, capture: Capture) -> None
         assert fingerprint(live) == expected
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @captures
 @pytest.mark.parametrize("tier", ["ram", pytest.param("disk", marks=pytest.mark.long)])
 def test_new_process_resumes_bit_for_bit(run: Path, capture: Capture, tier: str) -> None:
@@ -125,6 +129,7 @@ def test_new_process_resumes_bit_for_bit(run: Path, capture: Capture, tier: str)
     assert fingerprint(fresh) == fingerprint(state)
 
 
+@pytest.mark.sample(1)
 @captures
 def test_change_right_after_a_save_does_not_affect_the_checkpoint(
     run: Path, capture: Capture, busy: Any
@@ -149,6 +154,7 @@ def test_change_right_after_a_save_does_not_affect_the_checkpoint(
         assert bool((saved["buffer"] == step - 1).all()), step
 
 
+@pytest.mark.slow
 def test_copy_is_ordered_after_the_current_cuda_stream(run: Path) -> None:
     tensor = torch.zeros(32 * MEGA, device="cuda")
     side = torch.cuda.Stream()
@@ -161,6 +167,7 @@ def test_copy_is_ordered_after_the_current_cuda_stream(run: Path) -> None:
     assert bool((tierkeep.load(run)["x"] == 600).all())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("through_data", [False, True])
 def test_tensor_modified_during_its_background_copy_never_corrupts_the_checkpoint(
     run: Path, busy: Any, through_data: bool
@@ -178,6 +185,7 @@ def test_tensor_modified_during_its_background_copy_never_corrupts_the_checkpoin
         ckpt.save(2, {"big": big})
 
 
+@pytest.mark.sample(1)
 @captures
 def test_every_kind_of_cuda_tensor_round_trips(run: Path, capture: Capture) -> None:
     base = torch.randn(640, 48, device="cuda")
@@ -209,6 +217,7 @@ def test_every_kind_of_cuda_tensor_round_trips(run: Path, capture: Capture) -> N
     assert all(live[name].device == state[name].device for name in state)
 
 
+@pytest.mark.slow
 def test_ram_buffers_are_pinned_for_any_state_size(run: Path) -> None:
     with tierkeep.Checkpointer(run, keep_last=9) as ckpt:
         ckpt.restore({"x": torch.zeros(MEGA, device="cuda")})
@@ -242,6 +251,7 @@ def test_failure_to_pin_memory_is_logged_and_saves_still_work(
     assert torch.equal(tierkeep.load(run)["x"], tensor.cpu())
 
 
+@pytest.mark.slow
 def test_restore_fills_a_tensor_on_another_device(run: Path) -> None:
     state = make(64)
     train(state)
@@ -314,6 +324,8 @@ def test_newest_complete_checkpoint_is_restored_after_a_kill_at_any_moment(
     assert reached[-1] > 0
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @captures
 @pytest.mark.parametrize("owner", ["agent"], indirect=True)
 def test_agent_upgrade_keeps_checkpoints_and_pinned_buffers(

@@ -39,6 +39,8 @@ def change(tensor):
     storage.view(torch.uint8).add_(1)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @captures
 @pytest.mark.parametrize("fault", [None, "no pinning"])
 def test_generated_state_resumes_and_touches_only_its_own_devices(
@@ -84,6 +86,7 @@ def test_state_on_the_host_does_not_initialise_cuda(run):
         assert not torch.cuda.is_initialized()
 
 
+@pytest.mark.slow
 def test_ranks_under_nccl_resume_without_set_device(run):
     script = """
         import sys, pytest, torch, torch.distributed as dist, tierkeep, tierkeep.torch
@@ -110,6 +113,7 @@ def test_ranks_under_nccl_resume_without_set_device(run):
         assert code == 0, err
 
 
+@pytest.mark.slow
 @captures
 @pytest.mark.parametrize("fault", [None, "no pinning"])
 def test_stall_begins_after_the_kernels_that_a_save_waits_for(run, monkeypatch, capture, fault):
@@ -128,6 +132,7 @@ def test_stall_begins_after_the_kernels_that_a_save_waits_for(run, monkeypatch, 
             save.wait("ram")
 
 
+@pytest.mark.slow
 @captures
 @pytest.mark.parametrize("late", [False, True])
 @pytest.mark.parametrize("first_wrong", [1, 3])

@@ -42,6 +42,7 @@ def save(run: Path, rng: tierkeep.Rng) -> None:
         ckpt.save(1, {"rng": rng})
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("rng", [tierkeep.Rng, WithoutDevice])
 @pytest.mark.parametrize("current", [3, 0], ids=["set_device", "no set_device"])
 @pytest.mark.parametrize("seed", [7, 8], ids=["same seed", "own CUDA seed"])

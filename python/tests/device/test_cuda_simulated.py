@@ -88,6 +88,7 @@ def test_stream_synchronization_gives_the_correct_bytes(run: Path, cuda: FakeCud
     assert round_trip(run, cuda)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("holder", "wait"),
     [
@@ -112,6 +113,7 @@ def test_cuda_simulation_detects_missing_synchronization(
     assert outcome == "False" or "w changed while" in outcome
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then_steps", [False, True])
 @pytest.mark.parametrize("how", ["one element", "data", "strided data"])
 def test_modifying_a_gpu_tensor_during_its_background_copy_fails_the_save(
@@ -138,6 +140,7 @@ class CustomAdam(torch.optim.AdamW):
         super().load_state_dict(state_dict)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_stepped", [False, True])
 @pytest.mark.parametrize("is_named", [False, True])
 @pytest.mark.parametrize("kind", [torch.optim.AdamW, CustomAdam])
@@ -255,6 +258,7 @@ def save_and_check(ckpt: tierkeep.Checkpointer, run: Path, step: int, kib: int) 
     assert fingerprint(tierkeep.load(run, step)) == fingerprint(state)
 
 
+@pytest.mark.slow
 @owners
 def test_slightly_grown_state_reuses_its_ram_buffers(
     run: Path, cuda: FakeCuda, owner: None
@@ -269,6 +273,7 @@ def test_slightly_grown_state_reuses_its_ram_buffers(
         save_and_check(ckpt, run, 8, 6000)  # More than the map has reserved.
 
 
+@pytest.mark.slow
 @owners
 def test_device_does_not_write_to_freed_buffer_pages(
     run: Path, cuda: FakeCuda, owner: None
@@ -345,6 +350,8 @@ def resume_from_ram(run: Path, state: Any, before: Any = lambda slot: None) -> t
     return is_same, found
 
 
+@pytest.mark.slow
+@pytest.mark.sample(2)
 @owners
 @pytest.mark.parametrize("platform", ["nvidia", "refused", "refused later", "rocm", "xpu"])
 def test_restart_reads_shared_memory_by_dma_or_falls_back(
@@ -374,6 +381,7 @@ def test_restart_reads_shared_memory_by_dma_or_falls_back(
         assert cuda.register_calls == {"nvidia": 6, "refused later": 1}.get(platform, 0)
 
 
+@pytest.mark.slow
 @owners
 def test_damaged_chunk_in_ram_is_read_from_disk(run: Path, owner: None) -> None:
     def damage(slot: Path) -> None:

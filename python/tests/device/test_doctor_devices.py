@@ -46,6 +46,7 @@ def started(ram, tmp_path, count, fault):
     return python(script, ram, count, fault, TIERKEEP_EVERY="never", RANK="3", WORLD_SIZE="4")
 
 
+@pytest.mark.sample(9)
 @pytest.mark.parametrize(
     ("count", "fault", "levels", "text"),
     [

@@ -122,6 +122,7 @@ def test_a_save_works_while_the_interpreter_exits(run, monkeypatch):
     assert numpy.array_equal(tierkeep.load(run)["w3"], arrays(1)["w3"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 6])  # With one array, a rank has nothing to fetch.
 @pytest.mark.parametrize("capture", ["now", "overlap"])
 def test_replicas_together_fetch_one_copy_from_their_devices(run, monkeypatch, capture, count):
@@ -168,6 +169,8 @@ def test_new_jax_array_never_reuses_the_identity_of_a_freed_one():
     assert len({_jax.Shard(jax.device_put(values), "jax").data_ptr() for _ in range(20)}) == 20
 
 
+@pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "kind", ["dict", "tuple", pytest.param("nnx", marks=needs("flax", "0.12", "nnx.Dict"))]
 )

@@ -163,6 +163,7 @@ def same(a: dict[str, Any], b: dict[str, Any]) -> bool:
     return {k: plain(v) for k, v in a.items()} == {k: plain(v) for k, v in b.items()}
 
 
+@pytest.mark.slow
 def test_device_tensors_round_trip(run: Path, cuda: Cuda) -> None:
     with tierkeep.Checkpointer(run, disk_every=100) as ckpt:
         ckpt.restore(state_at(0))
@@ -235,6 +236,7 @@ def test_ctrl_c_during_the_copy_reaches_the_script_and_keeps_the_buffer(
     assert same(live, state_at(2))
 
 
+@pytest.mark.slow
 def test_failed_device_copy_fails_only_one_save(
     run: Path, cuda: Cuda, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -86,6 +86,7 @@ def test_every_code_block_names_its_test_or_is_marked_as_not_runnable() -> None:
     assert len(BLOCKS) > 80 and len(EXAMPLES) > 10
 
 
+@pytest.mark.slow
 def test_short_python_examples_run(ram: Path, tmp_path: Path) -> None:
     script = ""
     for index, block in enumerate(EXAMPLES):
@@ -96,6 +97,8 @@ def test_short_python_examples_run(ram: Path, tmp_path: Path) -> None:
     run(script, tmp_path)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "block", [it for it in EXAMPLES if it.language not in PYTHON], ids=lambda it: it.location
 )

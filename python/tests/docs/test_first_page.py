@@ -49,6 +49,7 @@ def python(text: str, place: Path, **variables: str) -> subprocess.CompletedProc
     return processes.completed(processes.python(script, cwd=place, **variables))
 
 
+@pytest.mark.slow
 def test_readme_example_ends_with_the_same_loss_after_a_kill(ram: Path, tmp_path: Path) -> None:
     page = re.search(r"^```python\n(.*?)^```", (ROOT / "README.md").read_text(), re.M | re.S)
     assert page and "5_000" in page[1]
@@ -127,6 +128,7 @@ def train(model, optimizer, batch):
 """
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("kill_at", [50, 51, 60])
 def test_documented_loop_resumes_mid_epoch(ram: Path, tmp_path: Path, kill_at: int) -> None:

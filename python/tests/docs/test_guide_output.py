@@ -42,12 +42,16 @@ SLOW_DISK = re.compile(r"^note: saves have waited .*\n", re.M)
 
 
 def output_of(command: str, folder: Path) -> str:
-    """What a terminal shows. Of a Python script, only stdout: libraries warn about the machine."""
+    """What a terminal shows. Of a Python script, only stdout and the line that reports a resume:
+    libraries warn about the machine.
+    """
     bucket = f"file://{folder}/"
     words = shlex.split(command.replace("s3://", bucket))
     if words[0] == "python":
         script = processes.python(folder / words[1], *words[2:], cwd=folder, PYTHONUNBUFFERED="1")
         done = processes.completed(script)
+        resumes = re.findall(r"^tierkeep: resuming .*\n", done.stderr, re.M)
+        done.stdout = "".join(resumes) + done.stdout
     else:
         env = {**os.environ, "PATH": f"{Path(COMMAND).parent}:{os.environ['PATH']}"}
         done = subprocess.run(

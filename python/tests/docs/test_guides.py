@@ -90,6 +90,7 @@ evaluate = lambda model: 200 - step
     assert run(names + script + script, tmp_path) == "0 200\n200 200\n"
 
 
+@pytest.mark.long
 def test_jax_loop_resumes_with_its_weights(ram: Path, tmp_path: Path) -> None:
     script = code("guides/jax.md")[0]
     script += "print(loop.start or None, loop.state['params']['w'].tolist())\n"

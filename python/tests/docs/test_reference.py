@@ -16,6 +16,7 @@ import tierkeep
 DOCS = ROOT / "docs"
 
 
+@pytest.mark.slow
 def test_command_reference_matches_help() -> None:
     commands = runpy.run_path(str(DOCS / "site" / "command_reference.py"))["commands"]()
     names = {command.name for command in commands}
@@ -49,6 +50,7 @@ def test_every_integration_has_a_reference_page() -> None:
     assert pages == modules - {"errors", "progress", "py"}
 
 
+@pytest.mark.slow
 def test_generated_references_are_current(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(DOCS / "site")
     pages = runpy.run_path(str(DOCS / "site" / "references.py"))["pages"]()

@@ -38,6 +38,8 @@ class Wrapper(nn.Module):
         self.module = model
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("wrap", [torch.compile, Wrapper, lambda m: Wrapper(torch.compile(m))])
 def test_a_wrapped_model_is_exported_under_the_names_of_the_plain_one(
     run: Path, tmp_path: Path, wrap: Any
@@ -51,6 +53,7 @@ def test_a_wrapped_model_is_exported_under_the_names_of_the_plain_one(
     assert torch.equal(fresh[0].weight, plain[0].weight)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", ["5GB", "20kB"])
 def test_transformers_opens_an_exported_folder(run: Path, tmp_path: Path, size: str) -> None:
     transformers = pytest.importorskip("transformers")
@@ -84,6 +87,7 @@ def tiny(kind: str) -> Any:
     return transformers.LlamaForCausalLM(config)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["gpt2", "llama"])
 @pytest.mark.parametrize("dtype", [None, "bf16"])
 def test_exported_model_has_its_config_and_gives_the_same_logits(

@@ -90,6 +90,7 @@ ADAPTED = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("kind", ADAPTED)
 def test_plain_export_of_a_model_with_adapters_is_refused(run, kind):
     save(run, {"model": ADAPTED[kind]()})
@@ -120,6 +121,7 @@ def test_export_detects_omitted_frozen_weights_in_old_checkpoints_by_hash(run, m
         assert ckpt.restore(training_state(frozen_embedding(), trainable_only=True))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("trainable_only", [False, True])
 def test_following_the_export_error_advice_gives_the_trained_model(run, tmp_path, trainable_only):
     trained = lora()

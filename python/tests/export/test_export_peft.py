@@ -51,6 +51,7 @@ def lora(base):
     return train(peft.get_peft_model(AutoModelForCausalLM.from_pretrained(base), CONFIGS["lora"]()))
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("trainable_only", [False, True])
 @pytest.mark.parametrize("kind", CONFIGS)
 def test_exported_peft_adapter_and_merged_model_give_the_trained_logits(
@@ -185,6 +186,7 @@ def test_merged_export_refuses_a_base_model_with_different_frozen_weights(run, b
     assert_equal(opened.state_dict(), model.bfloat16().state_dict())
 
 
+@pytest.mark.long
 def test_adapter_export_is_refused_if_the_hub_repository_has_a_merged_model(run, base, hub):
     state = training_state(lora(base), trainable_only=True)
     with tierkeep.Checkpointer(run, publish="hf://org/model") as ckpt:

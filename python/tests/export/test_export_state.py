@@ -97,6 +97,7 @@ def for_dcp(parts):
     return {"model": model, "optim": optim, "scheduler": parts["scheduler"]}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["wrapped", "named", "dcp"])
 def test_exported_state_resumes_with_dcp(run, tmp_path, kind):
     def resumed(folder):
@@ -133,6 +134,7 @@ def trainer_of(kind, folder, **settings):
     return transformers.Trainer(model, args, train_dataset=rows)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["plain", "lora", "experts"])
 def test_exported_state_resumes_with_the_transformers_trainer(run, tmp_path, monkeypatch, kind):
     def logged(trainer, folder):
@@ -159,6 +161,7 @@ def test_exported_state_resumes_with_the_transformers_trainer(run, tmp_path, mon
             assert resumed(tmp_path / "own" / folder.name) == expected
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["train_state", "nnx", "adapter"])
 def test_exported_state_resumes_with_orbax(run, tmp_path, kind):
     import jax

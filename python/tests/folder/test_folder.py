@@ -25,6 +25,7 @@ def out(tmp_path):
     return tmp_path / "out"
 
 
+@pytest.mark.sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "marker", "flags"),
@@ -84,6 +85,7 @@ def test_files_that_follow_the_marker_are_waited_for(run, out):
     assert read(out) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("flags", "saved"), [((), 3), (["--done=.metadata"], 2)])
 def test_fewer_files_count_once_the_next_step_or_done_confirms_them(
     run, out, monkeypatch, flags, saved
@@ -127,6 +129,7 @@ def test_an_overwritten_folder_is_never_saved_as_a_mix_of_versions(run, out, tim
     end(job)
 
 
+@pytest.mark.slow
 def test_a_rewritten_step_needs_a_new_marker(run, out, agent, tmp_path):
     write(out, step(5, a="old", b="old"))
     (job,) = start(run, [out], *DONE, resumes="step-5")
@@ -142,6 +145,7 @@ def test_a_rewritten_step_needs_a_new_marker(run, out, agent, tmp_path):
     assert read(tmp_path / "copy") == step(5, a="new", b="new")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("marker", "flags"), [("DONE", DONE), (".metadata", ())])
 def test_a_step_that_was_half_rewritten_before_the_start_is_not_saved(run, out, marker, flags):
     write(out, {"step-1/a": "new", "step-1/b": "old", f"step-1/{marker}": ""})
@@ -194,6 +198,7 @@ def test_a_numbered_file_of_unknown_format_counts_when_the_next_begins_not_at_a_
     assert job.wait() == 1 and saved_steps(run) == [1]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("protocol", [2, 4, 5, "npy"])
 def test_pickles_and_arrays_that_are_written_in_place_count_when_complete(run, out, protocol):
     array, path = np.ones((300, 200)), out / "state"
@@ -207,6 +212,7 @@ def test_pickles_and_arrays_that_are_written_in_place_count_when_complete(run, o
     end(job)
 
 
+@pytest.mark.slow
 def test_trainer_state_is_complete_if_python_can_read_it(run, out):
     norms = [np.nan, np.inf, -np.inf, 10**400, "NaN \udc80"]
     text = json.dumps({"log_history": [{"grad_norm": norm} for norm in norms]}, indent=2)
@@ -219,6 +225,7 @@ def test_trainer_state_is_complete_if_python_can_read_it(run, out):
         assert "is truncated" in tierkeep("put", run, 2, out / "checkpoint-2", code=1)
 
 
+@pytest.mark.slow
 def test_an_interrupted_npz_file_is_refused(run, tmp_path, monkeypatch):
     def interrupt(file, array, **_):
         np.lib.format.write_array_header_1_0(file, np.lib.format.header_data_from_array_1_0(array))
@@ -233,6 +240,7 @@ def test_an_interrupted_npz_file_is_refused(run, tmp_path, monkeypatch):
     assert "is truncated" in tierkeep("put", run, 2, path, code=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "files",
     [
@@ -263,6 +271,7 @@ def write_lightning_step(out, name, number):
     write(out, {f"{name}/meta.pt": pickle.dumps({"global_step": number}).decode("latin-1")})
 
 
+@pytest.mark.slow
 def test_a_start_does_not_replace_last_ckpt_by_a_file_that_lightning_would_not_find(run, out):
     write_lightning_step(out, "last.ckpt", 1)
     end(*start(run, [out], resumes="last.ckpt"))
@@ -271,6 +280,7 @@ def test_a_start_does_not_replace_last_ckpt_by_a_file_that_lightning_would_not_f
     assert saved_steps(run) == [1] and aside(out) == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_updated", [True, False])
 def test_a_last_step_that_is_newer_than_last_ckpt_fails_the_job(run, out, is_updated):
     write_lightning_step(out, "last.ckpt", 1)
@@ -325,6 +335,7 @@ def test_a_latest_link_with_an_absolute_path_follows_the_step_to_another_folder(
     assert (copy / "last_checkpoint").read_text() == f"{copy}/step-1\n"
 
 
+@pytest.mark.slow
 def test_a_run_does_not_take_the_steps_of_another_run_in_its_folder(run, out, tmp_path):
     write(out, step(1))
     end(*start(run, [out], *DONE, resumes="step-1"))
@@ -364,6 +375,7 @@ def test_a_restart_kills_the_workers_that_the_command_has_left_behind(run, out):
     end(job)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("fault", ["killed", "interrupted", "unpicklable", "safetensors"])
 def test_a_file_whose_writer_has_failed_is_refused(run, tmp_path, monkeypatch, fault):
     import safetensors.torch
@@ -388,6 +400,7 @@ def test_a_file_whose_writer_has_failed_is_refused(run, tmp_path, monkeypatch, f
     assert "ckpt.pt is truncated" in tierkeep("put", run, 2, path, code=1)
 
 
+@pytest.mark.slow
 def test_links_modes_and_times_are_restored_and_no_link_is_followed(run, out, tmp_path):
     write(out, step(1) | {"private": "not for the bucket"})
     first, copy = out / "step-1", tmp_path / "copy/step-1"
@@ -410,6 +423,7 @@ def test_links_modes_and_times_are_restored_and_no_link_is_followed(run, out, tm
     assert "other content" in tierkeep("restore", run, "--to", copy.parent, code=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["../evil", "s/../../evil", "s/link/evil"])
 def test_a_name_that_leaves_the_folder_is_refused(run, out, tmp_path, name):
     entries = {"s": "dir", "s/link": {"link": str(tmp_path)}, name: "dir"}
@@ -419,6 +433,7 @@ def test_a_name_that_leaves_the_folder_is_refused(run, out, tmp_path, name):
     assert "leaves its folder" in tierkeep("restore", run, "--to", out, code=1)
 
 
+@pytest.mark.slow
 def test_other_commands_work_and_a_damaged_step_is_skipped(run, out, tmp_path):
     write(out, step(1) | step(2))
     for number in (1, 2):
@@ -469,6 +484,7 @@ def test_a_saved_step_may_be_deleted_before_the_command_ends(run, out):
     end(job)
 
 
+@pytest.mark.slow
 def test_a_file_without_a_number_is_adopted_only_if_written_under_tierkeep(run, out):
     def version(number):
         write(out, {"state.json": f"[{number}]"})
@@ -487,6 +503,8 @@ def test_a_file_without_a_number_is_adopted_only_if_written_under_tierkeep(run, 
     assert saved_steps(run)[-1] == 2 and read(out) == {"state.json": "[1]"}
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("how", ["resumes", "starts again", "is replaced after a crash"])
 def test_a_file_without_a_number_is_kept_if_training_may_have_gone_back(run, out, how):
     def wrap():
@@ -520,6 +538,7 @@ def test_a_folder_is_refused_while_an_earlier_command_uses_it(run, out):
     end(*start(run, [out]))
 
 
+@pytest.mark.slow
 def test_a_step_that_was_put_by_mistake_is_reported(run, out):
     write(out, {"step-1/__0_0.distcp": "0"} | step(2))
     assert "no .metadata" in tierkeep("put", run, 1, out / "step-1", code=1)
@@ -532,6 +551,7 @@ def test_a_step_that_was_put_by_mistake_is_reported(run, out):
     assert "out is not named like a step" in job.log
 
 
+@pytest.mark.slow
 def test_what_cannot_work_is_refused_before_the_command_starts(run, out, tmp_path):
     def refusal(run, *flags, code, command=("touch", tmp_path / "started")):
         return tierkeep("run", run, "--folder", out, *flags, "--", *command, code=code)

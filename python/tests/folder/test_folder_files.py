@@ -75,6 +75,8 @@ def timm(out, version, number, best, kept):
 MORE_LAYOUTS = [pytest.param(save, marks=pytest.mark.long) for save in (swift, timm)]
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", [SEED, *MORE_SEEDS])
 @pytest.mark.parametrize("save", [trainer, lightning, *MORE_LAYOUTS])
 def test_a_start_finds_the_folder_as_the_last_one_left_it(run, out, tmp_path, save, seed):
@@ -109,6 +111,7 @@ def test_a_start_finds_the_folder_as_the_last_one_left_it(run, out, tmp_path, sa
     assert read(copy).items() >= expected.items()
 
 
+@pytest.mark.slow
 def test_a_restored_step_in_the_directory_of_an_earlier_start_stays_the_best(run, out):
     kept = {}
     for number in (1, 2):
@@ -121,6 +124,7 @@ def test_a_restored_step_in_the_directory_of_an_earlier_start_stays_the_best(run
     assert read(out) == expected
 
 
+@pytest.mark.slow
 def test_only_new_bytes_are_stored_and_old_ones_go_with_their_steps(run, out):
     (job,) = start(run, [out], *DONE)
     (out / "best.bin").write_bytes(os.urandom(5 << 20))
@@ -236,6 +240,7 @@ def test_a_best_step_that_the_run_lacks_is_reported(run, out):
     assert "the best step, checkpoint-1, is not in the folder" in job.log
 
 
+@pytest.mark.slow
 def test_a_job_does_not_start_without_a_best_step_that_the_run_has(run, out):
     for number in (1, 2):
         trainer(out, 0, number, best=1, kept={})
@@ -271,6 +276,7 @@ def test_a_last_step_that_the_trainer_deletes_is_no_failure(out):
     assert "RUN is inside --folder" in job.log
 
 
+@pytest.mark.slow
 def test_the_next_job_of_a_sweep_is_refused_in_the_same_folder(run, out, tmp_path):
     write(out, step(1))
     words = ("--folder", out, *DONE, "--", "true")
@@ -331,6 +337,7 @@ def test_steps_are_saved_while_the_bucket_hangs_and_the_end_waits_for_it(out, tm
         assert read(out) == read(tmp_path / "copy") == files
 
 
+@pytest.mark.slow
 def test_a_new_log_does_not_replace_the_stored_one(run, out):
     (job,) = start(run, [out], *DONE)
     write(out, files := {"metrics.csv": "1,2", "train.log": "first start"} | step(1))
@@ -363,6 +370,7 @@ def test_a_wipe_under_a_running_command_deletes_no_stored_file(run, out):
     assert read(out) == files | {"best.pt": "best", earlier.name: "before"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writers", [1, 2])
 def test_the_first_step_of_accelerate_waits_for_all_ranks(run, out, writers):
     job = Wrapper(run, out, "--restarts=1", command=("env", "WORLD_SIZE=2", *WAITING))
@@ -379,6 +387,7 @@ def test_the_first_step_of_accelerate_waits_for_all_ranks(run, out, writers):
     end(job)
 
 
+@pytest.mark.slow
 def test_an_unmarked_last_step_is_moved_only_if_its_writer_was_interrupted(run, out):
     trainer(out, 0, number=1, best=1, kept={})
     for name, code in [("checkpoint-9/final", 0), ("checkpoint-10/half", 1), ("log", 1)]:
@@ -388,6 +397,7 @@ def test_an_unmarked_last_step_is_moved_only_if_its_writer_was_interrupted(run, 
     assert aside(out) == {"checkpoint-10/half": "x"} and "checkpoint-9/final" in read(out)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "code"), [("last.ckpt", 143), ("log", 143), ("ckpt.pt", 0)])
 def test_lightnings_exit_code_after_sigterm_is_no_success(run, out, name, code):
     # A signal just before a blocking `read` would not run the trap.
@@ -399,6 +409,7 @@ def test_lightnings_exit_code_after_sigterm_is_no_success(run, out, name, code):
     assert job.wait() == code
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_disk", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_a_run_in_a_bucket_starts_over_although_a_node_has_its_steps(out, tmp_path, has_disk):
     (tmp_path / "bucket").mkdir()
@@ -421,6 +432,7 @@ def test_a_run_in_a_bucket_starts_over_although_a_node_has_its_steps(out, tmp_pa
     assert read(out) == files
 
 
+@pytest.mark.sample(1)
 @pytest.mark.system
 @pytest.mark.parametrize("scheme", ["file://", ""])
 def test_files_come_back_through_an_agent_that_alone_has_access(out, tmp_path, agent, scheme):
@@ -473,6 +485,8 @@ def test_older_steps_may_be_edited_after_the_last_save(run, out):
     end(job)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("marker", ["--done=DONE", "--latest=newest", "--restarts=0"])
 def test_a_rewritten_last_step_is_saved_when_the_command_succeeds(run, out, marker):
     flags = ("--steps=step-{step}", marker)

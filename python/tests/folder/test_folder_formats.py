@@ -129,6 +129,7 @@ def run_with(run, out, files, code, is_saved=True):
     return job.log
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("code", [0, 1])
 def test_complete_files_are_stored_and_a_truncated_one_keeps_its_folder_at_one_version(
@@ -158,6 +159,8 @@ def test_complete_files_are_stored_and_a_truncated_one_keeps_its_folder_at_one_v
     assert not differences(out, expected | unrelated)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("unwritten", ["dcp/__0_1.distcp", "dcp-metadata/.metadata", SHARD])
 def test_a_crash_between_two_shards_keeps_the_earlier_model(run, out, tmp_path, unwritten):
     new = tmp_path / "new"
@@ -170,6 +173,7 @@ def test_a_crash_between_two_shards_keeps_the_earlier_model(run, out, tmp_path, 
     assert not differences(restored(run, tmp_path), expected)
 
 
+@pytest.mark.slow
 def test_the_rest_of_a_save_replaces_shards_of_two_versions(run, out, tmp_path):
     save(out, 1, {SHARD: save_shards})
     os.utime(out / SHARD, (1, 1))
@@ -180,6 +184,7 @@ def test_the_rest_of_a_save_replaces_shards_of_two_versions(run, out, tmp_path):
     assert not differences(restored(run, tmp_path), read(out))
 
 
+@pytest.mark.slow
 def test_leftovers_do_not_keep_later_models_from_the_run(run, out, tmp_path):
     new = tmp_path / "new"
     save(new, 1, {"all/best/x": save_dcp, "all/half/x": save_dcp, "all/1.pt": torch.save})
@@ -193,6 +198,7 @@ def test_leftovers_do_not_keep_later_models_from_the_run(run, out, tmp_path):
     assert not differences(restored(run, tmp_path), expected)
 
 
+@pytest.mark.slow
 def test_a_zip_file_with_trailing_bytes_is_complete(run, out, tmp_path):
     writers = {
         "signed/model.pt": with_trailer(torch.save, b"signature\n"),
@@ -208,6 +214,7 @@ def test_a_zip_file_with_trailing_bytes_is_complete(run, out, tmp_path):
         assert arrays["w3"][0, 0] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [1, 100])
 def test_the_beginning_of_another_archive_is_no_trailer(run, out, tmp_path, length):
     new = tmp_path / "new"
@@ -253,6 +260,8 @@ def restart_elsewhere(run, out, resumes):
     return job
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("first", "second"),
     [
@@ -284,6 +293,7 @@ def test_a_crash_between_two_models_is_reported_until_both_are_rewritten(
     assert MIXED not in job.log
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_renamed", [False, True])
 def test_a_directory_that_is_created_again_is_stored_as_one_version(run, out, tmp_path, is_renamed):
     (job,) = start(run, [out], *DONE)
@@ -314,6 +324,7 @@ def test_a_start_reports_a_new_model_beside_one_that_it_has_restored(run, out):
     assert "rewritten encoder.pt, but not decoder.pt" in job.log
 
 
+@pytest.mark.slow
 def test_models_that_change_independently_are_stored_at_once_without_a_warning(run, out):
     (job,) = start(run, [out], *DONE)
     save_models(out, 1, "a/best.pt", "a/last.pt", "b/epoch1.pt", "b/model.pt")

@@ -15,6 +15,7 @@ def out(tmp_path):
     return tmp_path / "out"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("flags", "name", "file"),
     [
@@ -76,6 +77,7 @@ def write_long_ago(out, files):
         folder.rename(out / folder.name)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("half", "is_lost"),
     [({"step-3/lit_model.pth": "3"}, True), (litgpt(3) | {"step-3/lit_model.pth": ""}, False)],

@@ -135,6 +135,7 @@ def test_a_missing_node_is_named_before_the_command_starts(run, folders):
     assert alone.wait() == 1 and "node 1 did not come" in alone.log
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("change", ["rewritten", "deleted"])
 def test_a_step_that_changes_after_it_was_listed_is_not_published(run, folders, agent, change):
     nodes = start(run, folders, *DONE, "--one-marker")

@@ -12,6 +12,8 @@ from agents import COMMAND
 from folder_jobs import DONE, Wrapper, end, read, start, step, tierkeep, write
 from seeds import SEED
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def out(tmp_path):
@@ -34,6 +36,7 @@ def pass_a_clock_tick():
     time.sleep(0.02)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", [SEED, SEED + 1])
 def test_the_run_has_what_any_start_wrote_and_the_log_lists_the_rest(run, out, tmp_path, seed):
     rng = random.Random(seed)
@@ -121,6 +124,7 @@ def usual_umask():
     os.umask(before)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.usefixtures("ram", "usual_umask")
 @pytest.mark.parametrize(
     ("has_agent", "of_folder"), [(False, 0o755), (True, 0o755), (False, 0o750)]
@@ -161,7 +165,7 @@ def test_each_copy_has_the_readers_of_its_file(out, tmp_path, request, has_agent
         assert {readers(path, copies) for path in found} == {readers(out / name, tmp_path)}, name
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("scheme", ["", pytest.param("file://", marks=pytest.mark.long)])
 def test_a_denied_read_of_any_entry_of_a_run_is_no_fault_of_the_run(out, tmp_path, ram, scheme):
     home = tmp_path / "run"

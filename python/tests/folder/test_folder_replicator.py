@@ -58,6 +58,7 @@ def wait_for_backup(directory, step):
     until(is_there, f"step {step} is backed up")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("tiers", "interval", "due"),

@@ -102,6 +102,7 @@ def test_a_step_passes_a_large_upload_and_a_start_reports_its_loss(bucket, out):
     assert "in an earlier version: best.pt" in job.log and read(out)["best.pt"] == "old"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("directory", ["best", "."])
 def test_a_model_waits_for_one_that_changes_during_its_upload(bucket, out, tmp_path, directory):
     names = [f"{directory}/encoder.pt", f"{directory}/decoder.pt"]

@@ -41,7 +41,7 @@ def assert_resumes(result: Result, step: int) -> None:
     ("way", "is_launched", "ranks"),
     [
         case("own adapter", "alone", 1),
-        case("loop", "alone", 1, slow),
+        case("loop", "alone", 1, long),
         case("loop", "alone", 2, slow),
         case("loop", "run", 1, slow),
         case("loop", "run", 2, long),

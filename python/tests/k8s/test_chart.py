@@ -44,12 +44,14 @@ EACH = pytest.mark.parametrize("name", MATRIX)
 GIB = 1 << 30
 
 
+@pytest.mark.sample(4)
 @EACH
 def test_helm_lint_finds_nothing(name: str) -> None:
     done = helm("lint", "--strict", str(CHART), "--values", "-", stdin=json.dumps(MATRIX[name]))
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.sample(4)
 @EACH
 def test_chart_objects_are_valid_for_recent_kubernetes_releases(name: str) -> None:
     found = rendered_with_hooks(name)
@@ -80,6 +82,7 @@ def test_chart_uses_only_known_agent_settings(name: str) -> None:
     assert {"socket", "ram_dir", "ram_bytes_max", "identity", "control"} <= set(settings)
 
 
+@pytest.mark.sample(4)
 @EACH
 def test_agent_accepts_the_rendered_config(name: str, tmp_path: Path) -> None:
     file = tmp_path / "agent.toml"
@@ -210,6 +213,7 @@ REFUSED: list[tuple[Values, str]] = [
 ]
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(("values", "message"), REFUSED, ids=[message for _, message in REFUSED])
 def test_invalid_chart_value_is_named_in_the_error(values: Values, message: str) -> None:
     done = template(values)
@@ -308,6 +312,7 @@ def notes(values: Values) -> str:
     return done.stdout.split("\nNOTES:\n")[1]
 
 
+@pytest.mark.sample(4)
 @EACH
 def test_install_notes_list_namespace_requirements_and_next_steps(name: str) -> None:
     text = notes(MATRIX[name])

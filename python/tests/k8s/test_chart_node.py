@@ -17,6 +17,7 @@ ACCOUNT = f"system:serviceaccount:{NAMESPACE}:tierkeep"
 NODE_NAME = "authentication.kubernetes.io/node-name"
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("name", MATRIX)
 def test_only_the_agent_container_gets_a_token_and_only_if_needed(name: str) -> None:
     found = rendered(name)

@@ -134,6 +134,7 @@ def test_grain_resumes_by_its_state(run, caplog, wrap):
     assert not warnings(caplog)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_new_each_time", [False, True])
 def test_persistent_workers_of_a_validation_loader_shift_no_numbers(run, is_new_each_time):
     def validation():

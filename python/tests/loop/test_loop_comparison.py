@@ -20,6 +20,7 @@ def trained(steps, until):
         yield step, epoch, torch.cat(batches).tolist(), torch.rand(()).item(), random.random()
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("seed", DATA_SEEDS)
 def test_each_start_gets_the_batches_and_numbers_of_the_plain_loop(seed, run, caplog):
     choose = random.Random(seed)
@@ -40,6 +41,7 @@ def test_each_start_gets_the_batches_and_numbers_of_the_plain_loop(seed, run, ca
     assert found == expected
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2, 3, 32])
 def test_interrupted_job_equals_the_undisturbed_one(seed):

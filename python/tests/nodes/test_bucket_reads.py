@@ -16,6 +16,7 @@ def sent_by_the_store(lab):
     return int(run("ip", "netns", "exec", lab.hub, "cat", counter))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("before", "after", "shards", "savers", "rate"),
     [

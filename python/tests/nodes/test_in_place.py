@@ -118,6 +118,7 @@ def train(containers: list[Container], steps: range) -> None:
             assert container.next_report() == {"step": step}
 
 
+@pytest.mark.long
 def test_containers_that_are_started_again_find_their_state_in_ram(
     containers: list[Container],
 ) -> None:
@@ -162,6 +163,7 @@ def test_containers_that_are_started_again_find_their_state_in_ram(
     train(containers, range(5, 6))
 
 
+@pytest.mark.sample(1)
 def test_ranks_that_start_after_rank_0_died_wait_for_it_to_restart(
     containers: list[Container],
 ) -> None:

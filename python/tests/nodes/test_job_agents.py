@@ -147,6 +147,7 @@ def test_a_spare_node_with_another_urls_folder_costs_no_step_on_disk(lab):
         job.kill()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("level", ["peer", "disk"])
 def test_a_spare_node_with_another_urls_folder_costs_a_strict_job_no_step(lab, level):
     a, b, spare, clean = lab.nodes
@@ -281,6 +282,7 @@ def test_job_moved_to_other_nodes_neither_starts_over_nor_rolls_back(lab):
     job.kill()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("ranks", "disk_every"), [([0], 100), ([0], 1), (None, 1), (None, None)])
 def test_job_that_exits_normally_has_uploaded_its_last_step(lab, ranks, disk_every):
     job, disk = Job(lab.nodes[:2]), disk_every and f"{lab.here}/disk"

@@ -35,6 +35,7 @@ def mount(lab, options):
         node.run("bindfs", "-o", options, str(lab.root / "server"), f"{lab.here}/disk")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("ranks", [None, [0]])
 def test_job_saves_stops_and_resumes_on_a_caching_network_file_system(lab, ranks):
     mount(lab, "attr_timeout=60,entry_timeout=60,negative_timeout=1")
@@ -118,6 +119,7 @@ ckpt.save(1, state).wait("disk")
 """
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("lack", "option"), [("NO_LOCKS", "`flock`"), ("NO_LINKS", "`mfsymlinks`"), ("NO_SYNC", "")]
 )

@@ -23,6 +23,7 @@ def boot(lab, kind):
         lab.start_agents()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["nothing", "off", "lone", "mesh"])
 def test_each_set_up_resumes_after_a_power_cut_or_is_refused(lab_and_store, kind):
     lab, keys = lab_and_store

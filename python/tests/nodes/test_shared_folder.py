@@ -137,6 +137,7 @@ def nodes():
         yield lab.nodes
 
 
+@pytest.mark.long
 def test_a_job_on_two_nodes_is_killed_and_ends_with_the_same_loss(
     nodes: list[Node], tmp_path: Path
 ) -> None:

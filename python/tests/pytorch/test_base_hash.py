@@ -31,6 +31,7 @@ def resumes(run, state):
             return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "dtype"), [((2048, 1024), torch.bfloat16), ((1 << 22, 1), torch.uint8)]
 )
@@ -81,6 +82,7 @@ def of_torchao(seed=0, factor=1, error=0):
     return nn.ParameterDict({"weight": nn.Parameter(weight, requires_grad=False)})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("build", [Linear4bit, of_torchao])
 def test_quantized_base_may_differ_only_in_the_rounding_of_its_mean(run, build):
     save(run, state_of(build()))

@@ -40,6 +40,7 @@ def on_ranks(world, script, run):
     return results[0][1].strip().rpartition("\n")[2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("world", "seeds"),
     [
@@ -51,6 +52,7 @@ def test_generated_jobs_resume_like_the_undisturbed_run(run, world, seeds):
     on_ranks(world, f"for seed in {seeds}: compare_with_undisturbed(run / str(seed), seed)", run)
 
 
+@pytest.mark.long
 def test_four_ranks_use_the_memory_and_disk_of_one(run):
     script = """
         def size(folder):

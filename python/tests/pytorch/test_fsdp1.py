@@ -2,7 +2,10 @@
 
 import json
 
+import pytest
 from processes import ended, start
+
+pytestmark = pytest.mark.slow
 
 JOB = """
     import json, sys

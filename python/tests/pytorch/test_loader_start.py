@@ -120,6 +120,8 @@ def jobs():
                 yield pytest.param(job, id=f"{order}-{workers}-{form}", marks=marks)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("job", list(jobs()))
 def test_resumed_loop_equals_the_loop_without_tierkeep(run, job):
     expected = list(loop(*build(job, 0)))

@@ -150,6 +150,7 @@ def all_of(model, optimizer):
     return fingerprint([[param, optimizer.state[param]] for param in model.parameters()])
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("after", WRAPPERS)
 @pytest.mark.parametrize("before", WRAPPERS)
 def test_layer_wrappers_do_not_change_optimizer_parameter_names(run, before, after):

@@ -59,6 +59,7 @@ def test_different_base_model_is_refused_and_nothing_changes(run):
     assert fingerprint(model) == before
 
 
+@pytest.mark.slow
 def test_compiling_a_layer_does_not_count_as_a_different_base_model(run):
     saved, live = lora(base()), lora(base())
     save(run, job(saved, trainable_only=True)[0])
@@ -96,6 +97,7 @@ def test_peft_can_be_turned_on_or_off_between_restarts(run, tmp_path):
     assert fingerprint(again) == fingerprint(plain)
 
 
+@pytest.mark.slow
 def test_transformers_trainer_saves_only_adapters_and_resumes(run, tmp_path):
     def train(*callbacks):
         model = get_peft_model(Regression(0), LoraConfig(r=2, target_modules=["net.0"]))
@@ -131,6 +133,7 @@ def test_accelerate_saves_only_adapters_and_resumes(run):
     assert fingerprint(second) == fingerprint(first)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("width", [6, 101])
 @pytest.mark.parametrize("rows", [[3], [500], [998], [5, 6], [500, 501]])
 def test_frozen_rows_modified_through_tensor_data_are_saved(run, rows, width):
@@ -157,6 +160,7 @@ def tied():
     return model
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [
@@ -225,6 +229,7 @@ def test_write_to_a_frozen_subclass_of_parameter_is_saved(run):
     assert saved_names(run) == {"2.weight"}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_base_reloaded", [False, True])
 @pytest.mark.parametrize("first_change", [0, 1, 2])
 def test_state_that_is_built_for_each_save_keeps_changed_frozen_weights(

@@ -200,6 +200,7 @@ STAGES = """
 """
 
 
+@pytest.mark.long
 def test_repartitioned_pipeline_restores_its_optimizer_moments(run: Path) -> None:
     def life(order: list[list[str]]) -> dict[str, Any]:
         results = [ended(rank) for rank in start(len(order), STAGES, run, json.dumps(order))]

@@ -44,6 +44,8 @@ class Parallel(nn.Module):
 WRAPPERS = [plain, compiled, compiled_inside, Parallel, lambda m: Parallel(compiled(m))]
 
 
+@pytest.mark.slow
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("after", WRAPPERS)
 @pytest.mark.parametrize("before", WRAPPERS)
 def test_model_wrappers_may_differ_between_save_and_restore(
@@ -102,6 +104,7 @@ def test_quantization_aware_training_resumes(run):
     torch.testing.assert_close(new.state_dict(), trained.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.long
 def test_compiled_optimizer_step_compiles_no_hook_of_tierkeep(run, recwarn):
     model, compiled = torch.nn.Linear(4, 1), []
     optimizer = torch.optim.SGD(model.parameters(), momentum=0.9)

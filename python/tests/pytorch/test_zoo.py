@@ -8,7 +8,7 @@ import pytest
 import zoo
 from zoo.verdicts import FAILURES, Result, Verdict, report
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 SAMPLE = [
     "optim/LBFGS", "scheduler/SequentialLR", "module/prune", "module/LazyLinear",
@@ -49,7 +49,6 @@ def test_resume_test_harness_detects_a_deliberately_faulty_restore(
     assert FAULTS[name] in FAILURES
 
 
-@pytest.mark.long
 def test_every_library_object_resumes_correctly_or_is_refused_early() -> None:
     def has_failed(result: Result) -> bool:
         if result.verdict is Verdict.CANNOT_TRAIN:

@@ -194,6 +194,7 @@ def test_verdict(
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "verdict", "words"),
     [
@@ -281,6 +282,7 @@ def test_attribute_that_a_method_updates_counts_as_looped(change: str, tmp_path:
     assert found["looped"] == ["one.x"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "use", "words"),
     [

@@ -38,6 +38,7 @@ def make(folder, goal, programs):
     return subprocess.run(command, cwd=ROOT, env=variables, capture_output=True, text=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("goal", "changes", "remedies"),
     [

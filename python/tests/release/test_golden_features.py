@@ -119,6 +119,7 @@ def test_stored_metrics_added_after_the_save_are_readable(tmp_path: Path) -> Non
     np.testing.assert_equal(tierkeep.load(run, 1), state(0, 1))
 
 
+@pytest.mark.slow
 def test_the_shards_of_a_lost_node_are_rebuilt_from_parity(tmp_path: Path, ram: Path) -> None:
     run = unpack("parity", tmp_path)
     first, lost, last = NODES
@@ -169,6 +170,7 @@ def test_stored_timeline_is_reported_and_continued(tmp_path: Path) -> None:
     assert found == [(None, None, 27), (20, 7, 40), (40, 0, 41)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", ["out", "empty"])
 def test_stored_folder_run_is_restored_and_continued(tmp_path: Path, folder: str) -> None:
     run = unpack("folder", tmp_path)
@@ -181,6 +183,7 @@ def test_stored_folder_run_is_restored_and_continued(tmp_path: Path, folder: str
     assert folder_jobs.saved_steps(run) == [2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", ["out", "empty"])
 def test_stored_files_beside_the_steps_are_restored_and_kept(tmp_path, folder):
     run = unpack("other_files", tmp_path)
@@ -196,6 +199,7 @@ def test_stored_files_beside_the_steps_are_restored_and_kept(tmp_path, folder):
     assert private.stat().st_mode & 0o077 == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tiers", ["disk", "bucket", "both"])
 def test_stored_leases_of_a_killed_job_keep_no_start_out(tmp_path, tiers):
     run = unpack("leases", tmp_path)

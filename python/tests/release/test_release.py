@@ -62,6 +62,7 @@ def test_nothing_is_published_before_every_check_has_passed() -> None:
         assert "github.event_name == 'push'" in [jobs[job].get("if") for job in with_needs(name)]
 
 
+@pytest.mark.slow
 def test_the_package_has_the_licences_of_the_locked_crates() -> None:
     expected = subprocess.check_output([sys.executable, ROOT / "scripts" / "licenses.py"]).decode()
     assert "Mozilla Public License" in expected and "For Zstandard software" in expected

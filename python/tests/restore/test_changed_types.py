@@ -89,6 +89,8 @@ FITS = {("optimizer by name", "optimizer")}
 WITH_DICTS = ("dict", *KNOWN, "loader")
 
 
+@pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("saved", KINDS)
 def test_value_whose_type_changed_is_restored_or_rejected_before_any_change(
     run: Path, saved: str

@@ -31,6 +31,7 @@ class Warmup:
         self.steps += state["steps"]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("held", ["optimizer", "module", "tensor", "nothing"])
 @pytest.mark.parametrize("layout", ["dict", "training_state", "two paths"])
 def test_restore_calls_load_state_dict_once_per_object(run: Path, held: str, layout: str) -> None:

@@ -106,6 +106,7 @@ def taken(loader: Any, count: int) -> list[int]:
     return rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), [(2, 1), (1, 4), (2, 4), (3, 2)])
 def test_each_sample_is_seen_once_after_the_rank_count_changes(
     run: Path, before: int, after: int, caplog: pytest.LogCaptureFixture
@@ -146,6 +147,8 @@ def test_each_sample_is_seen_once_after_the_tensor_parallel_degree_changes(run):
     assert sorted(rows) == list(range(96))
 
 
+@pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("before", "after"), [(0, 2), (2, 0), (2, 3)])
 def test_each_sample_is_seen_once_after_the_worker_count_changes(
     run: Path, before: int, after: int

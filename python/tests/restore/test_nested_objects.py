@@ -88,6 +88,8 @@ class WithExtraState(nn.Module):
         self.outer.load_state_dict(state)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("loader", LOADERS.values(), ids=LOADERS)
 @pytest.mark.parametrize("create", [Advancing, Accepting, linear])
 def test_inner_object_is_restored_whatever_the_loader_expects(run, create, loader):

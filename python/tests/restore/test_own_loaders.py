@@ -61,6 +61,7 @@ CONTAINERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("container", CONTAINERS.values(), ids=CONTAINERS)
 def test_optimizer_moments_follow_reordered_parameters_in_every_container(run, container):
     old, new = layers(), layers()
@@ -340,6 +341,7 @@ def test_restore_warns_if_the_data_loader_iterator_was_created_before_it(run, ca
     assert "Call iter() on the loader after restore" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", [random, numpy.random], ids=["python", "numpy"])
 @pytest.mark.parametrize("seed", [0, 1])
 def test_rank_that_does_not_save_keeps_a_separate_seed(run, module, seed):

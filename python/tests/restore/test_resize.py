@@ -53,6 +53,7 @@ LAYOUTS = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("build", [plain, training_state])
 @pytest.mark.parametrize(("before", "after"), LAYOUTS.values(), ids=LAYOUTS)
 def test_each_layer_keeps_its_moments_and_learning_rate_if_the_rank_count_changes(

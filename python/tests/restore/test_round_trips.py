@@ -130,6 +130,8 @@ def advised(run, caplog):
     return allowed + re.findall(r'add "([^"]+)" to allow_pickle', caplog.text)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("name", VALUES)
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_generated_state_resumes_exactly(run, advised, name):
@@ -169,6 +171,7 @@ def test_variable_that_keeps_a_replaced_array_is_reported(run, caplog):
     assert "`history`" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("create", "size"),
     [

@@ -81,12 +81,14 @@ def life(run: Path, state: dict[str, Any], **how: Any) -> dict[str, Any]:
     return state
 
 
+@pytest.mark.slow
 def test_ordinary_resumes_are_silent(run: Path, logged: Logged) -> None:
     for _ in range(4):
         life(run, job())
     assert logged() == []
 
 
+@pytest.mark.slow
 def test_changed_learning_rate_is_logged_once_per_restart(run: Path, logged: Logged) -> None:
     life(run, job())
     for _ in range(2):
@@ -111,6 +113,7 @@ def test_changed_hyperparameters_are_logged_in_one_line(run: Path, logged: Logge
         assert change in line
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("old", "new"), [("hf_a", "hf_b"), (None, "hf_b"), ("hf_a", None)])
 def test_a_changed_string_is_logged_without_its_values(run, logged, old, new):
     life(run, job(login=old))
@@ -153,6 +156,7 @@ SCHEDULES: list[Callable[[Any], Any]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_scheduler_continues_with_an_excluded_learning_rate(
     run: Path, schedule: Callable[[Any], Any], logged: Logged

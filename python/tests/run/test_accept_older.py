@@ -133,6 +133,8 @@ def test_explicit_no_refuses_the_fallback(bucket, open_on, monkeypatch):
         assert ckpt.restore(state_at(0), step=1, rollback=True, accept_older=True).step == 1
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("there", "here"), [(1, 1), (2, 1), (1, 3)])
 def test_start_without_the_bucket_gives_way_to_the_cluster_that_has_continued_there(
     bucket, open_on, there, here, tmp_path, caplog
@@ -159,6 +161,7 @@ def test_start_without_the_bucket_gives_way_to_the_cluster_that_has_continued_th
     assert tierkeep.load(tmp_path / "old/gpt", step=2, attempt=1 + here)["a"][0] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("starts_between", [0, 1])
 def test_step_of_a_history_that_was_given_up_can_be_copied_and_rolled_back_to(
     bucket, open_on, starts_between, tmp_path
@@ -191,6 +194,8 @@ def test_misspelled_value_of_the_variable_that_allows_older_steps_is_rejected(
         ckpt.restore({"a": np.ones(4)})
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("ranks", "keeps", "lacking", "lost"),
     [

@@ -84,6 +84,7 @@ EDITS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["restore", "loop"])
 @pytest.mark.parametrize("edit", EDITS)
 def test_following_the_advice_is_right_after_a_restart(edit, way, run, caplog):
@@ -109,6 +110,7 @@ def test_following_the_advice_is_right_after_a_restart(edit, way, run, caplog):
     assert after.start(run, way, 8, **lasting) == (6, pytest.approx(expected))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("mistake", ["nan", "no restore", "failed restore", "older step"])
 def test_advice_to_go_back_acts_once(mistake, run, caplog):
     Script(nan_at=3).start(run, "restore", 4)

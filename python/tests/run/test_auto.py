@@ -38,6 +38,7 @@ def test_auto_keeps_multiples_and_best_steps_and_logs_its_choice(run, caplog):
     assert "raise disk_bytes_per_day_max" in warning
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("owner", ["ram", pytest.param("agent", marks=pytest.mark.slow)])
 def test_saving_a_step_that_auto_has_saved_sends_it_to_all_tiers(tmp_path, owner, request):
     request.getfixturevalue(owner)
@@ -74,6 +75,7 @@ def test_ranks_without_a_disk_upload_their_newest_step_when_they_close(ram, tmp_
     assert on_disk(tmp_path / "run") == [1, last]
 
 
+@pytest.mark.slow
 def test_resumed_step_goes_to_all_tiers_whatever_its_plan_was(ram, tmp_path):
     """So the timers of all tiers can count from that step."""
     url = f"file://{tmp_path}/bucket/run"

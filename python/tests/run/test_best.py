@@ -99,6 +99,7 @@ def test_second_save_of_a_step_keeps_metrics_and_reports_changed_weights(
     assert (shown["metrics"], shown["tags"]) == ({"val": 0.5}, ["best"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.float64])
 def test_nan_weights_do_not_evict_a_good_checkpoint(run: Path, dtype: torch.dtype) -> None:
     model = torch.nn.Linear(4, 4).to(dtype)
@@ -114,6 +115,7 @@ def test_nan_weights_do_not_evict_a_good_checkpoint(run: Path, dtype: torch.dtyp
         assert model.weight.isfinite().all()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("owner", ["ram", "agent"], ids=["embedded", "agent"])
 def test_saving_faster_than_the_disk_loses_no_best_pinned_or_long_term_checkpoint(
     run, owner, request
@@ -134,6 +136,7 @@ def test_saving_faster_than_the_disk_loses_no_best_pinned_or_long_term_checkpoin
 BEST = {"keep_best": 1, "metric": "loss", "mode": "min"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["", "file://"])
 def test_start_without_keep_best_leaves_the_best_step_to_gc(run, scheme):
     for steps, options in ((range(1, 5), BEST), (range(5, 12), {})):

@@ -31,6 +31,8 @@ def command(*words):
     return subprocess.check_output([COMMAND, *words], text=True)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("place", ["disk", "bucket", "agent"])
 def test_only_an_explicit_change_deletes_kept_steps(run, place, caplog, request):
     if place == "agent":
@@ -63,6 +65,8 @@ SETTINGS = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("reason", SETTINGS)
 @pytest.mark.parametrize("starts", [1, pytest.param(70, marks=pytest.mark.slow)])
 def test_step_stays_if_a_start_other_than_its_own_has_kept_it(run, reason, starts):

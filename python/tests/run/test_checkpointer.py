@@ -380,6 +380,7 @@ def test_wait_all_waits_for_the_newest_save(run: Path) -> None:
             ckpt.wait_all("object")
 
 
+@pytest.mark.slow
 def test_a_thread_that_replaces_tensors_during_a_save_does_no_harm(run: Path) -> None:
     """The saved values are then this or that; but the process lives."""
     state = {str(i): torch.full((50_000,), float(i)) for i in range(20)}
@@ -427,6 +428,7 @@ def test_optimizer_is_hooked_once_and_still_steps_after_the_checkpointer_is_dele
     optimizer.step()
 
 
+@pytest.mark.slow
 def test_modifying_a_tensor_during_its_background_copy_fails_the_save(run: Path) -> None:
     model = torch.nn.Linear(1024, 16 * 1024)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

@@ -61,6 +61,7 @@ def payloads(folder: Path, step: int, rank: int = 1) -> list[Path]:
     return [path for path in found if path.exists()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("step", "is_repaired"), [(1, True), (2, True), (2, False)])
 def test_the_only_slot_keeps_a_step_that_is_saved_again(
     run: Path, drive: Path, step: int, is_repaired: bool
@@ -105,6 +106,7 @@ def test_a_restart_rewrites_a_lost_payload_from_ram(
     assert command("verify", run).returncode == 0
 
 
+@pytest.mark.slow
 def test_an_unmounted_drive_is_reported_and_nothing_is_deleted(
     run: Path, drive: Path, agent: Agent
 ) -> None:

@@ -19,6 +19,7 @@ from tierkeep._run import _session
 from tierkeep._settings import _numa
 
 
+@pytest.mark.slow
 @pytest.mark.tmpfs
 @pytest.mark.parametrize("owner", ["ram", "agent"])
 @pytest.mark.parametrize(("node", "policy"), [(0, "prefer:0"), (999, "default")])
@@ -65,6 +66,7 @@ def test_numa_node_follows_the_gpu_or_else_the_cpus(
     assert [node({1}, 2), node({1}), node({0, 1})] == [1, 1, None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("owner", ["ram", "agent"])
 def test_tensor_files_on_extra_disks_are_readable_and_deleted_with_their_checkpoint(
     request: pytest.FixtureRequest,

@@ -84,6 +84,8 @@ def set_lease(run: Path, seconds: int) -> None:
     lock.write_text(lock.read_text().replace('"seconds":20', f'"seconds":{seconds}'))
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "calls", [[], ["restore(step=2, rollback=True)", "save(4, 'disk')"]], ids=["closes", "saves"]
 )
@@ -110,6 +112,7 @@ def test_frozen_job_is_replaced_and_destroys_nothing_when_it_wakes_up(
     assert third.ask("restore()") == "3"
 
 
+@pytest.mark.slow
 def test_holder_that_may_still_write_is_not_displaced(
     run: Path, start: Callable[..., Trainer]
 ) -> None:
@@ -125,6 +128,7 @@ def test_holder_that_may_still_write_is_not_displaced(
     assert old.ask("save(2, 'disk')") == "2"
 
 
+@pytest.mark.slow
 def test_bucket_alone_protects_a_live_job_and_fences_a_frozen_one(run, start):
     old, new = (start(node, scheme="file://") for node in "ab")
     assert old.ask("restore(), save(2, 'object')") == "(0, 2)"
@@ -140,6 +144,8 @@ def test_bucket_alone_protects_a_live_job_and_fences_a_frozen_one(run, start):
     until(lambda: not list(run.glob("attempts/*.live")))
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("node", ["a", "b"])
 @pytest.mark.parametrize("scheme", ["", "file://"])
 def test_replacement_logs_its_wait_and_resumes_from_the_last_step(run, start, scheme, node):

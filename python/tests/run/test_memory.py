@@ -69,6 +69,7 @@ def test_memory_of_a_killed_job_is_reclaimed_if_its_checkpoint_is_on_disk(
     assert tierkeep.load(run, 3)["w"].sum() == 250_000
 
 
+@pytest.mark.slow
 def test_a_deleted_run_gives_its_memory_to_a_new_one(run: Path, tmp_path: Path) -> None:
     killed(run, "ram")
     shutil.rmtree(run)
@@ -90,6 +91,7 @@ def test_a_live_run_keeps_its_memory(run: Path, tmp_path: Path) -> None:
         process.communicate()
 
 
+@pytest.mark.slow
 def test_a_live_trainer_of_an_older_release_keeps_its_memory(run: Path, tmp_path: Path) -> None:
     killed(run, "disk")
     lock = run / "_locks/rank-000000"
@@ -172,6 +174,7 @@ def test_saves_use_disk_files_if_dev_shm_is_too_small(run: Path, tmp_path: Path)
     assert tierkeep.load(run, 6)["optim"]["state"][0]["step"] == 6
 
 
+@pytest.mark.slow
 def test_many_reservations_in_a_row_are_not_refused(run: Path) -> None:
     state = {"w": torch.ones(32 << 20)}
     with tierkeep.Checkpointer(run) as ckpt:

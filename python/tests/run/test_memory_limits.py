@@ -26,6 +26,11 @@ WARNING = "tierkeep saves to files in"
 Limit = Callable[[int], Path]
 
 
+@pytest.fixture(autouse=True)
+def only_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TIERKEEP_QUIET", "1")
+
+
 @pytest.fixture
 def limit() -> Iterator[Limit]:
     """Returns a group whose parent has the limit, as under Slurm."""
@@ -90,6 +95,7 @@ def test_a_job_that_fits_uses_memory_beside_page_cache_and_other_jobs(
     assert train(group, run, mib=8) == (3, 0), "its slots are still charged, and are reused"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_cached_by_another_job", [False, True])
 @pytest.mark.usefixtures("two_slots")
 def test_a_base_model_that_was_mapped_takes_no_memory_from_the_slots(
@@ -103,6 +109,7 @@ def test_a_base_model_that_was_mapped_takes_no_memory_from_the_slots(
     assert train(limit(250), run, mib=8, base=str(base)) == (0, 0)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("ranks", "mib", "how"),
     [
@@ -192,6 +199,7 @@ def test_ranks_with_a_small_dev_shm_survive_the_loss_of_links_or_files(
     assert train("", run, **how) == (3, 1)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_a_run_with_only_a_bucket_saves_through_temporary_files(
     run, small_shm, tmp_path, monkeypatch, ranks
@@ -217,6 +225,7 @@ def test_tierkeep_run_saves_a_step_that_is_larger_than_the_limit(
     within(group, *wrapper, f'{weights} | cmp - "$0/weights"', out / "step-1")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_restore_raises_if_neither_memory_nor_the_folder_has_room(
     small_shm: Path, ranks: int

@@ -55,6 +55,8 @@ def isolated(caplog: Log, monkeypatch: pytest.MonkeyPatch) -> None:
     caplog.set_level("DEBUG", "tierkeep")
 
 
+@pytest.mark.slow
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("restores", [True, False])
 @pytest.mark.parametrize(
     ("key", "what", "value"),

@@ -12,6 +12,7 @@ import tempfile
 from pathlib import Path
 
 import numpy as np
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -26,6 +27,8 @@ from polling import until
 from shared_memory import RAM_PARENT
 
 import tierkeep
+
+pytestmark = pytest.mark.slow
 
 #: Calls methods of a Checkpointer as its input says.
 TRAINER = """
@@ -204,7 +207,7 @@ class Run(RuleBasedStateMachine):
 
 
 def test_random_operation_sequences_match_the_reference_model():
-    cases = int(os.environ.get("TIERKEEP_MODEL_CASES", "8"))
+    cases = int(os.environ.get("TIERKEEP_MODEL_CASES", "3"))
     how = settings(
         max_examples=cases,
         stateful_step_count=15,

@@ -27,6 +27,8 @@ def train(address, ram_dir, steps, **options):
     return state["w"][0]
 
 
+@pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("purged", ["*", "0000000[12].*"])
 @pytest.mark.parametrize("machine", ["a", "b", "c", "new"])
 def test_purge_of_old_records_hides_no_step(address, run, ram, purged, machine):
@@ -40,6 +42,7 @@ def test_purge_of_old_records_hides_no_step(address, run, ram, purged, machine):
     assert train(address, ram / "last", []) == 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("lost", "resumed"), [([], 11), ([11], 19)])
 def test_step_that_was_not_uploaded_is_named_or_resumed(run, ram, tmp_path, caplog, lost, resumed):
     def train_on(machine, steps):

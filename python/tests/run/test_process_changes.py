@@ -89,6 +89,8 @@ def test_any_checkpointer_installs_the_handlers_for_another_thread(run):
         assert thread.submit(ckpt.stop_requested).result()
 
 
+@pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "ending",
     [
@@ -153,6 +155,7 @@ with context.Pool(1) as pool:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["closed", "dropped", "kept", "joined", "interrupted"])
 def test_pool_ends_with_the_last_step_on_disk(run, tmp_path, way):
     (script := tmp_path / "sweep.py").write_text(POOL)

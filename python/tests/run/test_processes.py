@@ -75,6 +75,7 @@ def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tierkeep._run._saver._ABORT_SECONDS", 0.2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("tier", ["ram", "disk"])
 def test_docstring_example_resumes_after_a_kill_at_every_save(
     run: Path, ram: Path, tmp_path: Path, tier: str
@@ -135,6 +136,7 @@ class Touching(torch.utils.data.Dataset[int]):
         return index
 
 
+@pytest.mark.slow
 def test_forked_data_loader_worker_does_not_disturb_checkpoints(run: Path) -> None:
     state = {"x": torch.ones(100_000)}
     with tierkeep.Checkpointer(run) as ckpt:
@@ -151,6 +153,7 @@ def test_forked_data_loader_worker_does_not_disturb_checkpoints(run: Path) -> No
     assert tierkeep.load(run)["x"].sum() == 100_000
 
 
+@pytest.mark.slow
 def test_exit_of_a_forked_child_does_not_close_the_run_of_its_parent(run: Path) -> None:
     state = {"x": torch.ones(10)}
     with tierkeep.Checkpointer(run) as ckpt:
@@ -233,6 +236,7 @@ def test_second_process_for_a_rank_gets_an_error_with_the_pid_of_the_first(run: 
     tierkeep.Checkpointer(run).close()
 
 
+@pytest.mark.slow
 def test_a_script_that_does_not_close_gets_its_last_save_to_disk(run: Path) -> None:
     script = """
         import sys, tierkeep

@@ -67,6 +67,7 @@ def test_resume_reports_a_data_stream_that_differs_by_rank_at_startup(job, run):
     assert "rank 1 resumes with rank 0's values of data/file" in warning
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "count"), [({}, 1), ({"ranks": None}, 1), ({"exclude": ["data"]}, 0)]
 )
@@ -184,6 +185,7 @@ DRAWS = """
 """
 
 
+@pytest.mark.slow
 def test_global_generator_is_reported_if_a_resume_would_move_it_to_the_position_of_rank_0(run):
     results = [ended(rank) for rank in start(2, DRAWS, run)]
     assert [code for code, *_ in results] == [0, 0], results
@@ -195,6 +197,7 @@ def test_global_generator_is_reported_if_a_resume_would_move_it_to_the_position_
     assert warnings == {"equal": [], "own seed": [], "only rank 0 draws": []}
 
 
+@pytest.mark.slow
 def test_unsaved_state_that_differs_by_rank_warns_but_identical_ddp_state_does_not(run):
     results = [ended(rank) for rank in start(2, DDP, run)]
     assert [code for code, *_ in results] == [0, 0], results

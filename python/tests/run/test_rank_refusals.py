@@ -11,6 +11,8 @@ from polling import until
 
 import tierkeep
 
+pytestmark = pytest.mark.slow
+
 CAUSE = r"(?s)rank \d could not restore \(MismatchError\).*experts"
 
 

@@ -61,6 +61,8 @@ def job(run: Path, stop: int, group: bool) -> list[dict[str, object]]:
     return [json.loads(out) for _, out, _ in results]
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("group", [True, False], ids=["process group", "environment only"])
 def test_two_ranks_are_killed_and_resumed_together(run: Path, tmp_path: Path, group: bool) -> None:
     baseline = job(tmp_path / "whole", 0, group)
@@ -89,6 +91,7 @@ SWEEP = """
 """
 
 
+@pytest.mark.slow
 def test_independent_jobs_under_one_srun_get_advice_on_separating_them(
     ram: Path, tmp_path: Path
 ) -> None:
@@ -150,6 +153,7 @@ def stopped(run: Path, every: int, asked: list[int], delays: list[float]) -> tup
     return ends[0]["begin"], ends[0]["end"]
 
 
+@pytest.mark.slow
 def test_ranks_that_are_asked_to_stop_end_at_the_same_saved_step(run: Path) -> None:
     chance = random.Random(SEED)
     every = chance.randint(1, 7)
@@ -218,6 +222,8 @@ REPLICATED = """
 """
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("savers", [[0], [1]])
 def test_all_ranks_restore_what_one_of_them_saved(
     run: Path, ram: Path, tmp_path: Path, savers: list[int]
@@ -339,6 +345,7 @@ BY_THE_CLOCK = """
 """
 
 
+@pytest.mark.slow
 def test_time_based_saving_picks_the_same_steps_on_all_ranks(run: Path) -> None:
     ranks = [python(BY_THE_CLOCK, run, str(rank)) for rank in range(2)]
     saved = []

@@ -42,6 +42,7 @@ def test_retention_interval_that_is_not_a_multiple_of_the_save_interval_warns(
         assert caplog.text.count("keeps only the multiples of") == warning_count
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(12))
 def test_step_keeps_the_best_evaluations_whatever_the_schedule(run, caplog, seed):
     pick = random.Random(seed)
@@ -98,6 +99,7 @@ def test_keep_best_without_any_metric_warns(run, caplog):
     assert "no save had the metric 'val loss'" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("total", [230, 234])
 @pytest.mark.parametrize("tiers", ["disk", "bucket", "both"])
 def test_save_after_the_training_loop_reaches_both_disk_and_bucket(run, caplog, tiers, total):
@@ -175,6 +177,7 @@ def test_restart_with_the_other_mode_keeps_the_best_step(run):
     assert durable(run)[0] == 3 and [step for step in durable(run) if step > 10] == [11, 14, 15]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [0, 1])
 def test_save_of_the_resumed_step_warns_only_if_it_has_changed(run, caplog, change):
     state = {"w": np.arange(1_200_000.0).reshape(1000, -1).T, "counts": np.arange(3)}
@@ -197,6 +200,7 @@ def test_finished_job_that_starts_again_gets_no_warning_about_its_metric(run, ca
     assert "keep_best" not in caplog.text
 
 
+@pytest.mark.slow
 def test_start_uploads_an_old_kept_step_behind_many_that_the_bucket_has(ram, tmp_path):
     url, state = f"file://{tmp_path}/bucket/gpt", {"w": np.zeros(4)}
     options = {"disk": tmp_path / "disk", "keep_every": 1, "object_keep_every": 1}
@@ -211,6 +215,7 @@ def test_start_uploads_an_old_kept_step_behind_many_that_the_bucket_has(ram, tmp
     assert list(first.glob("*/CHECKPOINT.json"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lacks", ["CHECKPOINT.json", "*.json"])
 def test_start_finishes_the_interrupted_uploads_of_old_kept_steps(ram, tmp_path, lacks):
     url, state = f"file://{tmp_path}/bucket/gpt", {"w": np.zeros(4)}

@@ -30,6 +30,7 @@ def job(run: object, total: int, to: Any = None, lr: float = 1.0, **options: Any
     return began
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [0, 2])
 def test_request_takes_effect_once_and_keeps_the_new_rate(run: Path, step: int, caplog) -> None:
     job(run, 6)
@@ -60,6 +61,7 @@ def test_step_that_is_not_reached_never_causes_a_later_rollback(run: Path, caplo
     assert "counts only once" in caplog.text and "gone back" not in caplog.text
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("how", ["fresh", "no restore", "rollback", "adapter", "no record"])
 def test_other_start_in_between_does_not_repeat_the_request(run: Path, how: str) -> None:
     state = {"x": torch.zeros(1)}

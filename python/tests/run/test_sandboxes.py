@@ -11,6 +11,8 @@ from agents import Agent
 from processes import ended, python
 from repository import SUPPORT
 
+pytestmark = pytest.mark.slow
+
 OLD_KERNEL = SUPPORT / "old_kernel.py"
 
 CRASHES = """
@@ -26,7 +28,7 @@ os.kill(os.getpid(), 9)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("has_agent", [False, True])
 @pytest.mark.parametrize("error", ["ENOSYS", "EPERM"])
 def test_a_job_saves_and_resumes_without_any_optional_system_call(

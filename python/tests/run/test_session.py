@@ -110,6 +110,7 @@ def test_job_can_start_while_a_reader_is_open(run: Path) -> None:
 # -- closing ---------------------------------------------------------------------------------
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("owner", ["embedded", "agent"])
 def test_close_unlocks_the_run_even_if_the_object_is_still_referenced(
     run: Path, owner: str, request: pytest.FixtureRequest

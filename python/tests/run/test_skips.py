@@ -49,6 +49,7 @@ def store(monkeypatch):
     return store
 
 
+@pytest.mark.slow
 def test_wait_ends_if_another_rank_has_skipped_the_step(run):
     with two_ranks(run) as (first, second):
         save = first.step(2, STATE)
@@ -62,6 +63,7 @@ def test_wait_ends_if_another_rank_has_skipped_the_step(run):
     assert 2 not in [info.step for info in tierkeep.steps(run) if info.complete]
 
 
+@pytest.mark.slow
 def test_wait_all_accepts_the_skip_of_another_rank_with_busy_skip(run):
     with two_ranks(run, busy="skip") as (first, second):
         first.step(2, STATE, tags=["this rank waits for a slot"])

@@ -74,6 +74,8 @@ def command(*words):
     return done.stdout
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("has_agent", [False, True])
 def test_further_slot_goes_to_a_job_that_needs_its_memory(
     url, ram, tmp_path, monkeypatch, has_agent
@@ -108,6 +110,7 @@ def run_second_job(run):
             ckpt.save(step, {"w": np.full(SHARD, step, np.uint8)}).wait("disk")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("pinned", "left"), [(3, [2, 3]), (1, [1, 3])])
 def test_third_slot_of_a_killed_job_goes_to_the_next_job(run, slots, pinned, left):
     command("pin", run, pinned)
@@ -116,6 +119,7 @@ def test_third_slot_of_a_killed_job_goes_to_the_next_job(run, slots, pinned, lef
     assert (tierkeep.load(run)["w"] == 3).all()
 
 
+@pytest.mark.slow
 def test_killed_job_keeps_its_older_steps_if_the_newest_is_damaged(run, slots):
     command("pin", run, 1)
     with max(slots.glob("*/*/*.safetensors")).open("r+b") as payload:
@@ -126,6 +130,7 @@ def test_killed_job_keeps_its_older_steps_if_the_newest_is_damaged(run, slots):
     assert (tierkeep.load(run, step=2)["w"] == 2).all()
 
 
+@pytest.mark.slow
 def test_number_of_slots_that_the_user_has_set_is_fixed(url):
     options = {"slots": 3, "timeouts_s": {"slot_wait_s": 8}}
     with uploading(url, [2, 4, 5, 7], "ram", **options) as job:
@@ -143,6 +148,7 @@ def test_without_room_one_warning_and_the_report_name_the_tier(url, caplog):
     assert re.search(r"saves have waited .* s for the bucket", command("report", url))
 
 
+@pytest.mark.slow
 def test_steps_wait_for_the_bucket_through_kills_and_gc(url, run, tmp_path):
     for first in (1, 21):
         with uploading(url, range(first, first + 20), "disk", disk=str(run.parent)):
@@ -156,6 +162,7 @@ def test_steps_wait_for_the_bucket_through_kills_and_gc(url, run, tmp_path):
     assert steps_in(tmp_path / "bucket/run", "CHECKPOINT.json") == list(range(2, 41, 2))
 
 
+@pytest.mark.slow
 def test_kept_step_arrives_if_the_first_upload_of_a_start_fails(url, run, tmp_path):
     bucket = tmp_path / "bucket/run"
     state = {"w": np.zeros(SHARD, np.uint8)}
@@ -174,6 +181,7 @@ def test_kept_step_arrives_if_the_first_upload_of_a_start_fails(url, run, tmp_pa
     assert steps_in(bucket, "CHECKPOINT.json") == [1, 2, 3]
 
 
+@pytest.mark.slow
 def test_full_disk_drops_the_oldest_waiting_steps_and_names_each(url, run, ram):
     saved = range(2, 41, 2)
     with (
@@ -187,6 +195,7 @@ def test_full_disk_drops_the_oldest_waiting_steps_and_names_each(url, run, ram):
     assert set(steps_in(run, "CHECKPOINT.json")) >= {saved[0], *saved[11:]}
 
 
+@pytest.mark.slow
 def test_branch_goes_once_the_run_has_passed_it_unless_the_user_rolled_back(url, run, tmp_path):
     def train(disk, steps, **restore):
         ram_dir = tmp_path / f"ram-{steps[0]}"

@@ -22,6 +22,7 @@ from tierkeep._run import _stop
 STATE = {"x": torch.arange(1000), "n": 1}
 
 
+@pytest.mark.slow
 def test_stop_is_requested_by_sigterm(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tierkeep._run._saver._ABORT_SECONDS", 0.2)
     seen: list[int] = []
@@ -165,6 +166,8 @@ def stopped_loop(ckpt, body: str, stride: int, signalled_in: int) -> int:
     return step
 
 
+@pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("stride", [1, 2, 5])
 @pytest.mark.parametrize("check", ["check", "rare_check"])
 @pytest.mark.parametrize("saving", ["step", "save"])
@@ -182,6 +185,8 @@ def test_stopped_loop_skips_no_step_in_any_order_of_calls(run, saving, check, st
         assert tierkeep.load(run) == {"step": resumed}, calls
 
 
+@pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "body", list(itertools.permutations(["train", "step", "check"])), ids="-".join
 )
@@ -209,6 +214,7 @@ def test_stopped_loop_with_an_optimizer_repeats_no_step_that_it_saves(run, body,
         assert (resumed, caplog.messages) == (trained, [])
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("body", "left", "stride"),
     [
@@ -269,6 +275,8 @@ def job(run, stop: int | None, **options) -> int:
     return int(state["w"][0])
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("place", ["disk", "one slot", "agent", "bucket", "disk and bucket"])
 def test_stopped_job_trains_every_step(run, ram, tmp_path, place, request):
     if place == "agent":
@@ -294,6 +302,7 @@ def test_save_after_a_stop_displaces_neither_the_best_step_nor_the_stop(run):
     assert stored(run) == [(7, 1), (17, 1), (30, 1)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [17, 30])
 def test_script_may_name_the_stop_or_the_save_after_it(run, step):
     job(run, 17)

@@ -50,6 +50,7 @@ def test_save_survives_a_dict_that_another_thread_changes(
     assert saved == log
 
 
+@pytest.mark.slow
 def test_threads_save_and_restore_separate_runs(ram: Path, tmp_path: Path) -> None:
     def train(index: int) -> int:
         for _ in range(2):

@@ -49,6 +49,7 @@ OPTIMIZERS: dict[str, Callable[[Any], torch.optim.Optimizer]] = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_newly_created_optimizer_is_restored(name: str, run: Path) -> None:
     interrupted(job(lambda m: {"optim": OPTIMIZERS[name](m.parameters())}), run, 3, 4)
@@ -70,6 +71,7 @@ SCHEDULERS: dict[str, Callable[[Any], Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The epoch parameter")
 @pytest.mark.parametrize("name", SCHEDULERS)
 def test_learning_rate_scheduler_is_restored(name: str, run: Path) -> None:
@@ -193,6 +195,7 @@ def everything() -> tuple[State, Callable[[], float]]:
     return state, train
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("capture", CAPTURES)
 def test_state_with_batch_norm_an_ema_and_two_optimizers_is_restored(
     run: Path, capture: str
@@ -220,6 +223,7 @@ def in_backward() -> tuple[State, Callable[[], float]]:
     return {"model": model, "optims": optimizers, "rng": tierkeep.Rng()}, train
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("capture", CAPTURES)
 def test_optimizer_that_steps_in_backward_is_restored(run: Path, capture: str) -> None:
     interrupted(in_backward, run, 3, 4, capture=capture)
@@ -248,6 +252,7 @@ def test_tied_weights_are_stored_once_and_come_back_tied(run: Path) -> None:
         assert [k for k in names if k.startswith("model/")] == ["model/embed.weight"]
 
 
+@pytest.mark.slow
 def test_background_save_stores_the_same_bits_as_a_blocking_save(ram: Path, tmp_path: Path) -> None:
     trees = []
     for capture in CAPTURES:

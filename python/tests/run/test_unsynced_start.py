@@ -11,6 +11,8 @@ import pytest
 
 import tierkeep
 
+pytestmark = pytest.mark.slow
+
 # Prints the file of each sync. With HANG, no sync returns.
 SYNCS = r"""
 #include <stdio.h>
@@ -70,6 +72,7 @@ def test_resume_removes_an_unfinished_shard_without_a_sync(start, run):
     assert not left.exists()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("left", [b"", bytes(700)], ids=["empty", "zeros"])
 def test_power_cut_before_the_syncs_needs_no_person(start, run, ram, left):
     for file in [*Path(run).glob("attempts/00000002.*"), *Path(run).glob("_claims/*/*")]:

@@ -275,6 +275,7 @@ def test_load_reports_a_newer_step_that_it_skipped(
     assert logged.startswith("load read step 1 and skipped step 2")
 
 
+@pytest.mark.slow
 def test_last_step_reaches_disk_without_close(run: Path) -> None:
     def train() -> None:
         ckpt = tierkeep.Checkpointer(run, **CLOSED)

@@ -81,6 +81,7 @@ def test_close_is_quiet_if_the_last_step_is_saved(run, caplog):
     assert warnings(caplog) == []
 
 
+@pytest.mark.slow
 def test_core_warning_reaches_logging_and_the_command_once(run, caplog):
     def errors_of_ls():
         return subprocess.run([COMMAND, "ls", run], capture_output=True, text=True).stderr
@@ -112,6 +113,7 @@ def test_restore_refuses_a_step_or_a_path_as_its_state(run):
                 ckpt.restore(wrong)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*NUMBERS, "ranks", "timeouts_s"])
 def test_invalid_number_error_names_its_argument(run, name):
     for wrong in (-1, "many", [0.5]):

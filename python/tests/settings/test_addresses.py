@@ -39,6 +39,7 @@ def test_a_url_with_credentials_is_refused_without_showing_them(url):
     assert "hunter2" not in str(refusal.value)
 
 
+@pytest.mark.slow
 def test_commands_refuse_a_mistyped_url(cwd, run):
     save(run)
     url = f"file:{cwd}/run"

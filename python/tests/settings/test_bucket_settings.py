@@ -70,6 +70,7 @@ def signer(headers):
     return key, region, headers["x-amz-security-token"]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("scheme", ["s3", "gs", "az"])
 @pytest.mark.parametrize("form", ['"{}"', "'{}'\n", " {} ", "{}\r\n"])
 def test_quotes_and_white_space_around_values_are_removed(store, monkeypatch, scheme, form):
@@ -122,6 +123,7 @@ FILES = {
 }
 
 
+@pytest.mark.sample(1)
 @pytest.mark.system
 @pytest.mark.parametrize("form", FILES)
 def test_aws_files_give_the_same_key_and_region_as_in_botocore(store, monkeypatch, tmp_path, form):

@@ -67,6 +67,8 @@ def test_a_run_in_a_directory_named_tilde_is_still_found(home: Path) -> None:
     assert not home.exists()
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "name", ["lr=0.1,bs=32", "my run", "2026-12-18T10:00", "größe", "run[1] {a}", "50% #2?"]
 )
@@ -168,6 +170,7 @@ def test_dangling_symlink_is_reported_with_its_target(ram: Path, tmp_path: Path)
         save(tmp_path / "gpt", 1)
 
 
+@pytest.mark.slow
 def test_run_with_an_emptied_directory_logs_where_it_resumes_from(
     ram: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -37,6 +37,7 @@ class DyingStore:
         return getattr(self._store, name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["file", "tcp"])
 def test_broadcast_ignores_what_killed_ranks_have_left_in_the_store(kind, tmp_path, monkeypatch):
     from tierkeep._settings import _broadcast
@@ -109,7 +110,7 @@ def assert_has_no_secret(traffic, ram):
             assert line not in traffic and line.hex().encode() not in traffic
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_file_store_never_contains_the_key_of_the_job(run, ram, tmp_path):
     words = [sys.executable, __file__, run, f"file://{tmp_path}/store"]
     with contextlib.ExitStack() as stack:

@@ -43,6 +43,7 @@ def check_config(*flags, file="", code=0):
     return text if code else {key: row["value"] for key, row in json.loads(text).items()}
 
 
+@pytest.mark.slow
 def test_tilde_is_the_home_directory_in_every_path(home, monkeypatch):
     save("~/run", ram_dir="~/ram")
     command("run", "~/wrapped", "--folder=~/out", "--ram-dir=~/ram2", "--", "true")
@@ -78,6 +79,7 @@ def test_relative_ram_dir_is_below_the_working_directory(monkeypatch):
     assert Path(save("run")["ram_dir"]).parent == Path("ram").absolute()
 
 
+@pytest.mark.slow
 def test_lists_take_commas_and_white_space():
     lists = {
         "labels": ["rack=r7", "room=Hall A", "zone=a"],
@@ -108,6 +110,8 @@ def test_capital_m_is_not_silently_taken_for_months():
     assert check_config("--idle=1M")["idle"] == "1month"
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("text", ["True", "1", " on", "YES", "False", "0", "Off", "no\n"])
 def test_booleans_have_the_same_spellings_everywhere(text, home, monkeypatch):
     is_on = text in ("True", "1", " on", "YES")
@@ -128,6 +132,7 @@ def test_empty_marker_is_not_a_truncated_file_but_empty_weights_are():
     assert "b/model.pt is truncated" in command("put", "run", 2, "b", code=1)
 
 
+@pytest.mark.slow
 def test_paths_are_escaped_once_in_messages():
     save("run")
     assert "\x1b" not in command("export", "run", "--to=\x1b[2J.safetensors")

@@ -14,6 +14,7 @@ from tierkeep._settings._address import keeping
 PREFIX = "TIERKEEP_"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("variables", "options", "kept"),
     [
@@ -63,6 +64,7 @@ def test_variables_of_a_kubernetes_service_get_no_warning(ram):
     assert unknown_to_the_command(variables | {"JOB_PORT": "9180"}) == ["JOB_PORT"]
 
 
+@pytest.mark.slow
 def test_known_variables_are_those_that_the_repository_names(ram):
     folders = ("benches", "charts", "core", "docs", "examples", "fuzz", "node-agent", "python")
     suffixes = (".md", ".py", ".rs", ".sh", ".tpl", ".yaml", ".sbatch")

@@ -78,6 +78,7 @@ NASTY = st.text(st.sampled_from("ab/~#.0-_\0🦀é"), max_size=4) | st.sampled_f
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.sets(st.one_of(NASTY, st.integers(-3, 99), st.tuples(NASTY)), max_size=8))
 def test_keys_with_any_characters_round_trip(keys: set[Any]) -> None:
@@ -122,6 +123,7 @@ def test_load_reads_only_what_is_asked_for(saved: dict[str, Any], run: Path) -> 
         tierkeep.load(run, rank=5)
 
 
+@pytest.mark.slow
 def test_load_without_torch_gives_numpy_arrays(saved: dict[str, Any], run: Path) -> None:
     script = """
         import importlib.util, sys

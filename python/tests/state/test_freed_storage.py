@@ -26,6 +26,7 @@ VIEWS = {
 REFUSED = r"\bx: a tensor that needs 16384 bytes of storage, but its storage has"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 16383])
 @pytest.mark.parametrize("view", VIEWS)
 def test_storage_freed_between_two_saves_is_refused(run: Path, view: str, size: int) -> None:
@@ -57,6 +58,7 @@ def test_smaller_storage_at_the_same_address_is_refused(run: Path) -> None:
             ckpt.save(2, {"x": x})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", [{}, {"read_only": True}, {"include": ["*"]}])
 @pytest.mark.parametrize("init_from", [False, True])
 def test_restore_rejects_freed_storage_before_changing_anything(

@@ -53,6 +53,7 @@ SHARDINGS: list[tuple[tuple[int, ...], tuple[Any, ...]]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "dtype",
     [
@@ -82,6 +83,7 @@ def test_jax_array_restores_on_any_device_mesh(run: Path, dtype: Any) -> None:
             assert equal(x, put(full, mesh(*other_shape), *other_spec))
 
 
+@pytest.mark.slow
 def test_full_jax_training_state_is_restored(run: Path) -> None:
     model = linen.Dense(3)
     params = model.init(jax.random.key(0), jnp.ones((1, 4)))
@@ -112,6 +114,7 @@ def test_full_jax_training_state_is_restored(run: Path) -> None:
     assert equal(loaded["train"]["params"], state.params)
 
 
+@pytest.mark.slow
 def test_flax_nnx_modules_round_trip(run: Path) -> None:
     model = nnx.Linear(2, 3, rngs=nnx.Rngs(0))
     with tierkeep.Checkpointer(run) as ckpt:
@@ -123,6 +126,7 @@ def test_flax_nnx_modules_round_trip(run: Path) -> None:
     assert equal(nnx.state(other), nnx.state(model))
 
 
+@pytest.mark.slow
 def test_background_copy_is_correct_even_if_the_array_is_donated(run: Path) -> None:
     step = jax.jit(lambda tree: jax.tree.map(lambda x: x + 1, tree), donate_argnums=0)
     state = {"w": jnp.zeros((1 << 20,)), "b": put(jnp.zeros((1 << 18,)), mesh(4), "a")}
@@ -153,6 +157,7 @@ def test_saving_an_array_without_data_raises_with_its_path(run: Path) -> None:
         assert [line.split(":")[0] for line in caught.value.differences] == ["w", "v", "u"]
 
 
+@pytest.mark.slow
 def test_torch_reads_what_jax_saved_and_the_other_way_round(run: Path) -> None:
     weight = np.arange(12, dtype=np.float32).reshape(3, 4)
     with tierkeep.Checkpointer(run) as ckpt:
@@ -232,7 +237,7 @@ JOB = """
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_jax_processes_split_the_saving_of_shared_arrays(run: Path) -> None:
     for turn, world in enumerate([2, 3, 1, 2]):
         results = [ended(rank) for rank in start(world, JOB, run)]
@@ -246,6 +251,7 @@ def test_jax_processes_split_the_saving_of_shared_arrays(run: Path) -> None:
     assert sum(sizes) < 4 * 24 * 10 * 4 + 2 * 2048
 
 
+@pytest.mark.slow
 def test_shards_at_the_same_offset_are_distinguished_by_size(run: Path) -> None:
     full = jnp.arange(8.0 * 12).reshape(8, 12)
     with tierkeep.Checkpointer(run) as ckpt:

@@ -32,6 +32,8 @@ def by_rows(**options):
     return jax.NamedSharding(mesh, jax.sharding.PartitionSpec("x"), **options)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("impl", ["threefry2x32", "rbg"])
 @pytest.mark.parametrize("is_abstract", [False, True])
 def test_jax_random_keys_keep_their_algorithm_and_sharding_on_restore(run, impl, is_abstract):
@@ -52,6 +54,7 @@ def test_raw_random_key_data_restores_into_a_typed_jax_key(run):
     assert resumed(run, [jax.random.key_data(key)], [jax.random.key(2)])[0] == key
 
 
+@pytest.mark.slow
 def test_restored_optax_step_counter_works_with_sharded_weights(run):
     adam, weights = optax.adam(0.1), jax.device_put(jnp.ones((4, 4)), by_rows())
     _, trained = jax.jit(adam.update)(weights, adam.init(weights))
@@ -81,6 +84,7 @@ class Net(eqx.Module):
         self.layers = [eqx.nn.MLP(2, 2, 4, 1, key=jax.random.key(seed)), jax.nn.gelu, jnp.tanh]
 
 
+@pytest.mark.slow
 def test_equinox_module_with_function_fields_round_trips(run):
     assert eqx.tree_equal(resumed(run, {"model": Net(1)}, {"model": Net(2)})["model"], Net(1))
 

@@ -55,6 +55,7 @@ def other_order(count: int) -> dict[str, Any]:
     return {**state, "optim": optimizer}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("make", "fresh", "how"),
     [

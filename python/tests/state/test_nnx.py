@@ -41,6 +41,7 @@ def restore(run: Path, state: Any, **how: Any) -> Any:
         return ckpt.restore(state, **how).state
 
 
+@pytest.mark.slow
 def test_resumed_training_equals_an_uninterrupted_one(run: Path) -> None:
     @nnx.jit
     def update(model: Net, optimizer: nnx.Optimizer) -> jax.Array:
@@ -65,6 +66,7 @@ def test_resumed_training_equals_an_uninterrupted_one(run: Path) -> None:
     assert resumed == train(run.with_name("straight"), 6, seed=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "wrap",
     [
@@ -86,6 +88,7 @@ def test_nnx_model_is_restored_anywhere_in_the_state(run: Path, wrap: Any) -> No
     assert (kernel[...] == saved.kernel[...]).all()
 
 
+@pytest.mark.slow
 def test_abstract_nnx_model_gets_weights_and_rng_keys(run: Path) -> None:
     saved, model = Net(0).layers, nnx.eval_shape(lambda: Net(1).layers)
     save(run, {"model": saved})

@@ -40,6 +40,7 @@ def command(*arguments: object) -> subprocess.CompletedProcess[str]:
     return subprocess.run(words, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.slow
 def test_large_non_tensor_values_round_trip_with_exact_types_and_bits(run: Path) -> None:
     moved = collections.OrderedDict(a=1, b=2)
     moved.move_to_end("a")
@@ -165,6 +166,7 @@ def test_large_non_tensor_value_damaged_in_ram_is_restored_from_disk(run: Path, 
     assert len(restored.damaged) == 1
 
 
+@pytest.mark.slow
 def test_inspect_and_export_do_not_mistake_a_large_list_for_a_tensor(
     run: Path, tmp_path: Path
 ) -> None:
@@ -176,6 +178,8 @@ def test_inspect_and_export_do_not_mistake_a_large_list_for_a_tensor(
     assert [tensor["name"] for tensor in json.loads(exported)["tensors"]] == ["w"]
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["Sparse", "Subclass", "Quantized"])
 def test_export_refuses_a_tensor_that_is_stored_in_parts(run: Path, kind: str) -> None:
     parts = collections.namedtuple(kind, ["inner"], module="tierkeep")
@@ -188,6 +192,7 @@ def test_export_refuses_a_tensor_that_is_stored_in_parts(run: Path, kind: str) -
     assert command("export", run, "--to", file, "--include", "model/w").returncode == 0
 
 
+@pytest.mark.slow
 def test_same_container_may_appear_many_times_in_a_state(run: Path) -> None:
     row = [*range(2000), np.ones(1)]
     save(run, {"rows": [row] * 60})
@@ -223,6 +228,7 @@ with tierkeep.Checkpointer(sys.argv[1]) as ckpt:
 """
 
 
+@pytest.mark.sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "words"),

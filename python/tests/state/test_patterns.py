@@ -43,6 +43,8 @@ def inspected(run: Path, key: str, *args: str) -> set[int]:
     return {NAMES.index(tensor["name"]) for rank in ranks for tensor in rank[key]}
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("pattern", PATTERNS)
 def test_pattern_selects_the_same_tensors_everywhere(run: Path, pattern: str) -> None:
     state: dict[str, Any] = {"model": {}, "ema": {}}
@@ -72,6 +74,7 @@ LETTERS = "abc/-!]^\\é"
 SETS = st.text(LETTERS, max_size=4).map("[{}]".format)
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.lists(SETS | st.sampled_from("**?[" + LETTERS), max_size=4).map("".join))
 def test_patterns_match_as_fnmatch_does(pattern: str) -> None:

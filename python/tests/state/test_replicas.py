@@ -108,6 +108,7 @@ def both(run: Path, **options: Any) -> list[tierkeep.Checkpointer]:
     return [tierkeep.Checkpointer(run, rank=rank, world_size=2, **options) for rank in (0, 1)]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("capture", ["now", "overlap"])
 @pytest.mark.parametrize("closed", [False, True], ids=["ram", "disk"])
 def test_tensors_replicated_across_ranks_are_restored_bit_for_bit(
@@ -206,6 +207,7 @@ GROUP = """
 """
 
 
+@pytest.mark.long
 def test_replicated_accepts_a_process_group(run: Path) -> None:
     for before in ("0", "1"):
         ranks = start(4, GROUP, run)

@@ -33,12 +33,17 @@ JOBS = [("plain", 4), ("fsdp-tp", 4), ("hsdp", 4), ("fsdp", 3), ("plain", 1), ("
 
 
 @pytest.mark.slow
-def test_sharded_state_restores_bit_for_bit_on_any_other_mesh(run: Path) -> None:
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("kinds", [JOBS[1:4], JOBS], ids=["three kinds", "all kinds"])
+def test_sharded_state_restores_bit_for_bit_on_any_other_mesh(run: Path, kinds) -> None:
     """Every one after every other one."""
-    jobs = [job for a, b in itertools.combinations(JOBS, 2) for job in (a, b)]
+    jobs = [job for a, b in itertools.combinations(kinds, 2) for job in (a, b)]
     jobs.append(jobs[0])
-    assert set(itertools.pairwise(jobs)) >= set(itertools.permutations(JOBS, 2))
-    results = [ended(rank, 400) for rank in start(5, JOB, run, json.dumps(jobs), "checkpointer")]
+    assert set(itertools.pairwise(jobs)) >= set(itertools.permutations(kinds, 2))
+    ranks = max(world for _, world in kinds)
+    results = [
+        ended(rank, 400) for rank in start(ranks, JOB, run, json.dumps(jobs), "checkpointer")
+    ]
     assert all(code == 0 for code, _, _ in results), results
     reports = [json.loads(line) for _, out, _ in results for line in out.splitlines()]
     assert [line for line in reports if line["differences"]] == []
@@ -90,7 +95,7 @@ SILENT = """
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_save_runs_no_collective_operation(run: Path) -> None:
     results = [ended(rank) for rank in start(4, SILENT, run)]
     assert all(code == 0 for code, *_ in results), results
@@ -147,6 +152,7 @@ SOME = """
 """
 
 
+@pytest.mark.slow
 def test_shards_on_non_saving_ranks_are_rejected(run: Path) -> None:
     results = [ended(rank) for rank in start(2, SOME, run)]
     assert all(code == 0 for code, *_ in results), results
@@ -170,6 +176,7 @@ DIFFERENT = """
 """
 
 
+@pytest.mark.slow
 def test_restore_on_fewer_ranks_rejects_nested_values_that_differ_by_rank(run: Path) -> None:
     """Also deep in what this rank does not have at all."""
     results = [ended(rank) for rank in start(3, DIFFERENT, run)]
@@ -195,6 +202,7 @@ def test_restore_on_fewer_ranks_rejects_nested_values_that_differ_by_rank(run: P
     assert state["of2"].tolist() == [2, 2, 2, 2]
 
 
+@pytest.mark.slow
 def test_single_process_reads_full_tensors_from_a_sharded_checkpoint(
     run: Path, tmp_path: Path
 ) -> None:
@@ -246,6 +254,7 @@ STAGES = """
 """
 
 
+@pytest.mark.long
 def test_pipeline_stages_restore_on_different_ranks(run: Path) -> None:
     """Each rank finds what it has now with whichever rank had it."""
 

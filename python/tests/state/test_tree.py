@@ -135,6 +135,7 @@ def containers(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
 TREES = st.recursive(LEAVES, containers, max_leaves=12)
 
 
+@pytest.mark.slow
 @settings(max_examples=400, deadline=None)
 @given(TREES)
 @example({frozenset({None}), frozenset({b"\x05\x83", 3})})
@@ -142,6 +143,7 @@ def test_encoding_round_trips_values_and_types(value: Any) -> None:
     assert same(again(value), value)
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(TREES)
 def test_encoded_state_is_standard_json(value: Any) -> None:
@@ -155,6 +157,7 @@ def test_ordered_dict_keeps_its_order() -> None:
     assert list(again(moved)) == ["b", "c", "a"]
 
 
+@pytest.mark.slow
 def test_ints_of_any_size_round_trip() -> None:
     edges = [s * (1 << n) + d for n in (53, 63, 64, 128) for d in (-1, 0, 1) for s in (1, -1)]
     # More digits than Python writes in decimal, and than anybody could in decimal in time.

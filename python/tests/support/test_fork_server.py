@@ -30,6 +30,7 @@ def test_a_child_has_the_arguments_environment_and_folder_of_the_test(
     assert (json.loads(out), err, child.returncode) == (expected, "", 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("last_line", "code", "out"),
     [

@@ -10,6 +10,8 @@ from xml.etree import ElementTree
 import pytest
 from repository import python_path
 
+pytestmark = pytest.mark.slow
+
 SUITE = """
 import pathlib, subprocess, sys
 import leaks, pytest, tierkeep

@@ -35,6 +35,15 @@ def test_ci_runs_every_guarantee_test_except_the_long_chaos_test() -> None:
     assert only_long == {"test_job_under_random_cluster_faults_ends_bit_for_bit"}
 
 
+def test_sample_keeps_evenly_spaced_cases_and_the_long_tier_has_the_rest(suite: Path) -> None:
+    head = "import pytest\n@pytest.mark.sample(2)\n@pytest.mark.parametrize('n', range(5))\n"
+    (suite / "test_table.py").write_text(head + "def test_t(n): open('cases', 'a').write(str(n))")
+    run_suite(suite)
+    run_suite(suite, "--tier=long")
+    assert (suite / "cases").read_text() == "02" + "134"
+
+
+@pytest.mark.slow
 def test_rootless_tests_import_no_package_that_only_system_tests_install() -> None:
     rootless = ("default", "slow")
     unread = [path for path in TESTS.rglob("test_*.py") if tiers.tier_of_file(path) in rootless]
@@ -81,6 +90,7 @@ def run_suite(suite: Path, *arguments: str) -> tuple[int, str, list[str]]:
     return done.returncode, passed, sorted((suite / "imported").read_text().split())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "passed", "imported"),
@@ -99,7 +109,7 @@ def test_only_the_chosen_tests_are_imported_and_run(
     assert run_suite(suite, *arguments) == (0, passed, imported)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_crashed_worker_fails_the_run_and_its_other_tests_still_run(suite: Path) -> None:
     (suite / "test_jax.py").write_text("import os\ndef test_x(): os._exit(1)\ndef test_y(): pass")
     assert run_suite(suite, "-n2", "--dist=loadfile")[:2] == (1, "ay")

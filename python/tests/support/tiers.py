@@ -2,6 +2,9 @@
 
 A test is in the last of these tiers that it or its file is marked with. Files without a test of a
 chosen tier are not imported. What is named on the command line runs whatever its tier.
+
+`@pytest.mark.sample(N)` keeps N evenly spaced cases of a parametrised test in its tier, beginning
+with the first, and moves the other cases to the long tier.
 """
 
 from __future__ import annotations
@@ -45,12 +48,29 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     of_file = tier_of_file(collection_path)
     markers = ["default", *_MARKER.findall(collection_path.read_text())]
     possible = {_last_tier([of_file, marker]) for marker in markers}
+    if "sample" in markers:
+        possible.add("long")
     return None if possible & _chosen(config) else True
 
 
+def _mark_cases_outside_samples(items: list[pytest.Item]) -> None:
+    tables: dict[str, list[pytest.Item]] = {}
+    for item in items:
+        if item.get_closest_marker("sample") and not item.get_closest_marker("long"):
+            tables.setdefault(item.nodeid.partition("[")[0], []).append(item)
+    for cases in tables.values():
+        (size,) = cases[0].get_closest_marker("sample").args
+        sample = {place * len(cases) // size for place in range(size)}
+        for place, case in enumerate(cases):
+            if place not in sample:
+                case.add_marker(pytest.mark.long)
+
+
+@pytest.hookimpl(tryfirst=True)  # `-k` must not change the samples, and `-m` must see the marks.
 def pytest_collection_modifyitems(
     session: pytest.Session, config: pytest.Config, items: list[pytest.Item]
 ) -> None:
+    _mark_cases_outside_samples(items)
     chosen, others = [], []
     for item in items:
         tier = _last_tier([marker.name for marker in item.iter_markers()])

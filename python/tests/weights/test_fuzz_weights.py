@@ -8,6 +8,7 @@ import os
 import tempfile
 
 import numpy as np
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -30,6 +31,7 @@ HEADERS = st.one_of(
 )
 
 
+@pytest.mark.long
 @settings(max_examples=10 * int(os.environ.get("TIERKEEP_MODEL_CASES", "30")), deadline=None)
 @given(HEADERS, st.sampled_from([0, 0, 0, -1, 1, 1 << 62]))
 @example(json.dumps({"w": GOOD}).encode(), 0)

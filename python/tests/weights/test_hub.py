@@ -24,6 +24,7 @@ def export(run: Path, to: str, *more: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.long
 def test_a_model_is_exported_to_the_hub_and_replaces_the_one_before(run: Path, hub: Hub) -> None:
     model = nn.Linear(4, 3)
     with tierkeep.Checkpointer(run) as ckpt:

@@ -307,6 +307,7 @@ def test_init_from_loads_all_files_of_a_model_folder(run: Path, tmp_path: Path) 
     assert fingerprint(state["model"]) == fingerprint(base)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("form", ["plain", "below a key", "compiled", "distributed"])
 def test_init_from_reads_torch_save_files(run: Path, tmp_path: Path, form: str) -> None:
     base, state = trained(1)["model"], trained(2)
@@ -516,6 +517,7 @@ KILLED = """
 """
 
 
+@pytest.mark.slow
 def test_killed_job_resumes_from_its_own_checkpoint_instead_of_the_source(run: Path) -> None:
     source = run.with_name("base")
     save(source, {"x": torch.full((1000,), 40.0)})

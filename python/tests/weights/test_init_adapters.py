@@ -49,6 +49,7 @@ def test_peft_options_that_would_leave_weights_uninitialized_are_refused(run, op
         started(run, **{option: value})
 
 
+@pytest.mark.slow
 def test_exported_adapter_names_its_base_model_even_after_a_resume(run):
     base, model = started(run)
     again = peft.get_peft_model(type(base)(base.config), peft.LoraConfig(r=2))

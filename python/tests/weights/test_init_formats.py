@@ -32,6 +32,7 @@ def loaded(run, source, **how):
     return fingerprint(model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["a.pth.tar", "a", "a.safetensors", "consolidated.00.pth"])
 @pytest.mark.parametrize("write", [torch.save, save_file])
 def test_format_detection_ignores_the_file_name(run, tmp_path, name, write):

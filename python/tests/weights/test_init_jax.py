@@ -128,6 +128,7 @@ def test_composite_orbax_checkpoint_restores_into_nnx_objects(run, tmp_path):
     assert are_equal(new, old)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("chain", ["ca", "cac", "ccaca"])
 def test_orbax_checkpoint_of_an_nnx_optimizer_with_stateless_steps_resumes(run, tmp_path, chain):
     tx = optax.chain(*({"a": ADAM, "c": optax.clip_by_global_norm(1.0)}[one] for one in chain))

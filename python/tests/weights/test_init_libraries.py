@@ -48,6 +48,7 @@ def lora(model, **options):
     return peft.get_peft_model(model, config)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("new", [mixtral, vit, bert])
 @pytest.mark.parametrize("inside", [False, True])
 def test_initial_weights_match_those_that_transformers_from_pretrained_loads(
@@ -129,6 +130,7 @@ ADAPTERS = {
 }
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("kind", ADAPTERS)
 @pytest.mark.parametrize("trainable_only", [False, True])
 def test_loaded_adapter_matches_the_peft_loader(run, tmp_path, caplog, kind, trainable_only):

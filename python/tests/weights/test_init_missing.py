@@ -34,6 +34,7 @@ def written(run: Path, tensors: dict[str, torch.Tensor]) -> Path:
     return file
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hooked", [False, True])
 @pytest.mark.parametrize("how", [{}, {"strict": "state"}, {"include": ["model"]}])
 @pytest.mark.parametrize("kind", ["file", "run"])
@@ -187,6 +188,7 @@ INCOMPLETE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("create", INCOMPLETE.values(), ids=INCOMPLETE)
 def test_missing_weights_that_are_not_new_are_an_error(run, create):
     loose = {"tokens": torch.tensor(5), "layer": {"w": torch.eye(2)}, "fc.weight": torch.eye(2)}

@@ -60,6 +60,7 @@ def resumed(run, source, state, how=None, **options):
         return ckpt.restore(state, **(how or {})).step
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("tool", ["torch.save", "dcp"])
 @pytest.mark.parametrize("saved_by_name", [False, True])
 @pytest.mark.parametrize("by_name", [False, True])
