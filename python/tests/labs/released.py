@@ -8,6 +8,7 @@ pytest plugin, which expects the tests in `DIFFERENCES` to fail.
 
 from __future__ import annotations
 
+import importlib
 import os
 import runpy
 import shutil
@@ -22,6 +23,8 @@ _SCHEDULE = "Orbax's handler follows an explicit `disk_every` or `object_every`,
 _UMASK = "steps follow the umask and not the file's own mode, so that a team can share a run"
 _AFTER_STOP = "a save after a stop is stored, but the job resumes from the stop's step"
 _UNSEEN = "without an optimizer, nothing shows that a step was trained before the check for a stop"
+_ADVICE = "it expects the old words of a remedy, which itself still works"
+_STATUS = "a job reports on standard error that it resumes or stops"
 _ANY_ORDER = "test_stopped_loop_saves_its_real_step_in_any_order_of_calls"
 _FINAL_SAVE = "test_final_save_after_a_stop_does_not_skip_the_remaining_steps"
 
@@ -49,6 +52,25 @@ DIFFERENCES: dict[str, str] = {
     "test_leader_refuses_a_folder_that_its_rank_took_for_its_own": (
         "it replaces a private function, which now returns one more value"
     ),
+    "test_the_callback_takes_the_remedies_that_messages_name": _ADVICE,
+    "test_excluded_paths_of_the_warning_keep_the_new_rate": _ADVICE,
+    "test_newest_takes_the_arguments_that_errors_name": _ADVICE,
+    "test_saving_the_same_step_twice_keeps_the_first_checkpoint": _ADVICE,
+    "test_saving_without_a_restore_is_refused_if_the_run_already_has_checkpoints": _ADVICE,
+    "test_rollback_persists_across_restarts": _ADVICE,
+    "test_mismatched_initial_weights_raise_and_change_nothing": _ADVICE,
+    "test_run_with_a_removed_directory_logs_where_it_resumes_from": _ADVICE,
+    "test_nan_weights_give_one_warning_whose_rollback_advice_works": _ADVICE,
+    "test_resume_from_nan_weights_explains_how_to_roll_back": _ADVICE,
+    "test_checkpoints_abandoned_by_a_fresh_start_can_be_recovered": _ADVICE,
+    "test_library_that_is_blocked_or_half_imported_harms_nothing": _STATUS,
+    "test_guide_opens_with_a_command_and_its_output[preemption]": _STATUS,
+    "test_optimizer_saved_in_another_format_is_named_in_the_error[itself]": (
+        "it expects a refusal, and that optimizer is now restored"
+    ),
+    "test_stopped_script_ends_as_usual_but_not_with_success": (
+        "its script imports a private module that has moved"
+    ),
 }
 
 #: These check the release's repository and test tools, and not the installed package.
@@ -62,9 +84,17 @@ OF_THE_REPOSITORY = {
 }
 #: These call or replace private code throughout.
 OF_PRIVATE_CODE = {
-    "test_cuda", "test_cuda_simulated", "test_fuzz_weights", "test_jax_devices", "test_job_name",
-    "test_launchers", "test_restart_costs", "test_shard_sums", "test_stager",
+    "test_attach_edits", "test_cuda", "test_cuda_simulated", "test_fuzz_weights",
+    "test_jax_devices", "test_job_name", "test_launchers", "test_restart_costs", "test_shard_sums",
+    "test_stager",
 }  # fmt: skip
+#: Private modules that the release's tests import, and their current names.
+MOVED = {"tierkeep._hosts._unfinished": "tierkeep._job.unfinished"}
+
+
+def pytest_configure() -> None:
+    for old, new in MOVED.items():
+        sys.modules[old] = importlib.import_module(new)
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
