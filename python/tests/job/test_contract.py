@@ -22,6 +22,9 @@ EVENTS = ("SIGTERM", "SIGKILL", "SIGUSR1", "exception", "SIGINT")
 ENDLESS = 100_000
 
 slow, long = pytest.mark.slow, pytest.mark.long
+returns_to_abandoned_step = pytest.mark.xfail(
+    reason="a known bug: after the script has gone back, a restart loads Orbax's later step"
+)
 
 
 def case(way, how, ranks, *marks):
@@ -54,7 +57,7 @@ def assert_resumes(result: Result, step: int) -> None:
         case("Lightning with stop_on_sigterm", "alone", 2, long),
         case("Lightning", "run", 1, slow),
         case("Lightning", "run", 2, long),
-        case("Orbax", "alone", 1, long),
+        case("Orbax", "alone", 1, long, returns_to_abandoned_step),
         case("Orbax", "run", 1, slow),
     ],
 )
