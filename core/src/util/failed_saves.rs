@@ -64,7 +64,9 @@ pub(crate) fn blame(rank: Rank, error: &Error) -> String {
 
 /// Whether `reason` is the [`blame`] for a write that exceeded the user's disk quota.
 pub(crate) fn is_over_quota(reason: &str) -> bool {
-    reason.split_once(": ").is_some_and(|(_, cause)| cause.starts_with(OVER_QUOTA))
+    let is_marked = reason.split_once(": ").is_some_and(|(_, cause)| cause.starts_with(OVER_QUOTA));
+    // Agents up to 0.2.2 send only the text of the error.
+    is_marked || reason.contains(&format!("(os error {})", libc::EDQUOT))
 }
 
 #[derive(Debug, Default)]
@@ -120,6 +122,8 @@ mod tests {
             is_over_quota(&blame(Rank(1), &Error::Io { what: "write x".into(), source }))
         });
         assert_eq!(marks, [true, false]);
+        let cause = std::io::Error::from_raw_os_error(libc::EDQUOT);
+        assert!(is_over_quota(&format!("rank 1: could not write x: {cause}")), "an older agent");
     }
 
     #[test]

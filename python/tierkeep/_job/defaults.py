@@ -1,7 +1,7 @@
 """All differences between the life cycles of the ways in.
 
 They exist because released programs rely on them. A new way in takes the row `MANAGER` if the
-framework's loop cannot be told to end, and `TRAINER` if it can.
+adapter has to exit from inside the framework's loop, and `TRAINER` if it can make that loop end.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """`Job`: one start of a training job, from its first step to its exit.
 
-An adapter translates its framework's hooks into these calls, and saves the state when it is told:
+An adapter translates its framework's hooks into these calls, and saves if the action is to save:
 
     job = Job(ckpt, driver(ckpt), defaults.MANAGER)
     ...                                   # restore
