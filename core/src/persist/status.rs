@@ -50,9 +50,9 @@ impl Persister {
         self.peers.iter().for_each(|peers| peers.expect_shards_of(bytes));
     }
 
-    /// The RAM that this node needs for parity, if shards have `len` bytes.
-    pub(crate) fn parity_bytes(&self, len: u64) -> u64 {
-        self.peers.as_ref().map_or(0, |peers| peers.parity_bytes(len))
+    /// The RAM that this node must keep free for replicas or parity, if shards have `len` bytes.
+    pub(crate) fn promised_bytes(&self, len: u64) -> u64 {
+        self.peers.as_ref().map_or(0, |peers| peers.promised_bytes(len))
     }
 
     /// True until the trainer has read the checkpoint that it resumes from.

@@ -9,7 +9,7 @@ use tierkeep::{
 };
 
 use crate::{
-    cluster::{self, Cluster, GOSSIP},
+    cluster::{self, Cluster, GOSSIP, NEVER},
     faults::Fault,
     job::Outcome,
     loss,
@@ -41,6 +41,11 @@ fn live(trial: &mut Trial) -> Outcome<()> {
     }
     os::sleep(GOSSIP);
     trial.pause(Duration::from_secs(30));
+    if trial.setup.idle < NEVER {
+        // A status is about the present. Memory that is freed later may have had a copy that it has counted.
+        trial.run.oracle.ram_may_be_freed();
+        os::sleep(3 * trial.setup.idle);
+    }
     let status = settled_status(trial)?;
     note!("{status:?}");
     let step = |left: Option<Survivor>| left.map_or(0, |left| left.step);
@@ -97,7 +102,7 @@ fn live(trial: &mut Trial) -> Outcome<()> {
 }
 
 /// The status, once no copy has changed it between two checks.
-fn settled_status(trial: &mut Trial) -> Outcome<RunHealth> {
+pub fn settled_status(trial: &mut Trial) -> Outcome<RunHealth> {
     let cluster = trial.cluster;
     let mut nodes = cluster.running();
     nodes.retain(|node| !cluster.state().machines[*node].has_stale_certificate);

@@ -6,13 +6,14 @@ use std::time::Duration;
 use tierkeep::{StartOptions, config::redundancy::Redundancy, ids::Rank, persist::save::Level};
 
 use crate::{
+    claims,
     cluster::{Cluster, NEVER},
     dice::Dice,
     job::{self, Outcome},
     os::{self, disk},
     requeue, seeds,
     setup::{Keep, Setup},
-    trial::{self, PROTECT_WITHIN, Trial},
+    trial::{self, PROTECT_WITHIN, REPAIR_WITHIN, Trial},
 };
 
 /// A job on all nodes, with one rank each and plenty of RAM.
@@ -66,6 +67,66 @@ fn extra_slots_delay_no_parity_after_a_node_is_replaced() {
         assert!(trial.run.save(Level::Peer)?);
         let took = os::now() - begun;
         assert!(took < Duration::from_secs(3), "three saves took {took:?}");
+        Ok(())
+    });
+}
+
+/// The second step has reached no other node yet when the ranks ask for extra slots. With two replicas, the
+/// memory that is free then looks plentiful.
+#[test]
+fn extra_slots_leave_room_for_the_replicas_of_the_first_steps() {
+    seeds::check(1, 1, |cluster, seed| {
+        let setup = Setup { replicas: 2, disk_every: 3, is_ram_tight: true, ..plain_setup(4) };
+        let mut trial = start(cluster, seed, setup)?;
+        cluster.state().weather.delay_ms = 20;
+        let begun = os::now();
+        trial.run.save(Level::Staged)?;
+        assert!(trial.run.save(Level::Peer)?);
+        let took = os::now() - begun;
+        assert!(took < Duration::from_secs(3), "two saves took {took:?}");
+        Ok(())
+    });
+}
+
+/// Six nodes refuse the replica, because another run has the same path there.
+#[test]
+fn repair_of_a_disk_replica_goes_on_past_the_nodes_that_refuse_it() {
+    seeds::check(1, 1, |cluster, seed| {
+        let mut trial = trial::prepare_with(cluster, Dice::new(seed), plain_setup(6));
+        trial.restart()?;
+        trial.run.is_disturbed = true;
+        for node in 0..6 {
+            trial.power_off(node);
+            trial.away.insert(node);
+        }
+        trial.run.nodes = (0..5).map(|_| trial.add_node()).collect();
+        trial.run.start(2, &trial.away, None, false)?;
+        trial.run.save_to_all_tiers()?;
+        trial.bring_back();
+        trial.run.job.kill();
+        trial.lose(trial.run.nodes[1]);
+        trial.rest(REPAIR_WITHIN)?;
+        assert_eq!(trial.run.oracle.on_two_disks(), [trial.run.oracle.head()]);
+        Ok(())
+    });
+}
+
+/// A job without replicas has moved, so two nodes have each shard of its first step, until they are idle.
+#[test]
+fn status_counts_copies_in_ram_only_until_idle_agents_free_them() {
+    seeds::check(1, 1, |cluster, seed| {
+        let idle = Duration::from_secs(4);
+        let setup = Setup { replicas: 0, idle, disk_every: 1001, ..plain_setup(3) };
+        let mut trial = start(cluster, seed, setup)?;
+        trial.run.job.kill();
+        trial.run.nodes.rotate_left(1);
+        trial.restart()?;
+        trial.run.job.kill();
+        let before = claims::settled_status(&mut trial)?.survives;
+        assert_eq!(before.node.map(|left| left.step), Some(trial.run.oracle.head()));
+        os::sleep(3 * idle);
+        let after = claims::settled_status(&mut trial)?.survives;
+        assert_eq!((after.node, after.power), (None, before.process));
         Ok(())
     });
 }

@@ -28,7 +28,7 @@ const LONG_FAULT: Duration = Duration::from_secs(12);
 pub const PROTECT_WITHIN: Duration = Duration::from_secs(3);
 
 /// How long the agents may take to replace the copies of a lost node.
-const REPAIR_WITHIN: Duration = Duration::from_secs(30);
+pub const REPAIR_WITHIN: Duration = Duration::from_secs(30);
 
 /// How long they may take to free the memory of jobs that have ended, if `idle` is short.
 const FREE_WITHIN: Duration = Duration::from_secs(60);

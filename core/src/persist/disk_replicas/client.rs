@@ -33,6 +33,9 @@ use crate::{
 /// How many nodes are asked at one try. Those that are left out do not count, so later tries reach further.
 const TRIED_MAX: usize = 3;
 
+/// The same for a repair. It delays no step, and its next try may be minutes away.
+const TRIED_IN_REPAIR_MAX: usize = 12;
+
 /// A holder that writes nothing for so long has failed.
 const STALLED_AFTER: Duration = Duration::from_secs(60);
 
@@ -102,7 +105,8 @@ impl Client {
                 .map(|(node, _)| node.clone())
                 .collect()
         };
-        for _ in 0..TRIED_MAX {
+        let tries = if request.running.is_some() { TRIED_MAX } else { TRIED_IN_REPAIR_MAX };
+        for _ in 0..tries {
             let preferred =
                 preferred.filter(|node| members.alive.contains(*node) && !refused.contains(*node));
             let next = || members.partners(1, &refused).into_iter().next();

@@ -30,18 +30,22 @@ impl PeerLane {
         self.context.notifier.notify();
     }
 
-    /// The size of this node's parity of two steps, if shards have `len` bytes. Asks no other node.
-    pub(in crate::persist) fn parity_bytes(&self, len: u64) -> u64 {
-        if self.context.config.redundancy == Default::default() {
-            return 0;
-        }
+    /// The RAM that this node must keep free for other nodes, if shards have `len` bytes: its parity of two
+    /// steps, or the replicas of the first steps, until they have arrived. Asks no other node.
+    pub(in crate::persist) fn promised_bytes(&self, len: u64) -> u64 {
         let me = self.peers.network.me();
+        let bytes = len.saturating_mul(self.ranks_on(&me) as u64);
+        if self.context.config.redundancy == Default::default() {
+            let arrived = self.context.event_log.counters.peer_whole.load(Ordering::Relaxed);
+            let steps = (self.replica_slots() as u64).saturating_sub(arrived);
+            return bytes.saturating_mul(steps * self.replicas as u64);
+        }
         let mut group_size = 3; // The smallest group has the largest parity.
         if let Some(nodes) = self.node.nodes.get() {
             let Some(group) = nodes.get(&me).and_then(|own| own.group) else { return 0 };
             group_size = nodes.values().filter(|node| node.group == Some(group)).count();
         }
-        parity_of_two_steps(len.saturating_mul(self.ranks_on(&me) as u64), group_size)
+        parity_of_two_steps(bytes, group_size)
     }
 
     /// Warns, once for the node, if its replicas or its parity will not fit. Other nodes' ranks are taken to

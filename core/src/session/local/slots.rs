@@ -170,8 +170,8 @@ impl LocalSession {
                 self.watch_memory(&record, Arc::downgrade(&persister))?;
             }
             if is_short {
-                let parity = persister.parity_bytes(len);
-                self.prepare_in_background(move || pool.add_further(len, parity))
+                let promised = persister.promised_bytes(len);
+                self.prepare_in_background(move || pool.add_further(len, promised))
             } else {
                 Ok(())
             }

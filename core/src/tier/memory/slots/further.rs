@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! - A further slot takes only memory that nobody else needs: it evicts nothing, is never a file on disk,
-//!   and leaves room for another one of its size and for the node's parity.
+//!   and leaves room for another one of its size and for the node's replicas or parity.
 //! - When memory is wanted, the pool shrinks again. Slots are alike, so whichever is free first goes.
 
 use std::time::Duration;
