@@ -463,6 +463,19 @@ impl Handle {
         self.core.note_step(step);
     }
 
+    /// Records whether the script itself is ending with an error.
+    fn note_abort(&self, is_aborted: bool) {
+        self.core.note_abort(is_aborted);
+    }
+
+    /// The step and the attempt of the checkpoint with NaN or infinity that the run has abandoned for the one
+    /// that this start resumes from.
+    fn abandoned_non_finite(&self, py: Python<'_>) -> PyResult<Option<(u64, u32)>> {
+        let core = self.core();
+        let left = py.detach(move || core.abandoned_non_finite()).raise(py)?;
+        Ok(left.map(|left| (left.step, left.attempt.number)))
+    }
+
     /// Records for the report how long ago this process was started.
     fn note_process_age(&self, seconds: f64) {
         self.core.note_process_age(Duration::try_from_secs_f64(seconds).unwrap_or_default());

@@ -303,6 +303,13 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
                 return self._resume_from(native)
         elif ckpt.rank == 0 and (flag(rollback) or flag(self._open.get("fresh"))):
             own.abandon_after(_step_of(found))
+        elif ckpt.rank == 0 and (left := driver(ckpt).abandoned_non_finite()):
+            self._rollback_to = f"non-finite {left}"
+            own = OwnCheckpoints(args.output_dir, self._open["destination"], self._rollback_to)
+            own.move_aside_after(_step_of(found))
+            own.abandon_after(_step_of(found))
+            if self._uses_output_dir and step is None:
+                theirs = own.since_rollback(_step_of(found), fields["log_history"])
         elif ckpt.rank == 0 and self._uses_output_dir and step is None:
             theirs = own.newest(_step_of(found), fields["log_history"])
         if theirs := _of_first_rank(ckpt, theirs):
@@ -411,7 +418,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             # The run goes on from the Trainer's checkpoint.
             driver(ckpt).prepare(self._held.saved)
             self._evaluations.resume(state)
-            if self._evaluations.due is not None:
+            if found is not None:  # Only a save shows whether this step has NaN or infinity.
+                self._scheduled = state.global_step
+            if self._evaluations.due is not None or found is not None:
                 self._begun_at = state.global_step - 1
             self._unsaved = True  # It may be the last step.
             return

@@ -14,6 +14,7 @@ mod evidence;
 mod facts;
 mod histories;
 mod identity;
+mod non_finite;
 mod refusal;
 mod request;
 mod rules;

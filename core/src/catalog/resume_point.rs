@@ -99,9 +99,17 @@ pub fn decide(
 /// Checkpoints found to be restorable during one decision, with their run and their saving ranks. One
 /// decision asks about the same checkpoint several times.
 #[derive(Debug, Default)]
-pub(crate) struct RestorableCache(BTreeMap<CheckpointKey, (Option<Id>, Vec<u32>)>);
+pub(crate) struct RestorableCache {
+    complete: BTreeMap<CheckpointKey, (Option<Id>, Vec<u32>)>,
+    non_finite: BTreeMap<CheckpointKey, bool>,
+}
 
 impl RestorableCache {
+    /// Whether a checkpoint that was chosen has NaN or infinity. `None`: without a seal, no listing shows it.
+    pub(crate) fn is_non_finite(&self, key: &CheckpointKey) -> Option<bool> {
+        self.non_finite.get(key).copied()
+    }
+
     /// Whether `found` is a complete checkpoint of `attempt`.
     fn is_complete(
         &mut self,
@@ -121,13 +129,16 @@ impl RestorableCache {
         run_id: Option<&Id>,
     ) -> Result<(Availability, Details)> {
         let of_run = |run: &Option<Id>| run_id.is_none_or(|id| run.as_ref() == Some(id));
-        if let Some((run, savers)) = self.0.get(&found.key).filter(|(run, _)| of_run(run)) {
+        if found.sealed() || found.non_finite() {
+            self.non_finite.insert(found.key.clone(), found.non_finite());
+        }
+        if let Some((run, savers)) = self.complete.get(&found.key).filter(|(run, _)| of_run(run)) {
             let details = Details { run: *run, only_lacks_shards: false };
             return Ok((Availability::Whole(savers.clone()), details));
         }
         let (reach, details) = availability(tiers, found, run_id)?;
         if let Availability::Whole(savers) = &reach {
-            self.0.insert(found.key.clone(), (details.run, savers.clone()));
+            self.complete.insert(found.key.clone(), (details.run, savers.clone()));
         }
         Ok((reach, details))
     }

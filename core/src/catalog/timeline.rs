@@ -6,7 +6,8 @@
 //!
 //! # Invariants
 //!
-//! - Neither a resume nor retention depends on these files. A damaged one is ignored.
+//! - Retention does not depend on these files, and a resume reads them only to leave a step with NaN or
+//!   infinity (`catalog::resume`). A damaged one is ignored.
 //! - A file has at most [`STARTS_MAX`] starts. Older ones remain as sums.
 //! - Durations within a start come from the monotonic clock. Only the time between two starts comes from wall
 //!   clocks.
@@ -77,6 +78,10 @@ pub(crate) struct Start {
     /// Steps with their `training_us`: the first one, and the last few that were saved.
     pub(crate) points: Vec<(u64, u64)>,
     pub(crate) end: Option<End>,
+    /// The script itself has ended training with an error. `end` cannot show that: a job also fails because of
+    /// a signal, and it may close in order after `sys.exit(1)`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) aborted: bool,
 }
 
 impl Start {
@@ -98,8 +103,8 @@ impl Start {
 
     /// Of two records of one start, the one with the greater value counts.
     fn quality(&self) -> impl Ord + use<> {
-        let Self { measured, leader, exact, step, stall_us, end, .. } = *self;
-        (measured, leader && exact, step, leader, end.is_some(), stall_us, exact)
+        let Self { measured, leader, exact, step, stall_us, end, aborted, .. } = *self;
+        (measured, leader && exact, step, leader, end.is_some(), stall_us, exact, aborted)
     }
 }
 

@@ -43,7 +43,7 @@ use std::{
 
 use crate::{
     agent::client::{Agent, AgentSession, has_default_agent, wait_for_agent_of},
-    catalog::attempt::AttemptRecord,
+    catalog::attempt::{self, AttemptRecord, Parent, StartInfo},
     catalog::resume::Fallback,
     checkpointer::device::DeviceCopier,
     config::{Config, extra::ExtraConfig, variables},
@@ -496,6 +496,25 @@ impl Checkpointer {
     #[must_use]
     pub fn tiers(&self) -> Vec<Arc<dyn Tier>> {
         self.inner.owner.tiers()
+    }
+
+    /// The step with NaN or infinity that the run has abandoned for the checkpoint that this start resumes
+    /// from. A framework's own steps after that checkpoint are then abandoned too. Ask on the leader.
+    ///
+    /// # Errors
+    /// The record of this start cannot be read.
+    #[doc(hidden)]
+    pub fn abandoned_non_finite(&self) -> Result<Option<Parent>> {
+        let Some(record) = self.attempt().filter(|record| record.parent.is_some()) else {
+            return Ok(None);
+        };
+        let tiers = self.tiers();
+        let tiers = Vec::from_iter(tiers.iter().map(|tier| &**tier));
+        match attempt::read(&tiers, record.attempt.number) {
+            Ok((_, bytes)) => Ok(StartInfo::of(&bytes).and_then(|info| info.non_finite)),
+            Err(e) if e.is_not_found() => Ok(None),
+            Err(e) => Err(e),
+        }
     }
 
     /// The run's last tier through the agent, which accepts writes of this rank's names below `_files/`.

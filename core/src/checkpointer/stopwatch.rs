@@ -44,7 +44,10 @@ impl Stopwatch {
         if start.points.is_empty() && step > start.step {
             start.points.push((step, start.training_us));
         }
-        start.step = start.step.max(step);
+        if step > start.step {
+            start.step = step;
+            start.aborted = false; // The script has caught its error.
+        }
         start
     }
 
@@ -67,6 +70,11 @@ impl Checkpointer {
     /// Records that this start has failed, although the handle stays open for the next one.
     pub fn note_failure(&self) {
         self.inner.end_stopwatch(End::Failed);
+    }
+
+    /// Records whether the script itself is ending with an error. A further step withdraws that.
+    pub fn note_abort(&self, is_aborted: bool) {
+        self.inner.measure(|watch, _| watch.record.starts[0].aborted = is_aborted);
     }
 
     /// Training is blocked from now on, by the caller's preparations for the next `save`.

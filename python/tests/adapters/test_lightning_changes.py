@@ -130,3 +130,34 @@ def test_what_the_start_of_an_epoch_does_applies_exactly_once(run: Path, stop: i
     with pytest.raises(Stop):
         job(stop, CheckpointCallback(run))
     assert job(None, CheckpointCallback(run)) == job(None)
+
+
+def test_job_that_fails_twice_on_nan_goes_back(run: Path) -> None:
+    class Checked(Net):
+        spoils = False
+
+        def training_step(self, batch: Any, index: int) -> torch.Tensor:
+            assert not self.head.weight.isnan().any()
+            factor = torch.nan if self.spoils and self.global_step == 3 else 1
+            return super().training_step(batch, index) * factor
+
+    for spoils in (True, False):
+        net = Checked()
+        net.spoils = spoils
+        with pytest.raises(AssertionError):
+            fit(net, 3, run)
+    assert fit(Checked(), 3, run).global_step == 6
+
+
+def test_run_that_starts_over_warns_of_its_own_last_file(run, tmp_path, caplog):
+    def fit_last(path: Any, **options: Any) -> int:
+        writer = pl.callbacks.ModelCheckpoint(tmp_path / "own", save_last=True)
+        keeper = CheckpointCallback(run, every=2, **options)
+        trains = trainer([writer, keeper], max_epochs=2, enable_checkpointing=True)
+        trains.fit(Net(), torch.utils.data.DataLoader(torch.eye(4), 2), ckpt_path=path)
+        return trains.global_step
+
+    fit_last("last")
+    assert "the run starts over" not in caplog.text
+    fit_last("last", rollback_to=0)
+    assert caplog.text.count("the run starts over, but Lightning has loaded") == 1

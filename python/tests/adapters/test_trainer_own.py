@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 from test_transformers import Kill, Killed, make
+from transformers import TrainerCallback
 
 import tierkeep
 from tierkeep.transformers import CheckpointCallback
@@ -55,3 +57,43 @@ def test_only_a_checkpoint_that_continues_the_run_is_used(tmp_path: Path, name: 
         job(tmp_path, **start)
     assert job(tmp_path) == step
     assert tierkeep.latest_step(tmp_path / "run") == 5
+
+
+class Diverge(TrainerCallback):
+    """Spoils the weights in step `at`, and exits after the next step that begins with them."""
+
+    def __init__(self, at: int) -> None:
+        self.at = at
+
+    def on_step_end(self, args: Any, state: Any, control: Any, model: Any, **more: Any) -> None:
+        weight = next(model.parameters())
+        if weight.isnan().any():
+            sys.exit("the loss is NaN")
+        if state.global_step == self.at:
+            weight.data.fill_(float("nan"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("every", "expected"), [(2, [0, 4, 2, 4, 6]), (3, [0, 4, 4, 3, 4, 6])], ids=["both", "native"]
+)
+def test_job_goes_back_from_a_checkpoint_with_nan(
+    tmp_path: Path, every: int, expected: list[int]
+) -> None:
+    starts: list[int] = []
+    for index in range(len(expected)):
+        # The start that goes back is killed after the Trainer has saved step 4 again.
+        kill = Kill(5 if index == len(expected) - 3 else 0)
+        options = {"save_strategy": "steps", "save_steps": 4, "max_steps": 6}
+        trainer = make(tmp_path / "out", 0, kill, **options)
+        trainer.add_callback(Diverge(0 if starts else 4))
+        keeper = CheckpointCallback(tmp_path / "run", every=every)
+        path = keeper.newest(trainer)
+        starts.append(int(path.rpartition("-")[2]) if path else 0)
+        with contextlib.suppress(SystemExit, Killed):
+            trainer.train(path)
+        if keeper.ckpt:
+            keeper.ckpt.close()
+    assert starts == expected
+    assert not next(trainer.model.parameters()).isnan().any()
+    assert (tmp_path / "out/abandoned-checkpoint-4").exists()

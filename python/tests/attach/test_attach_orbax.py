@@ -238,6 +238,64 @@ def test_abandoned_steps_do_not_return_if_no_save_was_due_after_the_rollback(sta
         assert train(manager, 0) == (6, 24)
 
 
+@pytest.mark.parametrize("ours", [4, 9])
+def test_restart_skips_native_steps_that_the_script_has_gone_back_from(start, folder, ours):
+    with start(), old(folder) as manager:
+        train(manager, ours)
+    with old(folder) as manager:
+        train(manager, 9)
+    with start(every=100), old(folder) as manager:
+        train(manager, 6, 4, rate=10)
+    # Orbax does not save step 8 again.
+    for last, resumed in [(8, (5, 14)), (12, (8, 44))]:
+        with start(), old(folder) as manager:
+            assert max(manager.all_steps()) == resumed[0]
+            assert train(manager, last, rate=10) == resumed
+    with old(folder) as manager:
+        train(manager, 16)
+    with start(), old(folder) as manager:
+        assert train(manager, 0) == (16, 88)
+
+
+@needs_v1
+def test_new_checkpointer_skips_an_abandoned_native_step(start, folder):
+    for loaded, steps in [(None, range(1, 7)), (2, [3, 4])]:
+        with start(), new(folder, 2) as checkpointer:
+            if loaded:
+                checkpointer.load_checkpointables(loaded)
+            for step in steps:
+                checkpointer.save_checkpointables(step, {"state": {"w": np.full(2, len(steps))}})
+    with start(), new(folder, 2) as checkpointer:
+        assert checkpointer.latest.step == 4
+        assert checkpointer.load_checkpointables()["state"]["w"][0] == 2
+
+
+@pytest.mark.parametrize(
+    ("every", "can_move", "expected"),
+    [(2, True, [0, 8, 6, 10]), (2, False, [0, 8, 6, 10]), (5, True, [0, 8, 9, 5, 10])],
+    ids=["both have it", "in a bucket", "only Orbax has it"],
+)
+def test_job_goes_back_from_a_native_step_with_nan(
+    start, folder, monkeypatch, every, can_move, expected
+):
+    monkeypatch.setattr("tierkeep._managers.rollback.is_url", lambda _: not can_move)
+    starts = []
+    for _ in expected:
+        with contextlib.suppress(SystemExit), start(every=every), old(folder) as manager:
+            first, state = manager.latest_step() or 0, {"w": jnp.zeros(2)}
+            starts.append(first)
+            if first:
+                state = manager.restore(first, args=args.StandardRestore(state))
+            for step in range(first + 1, 11):
+                state = {"w": state["w"] + (jnp.nan if (first, step) == (0, 8) else 1)}
+                manager.save(step, args=args.StandardSave(state))
+                if jnp.isnan(state["w"]).any():
+                    sys.exit("the loss is NaN")
+    assert starts == expected
+    assert state["w"][0] == 10
+    assert abandoned(folder) == (["8"] if can_move else [])
+
+
 def test_script_that_does_not_resume_leaves_the_run_alone(start, folder, run, caplog):
     with start(), old(folder) as manager:
         train(manager, 3)

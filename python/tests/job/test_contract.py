@@ -22,9 +22,6 @@ EVENTS = ("SIGTERM", "SIGKILL", "SIGUSR1", "exception", "SIGINT")
 ENDLESS = 100_000
 
 slow, long = pytest.mark.slow, pytest.mark.long
-returns_to_abandoned_step = pytest.mark.xfail(
-    reason="a known bug: after the script has gone back, a restart loads Orbax's later step"
-)
 
 
 def case(way, how, ranks, *marks):
@@ -57,7 +54,7 @@ def assert_resumes(result: Result, step: int) -> None:
         case("Lightning with stop_on_sigterm", "alone", 2, long),
         case("Lightning", "run", 1, slow),
         case("Lightning", "run", 2, long),
-        case("Orbax", "alone", 1, long, returns_to_abandoned_step),
+        case("Orbax", "alone", 1, long),
         case("Orbax", "run", 1, slow),
     ],
 )
@@ -81,10 +78,18 @@ def test_job_meets_each_event(run, monkeypatch, way, is_launched, ranks):
             assert result.code != 0, result.log
             assert lines(result, "has stopped training") == 0, result.log
 
+    # A step with NaN is saved. The job fails on it twice, and the next start goes back.
+    spoiled = saved // 5 * 5 + 5
+    assert job.start(ENDLESS, "NaN", at=spoiled).code != 0
+    result = job.start(ENDLESS)
+    assert_resumes(result, spoiled)
+    assert (result.code, result.steps) == (1, [spoiled + 1]), result.log
+
     # The job finishes, is started again, and is extended.
     total = saved + 6
     result = job.start(total)
     assert_resumes(result, saved)
+    assert lines(result, f"goes back to step {saved}\\b") == 1, result.log
     assert (result.code, result.weight) == (0, total), result.log
     result = job.start(total)
     assert (result.code, result.steps, result.weight) == (0, [], total), result.log

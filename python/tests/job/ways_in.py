@@ -1,8 +1,8 @@
 """One small job for each way in, and a way to start it.
 
 Each step adds 1 to a weight, so the weight of a correct job equals its step. A script has `TOTAL`
-steps, goes back to the step `BACK` if that is set, calls `in_step` while it trains, and ends with
-`report`.
+steps, goes back to the step `BACK` if that is set, adds the result of `in_step` to its weight, and
+ends with `report`.
 """
 
 from __future__ import annotations
@@ -27,12 +27,15 @@ TOTAL, AT = int(os.environ["TOTAL"]), int(os.environ["AT"])
 RANKS = int(os.environ.get("WORLD_SIZE", 1))
 os.chdir(os.path.dirname(RUN))
 
-def in_step(step):
+def in_step(step, weight):
     print("\\nSTEP", step, flush=True)
+    if weight != weight:
+        raise RuntimeError("the weight is NaN")
     if step == AT and EVENT == "exception":
         raise RuntimeError("the planned exception")
     if step == AT and EVENT.startswith("SIG"):
         signal.raise_signal(signal.Signals[EVENT])
+    return float("nan") if step == AT and EVENT == "NaN" else 1
 
 def report(weight):
     print("\\nWEIGHT", round(float(weight)), flush=True)
@@ -40,27 +43,26 @@ def report(weight):
 
 #: An adapter for a trainer that tierkeep does not know, as ARCHITECTURE.md describes it.
 _OWN_ADAPTER = """
-import tierkeep
+import numpy, tierkeep
 from tierkeep._checkpointer import driver
 from tierkeep._job import defaults
 from tierkeep._job.decisions import Action
 from tierkeep._job.job import Job
 
-state = {"weight": 0}
+state = {"weight": numpy.zeros(1)}
 with tierkeep.Checkpointer(RUN) as ckpt:
     job = Job(ckpt, driver(ckpt), defaults.MANAGER)
     restored = ckpt.restore(state, rollback_to=BACK)
     start = restored.step if restored else 0
     job.report_finished(start) if start == TOTAL else job.report_start(start)
     for step in range(start + 1, TOTAL + 1):
-        in_step(step)
-        state["weight"] += 1
+        state["weight"] += in_step(step, state["weight"])
         action = job.after_step(step)
         if action is not Action.CONTINUE or step == TOTAL:
             ckpt.save(step, state)
         if action is Action.SAVE_AND_STOP:
             job.stop(step)
-report(state["weight"])
+report(state["weight"][0])
 """
 
 _LOOP = """
@@ -71,8 +73,7 @@ if RANKS > 1:
 state = {"weight": torch.zeros(1)}
 with tierkeep.Checkpointer(RUN) as ckpt:
     for step in ckpt.loop(state, TOTAL, rollback_to=BACK):
-        in_step(step)
-        state["weight"] += 1
+        state["weight"] += in_step(step, state["weight"])
         if RANKS > 1:
             torch.distributed.barrier()
 report(state["weight"])
@@ -84,8 +85,7 @@ from transformers import Trainer, TrainingArguments
 
 class Net(torch.nn.Module):
     def forward(self, x):
-        in_step(trainer.state.global_step + 1)
-        return {"loss": -self.weight.sum()}
+        return {"loss": -self.weight.sum() * in_step(trainer.state.global_step + 1, self.weight)}
 
 net = Net()
 net.weight = torch.nn.Parameter(torch.zeros(1))
@@ -108,8 +108,7 @@ import torch, lightning
 
 class Net(lightning.LightningModule):
     def training_step(self, batch):
-        in_step(self.global_step + 1)
-        return -self.weight.sum()
+        return -self.weight.sum() * in_step(self.global_step + 1, self.weight)
 
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), 1)
@@ -141,8 +140,7 @@ with ocp.CheckpointManager(os.path.abspath("orbax"), options=options) as manager
     if start:
         state = manager.restore(start, args=ocp.args.StandardRestore(state))
     for step in range(start + 1, TOTAL + 1):
-        in_step(step)
-        state = {"weight": state["weight"] + 1}
+        state = {"weight": state["weight"] + in_step(step, state["weight"])}
         manager.save(step, args=ocp.args.StandardSave(state))
 report(state["weight"][0])
 """

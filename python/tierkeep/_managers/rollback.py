@@ -1,4 +1,5 @@
-"""`tierkeep run --rollback-to` for a framework that has steps of its own.
+"""Going back, for a framework that has steps of its own: by `tierkeep run --rollback-to`, or from
+a step with NaN or infinity.
 
 # Invariants
 
@@ -6,6 +7,7 @@
 - The framework's later steps leave its folder before the run goes back, because it would resume
   from them, and decline to save older ones. After a kill in between, the request is still pending.
 - They are renamed, and never deleted. A bucket has no atomic rename, so there the user moves them.
+  Nobody waits for a start that goes back by itself, so that one records them as abandoned.
 - Only the folder that the run names is changed. Another may have pretrained weights.
 - A local folder gets a mark before its first new step. So the new steps stay in place even if the
   run loses its own record of the request.
@@ -13,6 +15,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import logging
 import os
@@ -28,6 +31,53 @@ logger = logging.getLogger("tierkeep")
 
 #: The folder for the later steps and the marks, inside the manager's.
 _ASIDE = "abandoned"
+
+
+def follow_run(
+    manager: Manager, ckpt: Checkpointer, step: int, *, needs_native: bool
+) -> list[int] | None:
+    """Abandons the native steps after `step`, if the run has gone back there from a step with NaN
+    or infinity. Returns those that stay in place, or None if it has not. All ranks call this.
+    """
+
+    def clear(_: object) -> list[int] | None:
+        if driver(ckpt).abandoned_non_finite() is None:
+            return None
+        later = [number for number in manager.native_steps() if number > step]
+        if needs_native:
+            logger.warning(
+                "this job has several checkpoint managers, which resume from their own newest "
+                "steps: to go back, move the steps after %d out of each one's folder",
+                step,
+            )
+            return later
+        if not is_url(manager.folder):
+            with contextlib.suppress(OSError):  # The warning names what is left.
+                while later:
+                    _move_aside(manager, manager.name_of(later[-1]))
+                    later.pop()
+        if later:
+            logger.warning(
+                "the steps %s in %s are abandoned, but tierkeep cannot move them. The job does not "
+                "resume from them, but other tools may, and the framework may not save those steps "
+                "again: move them out of that folder",
+                *(later, manager.folder),
+            )
+        return later
+
+    left: list[int] | None = driver(ckpt).decide(lambda: None, clear)
+    if left is not None:
+        manager.reload()
+    return left
+
+
+def _move_aside(manager: Manager, name: str) -> None:
+    target = os.path.join(manager.folder, _ASIDE, name)
+    while os.path.lexists(target):
+        target += "+"
+    manager.make_folder(_ASIDE)
+    os.rename(os.path.join(manager.folder, name), target)
+    logger.warning("moved the abandoned checkpoint %s to %s", name, target)
 
 
 class Pending:
@@ -98,15 +148,10 @@ class Pending:
         return self._step in native and self._step not in ours
 
     def _move_aside(self, manager: Manager, name: str) -> None:
-        target = os.path.join(manager.folder, _ASIDE, name)
-        while os.path.lexists(target):
-            target += "+"
         try:
-            manager.make_folder(_ASIDE)
-            os.rename(os.path.join(manager.folder, name), target)
+            _move_aside(manager, name)
         except OSError as error:
             raise self._left_to_user(manager, f"renaming has failed ({error})") from error
-        logger.warning("moved the abandoned checkpoint %s to %s", name, target)
 
     def _has_later_steps(self, manager: Manager) -> bool:
         """Whether a rank sees native steps that the request should abandon."""

@@ -8,7 +8,9 @@
 - If a second manager may hold a part of the training state, only native steps are saved and
   resumed, because the second manager has no others.
 - Newer steps are abandoned only after the script has loaded an older one and trained on from there,
-  or by `--rollback-to` (`rollback.py`).
+  by `--rollback-to`, or if the job keeps failing on a step with NaN or infinity (`rollback.py`).
+- Each checkpoint lists the abandoned native steps that are still in the folder, and no start
+  resumes from them. The first step after going back is saved, so that one checkpoint has the list.
 - All ranks make the same calls here, as they do with their manager.
 """
 
@@ -16,6 +18,7 @@ from __future__ import annotations
 
 import atexit
 import functools
+import json
 import logging
 import sys
 import weakref
@@ -102,6 +105,13 @@ class Run:
         self._stops = False
         #: The first step after a rollback. The abandoned steps count until it is durable.
         self._replacing: int | None = None
+        #: The native steps that the run has gone back from, and that were not saved again since.
+        self._abandoned: set[int] = set(json.loads(self._recorded("abandoned") or "[]"))
+        #: Whether this start follows a rollback from a step with NaN or infinity.
+        self._has_left_non_finite = False
+        #: The first step after a native one that is newer than ours. Only a save shows whether the
+        #: state has NaN or infinity.
+        self._unchecked: int | None = None
 
     def _recorded(self, key: str) -> Any:
         return None if self._found is None else _markers.at(self._found.tree, RECORD, key)
@@ -119,10 +129,11 @@ class Run:
             newest = self._newest or 0
             self._begin(self._pending.clear_folder(manager, newest, needs_native=needs_native))
             self._has_met_owner = True
-        if self._may_be_only_here(manager) and (last := manager.newest_native()) is not None:
-            self._note_native(manager, last)
         if self._has_trained:  # The script starts again within this process.
             self._begin()
+        self._follow_run(manager)
+        if self._may_be_only_here(manager) and (last := manager.newest_native()) is not None:
+            self._note_native(manager, last)
         if self._found is None:
             return
         self._has_met_owner = True
@@ -131,8 +142,19 @@ class Run:
             self._found.step,
             is_native=self.is_found_native,
             needs_native=bool(self._recorded("needs_native")),
+            abandoned=self._abandoned,
         )
         self._is_shown = self._driver.decide(manager.newest_native, choose)
+
+    def _follow_run(self, manager: Manager) -> None:
+        """Abandons the later native steps, if the run has left a step with NaN or infinity."""
+        if self._found is None:
+            return
+        needs_native = bool(self._recorded("needs_native"))
+        left = rollback.follow_run(manager, self.ckpt, self._found.step, needs_native=needs_native)
+        if left is not None:
+            self._abandoned.update(left)
+            self._has_left_non_finite = True
 
     @property
     def is_found_native(self) -> bool:
@@ -176,7 +198,7 @@ class Run:
                 step, may_stop=self._is_listening, is_preempted=is_preempted
             )
             self._stops = action is Action.SAVE_AND_STOP
-            self._is_due = action is Action.SAVE or step == self._replacing
+            self._is_due = action is Action.SAVE or step in (self._replacing, self._unchecked)
         return self._is_due or self._stops
 
     def save(
@@ -201,6 +223,8 @@ class Run:
         if goes_first:
             self._store(step, state, is_native=is_forced)
         result = native()
+        if result:
+            self._abandoned.discard(step)
         if result and self._may_be_only_here(manager):
             self._note_native(manager, step)
         is_due = bool(result) if self._needs_native else is_wanted
@@ -213,6 +237,7 @@ class Run:
     def save_last(self, manager: Manager, step: int, state: Callable[[], dict[str, Any]]) -> None:
         """Stores the job's last step, after the framework has. A restart then trains nothing."""
         if self._accepts(manager, step):
+            self._abandoned.discard(step)
             self._store(step, state, is_native=True)
 
     def _store(self, step: int, state: Callable[[], dict[str, Any]], *, is_native: bool) -> None:
@@ -227,6 +252,8 @@ class Run:
             "is_native": is_native,
             "needs_native": self._needs_native,
         }
+        if self._abandoned:
+            record["abandoned"] = json.dumps(sorted(self._abandoned))
         self.ckpt.save(step, {**state(), RECORD: record})
         if step == self._replacing:
             self._driver.promote(step)
@@ -262,6 +289,8 @@ class Run:
             self._replacing = step
             self._decided = None
             self._stored = None
+        if offer is Offer.ROLLBACK or not self._has_trained:
+            self._begin_training(manager, step, loaded)
         if not self._has_trained:
             _attach.train_further()
             self._announce(manager, loaded)
@@ -270,6 +299,23 @@ class Run:
         self._newest = step
         self._found = None
         return True
+
+    def _begin_training(self, manager: Manager, step: int, loaded: int | None) -> None:
+        """`step` is the first one that continues `loaded`. Native steps from there on do not."""
+
+        def judge(_: object) -> tuple[list[int], bool]:
+            if loaded is None:
+                return [], False
+            later = [number for number in manager.native_steps() if number >= step]
+            return later, self._newest is not None and loaded > self._newest
+
+        later, is_ahead = self._driver.decide(lambda: None, judge)
+        if self._has_left_non_finite or not self._abandoned.issuperset(later):
+            self._replacing = step
+        self._abandoned.update(later)
+        if is_ahead:
+            self._unchecked = step
+        self._driver.watch_for_abort()
 
     def _is_owner(self, manager: Manager, step: int) -> bool:
         if manager.folder == self._folder:
@@ -369,7 +415,9 @@ class Run:
         step, path = self._local_native
         ours = self._stored or _Stored(self.ckpt.latest_step() or 0, self.is_found_native)
         kept = [path.name]
-        if choice.resumes_ours(ours.step, [step], is_native=ours.is_native, needs_native=False):
+        if choice.resumes_ours(
+            ours.step, [step], is_native=ours.is_native, needs_native=False, abandoned=self._abandoned
+        ):
             kept = []  # This replaces the result of an earlier end.
         results.begin(self.ckpt, ours.step, path.parent, results.Output(["*"]), outdated=["*"])
         results.end(ours.step, results.Output(["*"], kept))

@@ -14,7 +14,7 @@ from typing import Any
 from tierkeep._facts import Restored
 from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._request import Request
-from tierkeep._run import _rollback
+from tierkeep._run import _abort, _rollback
 from tierkeep._run._restorer import Part, Restorer, fill
 from tierkeep._run._saver import Saver
 from tierkeep._run._session import Session
@@ -154,6 +154,18 @@ class Driver:
     def end_with(self, step: int) -> None:
         """Before the last save: nothing skips it, and it goes to all tiers. All ranks call this."""
         self._session.handle.end_with(step)
+        _abort.forget(self._session)
+
+    def watch_for_abort(self) -> None:
+        """For an adapter that may train without `fill` or `prepare`, which do this."""
+        _abort.watch(self._session)
+
+    def abandoned_non_finite(self) -> tuple[int, int] | None:
+        """The step and the attempt of the checkpoint with NaN or infinity that the run has
+        abandoned for the result of `find`. The framework's steps after that result are then
+        abandoned too. Only the first rank calls this.
+        """
+        return self._session.handle.abandoned_non_finite()
 
     def save_beside(self, text: Callable[[], str], objects: list[Any], advice: str) -> None:
         """For a loop: until `close`, each save has `text()`, which covers `objects`. `advice` is

@@ -28,7 +28,7 @@ from tierkeep._restore import _direct
 from tierkeep._restore._plan import RestoreOptions, planned
 from tierkeep._restore._request import Request
 from tierkeep._restore._upload import Row
-from tierkeep._run import _early, _rollback
+from tierkeep._run import _abort, _early, _rollback
 from tierkeep._run._after_stop import AfterStop, stopped_at
 from tierkeep._run._beginning import begins_new, warn_of_newer, warn_of_other_tools
 from tierkeep._run._optimizer_guard import FENCE_SECONDS
@@ -275,6 +275,7 @@ class Restorer:
             _early.prepare(self._session, state)
         self.left_out.look(state, strict, self.missing.beside)
         self.missing.begin(self.newest_step, state)
+        _abort.watch(self._session)
 
     def _start_new(self, state: Any, request: Request) -> Restored | None:
         session, filled = self._session, state

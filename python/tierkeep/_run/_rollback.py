@@ -104,6 +104,17 @@ def log_repeat(request: Rollback, done: list[str]) -> None:
     )
 
 
+def _non_finite_attempt(session: Session, step: int) -> int | None:
+    """The attempt that saved `step`, if the run has just left that step by itself. A step that the
+    user names counts more than that rule.
+    """
+    left = session.handle.abandoned_non_finite()
+    if left is None or step > left[0]:
+        return None
+    same = [info for info in session.steps() if info.step == step and info.complete]
+    return max((info.attempt for info in same if info.attempt <= left[1]), default=None)
+
+
 def carry_out(
     request: Rollback, newest: Found | None, session: Session, accept_older: bool | None
 ) -> Found | None:
@@ -111,6 +122,11 @@ def carry_out(
     warn = logger.warning if session.rank == 0 else logger.debug
     reached = newest.step if newest else 0
     starts_over = request.step == 0 and newest is not None
+    if newest is not None and reached < request.step:
+        attempt = session.decide(lambda: None, lambda _: _non_finite_attempt(session, request.step))
+        if attempt is not None:
+            warn("the run returns to step %d, although it has NaN or infinity", request.step)
+            return session.begin("rollback", request.step, attempt, accept_older)
     if reached <= request.step and not starts_over:
         # Not an error: the step may have been lost with a node since the rollback.
         if reached < request.step and not request.is_native:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from tierkeep import _advice, _jax
-from tierkeep._run import _stop
+from tierkeep._run import _abort, _stop
 from tierkeep._run._after_stop import stop_tag
 from tierkeep._run._agreement import Agreement
 from tierkeep._run._best import BestSteps
@@ -421,6 +421,7 @@ class Saver:
         """Closes within seconds, unless the newest step would end with the job. Raises nothing,
         because there is an exception already.
         """
+        _abort.note_error(self._session)
         self._restorer.missing.close()
         if self._publisher is not None:
             self._publisher.close(0)

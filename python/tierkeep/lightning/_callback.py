@@ -28,6 +28,7 @@ from tierkeep._versions.lightning import check_trainer
 from tierkeep.errors import InvalidError, MismatchError
 from tierkeep.lightning import _best, _epoch_start, _host, _pruning, _repeats
 from tierkeep.lightning._edits import Edits
+from tierkeep.lightning._rollback import warn_of_own_file
 from tierkeep.lightning._state import LightningState, state_of, writers_of
 
 logger = logging.getLogger("tierkeep")
@@ -221,6 +222,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
                     remedy,
                 )
             self._go_on(trainer)
+        elif self._seen == 0:
+            warn_of_own_file(trainer, ckpt)
         follows_monitor = not _best_model.is_chosen_by_user(self._options)
         self._validations = _best.Validations(trainer, ckpt, follows_monitor)
         if self.restored is not None:

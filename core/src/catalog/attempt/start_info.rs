@@ -48,6 +48,9 @@ pub(crate) struct StartInfo {
     /// The stop whose later saves this start has left behind (`catalog::after_stop`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) stop: Option<Parent>,
+    /// The step with NaN or infinity that the run has abandoned for the parent (`catalog::resume`).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) non_finite: Option<Parent>,
 }
 
 impl StartInfo {
@@ -146,6 +149,11 @@ impl Attempts {
         let mut stops = self.starts.values().filter_map(|info| info.stop);
         stops.any(|stop| key.attempt.is(&stop.attempt) && key.step.0 > stop.step)
             && !self.is_parent(key)
+    }
+
+    /// Whether an attempt with a higher number than `number` was a rollback.
+    pub(crate) fn has_rollback_after(&self, number: u32) -> bool {
+        self.outlines.values().any(|it| it.attempt.number > number && it.rollback)
     }
 
     /// Whether a start has resumed from `key`.

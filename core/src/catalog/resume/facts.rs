@@ -14,6 +14,7 @@ use super::{
     evidence::Evidence,
     histories::{Conflict, Histories},
     identity,
+    non_finite::NonFiniteRun,
     request::{Named, Target},
     sources::{NodeLiveness, Sources, Starter},
 };
@@ -63,6 +64,8 @@ pub(crate) struct Facts {
     /// `tierkeep rm` has removed the run from some node, and the rest is what it could not reach.
     pub(super) is_removed: bool,
     pub(super) deleted_step: Option<DeletedStep>,
+    /// For a start that asks for the newest step, if the job has failed twice.
+    pub(super) non_finite: Option<NonFiniteRun>,
     /// Present if records may contradict each other, until the rules have chosen.
     pub(super) histories: Option<Histories>,
     /// That choice.
@@ -205,6 +208,14 @@ impl Facts {
             checked.is_here = identity::is_here(sources, attempts, parent)?;
             if parent.is_none() && !target.goes_back() {
                 checked.damage = self.damage(sources, starter, &checked.broken)?;
+            }
+            if target == Target::Newest
+                && let Some(newest) = parent
+            {
+                self.non_finite = match self.restorable.is_non_finite(&newest.key()) {
+                    Some(false) => None,
+                    listed => NonFiniteRun::find(sources, attempts, newest, listed.is_some())?,
+                };
             }
         }
         self.checked.insert(target, checked);

@@ -4,6 +4,7 @@
 //!
 //! - A start resumes from the newest checkpoint that it can restore, and names what it leaves behind.
 //! - A step that was saved after a stop counts only if the user names it, or if no older one is left.
+//! - A job that keeps failing on a step with NaN or infinity goes back once (`non_finite`).
 //! - A fallback abandons nothing on purpose. A step that it has left behind counts again if it returns while
 //!   no later start has a checkpoint of its own.
 //! - A start waits only for what can come, and never after [`Waited::Long`].
@@ -51,6 +52,8 @@ pub(crate) struct Plan {
     pub(crate) takes_newest: bool,
     /// The stop whose later saves are left behind.
     pub(crate) stop: Option<Parent>,
+    /// The step with NaN or infinity that this start, or an earlier one from the same step, has abandoned.
+    pub(crate) non_finite: Option<Parent>,
     /// The user has deleted the run.
     pub(crate) is_deleted: bool,
     /// The names for the new record.
@@ -138,7 +141,7 @@ pub(super) fn decide_without(
             return stop;
         }
     }
-    match decision.back_to_stop() {
+    match decision.back_to_stop().and_then(|()| decision.back_to_finite()) {
         Ok(()) => Verdict::Start(decision.plan).into(),
         Err(stop) => stop,
     }
@@ -473,6 +476,35 @@ impl<'a> Decision<'a> {
                 "{}, which was saved after training had stopped at step {step}",
                 saved.key()
             )));
+        }
+        Ok(())
+    }
+
+    /// Replaces a step with NaN or infinity, on which the job keeps failing, with the last finite one.
+    fn back_to_finite(&mut self) -> Result<(), Stop> {
+        let Facts { attempts, non_finite, silent, checked, .. } = self.facts;
+        if self.plan.target.goes_back() {
+            return Ok(());
+        }
+        // The start that went back may have ended before it could deal with a framework's own steps.
+        if let Some(last) = attempts.newest().filter(|last| last.parent == self.plan.parent()) {
+            self.plan.non_finite = attempts.start_info(&last.attempt).and_then(|it| it.non_finite);
+        }
+        // A silent tier would lack the record, so the abandoned steps could return.
+        let may_go_back = self.request.target == Target::Newest
+            && self.plan.takes_newest
+            && !self.is_strict()
+            && silent.is_empty();
+        let Some(run) = non_finite.as_ref().filter(|_| may_go_back) else { return Ok(()) };
+        let Some(key) = run.goes_back_to(attempts) else { return Ok(()) };
+        let target = Target::Rollback(Named::of(&key));
+        let finite = checked.get(&target).ok_or(Stop::Try(target))?;
+        if finite.parent.is_some() {
+            self.plan.non_finite = self.plan.found.parent;
+            self.plan.target = target;
+            self.plan.found = finite.clone();
+            self.plan.takes_newest = false;
+            self.plan.warnings.push(("went_back", Some(key.step.0), run.warning()));
         }
         Ok(())
     }

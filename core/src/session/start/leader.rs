@@ -186,6 +186,7 @@ fn create_record(
         knew: attempts.newest_first().take(known).collect(),
         took_newest: plan.takes_newest,
         stop: plan.stop,
+        non_finite: plan.non_finite,
         without_bucket: storage.bucket.is_some() && bucket.is_none(),
     };
     let may_stay_in_ram = storage.peers.is_some() && bucket.is_none() && !config.is_bucket_only();

@@ -139,6 +139,11 @@ class Manager(base.Manager):
         step = self.shown()
         return None if step is None or step.number in self.native_steps() else step
 
+    def is_visible(self, number: int) -> bool:
+        """Whether the script sees a native step. Those after the resumed one are abandoned."""
+        step = self.shown()
+        return step is None or number <= step.number
+
     def find(self, number: int | None) -> items.Step | None:
         """The step that tierkeep supplies if the script asks for `number`, or for the newest."""
         shown = self.shown()

@@ -57,7 +57,7 @@ def _patch() -> None:
 
 
 def _all_steps(manager: Manager, theirs: Any, native: Native) -> Any:
-    steps = native()
+    steps = list(filter(manager.is_visible, native()))
     added = manager.added()
     return steps if added is None else [*steps, added.number]
 

@@ -64,13 +64,13 @@ def _described(step: Step, metadata: Any = None) -> Any:
 
 
 def _checkpoints(manager: Manager, theirs: Any, native: Native) -> Any:
+    visible = [checkpoint for checkpoint in native() if manager.is_visible(checkpoint.step)]
     added = manager.added()
-    return native() if added is None else [*native(), _described(added)]
+    return visible if added is None else [*visible, _described(added)]
 
 
 def _latest(manager: Manager, theirs: Any, native: Native) -> Any:
-    added = manager.added()
-    return native() if added is None else _described(added)
+    return native() if manager.shown() is None else theirs.checkpoints[-1]
 
 
 def _all_metadata(manager: Manager, theirs: Any, native: Native, step: Any) -> Any:

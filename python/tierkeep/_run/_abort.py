@@ -1,0 +1,89 @@
+"""Records that the script itself has ended training with an error, as after a loss of NaN.
+
+This module only supplies that fact. The core decides whether a later start goes back because of it
+(`catalog/resume/non_finite.rs`).
+
+# Invariants
+
+- Only a start that has restored its training state, or found none to restore, records an abort.
+- A stop signal, Ctrl-C and one of tierkeep's own errors are no aborts, and neither is an error
+  after the last step. The loss of another rank is one, because it arrives as an ordinary error.
+- An exit code is seen only if it leaves a `with` block or comes from `sys.exit`. Python does not
+  pass it to the handlers of `atexit`.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+import threading
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+from tierkeep._run import _stop
+from tierkeep._run._session import Session
+from tierkeep.errors import TierkeepError
+
+#: By convention, a process exits with 128 plus the number of the signal that has stopped it.
+_SIGNAL_CODES = range(129, 160)
+
+#: The sessions that record an abort.
+_watched: weakref.WeakSet[Session] = weakref.WeakSet()
+
+
+def watch(session: Session) -> None:
+    """Called when training begins."""
+    if session.rank == min(session.settings["savers"]):
+        _watched.add(session)
+        session.changes.patch(sys, "exit", _noting_exit)
+
+
+def forget(session: Session) -> None:
+    """Called when training has ended."""
+    _watched.discard(session)
+
+
+def note_error(session: Session) -> None:
+    """Called before `session` closes because of the exception that is being handled, or that has
+    ended the script.
+    """
+    error = sys.exc_info()[1] or getattr(sys, "last_value", None)
+    if error is not None and session in _watched:
+        _note(session, error)
+
+
+def _noting_exit(original: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def noting_exit(status: object = None, /) -> Any:
+        if threading.current_thread() is threading.main_thread():
+            error = SystemExit(status)
+            error.__context__ = sys.exc_info()[1]
+            for session in list(_watched):
+                _note(session, error)
+        return original(status)
+
+    return noting_exit
+
+
+def _note(session: Session, error: BaseException) -> None:
+    if session.is_usable and session.opened is not None:
+        session.opened.note_abort(is_abort(error) and not _stop.is_requested())
+
+
+def is_abort(error: BaseException) -> bool:
+    """Whether a script that ends with `error` has failed by itself."""
+    if isinstance(error, SystemExit):
+        if error.code in (None, 0) or error.code in _SIGNAL_CODES:
+            return False
+    elif not isinstance(error, Exception):
+        return False
+    # A script may catch an error, and exit or raise another one.
+    seen: list[BaseException] = []
+    cause: BaseException | None = error
+    while cause is not None and cause not in seen:
+        if isinstance(cause, TierkeepError | KeyboardInterrupt):
+            return False
+        seen.append(cause)
+        cause = cause.__cause__ or cause.__context__
+    return True
