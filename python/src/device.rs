@@ -1,4 +1,4 @@
-//! Copies tensors of a CUDA device into a slot: passes the core's calls on to `tierkeep._cuda.Stager`,
+//! Copies tensors of a CUDA device into a slot: passes the core's calls on to `tierkeep._device._cuda.Stager`,
 //! which uses PyTorch.
 //!
 //! # Invariants

@@ -15,12 +15,12 @@ import os as _os
 
 from tierkeep import progress
 from tierkeep._checkpointer import Checkpointer
-from tierkeep._events import Event
 from tierkeep._facts import Restored, StepInfo
-from tierkeep._load import latest_step, load, steps
+from tierkeep._job.managers.public import attach
 from tierkeep._loop.loop import Loop
-from tierkeep._managers.public import attach
 from tierkeep._rng import Rng
+from tierkeep._run._events import Event
+from tierkeep._run._load import latest_step, load, steps
 from tierkeep._tierkeep import Progress, Save
 from tierkeep._tierkeep import __version__ as __version__
 from tierkeep.errors import (

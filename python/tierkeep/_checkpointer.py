@@ -16,23 +16,24 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 from tierkeep._advice import WayIn
-from tierkeep._events import Callback
 from tierkeep._facts import Restored, StepInfo
 from tierkeep._loop.loop import Loop
 from tierkeep._loop.options import check_options
 from tierkeep._notes import add_note
+from tierkeep._ranks import identity
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._rename import Rename
 from tierkeep._restore._request import Request
 from tierkeep._run import _atexit, _rollback
 from tierkeep._run._driver import Driver
+from tierkeep._run._events import Callback
 from tierkeep._run._optimizer_guard import FENCE_SECONDS
 from tierkeep._run._restorer import Restorer
 from tierkeep._run._saver import Policy, Saver
 from tierkeep._run._saves import Saves, disk_failures
 from tierkeep._run._session import Session
-from tierkeep._settings import _agent, _ranks
+from tierkeep._settings import _agent
 from tierkeep._settings._address import absolute, places
 from tierkeep._settings._checks import (
     at_least_one,
@@ -300,8 +301,8 @@ class Checkpointer:
         path, url = places(destination, disk)
         policy = Policy.of(arguments)
         pickled = names(allow_pickle)
-        found = _ranks.detect(rank, world_size)
-        savers = _ranks.savers(ranks, found)
+        found = identity.detect(rank, world_size)
+        savers = identity.savers(ranks, found)
         settings = core_settings(arguments, (path, url), found, savers, policy.busy == "skip")
         origin = None if init_from is None else absolute(os.fsdecode(init_from))
         old = None if resume_from is None else absolute(os.fsdecode(resume_from))

@@ -27,10 +27,9 @@ from concurrent import futures
 from typing import Any
 
 from tierkeep._device import _copy_check
+from tierkeep._settings._versions import module_if_has
 from tierkeep._state import _types
 from tierkeep._state._sharded import Box, Sharded
-from tierkeep._versions import module_if_has
-from tierkeep._versions.jax import is_distributed, on_current_mesh
 from tierkeep.errors import InvalidError
 
 Offset = tuple[int, ...]
@@ -252,7 +251,7 @@ def targets(live: Any, is_weak: bool = False) -> tuple[dict[Offset, Any], Callab
     if isinstance(getattr(sharding, "mesh", None), jax.sharding.AbstractMesh):  # From `eval_shape`.
         if sharding.mesh.empty:
             sharding = None
-        elif (sharding := on_current_mesh(sharding)) is None:
+        elif (sharding := _on_current_mesh(sharding)) is None:
             raise InvalidError(
                 "an abstract array has no devices: restore inside jax.set_mesh(mesh)"
             )
@@ -454,18 +453,26 @@ def processes() -> tuple[int, int] | None:
     initialised; else None.
     """
     jax = if_imported()
-    if jax is None or not is_distributed():
+    if jax is None or not _is_distributed():
         return None
     return jax.process_index(), jax.process_count()
 
 
-def shared(name: str, drawn: str | None, timeout_s: float = 120.0) -> str:
-    """Sends the text that process 0 has drawn to all processes, over the store of JAX's
-    coordinator. No device takes part. `drawn` is None on the other processes.
-    """
-    client = sys.modules["jax._src.distributed"].global_state.client
-    if drawn is not None:
-        client.key_value_set(name, drawn)
-        return drawn
-    value: str = client.blocking_key_value_get(name, int(timeout_s * 1000))
-    return value
+# -- differences between releases ------------------------------------------------------------
+
+
+def _on_current_mesh(sharding: Any) -> Any:
+    """`sharding` on the mesh of `set_mesh`; None if no mesh is set."""
+    module = sys.modules["jax"].sharding
+    get_mesh = getattr(module, "get_mesh", None) or sys.modules["jax._src.mesh"].get_concrete_mesh
+    if (mesh := get_mesh()) is None or mesh.empty:
+        return None
+    return module.NamedSharding(mesh, sharding.spec, memory_kind=sharding.memory_kind)
+
+
+def _is_distributed() -> bool:
+    """Whether `jax.distributed` is initialised. JAX 0.4 has no function for that."""
+    if is_initialized := getattr(sys.modules.get("jax.distributed"), "is_initialized", None):
+        return bool(is_initialized())
+    state = getattr(sys.modules.get("jax._src.distributed"), "global_state", None)
+    return getattr(state, "client", None) is not None

@@ -13,7 +13,7 @@ import sys
 import zlib
 from typing import Any
 
-from tierkeep._versions import module_if_has
+from tierkeep._settings._versions import module_if_has
 
 logger = logging.getLogger("tierkeep")
 

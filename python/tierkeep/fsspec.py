@@ -31,9 +31,9 @@ from tierkeep._nodes import reading
 from tierkeep._restore._builder import Key, Part, empty
 from tierkeep._settings._address import anywhere
 from tierkeep._settings._names import Place, place
+from tierkeep._settings._versions import OLDEST, is_before
 from tierkeep._state._types import torch_if_imported
 from tierkeep._tierkeep import Found, Reader
-from tierkeep._versions import OLDEST, is_before
 from tierkeep._weights import _dcp_steps
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
 

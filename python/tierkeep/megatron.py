@@ -22,12 +22,15 @@ import torch.distributed.checkpoint as dcp
 from megatron.core.dist_checkpointing import ShardedObject, serialization
 from megatron.core.dist_checkpointing.strategies import torch as torch_dist
 
-from tierkeep._versions import expect_names
+from tierkeep._settings._versions import expect_names
 from tierkeep.torch import StorageReader, StorageWriter
 
 _COMMON = "common_state"
 
 expect_names("megatron-core", torch_dist, "_get_filesystem_reader", effect="`load` will fail")
+expect_names(
+    "megatron-core", torch_dist, "_replace_state_dict_keys_with_sharded_keys", effect="saves fail"
+)
 
 
 def save(sharded_state_dict: dict[str, Any], path: str | os.PathLike[str], **options: Any) -> None:

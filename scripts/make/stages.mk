@@ -22,6 +22,7 @@ lint: $(TOOLS)
 	$(BIN)/ruff format --quiet --check --config python/pyproject.toml $(PYTHON_PATHS)
 	$(BIN)/ruff check --quiet --config python/pyproject.toml $(PYTHON_PATHS)
 	$(BIN)/python scripts/imports.py
+	$(BIN)/python scripts/private_names.py
 
 build: compile setup develop
 

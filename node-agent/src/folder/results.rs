@@ -32,7 +32,7 @@ use super::{
     rank::{CLOSE, real_home},
 };
 
-/// A line from the trainer's first rank (`python/tierkeep/_attach/results.py`).
+/// A line from the trainer's first rank (`python/tierkeep/_job/results.py`).
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Message {

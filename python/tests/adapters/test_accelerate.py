@@ -22,8 +22,8 @@ from torch import nn
 
 import tierkeep
 from tierkeep._checkpointer import driver
-from tierkeep._hosts._accelerate_common import RankState
 from tierkeep.accelerate import Keeper, _Count
+from tierkeep.accelerate._common import RankState
 
 pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
 
@@ -161,7 +161,7 @@ def test_state_saved_by_hooks_is_restored(
 ) -> None:
     baseline = averaged(tmp_path / "whole", 6)
     assert "register_for_checkpointing" not in caplog.text
-    monkeypatch.setattr("tierkeep._hosts._accelerate_hooks._SMALL_BYTES", 0)
+    monkeypatch.setattr("tierkeep.accelerate._hooks._SMALL_BYTES", 0)
     averaged(run, 3)
     assert "register_for_checkpointing: tierkeep copies it without files" in caplog.text
     assert same(averaged(run, 6).state_dict(), baseline.state_dict())

@@ -8,7 +8,7 @@ import torch
 
 import tierkeep
 from tierkeep._checkpointer import driver
-from tierkeep._hosts._accelerate_common import RankState, named
+from tierkeep.accelerate._common import RankState, named
 
 
 def job(run, world, lr=0.1, exclude=None):

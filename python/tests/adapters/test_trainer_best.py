@@ -115,7 +115,7 @@ def test_best_model_that_keep_best_has_not_ranked(run, tmp_path, caplog, monkeyp
     expected = train(is_kept=False)
     shutil.rmtree(tmp_path / "out")
     if way == "too large":
-        monkeypatch.setattr("tierkeep._hosts._best_model._FILE_BYTES_MAX", 100)
+        monkeypatch.setattr("tierkeep._job.best_model._FILE_BYTES_MAX", 100)
     train(("step", 5), is_kept=way == "misspelt keep_best")
     assert ("'eval_score'" in caplog.text) == (way == "misspelt keep_best")
     train(("step", 5))

@@ -1,4 +1,4 @@
-"""The trainers that `_trainer_files._STATELESS` lists resume without a checkpoint of their own."""
+"""The trainers that `_files._STATELESS` lists resume without a checkpoint of their own."""
 
 import sys
 from pathlib import Path
@@ -9,7 +9,8 @@ from processes import ended, python
 SCRIPT = """
     import sys
     import datasets, sentence_transformers as st, torch, transformers, trl
-    from tierkeep._hosts import _overrides, _trainer_files
+    from tierkeep.transformers import _overrides
+    from tierkeep.transformers import _files
     from tierkeep.transformers import CheckpointCallback
 
     root = sys.argv[1]
@@ -65,7 +66,7 @@ SCRIPT = """
         run = f"{root}/{make.__name__}"
         job(make, 2, run)
         torch.testing.assert_close(job(make, 4, run), job(make, 4), rtol=0, atol=0, msg=run)
-    assert modules == set(_trainer_files._STATELESS), modules
+    assert modules == set(_files._STATELESS), modules
 """
 
 

@@ -12,8 +12,8 @@ from same import fingerprint
 from test_transformers import STEPS, all_of, data, make
 from transformers import EarlyStoppingCallback, TrainerCallback
 
-from tierkeep._hosts._stop_rules import StopRules
 from tierkeep._job import unfinished
+from tierkeep._job.stop_rules import StopRules
 from tierkeep.transformers import CheckpointCallback
 
 

@@ -33,7 +33,7 @@ def test_checkpoint_without_the_running_loss_resumes(run, tmp_path, monkeypatch)
     baseline = make(tmp_path / "baseline", 0)
     baseline.train()
     with monkeypatch.context() as patch:
-        patch.setattr("tierkeep._versions.transformers.RunningLoss.get", lambda _: None)
+        patch.setattr("tierkeep.transformers._compat.RunningLoss.get", lambda _: None)
         killed(run, tmp_path / "out", 5)
     callback = CheckpointCallback(run)
     trainer = make(tmp_path / "out", 1, callback)

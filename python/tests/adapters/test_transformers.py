@@ -27,8 +27,8 @@ from transformers.trainer_callback import ExportableState
 from versions import needs
 
 import tierkeep
-from tierkeep._hosts import _trainer_log
 from tierkeep._run import _stop
+from tierkeep._state import _trainer_log
 from tierkeep._tierkeep import Reader
 from tierkeep.transformers import CheckpointCallback
 

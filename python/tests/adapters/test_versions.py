@@ -12,8 +12,9 @@ import pytest
 from processes import ended, python
 from repository import ROOT
 
-from tierkeep import InvalidError, _jax, _versions
-from tierkeep._versions import OLDEST, release
+from tierkeep import InvalidError, _jax
+from tierkeep._settings import _versions
+from tierkeep._settings._versions import OLDEST, release
 
 PYTHON = ROOT / "python"
 
@@ -157,3 +158,17 @@ def test_missing_private_name_is_reported_with_its_library(monkeypatch, caplog):
         _versions.require_names("lightning", loop, "_early", "_gone")
     _versions.expect_names("lightning", loop, "_gone", effect="it is slow")
     assert "has no Loop._gone, so it is slow" in caplog.text
+
+
+def test_moved_module_is_reported_with_its_library_and_adapter(monkeypatch):
+    monkeypatch.setattr(_versions, "_installed", lambda _: "9.1")
+    message = r"tierkeep.torch does not work with torch 9\.1 \(.*gone.*\): upgrade tierkeep"
+    for code in ("import torch.gone", "from torch.nn import gone", "import torch; torch.nn.gone"):
+        with (
+            pytest.raises(InvalidError, match=message) as raised,
+            _versions.importing("tierkeep.torch", "torch"),
+        ):
+            exec(code)
+        assert isinstance(raised.value, ImportError)
+    with pytest.raises(ModuleNotFoundError), _versions.importing("tierkeep.torch", "torch"):
+        exec("import torch_gone")

@@ -52,10 +52,10 @@ os._exit(0)  # As if it were killed: what is in RAM is the agent's.
 ATTACHED = """
 import pathlib, sys
 import numpy, tierkeep
-from tierkeep import _attach
-from tierkeep._attach import results
+from tierkeep._job import launcher
+from tierkeep._job import results
 out, state = pathlib.Path("out").resolve(), {"x": numpy.zeros(4)}
-with _attach.training(), tierkeep.Checkpointer(sys.argv[1], disk=sys.argv[2] or None) as ckpt:
+with launcher.training(), tierkeep.Checkpointer(sys.argv[1], disk=sys.argv[2] or None) as ckpt:
     found = ckpt.restore(state)
     step = found.step if found else 0
     results.begin(ckpt, step, out, results.Output([]))

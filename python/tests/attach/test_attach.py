@@ -17,7 +17,7 @@ import pytest
 import torch
 
 import tierkeep
-from tierkeep._attach import inputs
+from tierkeep._job import inputs
 
 HEAD = """
 import json, os, signal, sys, torch

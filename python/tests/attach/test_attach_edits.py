@@ -12,8 +12,8 @@ import torch
 
 import tierkeep
 from tierkeep._advice import WayIn
-from tierkeep._attach import arguments
 from tierkeep._checkpointer import driver
+from tierkeep._job import arguments
 
 
 def described(world_size: int = 1, module: str = "trl.trainer", **values: Any) -> Any:
@@ -28,7 +28,7 @@ def described(world_size: int = 1, module: str = "trl.trainer", **values: Any) -
 @pytest.fixture
 def logged(caplog, monkeypatch) -> Any:
     """Returns the warning of a resume with the arguments `now`."""
-    monkeypatch.setattr("tierkeep._attach.run", lambda: "RUN")
+    monkeypatch.setattr("tierkeep._job.launcher.run", lambda: "RUN")
 
     def resume(before: Any, now: Any, is_finished: bool = True) -> str:
         caplog.clear()

@@ -77,7 +77,9 @@ def test_seed_checkpoint_stays_native_and_supplies_the_first_weights(start, run,
 @pytest.mark.parametrize("step", [0, 2, 3])
 def test_rollback_moves_later_native_steps_aside_once(start, tmp_path, step):
     start("import os; os.environ['TIERKEEP_KEEP_EVERY'] = '3'; train(7)")
-    source = f"from tierkeep import _attach; _attach.rollback_to = lambda: '{step}'; train(5)"
+    source = (
+        f"from tierkeep._job import launcher; launcher.rollback_to = lambda: '{step}'; train(5)"
+    )
     assert start(source) == f"step {step}, weight {step}"
     assert start(source) == "step 5, weight 5"
     assert sorted(os.listdir(tmp_path / "titan")) == ["abandoned", "step-2", "step-4"]

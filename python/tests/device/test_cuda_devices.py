@@ -14,8 +14,8 @@ from same import fingerprint
 
 import tierkeep
 import tierkeep.torch
-from tierkeep import _cuda, _tierkeep
-from tierkeep._device import _copy_check, _pinning
+from tierkeep import _tierkeep
+from tierkeep._device import _copy_check, _cuda, _pinning
 from tierkeep._restore import _upload
 
 pytestmark = pytest.mark.tmpfs

@@ -20,8 +20,7 @@ from same import fingerprint
 
 import tierkeep
 import tierkeep.torch
-from tierkeep import _cuda
-from tierkeep._device import _copy_check, _pinning
+from tierkeep._device import _copy_check, _cuda, _pinning
 from tierkeep._restore import _direct, _upload
 from tierkeep._restore._builder import collector_paused
 

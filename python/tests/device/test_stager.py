@@ -17,7 +17,7 @@ import torch
 from same import raw
 
 import tierkeep
-from tierkeep import _cuda
+from tierkeep._device import _cuda
 from tierkeep._restore import _upload
 
 pytestmark = pytest.mark.tmpfs

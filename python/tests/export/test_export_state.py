@@ -21,8 +21,8 @@ from versions import has
 import tierkeep
 import tierkeep.torch
 import tierkeep.transformers
-from tierkeep._hosts import _trainer_log
-from tierkeep._versions.accelerate import _skip_within_epoch
+from tierkeep._state import _trainer_log
+from tierkeep.accelerate._compat import _skip_within_epoch
 from tierkeep.torch import _runs
 
 pytestmark = pytest.mark.slow

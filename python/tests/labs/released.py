@@ -15,6 +15,7 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 from lab_release import ROOT, extract
@@ -89,12 +90,43 @@ OF_PRIVATE_CODE = {
     "test_stager",
 }  # fmt: skip
 #: Private modules that the release's tests import, and their current names.
-MOVED = {"tierkeep._hosts._unfinished": "tierkeep._job.unfinished"}
+MOVED = {
+    "_attach.inputs": "_job.inputs",
+    "_attach.results": "_job.results",
+    "_hosts._accelerate_common": "accelerate._common",
+    "_hosts._accelerate_hooks": "accelerate._hooks",
+    "_hosts._best_model": "_job.best_model",
+    "_hosts._overrides": "transformers._overrides",
+    "_hosts._stop_rules": "_job.stop_rules",
+    "_hosts._trainer_files": "transformers._files",
+    "_hosts._trainer_log": "_state._trainer_log",
+    "_hosts._unfinished": "_job.unfinished",
+    "_managers.orbax": "orbax._attach",
+    "_managers.plan": "_job.managers.plan",
+    "_managers.rollback": "_job.managers.rollback",
+    "_managers.run": "_job.managers.run",
+    "_nodes.group": "_ranks.group",
+    "_cuda": "_device._cuda",
+    "_settings._broadcast": "_ranks.broadcast",
+    "_versions": "_settings._versions",
+    "_versions.accelerate": "accelerate._compat",
+    "_versions.transformers": "transformers._compat",
+}
 
 
 def pytest_configure() -> None:
     for old, new in MOVED.items():
-        sys.modules[old] = importlib.import_module(new)
+        _add_module(f"tierkeep.{old}", importlib.import_module(f"tierkeep.{new}"))
+
+
+def _add_module(name: str, module: ModuleType) -> None:
+    package, _, member = name.rpartition(".")
+    try:
+        importlib.import_module(package)
+    except ModuleNotFoundError:
+        _add_module(package, ModuleType(package))
+    sys.modules[name] = module
+    setattr(sys.modules[package], member, module)
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

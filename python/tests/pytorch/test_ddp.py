@@ -120,7 +120,7 @@ def test_loop_stores_one_copy_after_rank_0_has_evaluated_alone(run):
 @pytest.mark.slow
 def test_no_rank_waits_for_one_that_has_stopped_comparing(run):
     script = """
-        import tierkeep._nodes.intersection as waits
+        import tierkeep._ranks.intersection as waits
         until = waits.until
 
         def never_in_vain(is_so, seconds):

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from processes import ended, start
 from seeds import SEED
 
-from tierkeep._nodes.group import _TorchStore
+from tierkeep._ranks.store import _TorchStore
 from tierkeep._run import _agreement
 
 
@@ -44,7 +44,7 @@ def test_ranks_get_one_answer_in_any_outage_and_order(seed, monkeypatch):
 def test_first_answer_counts_in_the_store_of_jax():
     script = """
         import os, jax
-        from tierkeep._nodes.group import _JaxStore
+        from tierkeep._ranks.store import _JaxStore
         jax.distributed.initialize(
             f"127.0.0.1:{os.environ['MASTER_PORT']}", 1, 0, cluster_detection_method="deactivate"
         )

@@ -14,7 +14,7 @@ from outages import skipping
 from polling import until
 
 import tierkeep
-from tierkeep._nodes.group import _TorchStore
+from tierkeep._ranks.store import _TorchStore
 from tierkeep._run import _skips
 
 STATE = {"w": torch.ones(4)}

@@ -7,7 +7,7 @@ import os
 import pytest
 
 import tierkeep
-from tierkeep._settings import _ranks
+from tierkeep._ranks import identity
 
 # torch/distributed/elastic/agent/server/local_elastic_agent.py, `_start_workers`.
 TORCHRUN = {
@@ -196,8 +196,8 @@ def test_rank_is_detected_from_launcher_variables(
     environment, expected = FOUND[name]
     for variable, value in environment.items():
         monkeypatch.setenv(variable, value)
-    assert _ranks.detect(None, None) == _ranks.Ranks(*expected)
-    assert _ranks.detect(5, 6) == _ranks.Ranks(5, 6, "arguments")
+    assert identity.detect(None, None) == identity.Ranks(*expected)
+    assert identity.detect(5, 6) == identity.Ranks(5, 6, "arguments")
 
 
 @pytest.mark.parametrize("name", REFUSED)
@@ -208,6 +208,6 @@ def test_single_process_mode_is_refused_if_the_launcher_indicates_more_ranks(
     for variable, value in environment.items():
         monkeypatch.setenv(variable, value)
     with pytest.raises(tierkeep.InvalidError, match=message):
-        _ranks.detect(None, None)
+        identity.detect(None, None)
     # Whoever knows says it.
-    assert _ranks.detect(None, 1) == _ranks.Ranks(0, 1, "arguments")
+    assert identity.detect(None, 1) == identity.Ranks(0, 1, "arguments")

@@ -40,7 +40,7 @@ class DyingStore:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["file", "tcp"])
 def test_broadcast_ignores_what_killed_ranks_have_left_in_the_store(kind, tmp_path, monkeypatch):
-    from tierkeep._settings import _broadcast
+    from tierkeep._ranks import broadcast
 
     def rank_main(rank, size, start, calls):
         group = SimpleNamespace(
@@ -51,9 +51,9 @@ def test_broadcast_ignores_what_killed_ranks_have_left_in_the_store(kind, tmp_pa
         )
         with contextlib.suppress(KilledError):
             for call in range(3):
-                assert _broadcast.broadcast(group, "t", [start, call, rank]) == [start, call, 0]
+                assert broadcast.broadcast(group, "t", [start, call, rank]) == [start, call, 0]
             arrived.add((start, rank))
-            _broadcast.barrier(group, "t")
+            broadcast.barrier(group, "t")
             assert all((start, other) in arrived for other in range(size))
             return True
 
@@ -63,7 +63,7 @@ def test_broadcast_ignores_what_killed_ranks_have_left_in_the_store(kind, tmp_pa
         store = dist.TCPStore("127.0.0.1", 0, is_master=True)
     arrived = set()
     for start in range(60):
-        monkeypatch.setattr(_broadcast, "_received", {})
+        monkeypatch.setattr(broadcast, "_received", {})
         size, is_killed = random.randint(2, 4), start % 3 < 2
         calls = iter(range(random.randrange(80) if is_killed else 100_000))
         with ThreadPoolExecutor(size) as pool:

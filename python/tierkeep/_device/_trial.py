@@ -15,8 +15,8 @@ from typing import Any, Literal
 import torch
 
 from tierkeep._checkpointer import Checkpointer
-from tierkeep._cuda import CHECKED_SAVES
 from tierkeep._device import _pinning
+from tierkeep._device._cuda import CHECKED_SAVES
 
 _STATE_BYTES_MIN, _STATE_BYTES_MAX = 1 << 20, 256 << 20
 # About 30 ms, so that the kernels behind it are still queued when a save starts its copies.

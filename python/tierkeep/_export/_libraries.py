@@ -23,7 +23,7 @@ from tierkeep._export._kinds import adapters_of, base_of, is_transformer, source
 from tierkeep._export._trace import Json, ReadableIndices, Trace, sources
 from tierkeep._rng import Rng
 from tierkeep._torch import _modules, _wrappers
-from tierkeep._versions.transformers import as_in_files, fp32_patterns, without_tied
+from tierkeep._weights._compat import as_in_files, fp32_patterns, without_tied
 
 
 def class_of(model: Any) -> Any:

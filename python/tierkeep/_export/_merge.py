@@ -5,6 +5,7 @@ with transformers. No code that a checkpoint names is imported, except classes o
 from __future__ import annotations
 
 import collections
+import contextlib
 import importlib
 import json
 import shutil
@@ -16,14 +17,13 @@ from typing import Any
 import torch
 import transformers
 
-from tierkeep import _versions
 from tierkeep._export._libraries import kept_in_fp32, plain_names
 from tierkeep._export._stored import TaskCheckpoint, Unread
+from tierkeep._settings import _versions
 from tierkeep._state import _markers, _types
 from tierkeep._tierkeep import path_matches, split_path
 from tierkeep._torch._base_hash import probe
-from tierkeep._versions.peft import merge_and_unload
-from tierkeep._versions.transformers import no_init_weights
+from tierkeep._weights._compat import no_init_weights
 from tierkeep.errors import InvalidError
 
 _BY_HAND = (
@@ -166,7 +166,7 @@ def _merged(adapted: Any, details: dict[str, Any]) -> Any:
             _untie(adapted, name)
     adapted.base_model.set_adapter(details["active"])
     try:
-        model = merge_and_unload(adapted)
+        model = _merge_and_unload(adapted)
     except (ValueError, NotImplementedError, TypeError) as error:
         raise InvalidError(f"PEFT cannot merge the adapter ({error}): leave out --merge") from error
     if not getattr(model.config, "tie_word_embeddings", True):
@@ -187,3 +187,17 @@ def _convert(model: Any, dtype: Any, details: dict[str, Any]) -> None:
     for tensor in state.values():
         if tensor.is_floating_point() and id(tensor) not in spared:
             tensor.data = tensor.data.to(dtype)
+
+
+def _merge_and_unload(adapted: Any) -> Any:
+    """The base model with the adapters merged into it. If that separates tied embeddings, older
+    releases leave them tied in the config, and `from_pretrained` would drop one of the two.
+    """
+    model = adapted.merge_and_unload()
+    with contextlib.suppress(AttributeError, NotImplementedError):  # It lacks one of them.
+        inputs, outputs = model.get_input_embeddings(), model.get_output_embeddings()
+        if inputs.weight.data_ptr() != outputs.weight.data_ptr():
+            for config in (model.config, model.config.get_text_config()):
+                if getattr(config, "tie_word_embeddings", False):
+                    config.tie_word_embeddings = False
+    return model

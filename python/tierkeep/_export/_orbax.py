@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,6 @@ import orbax.checkpoint as ocp
 from tierkeep._export._stored import TaskCheckpoint, Unread
 from tierkeep._state import _encoded, _markers
 from tierkeep._state._paths import Keys, place
-from tierkeep._versions.orbax import without_copies
 from tierkeep.errors import InvalidError
 
 _LEAVES = (int, float, str, np.number, jax.Array)
@@ -26,7 +26,7 @@ def write(stored: TaskCheckpoint, folder: Path, task: dict[str, Any]) -> None:
     config.update("jax_platforms", "cpu")  # A job may be using the accelerators.
     types = ocp.type_handlers
     registry = types.create_type_handler_registry(
-        (Unread, _OneAtATime(**without_copies())),
+        (Unread, _OneAtATime(**_without_copies())),
         *((kind, types.get_type_handler(kind)) for kind in _LEAVES),
     )
     handler = ocp.PyTreeCheckpointHandler(type_handler_registry=registry)
@@ -70,3 +70,9 @@ class _OneAtATime(ocp.type_handlers.NumpyHandler):  # type: ignore[misc]
 
     def memory_size(self, values: Sequence[Unread]) -> list[tuple[int, int]]:
         return [(0, 0)] * len(values)
+
+
+def _without_copies() -> dict[str, bool]:
+    """The arguments with which a `NumpyHandler` does not copy arrays. Older ones always do."""
+    known = inspect.signature(ocp.type_handlers.NumpyHandler).parameters
+    return {"deepcopy_host_arrays": False} if "deepcopy_host_arrays" in known else {}

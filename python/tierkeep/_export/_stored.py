@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-from tierkeep._load import _prune, _reader
 from tierkeep._restore._builder import Builder, Key, Make, Source, empty, key_of
+from tierkeep._run._load import _prune, _reader
 from tierkeep._state import _markers
 from tierkeep._state._paths import Include, Keys
 from tierkeep._state._script import split_record

@@ -2,4 +2,7 @@
 
 `job.py` has the class `Job`, which an adapter calls from its framework's hooks. `decisions.py` has
 its rules as pure functions, and `defaults.py` the few differences between the ways in.
+
+The other files have what several adapters share. `launcher.py` reports to `tierkeep run`, and
+`managers/` serves frameworks that go on writing checkpoints of their own.
 """

@@ -15,9 +15,9 @@ import weakref
 from collections.abc import Iterator, Mapping
 from typing import Any, Protocol
 
-from tierkeep import _attach, _jax
+from tierkeep import _jax
 from tierkeep._facts import Restored
-from tierkeep._job import defaults
+from tierkeep._job import defaults, launcher
 from tierkeep._job.decisions import Action
 from tierkeep._job.job import Job
 from tierkeep._run._driver import Driver
@@ -80,12 +80,12 @@ class Loop:
         self._accumulate = accumulate
         self._saves = not flag(restore.get("read_only"))
         #: Whether `tierkeep run` has started the script for this run, and waits for its reports.
-        self._is_launched = self._saves and _attach.is_launched() and _attach.is_run(driver.name)
+        self._is_launched = self._saves and launcher.is_launched() and launcher.is_run(driver.name)
         self._job = Job(ckpt, driver, defaults.of(defaults.LOOP, is_launched=self._is_launched))
         if self._is_launched:
             restore = _with_rollback_of_launcher(restore)
-            _attach.begin()
-            _attach.train_further()
+            launcher.begin()
+            launcher.train_further()
         self._metrics: dict[str, float] | None = None
         self.total = total
         if data is not None and not _script.has_room_for_record(state):
@@ -162,7 +162,7 @@ class Loop:
 
     def _report_finish(self) -> None:
         if self._is_launched:
-            _attach.finish()
+            launcher.finish()
 
     def __len__(self) -> int:
         return 0 if self._phase is _Phase.FINISHED else max(self.total - self._progress.step, 0)
@@ -280,7 +280,7 @@ class Loop:
 
 def _with_rollback_of_launcher(restore: Mapping[str, Any]) -> Mapping[str, Any]:
     """`tierkeep run --rollback-to` replaces a request that the script may have from earlier."""
-    request = _attach.rollback_to()
+    request = launcher.rollback_to()
     return restore if request is None else {**restore, "rollback_to": request}
 
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from tierkeep._loop.readers import length_of
 from tierkeep._run._changes import Changes
-from tierkeep._versions import module_if_has
+from tierkeep._settings._versions import module_if_has
 
 _watching: weakref.WeakSet[OtherLoaders] = weakref.WeakSet()
 

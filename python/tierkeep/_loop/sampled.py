@@ -25,9 +25,9 @@ from tierkeep._loop.parts import Generators, States, differing, parts_of, set_ep
 from tierkeep._loop.readers import Position, Reader, warn_of_other_order
 from tierkeep._loop.values import checksum, decode, encode
 from tierkeep._loop.workers import WorkerNumbers
+from tierkeep._settings._versions import module_if_has, require_names
 from tierkeep._state._variables import attributes
 from tierkeep._torch import _data_position
-from tierkeep._versions import module_if_has, require_names
 
 logger = logging.getLogger("tierkeep")
 

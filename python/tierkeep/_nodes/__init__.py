@@ -22,13 +22,14 @@ from typing import Any
 
 from tierkeep._nodes import last_nodes, memory, plan
 from tierkeep._nodes.folder import Folder
-from tierkeep._nodes.group import RANKS_MAX, Group
 from tierkeep._nodes.job_agent import JobAgent
 from tierkeep._nodes.mesh import Mesh
 from tierkeep._nodes.place import Place
 from tierkeep._nodes.plan import Node, Plan
 from tierkeep._nodes.probe import Beacon, Probe
-from tierkeep._settings import _launchers, _ranks
+from tierkeep._ranks import identity
+from tierkeep._ranks.group import RANKS_MAX, Group
+from tierkeep._settings import _launchers
 from tierkeep._tierkeep import check_bucket, is_local_folder, settings_for
 from tierkeep.errors import InvalidError, TierkeepError
 
@@ -75,11 +76,11 @@ class Nodes:
             Group.find(self._rank, size, self._given["attempt_id"]) if size <= RANKS_MAX else None
         )
 
-    def meet(self, ranks: _ranks.Ranks) -> None:
+    def meet(self, ranks: identity.Ranks) -> None:
         """Makes the plan now. All ranks must call this, or none."""
         self._group = self._find_group()
         if self._group is not None:
-            with _ranks.warning_if_late(ranks):
+            with identity.warning_if_late(ranks):
                 self.folder.agree(self._group, _CREATED_WITHIN)
                 self._plan = self._survey(self._group, _CREATED_WITHIN)
 

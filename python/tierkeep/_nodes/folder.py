@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from tierkeep._nodes.group import Group
+from tierkeep._ranks.group import Group
 from tierkeep._tierkeep import choose_folder, may_fall_back, view_folder
 from tierkeep.errors import UnavailableError
 

@@ -15,8 +15,9 @@ from collections.abc import Callable
 from typing import Any
 
 from tierkeep._nodes import Nodes
-from tierkeep._nodes.group import Group, _outcome, _value
-from tierkeep._settings import _agent, _ranks
+from tierkeep._ranks import identity
+from tierkeep._ranks.group import Group, _outcome, _value
+from tierkeep._settings import _agent
 from tierkeep.errors import TierkeepError
 
 _CLOSE_SECONDS = 1800.0
@@ -66,7 +67,7 @@ def main() -> None:
     nodes.folder.is_final = True  # The command has chosen it.
     nodes.host = coordinator.rpartition(":")[0].strip("[]") or None
     try:
-        nodes.meet(_ranks.Ranks(given["rank"], given["world_size"], "tierkeep run"))
+        nodes.meet(identity.Ranks(given["rank"], given["world_size"], "tierkeep run"))
         path, given = nodes.set_up()
     except TierkeepError as error:
         _send(error=str(error))

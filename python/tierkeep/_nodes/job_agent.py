@@ -28,8 +28,8 @@ from pathlib import Path
 from typing import IO, Any
 
 from tierkeep import _tierkeep
-from tierkeep._nodes.group import until
 from tierkeep._nodes.place import Place, read, replace
+from tierkeep._ranks.store import until
 from tierkeep.errors import FencedError, InvalidError, UnavailableError
 
 logger = logging.getLogger("tierkeep")

@@ -14,8 +14,8 @@ import logging
 import os
 from pathlib import Path
 
-from tierkeep._nodes.group import listed
 from tierkeep._nodes.place import Place, read, replace
+from tierkeep._ranks.group import listed
 from tierkeep._settings._checks import switch
 from tierkeep._tierkeep import is_local_folder, parse_path
 from tierkeep.errors import InvalidError

@@ -9,8 +9,8 @@ import os
 import shutil
 from typing import Any
 
-from tierkeep._nodes.group import Group
 from tierkeep._nodes.place import Place
+from tierkeep._ranks.group import Group
 from tierkeep._tierkeep import ram_limit, size_in_words
 from tierkeep.errors import InvalidError
 

@@ -24,10 +24,11 @@ from collections.abc import Callable
 from typing import Any
 
 from tierkeep._nodes import interfaces
-from tierkeep._nodes.group import Group, listed, until
 from tierkeep._nodes.job_agent import JobAgent, fingerprint
 from tierkeep._nodes.place import Place
 from tierkeep._nodes.plan import Plan
+from tierkeep._ranks.group import Group, listed
+from tierkeep._ranks.store import until
 from tierkeep._tierkeep import KeyPair, encrypt, job_certificate
 from tierkeep.errors import UnavailableError
 

@@ -14,9 +14,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal
 
-from tierkeep._nodes.group import listed
 from tierkeep._nodes.place import Place
 from tierkeep._nodes.probe import Sight
+from tierkeep._ranks.group import listed
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,8 +14,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Literal
 
-from tierkeep._nodes.group import until
 from tierkeep._nodes.place import nearest
+from tierkeep._ranks.store import until
 from tierkeep._tierkeep import is_local_folder
 
 #: "cached": the folder is shared, but this node does not see new files in time.

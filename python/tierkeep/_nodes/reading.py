@@ -23,11 +23,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from tierkeep._nodes import Nodes, job_agent, roll_call
+from tierkeep._nodes import Nodes, job_agent
 from tierkeep._nodes.folder import Folder
-from tierkeep._nodes.group import RANKS_MAX, Group, Store, store_of
 from tierkeep._nodes.place import Place, read
-from tierkeep._settings import _address, _agent, _launchers, _names, _ranks
+from tierkeep._ranks import identity, roll_call
+from tierkeep._ranks.group import RANKS_MAX, Group
+from tierkeep._ranks.store import Store, store_of
+from tierkeep._settings import _address, _agent, _launchers, _names
 from tierkeep._settings._core import place_settings
 from tierkeep._tierkeep import is_local_folder, reader_for, settings_for
 from tierkeep.errors import TierkeepError
@@ -50,7 +52,7 @@ def settle(run: str) -> None:
 
 def connect(run: str, step: int | None, options: Mapping[str, Any]) -> None:
     """Call this before reading `step` of `run` or, with None, before choosing a step."""
-    ranks = _ranks.of_process_group()
+    ranks = identity.of_process_group()
     is_rehearsal = _address.redirect is not None
     if ranks is None or not 1 < ranks.world_size <= RANKS_MAX or is_rehearsal:
         return
@@ -77,7 +79,7 @@ def _is_settled(key: str) -> bool:
     return above.step is not None and above.run in _settled
 
 
-def _may_have_other_nodes(store: Store, ranks: _ranks.Ranks) -> bool:
+def _may_have_other_nodes(store: Store, ranks: identity.Ranks) -> bool:
     if _launchers.has_other_nodes(os.environ, ranks.world_size):
         return True
     if "LOCAL_WORLD_SIZE" in os.environ or os.environ.get("SLURM_STEP_NUM_NODES") == "1":
@@ -88,7 +90,7 @@ def _may_have_other_nodes(store: Store, ranks: _ranks.Ranks) -> bool:
 class _View:
     """What one rank knows about the run without the others."""
 
-    def __init__(self, run: str, ranks: _ranks.Ranks, options: Mapping[str, Any]) -> None:
+    def __init__(self, run: str, ranks: identity.Ranks, options: Mapping[str, Any]) -> None:
         path, url = _address.places(run, options.get("disk"))
         self.ranks = ranks
         self.path = _address.absolute(path)

@@ -108,9 +108,9 @@ def _transformers() -> None:
         return original(callback, trainer, **kwargs)
 
     # The Trainer's own checkpoints may be newer than the one to resume from.
-    wrap(importlib.import_module("tierkeep._hosts._trainer_own").OwnCheckpoints, "newest")(
-        lambda *_: None
-    )
+    wrap(
+        importlib.import_module("tierkeep.transformers._own_checkpoints").OwnCheckpoints, "newest"
+    )(lambda *_: None)
 
 
 def install() -> None:

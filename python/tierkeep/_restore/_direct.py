@@ -18,8 +18,8 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
-from tierkeep._cuda import Stager
 from tierkeep._device import _copy_check, _pinning
+from tierkeep._device._cuda import Stager
 from tierkeep._restore._upload import Row
 from tierkeep._state import _types
 

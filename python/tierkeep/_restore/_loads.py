@@ -27,10 +27,10 @@ from tierkeep import _advice
 from tierkeep._notes import add_note
 from tierkeep._restore._backup import Backup
 from tierkeep._rng import Rng
+from tierkeep._settings._versions import module_if_has
 from tierkeep._state import _encoded, _tree, _types
 from tierkeep._torch import _data_position, _tensors
 from tierkeep._torch._named_optimizer import NamedOptimizer
-from tierkeep._versions import module_if_has
 from tierkeep.errors import InvalidError, MismatchError, TierkeepError
 
 logger = logging.getLogger("tierkeep")

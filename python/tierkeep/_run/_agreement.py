@@ -18,7 +18,7 @@ from __future__ import annotations
 import collections
 import contextlib
 
-from tierkeep._nodes.group import store_of
+from tierkeep._ranks.store import store_of
 from tierkeep._run._session import Session
 
 #: How many of its answers a rank leaves in the store, for ranks that are behind.

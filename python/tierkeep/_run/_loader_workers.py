@@ -24,8 +24,8 @@ from multiprocessing.process import BaseProcess
 from typing import Any
 
 from tierkeep._run._changes import Changes, Undo
+from tierkeep._settings._versions import expect_names
 from tierkeep._tierkeep import ignore_signal_unless_from
-from tierkeep._versions import expect_names
 
 #: By library, the module with the function that its workers run.
 _WORKERS = {

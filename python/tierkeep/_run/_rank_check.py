@@ -28,8 +28,9 @@ from pathlib import Path
 from typing import Any
 
 from tierkeep import _advice
-from tierkeep._nodes.group import listed, store_of, until
 from tierkeep._nodes.place import read, replace
+from tierkeep._ranks.group import listed
+from tierkeep._ranks.store import store_of, until
 from tierkeep._rng import positions
 from tierkeep._run._fingerprint import Fingerprint
 from tierkeep._run._session import Session

@@ -30,12 +30,12 @@ from pathlib import Path
 from typing import Any
 
 from tierkeep._advice import Advisor
-from tierkeep._cuda import Stager
-from tierkeep._events import Callback, EventDispatcher
+from tierkeep._device._cuda import Stager
 from tierkeep._facts import StepInfo
 from tierkeep._nodes import Nodes
-from tierkeep._nodes.group import Group
+from tierkeep._ranks.group import Group
 from tierkeep._run._changes import Changes
+from tierkeep._run._events import Callback, EventDispatcher
 from tierkeep._run._status import Status
 from tierkeep._run._store_once import StoreOnce
 from tierkeep._settings import _numa

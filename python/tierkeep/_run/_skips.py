@@ -24,7 +24,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from tierkeep._nodes.group import store_of
+from tierkeep._ranks.store import store_of
 from tierkeep._run._session import Session
 from tierkeep._tierkeep import Save
 

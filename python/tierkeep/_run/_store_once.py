@@ -21,9 +21,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from tierkeep._nodes import Nodes
-from tierkeep._nodes.group import store_of
-from tierkeep._nodes.intersection import has_any_left, intersection, leave
-from tierkeep._settings import _ranks
+from tierkeep._ranks.intersection import has_any_left, intersection, leave
+from tierkeep._ranks.store import distributed, store_of
 from tierkeep._torch import _ddp
 from tierkeep._torch._checksums import checksums
 from tierkeep._torch._expanded import Expanded
@@ -102,13 +101,13 @@ class StoreOnce:
             and len(self._settings["savers"]) == size
             and bool(self._nodes.neighbours)
             and _ddp.is_in(state)
-            and _ranks.distributed() is not None
+            and distributed() is not None
             and store_of(self._settings["rank"], size) is not None
         )
 
     def _compare(self, series: str, step: int, tensors: dict[str, Any]) -> dict[str, str] | None:
         """The checksums of the tensors that all ranks have. None if a rank is late."""
-        dist = _ranks.distributed()
+        dist = distributed()
         waits_for_evaluation = self.expects_rank_0 and self._settings["rank"] != 0
         seconds = _EVALUATION_SECONDS if waits_for_evaluation else _WAIT_SECONDS
         own = _checksums(tensors, tensors.keys() - self._differing)
@@ -125,7 +124,7 @@ class StoreOnce:
         return {name: checksum for name, checksum in own.items() if checksum in common}
 
     def _note_late(self, series: str, step: int) -> None:
-        dist = _ranks.distributed()
+        dist = distributed()
         self._late_saves += 1
         is_for_good = self._late_saves == _LATE_SAVES_MAX or has_any_left(dist, series)
         if is_for_good:

@@ -6,7 +6,8 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
-from tierkeep._settings import _agent, _ranks, _replicas
+from tierkeep._ranks import identity
+from tierkeep._settings import _agent, _replicas
 from tierkeep._settings._address import absolute, bucket, of_disk, with_bucket_retention
 from tierkeep._settings._checks import size
 
@@ -16,7 +17,7 @@ _UNCHANGED = ("job", "replicas", "redundancy", "slots", "keep_best", "metric", "
 def core_settings(
     arguments: Mapping[str, Any],
     place: tuple[str, str | None],
-    ranks: _ranks.Ranks,
+    ranks: identity.Ranks,
     savers: list[int],
     skip_if_busy: bool,
 ) -> dict[str, object]:
@@ -31,7 +32,7 @@ def core_settings(
         "world_size": ranks.world_size,
         "savers": savers,
         "replicated": _replicas.rules(arguments["replicated"], savers),
-        "attempt_id": arguments["attempt_id"] or _ranks.shared_attempt_id(ranks),
+        "attempt_id": arguments["attempt_id"] or identity.shared_attempt_id(ranks),
         "agent": _agent.requested(arguments["agent"], ram_dir, limit, place),
         "ram_dir": None if ram_dir is None else absolute(os.fsdecode(ram_dir)),
         "ram_bytes_max": limit,
@@ -44,7 +45,7 @@ def core_settings(
 
 
 def place_settings(
-    options: Mapping[str, Any], place: tuple[str, str | None], ranks: _ranks.Ranks
+    options: Mapping[str, Any], place: tuple[str, str | None], ranks: identity.Ranks
 ) -> dict[str, Any]:
     """Only the settings that say where a run is, from any options. Waits for no other rank."""
     ram_dir = options.get("ram_dir")

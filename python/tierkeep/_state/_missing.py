@@ -21,11 +21,11 @@ from collections.abc import Iterable
 from typing import Any
 
 from tierkeep._rng import Rng
+from tierkeep._settings._versions import module_if_has
 from tierkeep._state import _encoded, _tree, _types, _variables
 from tierkeep._state._paths import place
 from tierkeep._state._variables import attributes, kind_of
 from tierkeep._torch import _data_position
-from tierkeep._versions import module_if_has
 
 logger = logging.getLogger("tierkeep")
 

@@ -9,12 +9,10 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from tierkeep._versions.flax import object_class, set_raw_value
-
 
 def is_mutable(node: Any) -> bool:
     """Whether `node` is an NNX variable, or an NNX object such as a module."""
-    return is_variable(node) or isinstance(node, object_class())
+    return is_variable(node) or isinstance(node, _object_class())
 
 
 def is_variable(node: Any) -> bool:
@@ -27,4 +25,18 @@ def set_child(node: Any, key: Any, value: Any) -> None:
     if not is_variable(node):
         object.__setattr__(node, str(key), value)
     else:
-        set_raw_value(node, value)
+        _set_raw_value(node, value)
+
+
+def _object_class() -> Any:
+    """The base class of NNX modules, for `isinstance`. Older releases call it `Object`."""
+    nnx = sys.modules.get("flax.nnx")
+    return getattr(nnx, "Pytree", None) or getattr(nnx, "Object", ())
+
+
+def _set_raw_value(variable: Any, value: Any) -> None:
+    """Sets the value of an `nnx.Variable` without running its hooks."""
+    if hasattr(type(variable), "set_raw_value"):
+        variable.set_raw_value(value)
+    else:
+        variable.raw_value = value

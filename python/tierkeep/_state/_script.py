@@ -55,7 +55,7 @@ _LOOSE_MAX = 1000
 _OF_RECURSIVE_SCHEDULES = ("T_max", "eta_min", "total_iters", "power", "start_factor", "end_factor")
 
 Values = dict[str, Any]
-#: Descriptions of the model and of the data set (`_attach/inputs.py`).
+#: Descriptions of the model and of the data set (`_job/inputs.py`).
 Inputs = dict[str, list[str]]
 
 

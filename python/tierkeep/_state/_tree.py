@@ -16,9 +16,9 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
 from tierkeep import _jax
+from tierkeep._settings._versions import module_if_has
 from tierkeep._state import _omegaconf, _types
 from tierkeep._state._paths import Keys, place
-from tierkeep._versions import module_if_has
 from tierkeep.errors import InvalidError
 
 #: The same as `VALUE_DEPTH_MAX` in the core.

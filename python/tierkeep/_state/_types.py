@@ -19,8 +19,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from tierkeep import _tierkeep
+from tierkeep._settings._versions import module_if_has
 from tierkeep._state import _markers
-from tierkeep._versions import module_if_has
 from tierkeep.errors import InvalidError, UnavailableError
 
 TORCH_DTYPES: dict[str, str] = _tierkeep.torch_dtypes()

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from tierkeep import _advice
-from tierkeep._versions import module_if_has
+from tierkeep._settings._versions import module_if_has
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")

@@ -9,7 +9,7 @@ import sys
 import weakref
 from typing import Any
 
-from tierkeep._settings import _ranks
+from tierkeep._ranks.store import distributed
 from tierkeep._state import _tree
 from tierkeep._torch._trained import Trained
 
@@ -19,7 +19,7 @@ _models: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 def note(wrapper: Any, inner: Any) -> None:
     """Remembers `inner` if `wrapper`, which may be compiled, is a DDP over all ranks."""
     wrapper = getattr(wrapper, "_orig_mod", wrapper)
-    dist = _ranks.distributed()
+    dist = distributed()
     is_ddp = isinstance(wrapper, sys.modules["torch"].nn.parallel.DistributedDataParallel)
     if is_ddp and dist is not None and wrapper.process_group.size() == dist.get_world_size():
         _models[id(inner)] = inner

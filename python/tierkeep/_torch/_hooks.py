@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tierkeep._run._changes import Changes, Undo
-from tierkeep._versions import module_if_has
+from tierkeep._settings._versions import module_if_has
 
 
 def uncompiled(hook: Callable[..., None]) -> Callable[..., None]:

@@ -26,9 +26,9 @@ from typing import Any
 from tierkeep import _advice
 from tierkeep._notes import add_note
 from tierkeep._rng import Rng, imported_states, is_generator
+from tierkeep._settings._versions import module_if_has, require_names
 from tierkeep._state import _encoded, _tree
 from tierkeep._torch._data_position import UNSTARTED, sampler_of
-from tierkeep._versions import module_if_has, require_names
 from tierkeep.errors import InvalidError
 
 State = dict[str, Any]

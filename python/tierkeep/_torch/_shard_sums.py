@@ -16,7 +16,7 @@ import zlib
 from collections.abc import Callable
 from typing import Any
 
-from tierkeep._settings._broadcast import reduce
+from tierkeep._ranks.broadcast import reduce
 from tierkeep._state import _sharded, _types
 
 # Elements that are summed at a time. Each takes 8 bytes of temporary memory.

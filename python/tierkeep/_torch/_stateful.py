@@ -9,9 +9,9 @@ from typing import Any
 
 from tierkeep._notes import add_note
 from tierkeep._rng import Rng
+from tierkeep._settings._versions import module_if_has
 from tierkeep._state import _markers
 from tierkeep._torch import _loader_start
-from tierkeep._versions import module_if_has
 
 logger = logging.getLogger("tierkeep")
 

@@ -17,11 +17,10 @@ has deleted the step: `tierkeep ls` shows which steps exist. DeepSpeed's own scr
 files: `export` writes them.
 """
 
-from tierkeep import _versions
+from tierkeep._settings import _versions
 
-_versions.check(__name__, "torch", "deepspeed")
-
-from tierkeep.deepspeed._engine import CheckpointEngine, attach, resume
-from tierkeep.deepspeed._reading import export
+with _versions.importing(__name__, "torch", "deepspeed"):
+    from tierkeep.deepspeed._engine import CheckpointEngine, attach, resume
+    from tierkeep.deepspeed._reading import export
 
 __all__ = ["CheckpointEngine", "attach", "export", "resume"]

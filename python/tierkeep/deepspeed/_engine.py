@@ -20,13 +20,12 @@ from deepspeed.runtime.checkpoint_engine.checkpoint_engine import (
 )
 
 from tierkeep._checkpointer import Checkpointer, driver
+from tierkeep._ranks.broadcast import barrier
 from tierkeep._settings import _ignored
 from tierkeep._settings._address import anywhere
-from tierkeep._settings._broadcast import barrier
 from tierkeep._tierkeep import Reader, parse_address
-from tierkeep._versions import require_names
-from tierkeep._versions.deepspeed import committed_tag, read_with
 from tierkeep.deepspeed import _files, _values
+from tierkeep.deepspeed._compat import check_engine, committed_tag, read_with
 from tierkeep.deepspeed._reading import OWN, CheckpointShards, tag_of
 from tierkeep.deepspeed._repartition import Repartition, repartition
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
@@ -58,7 +57,7 @@ def attach(
             The other is offloading the optimizer's state to NVMe, because DeepSpeed copies those
             files without going through its checkpoint engine.
     """
-    require_names("deepspeed", engine, "checkpoint_engine")
+    check_engine(engine)
     before = engine.checkpoint_engine
     if isinstance(before, CheckpointEngine):
         before.cleanup()

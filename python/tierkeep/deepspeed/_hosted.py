@@ -21,12 +21,12 @@ from typing import Any
 
 from tierkeep import _advice
 from tierkeep._checkpointer import Checkpointer, driver
-from tierkeep._hosts._patches import replaced
+from tierkeep._job.patches import replaced
 from tierkeep._state._paths import Exclude
 from tierkeep._tierkeep import Found
 from tierkeep._torch import _rates
-from tierkeep._versions import expect_names, require_names
 from tierkeep.deepspeed import _files, _values
+from tierkeep.deepspeed._compat import check_hosted_engine
 from tierkeep.deepspeed._partition import Partition
 from tierkeep.deepspeed._reading import HOSTED, CheckpointShards
 from tierkeep.deepspeed._repartition import repartition
@@ -52,14 +52,7 @@ class HostedEngine:
     """The state of `engine` without its model. `suffix` ends the keys of a second engine."""
 
     def __init__(self, engine: Any, suffix: str) -> None:
-        require_names("deepspeed", engine, "checkpoint_engine")
-        expect_names(
-            "deepspeed",
-            engine,
-            "module_state_dict",
-            "_copy_recovery_script",
-            effect="saves may be larger, or fail",
-        )
+        check_hosted_engine(engine)
         self._engine, self.optimizer = engine, engine.basic_optimizer
         self.key = HOSTED + suffix
         self._model_key, self._optimizer_key = f"model{suffix}", f"optimizer{suffix}"

@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from tierkeep._checkpointer import Checkpointer, driver
-from tierkeep._hosts._best_model import BestModels
-from tierkeep._load import read
+from tierkeep._job.best_model import BestModels
+from tierkeep._run._load import read
 from tierkeep._torch._wrappers import as_in_torch
 from tierkeep.errors import CheckpointNotFoundError, TierkeepError
 from tierkeep.lightning import _host

@@ -11,22 +11,20 @@ import os
 from collections.abc import Callable, Iterable
 from typing import Any, Literal
 
-from tierkeep import _versions
 from tierkeep._advice import WayIn, go_back
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
-from tierkeep._hosts import _best_model
-from tierkeep._hosts._patches import replaced, wrapped
-from tierkeep._hosts._stop_rules import ATTRIBUTE, StopRules, log_no_step_left
-from tierkeep._job import defaults, job, unfinished
+from tierkeep._job import best_model, defaults, job, unfinished
 from tierkeep._job.decisions import Action
+from tierkeep._job.patches import replaced, wrapped
+from tierkeep._job.stop_rules import ATTRIBUTE, StopRules, log_no_step_left
 from tierkeep._rng import Rng
 from tierkeep._run import _rollback
-from tierkeep._settings import _ignored
+from tierkeep._settings import _ignored, _versions
 from tierkeep._torch import _rates
-from tierkeep._versions.lightning import check_trainer
 from tierkeep.errors import InvalidError, MismatchError
 from tierkeep.lightning import _best, _epoch_start, _host, _pruning, _repeats
+from tierkeep.lightning._compat import check_trainer
 from tierkeep.lightning._edits import Edits
 from tierkeep.lightning._rollback import warn_of_own_file
 from tierkeep.lightning._state import LightningState, state_of, writers_of
@@ -185,8 +183,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         _versions.require(_host.PACKAGE, "2.5", "tierkeep.lightning.CheckpointCallback")
         if self._options.get("resume_from") is not None:
             raise InvalidError("with Lightning, pass fit(ckpt_path=...) instead of resume_from")
-        self._state, self._rest = state_of(trainer, self._allow_pickle, self._trainable_only)
         check_trainer(_host.PACKAGE, trainer, writers_of(trainer))
+        self._state, self._rest = state_of(trainer, self._allow_pickle, self._trainable_only)
         self._ckpt = ckpt = self._open(trainer)
         if self._stopped:
             job.train_again()
@@ -224,7 +222,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             self._go_on(trainer)
         elif self._seen == 0:
             warn_of_own_file(trainer, ckpt)
-        follows_monitor = not _best_model.is_chosen_by_user(self._options)
+        follows_monitor = not best_model.is_chosen_by_user(self._options)
         self._validations = _best.Validations(trainer, ckpt, follows_monitor)
         if self.restored is not None:
             self._validations.put_best_back(trainer)
@@ -241,7 +239,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     def _open(self, trainer: Any) -> Checkpointer:
         options = {"destination": self._destination, **self._options}
-        ckpt = _best_model.open_run(options, *_best.ranking_of(trainer), self._state)
+        ckpt = best_model.open_run(options, *_best.ranking_of(trainer), self._state)
         driver(ckpt).advisor.way_in = self._way_in
         signals = {} if self._stop_on_sigterm else {"stop_signals": "add stop_on_sigterm=True"}
         _ignored.warn("Lightning", ckpt.rank, options, _ignored.OVERLAP | signals)

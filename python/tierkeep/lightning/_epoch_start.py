@@ -23,7 +23,7 @@ from typing import Any
 
 import torch
 
-from tierkeep._hosts._patches import replaced, wrapped
+from tierkeep._job.patches import replaced, wrapped
 from tierkeep._restore._loads import copied
 from tierkeep._rng import Rng
 from tierkeep._state._tree import is_object

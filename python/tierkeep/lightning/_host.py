@@ -9,7 +9,7 @@ import importlib.util
 import sys
 from typing import Any
 
-from tierkeep import _versions
+from tierkeep._settings import _versions
 
 
 def _names() -> tuple[str, str]:
@@ -24,14 +24,18 @@ _trainer, _fabric = _names()
 
 #: The name for pip.
 PACKAGE = "lightning" if _trainer == "lightning.pytorch" else "pytorch-lightning"
-_versions.check("tierkeep.lightning", "torch", PACKAGE)
 
-Callback: Any = importlib.import_module(f"{_trainer}.callbacks").Callback
-EarlyStopping: Any = importlib.import_module(f"{_trainer}.callbacks").EarlyStopping
-Timer: Any = importlib.import_module(f"{_trainer}.callbacks").Timer
-CheckpointIO: Any = importlib.import_module(f"{_fabric}.plugins.io.checkpoint_io").CheckpointIO
-TorchCheckpointIO: Any = importlib.import_module(f"{_fabric}.plugins.io.torch_io").TorchCheckpointIO
-get_filesystem: Any = importlib.import_module(f"{_fabric}.utilities.cloud_io").get_filesystem
-saving: Any = importlib.import_module(f"{_trainer}.core.saving")
-is_overridden: Any = importlib.import_module(f"{_trainer}.utilities.model_helpers").is_overridden
-CheckpointHooks: Any = importlib.import_module(f"{_trainer}.core.hooks").CheckpointHooks
+with _versions.importing("tierkeep.lightning", "torch", PACKAGE):
+    Callback: Any = importlib.import_module(f"{_trainer}.callbacks").Callback
+    EarlyStopping: Any = importlib.import_module(f"{_trainer}.callbacks").EarlyStopping
+    Timer: Any = importlib.import_module(f"{_trainer}.callbacks").Timer
+    CheckpointIO: Any = importlib.import_module(f"{_fabric}.plugins.io.checkpoint_io").CheckpointIO
+    TorchCheckpointIO: Any = importlib.import_module(
+        f"{_fabric}.plugins.io.torch_io"
+    ).TorchCheckpointIO
+    get_filesystem: Any = importlib.import_module(f"{_fabric}.utilities.cloud_io").get_filesystem
+    saving: Any = importlib.import_module(f"{_trainer}.core.saving")
+    is_overridden: Any = importlib.import_module(
+        f"{_trainer}.utilities.model_helpers"
+    ).is_overridden
+    CheckpointHooks: Any = importlib.import_module(f"{_trainer}.core.hooks").CheckpointHooks

@@ -10,11 +10,11 @@ from typing import Any
 import torch
 
 from tierkeep._checkpointer import Level, driver
-from tierkeep._load import load
 from tierkeep._notes import add_note
-from tierkeep._versions.lightning import load_options
+from tierkeep._run._load import load
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
 from tierkeep.lightning import _host, _markers
+from tierkeep.lightning._compat import load_options
 from tierkeep.lightning._state import with_configs, without_code
 from tierkeep.torch import _runs
 

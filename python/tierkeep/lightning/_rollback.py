@@ -23,6 +23,7 @@ def warn_of_own_file(trainer: Any, ckpt: Checkpointer) -> None:
     if Path(trainer.ckpt_path).resolve().parent in folders:
         logger.warning(
             "the run starts over, but Lightning has loaded %s, so training continues from that "
-            "file. To train from step 0, move the job's files out of that folder, and go back again",
+            "file. To train from step 0, move the job's files out of that folder, and go back "
+            "again",
             trainer.ckpt_path,
         )

@@ -12,8 +12,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from tierkeep import _tierkeep
-from tierkeep._hosts import _overrides
-from tierkeep._hosts._patches import replaced
+from tierkeep._job.patches import replaced
 from tierkeep._state import _markers, _omegaconf, _tree, _types
 from tierkeep._torch import _ddp
 from tierkeep.errors import InvalidError
@@ -23,6 +22,7 @@ from tierkeep.lightning._epoch_start import Draws
 from tierkeep.lightning._loaders import Loaders
 from tierkeep.lightning._metrics import Metrics
 from tierkeep.torch._training import training_state, unwrapped
+from tierkeep.transformers import _overrides
 
 logger = logging.getLogger("tierkeep")
 

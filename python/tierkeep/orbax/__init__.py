@@ -18,14 +18,13 @@ them too. Orbax commits a step only after the checkpoint of all processes is com
 The run keeps what Orbax has committed until Orbax deletes it.
 """
 
-from tierkeep import _versions
+from tierkeep._settings import _versions
 
-_versions.check(__name__, "orbax-checkpoint", "jax")
-
-from tierkeep.orbax import _cleanup
-from tierkeep.orbax._handler import Handler, Restore, Save
-from tierkeep.orbax._next import PyTreeHandler, context
-from tierkeep.orbax._runs import close_all
+with _versions.importing(__name__, "orbax-checkpoint", "jax"):
+    from tierkeep.orbax import _cleanup
+    from tierkeep.orbax._handler import Handler, Restore, Save
+    from tierkeep.orbax._next import PyTreeHandler, context
+    from tierkeep.orbax._runs import close_all
 
 __all__ = ["Handler", "PyTreeHandler", "Restore", "Save", "close_all", "context"]
 

@@ -34,6 +34,7 @@ from tierkeep._facts import StepInfo
 from tierkeep._nodes import reading
 from tierkeep._nodes.folder import Folder
 from tierkeep._notes import add_note
+from tierkeep._ranks.identity import detect
 from tierkeep._restore._builder import Builder
 from tierkeep._restore._plan import RestoreOptions
 from tierkeep._run._restorer import Part, fill
@@ -41,7 +42,6 @@ from tierkeep._run._saves import most_durable
 from tierkeep._settings import _ignored
 from tierkeep._settings._address import anywhere, places, run_key
 from tierkeep._settings._checks import names
-from tierkeep._settings._ranks import detect
 from tierkeep._state._paths import Include
 from tierkeep._tierkeep import Found, Reader, Save
 from tierkeep.errors import CheckpointNotFoundError, InvalidError, TierkeepError

@@ -12,14 +12,13 @@ Passing `checkpoint_id="tierkeep:///ckpt/gpt/step-100"` instead has the same eff
     state = tierkeep.torch.training_state(model, optimizer, scheduler=scheduler, loader=loader)
 """
 
-from tierkeep import _versions
+from tierkeep._settings import _versions
 
-_versions.check(__name__, "torch")
-
-from tierkeep.torch import _url
-from tierkeep.torch._reader import StorageReader
-from tierkeep.torch._training import OptimizerState, training_state
-from tierkeep.torch._writer import StorageWriter
+with _versions.importing(__name__, "torch"):
+    from tierkeep.torch import _url
+    from tierkeep.torch._reader import StorageReader
+    from tierkeep.torch._training import OptimizerState, training_state
+    from tierkeep.torch._writer import StorageWriter
 
 __all__ = ["OptimizerState", "StorageReader", "StorageWriter", "training_state"]
 

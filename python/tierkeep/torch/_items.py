@@ -30,7 +30,7 @@ from tierkeep._restore._builder import Make
 from tierkeep._state import _markers, _types
 from tierkeep._state._sharded import Box, Pieces
 from tierkeep._tierkeep import Found
-from tierkeep._versions.torch import DCP_VERSION
+from tierkeep.torch._compat import DCP_VERSION
 
 Path = tuple[str | int, ...]
 

@@ -23,10 +23,10 @@ from tierkeep._restore._builder import Builder, Key, Part
 from tierkeep._settings._address import anywhere
 from tierkeep._settings._names import is_place, place
 from tierkeep._tierkeep import Found, Reader, parse_path
-from tierkeep._versions.torch import fsspec_storage
 from tierkeep._weights import _dcp_steps, _formats
 from tierkeep.errors import CheckpointNotFoundError, InvalidError, TierkeepError
 from tierkeep.torch import _items, _runs
+from tierkeep.torch._compat import fsspec_storage
 
 
 class StorageReader(_StorageReader):

@@ -19,8 +19,8 @@ from tierkeep._notes import add_note
 from tierkeep._run._saves import most_durable
 from tierkeep._settings import _ignored
 from tierkeep._settings._address import run_key
+from tierkeep._settings._versions import expect_names
 from tierkeep._tierkeep import Save
-from tierkeep._versions import expect_names
 from tierkeep.errors import InvalidError
 from tierkeep.torch._staged import LastWrite
 

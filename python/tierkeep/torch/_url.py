@@ -12,8 +12,8 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from tierkeep._versions.torch import fsspec_storage
 from tierkeep.torch import _titan
+from tierkeep.torch._compat import fsspec_storage
 from tierkeep.torch._reader import StorageReader
 from tierkeep.torch._writer import StorageWriter
 

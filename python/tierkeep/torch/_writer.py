@@ -20,13 +20,13 @@ from torch.distributed.checkpoint.storage import WriteResult
 from torch.futures import Future
 
 from tierkeep._checkpointer import driver
+from tierkeep._ranks.broadcast import broadcast
 from tierkeep._run._saves import failure
-from tierkeep._settings._broadcast import broadcast
 from tierkeep._settings._names import is_place, place
 from tierkeep._tierkeep import Save
-from tierkeep._versions.torch import DCP_VERSION, before_staging, planned_bytes
 from tierkeep.errors import InvalidError
 from tierkeep.torch import _items, _runs
+from tierkeep.torch._compat import DCP_VERSION, before_staging, planned_bytes
 from tierkeep.torch._staged import Source, Staged, keep
 
 

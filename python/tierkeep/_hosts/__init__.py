@@ -1,1 +1,0 @@
-"""Code that the adapters for Accelerate and Transformers need."""

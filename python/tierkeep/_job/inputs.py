@@ -1,0 +1,181 @@
+"""Recognises a job's model and data set, so that an edited configuration resumes no other job.
+
+Nothing here draws random numbers, calls a collective, or runs the data set's transforms.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import heapq
+import logging
+import os
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch.utils.data import ConcatDataset, Subset, TensorDataset
+
+from tierkeep._job import launcher
+from tierkeep._settings._checks import switch
+from tierkeep._state._script import Inputs
+from tierkeep.errors import MismatchError
+
+logger = logging.getLogger("tierkeep")
+
+#: The sizes of the samples: rows of a data set, tensors of a model, and values of a tensor.
+_ROWS, _TENSORS, _VALUES = 512, 4, 64
+#: Fewer rows are read if they are large.
+_CHARACTERS = 1 << 20
+#: Begins the inputs that a user may change on purpose, so a difference only causes a warning.
+_SETTING = "setting "
+
+
+def of_model(model: Any) -> Inputs:
+    """The descriptions of a model before its training."""
+    return {"model": _origin(model), "adapter": _adapters(model), **_settings(model)}
+
+
+def _origin(model: Any) -> list[str]:
+    """The name and the initial weights. A model that was moved keeps its weights, and one without
+    a seed keeps its name.
+    """
+    configs = (getattr(module, "config", None) for module in model.modules())
+    sources = (getattr(config, "name_or_path", None) for config in configs)
+    source = os.path.normpath(str(next(filter(None, sources), type(model).__name__)))
+    matrices = [one for one in model.parameters() if _is_array(one) and one.dim() > 1]
+    if not matrices:  # They are sharded.
+        return [source, os.path.basename(source)]
+    # Adapters and a new head are random, and related models may share their embedding.
+    loaded = [one for one in matrices if not one.requires_grad] or matrices
+    return [source, _digest(map(_sample, loaded[len(loaded) // 3 :][:_TENSORS]))]
+
+
+def _adapters(model: Any) -> list[str]:
+    """The settings of PEFT that give the same weights another meaning."""
+    owners = (getattr(module, "peft_config", None) for module in model.modules())
+    configs: Any = next((one for one in owners if isinstance(one, dict)), {})
+    names = ("lora_alpha", "use_rslora", "alpha_pattern")
+    settings = ((name, getattr(one, name, None)) for one in configs.values() for name in names)
+    return [", ".join(f"{name}={value}" for name, value in settings if value) or "none"]
+
+
+def _settings(model: Any) -> Inputs:
+    """The numbers and names in its config, without paths."""
+    configs = (getattr(module, "config", None) for module in model.modules())
+    config = next((vars(one) for one in configs if hasattr(one, "name_or_path")), {})
+    found = {}
+    for name, value in config.items():
+        text = value.__name__ if isinstance(value, type) else value
+        is_plain = text.isidentifier() if isinstance(text, str) else isinstance(text, int | float)
+        if is_plain and not str(name).startswith("_"):
+            found[f"{_SETTING}{name}"] = [str(text)]
+    return found
+
+
+def of_data(data: Any) -> list[str]:
+    """The size of a data set and, if its rows are stored, a checksum of some."""
+    try:
+        size = f"{len(data)} rows"
+    except (TypeError, NotImplementedError):
+        return ["a stream"]
+    checksum = _digest(map(_plain, _rows(data)))
+    return [f"{size} with checksum {checksum}" if checksum else size]
+
+
+def check(saved: Inputs | None, live: Inputs) -> None:
+    """Raises if an input has none of the descriptions that the checkpoint has for it."""
+    for kind, now in live.items():
+        before = (saved or {}).get(kind, now)
+        if set(before) & set(now):
+            continue
+        change = f"the {kind} has changed: {launcher.run()} has {before[0]}, this job has {now[0]}"
+        if kind.startswith(_SETTING):
+            if _may_be_secret(before[0]) or _may_be_secret(now[0]):
+                change = f"the {kind} has changed: {launcher.run()} has another string"
+            change += ". It resumes anyway: give a new experiment a run path of its own"
+        elif switch("TIERKEEP_CHECK_STATE", default=True):
+            raise MismatchError(
+                f"{change}. Give a new experiment a run path of its own, or start this run over "
+                "with `tierkeep run --rollback-to 0`. To resume anyway, as "
+                "after a shuffle without a seed, set TIERKEEP_CHECK_STATE=0"
+            )
+        logger.warning("%s", change)
+
+
+def _may_be_secret(setting: str) -> bool:
+    """Whether this result of `_settings` was a string."""
+    return setting.isidentifier() and setting not in ("True", "False")
+
+
+def _rows(data: Any, is_inner: bool = False) -> Iterator[Any]:
+    """Some rows, if they can be read without running code of the script."""
+    if isinstance(data, Subset):
+        yield from _rows(data.dataset)
+    elif isinstance(data, ConcatDataset | TensorDataset):
+        for part in data.datasets if isinstance(data, ConcatDataset) else data.tensors:
+            yield from _rows(part)
+    elif getattr(sys.modules.get("datasets"), "Dataset", None) in type(data).__mro__:
+        table = data.with_format("arrow")
+        yield from (table[index].to_pylist() for index in _spread(len(data), _ROWS))
+    elif isinstance(data, list | tuple) or _is_array(data):
+        yield from (data[index] for index in _spread(len(data), _ROWS))
+    elif not is_inner:
+        for part in getattr(data, "__dict__", {}).values():
+            if isinstance(shape := getattr(part, "shape", None), tuple) and len(data) in shape[:1]:
+                yield from _rows(part, is_inner=True)
+            elif isinstance(part, Mapping) and "input_ids" in part:  # The output of a tokenizer.
+                yield from _rows(part["input_ids"], is_inner=True)
+            elif isinstance(part, list) and len(part) == len(data) > 0:
+                # Only strings count, because other values may be caches.
+                if isinstance(part[0], str):  # File names may have the order of this node's disk.
+                    yield from heapq.nsmallest(_ROWS, (one for one in part if isinstance(one, str)))
+                elif isinstance(part[0], Mapping):
+                    yield from map(_strings, _rows(part))
+
+
+def _strings(value: Any) -> list[str]:
+    if isinstance(value, Mapping | list):
+        items = value.values() if isinstance(value, Mapping) else value
+        return [text for item in items for text in _strings(item)]
+    return [value] if isinstance(value, str) else []
+
+
+def _spread(length: int, count: int) -> range:
+    return range(0, length, length // count + 1)
+
+
+def _is_array(value: Any) -> bool:
+    if type(value) in (torch.Tensor, torch.nn.Parameter):
+        return value.layout == torch.strided and not value.is_meta
+    return type(value).__module__ == "numpy"
+
+
+def _sample(array: Any) -> Any:
+    flat = array.reshape(-1)
+    return flat[:: _spread(len(flat), _VALUES).step].tolist()
+
+
+def _digest(values: Iterable[Any]) -> str:
+    """Empty without values."""
+    text = ""
+    for value in values:
+        text += ascii(value)
+        if len(text) > _CHARACTERS:
+            break
+    return text and hashlib.sha256(text.encode()).hexdigest()[:8]
+
+
+def _plain(value: Any) -> Any:
+    """The part of `value` that prints the same in every process."""
+    if isinstance(value, str):
+        return os.path.basename(value) if value.startswith("/") else value  # Files may move.
+    if isinstance(value, int | float):
+        return round(value, 1) + 0  # Another CPU may compute other last bits, or -0.0.
+    if isinstance(value, bytes):
+        return len(value)
+    if isinstance(value, Mapping):
+        return sorted(ascii(_plain(item)) for item in value.items())
+    if isinstance(value, list | tuple):
+        return [_plain(item) for item in value]
+    return _plain(_sample(value)) if _is_array(value) else None

@@ -1,0 +1,282 @@
+"""The code that `tierkeep.accelerate` and `tierkeep.transformers` share, because the
+Trainer runs on Accelerate.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from accelerate import PartialState
+from accelerate.utils import gather_object
+from torch.distributed.tensor import DTensor
+
+from tierkeep._checkpointer import Checkpointer, driver
+from tierkeep._export._kinds import is_a
+from tierkeep._facts import Restored
+from tierkeep._job.carried_files import Files
+from tierkeep._restore._differences import Strict
+from tierkeep._restore._rename import Rename
+from tierkeep._restore._request import Request
+from tierkeep._settings._checks import flag
+from tierkeep._state import _markers
+from tierkeep._state._paths import Exclude
+from tierkeep._tierkeep import Found
+from tierkeep._torch import _trained
+from tierkeep._torch._modules import is_partitioned
+from tierkeep.accelerate._compat import is_fsdp2
+from tierkeep.errors import InvalidError, TierkeepError
+from tierkeep.torch import OptimizerState
+from tierkeep.torch._training import unwrapped
+
+if TYPE_CHECKING:
+    from tierkeep.deepspeed._hosted import HostedEngine
+
+State = dict[str, Any]
+
+#: The key of trained parameters that are in no model, such as those of a loss.
+_LOOSE = "optimizer_params"
+
+#: Distributed types that are not supported, with the reason that the error gives.
+_REFUSED = {
+    "MEGATRON_LM": "Megatron-LM keeps its state itself",
+    "XLA": "torch_xla tensors are not supported",
+}
+
+
+def check(accelerator: Any) -> None:
+    """Refuses trainings that tierkeep would save wrongly, or only after gathering the state.
+
+    Raises:
+        InvalidError: the state is not in the model's own parameters.
+    """
+    kind = accelerator.distributed_type.name
+    if kind in _REFUSED:
+        raise _refusal(_REFUSED[kind])
+    if kind == "FSDP" and not is_fsdp2(accelerator):
+        raise _refusal("FSDP1 flattens parameters, unless you set fsdp_version=2")
+
+
+def _refusal(why: str) -> InvalidError:
+    return InvalidError(
+        f"tierkeep cannot save this job: {why}. To protect the framework's own checkpoints, "
+        "use `tierkeep run RUN --folder OUTPUT_DIR -- COMMAND`"
+    )
+
+
+def _patterns(given: Iterable[str] | None) -> tuple[str, ...]:
+    return (given,) if isinstance(given, str) else tuple(given or ())
+
+
+def _is_engine(model: Any) -> bool:
+    return is_a(model, "deepspeed", "DeepSpeedEngine")
+
+
+def _hosted(ckpt: Checkpointer, engine: Any, index: int) -> HostedEngine:
+    from tierkeep.deepspeed._hosted import HostedEngine, unsupported  # It imports DeepSpeed.
+
+    if feature := unsupported(engine):
+        raise _refusal(f"DeepSpeed's {feature} is not supported")
+    if len(ckpt.settings["savers"]) < ckpt.world_size:
+        raise InvalidError("DeepSpeed divides the optimizer among all ranks: leave out ranks=")
+    return HostedEngine(engine, numbered("", index))
+
+
+def named(
+    models: Sequence[Any], optimizers: Sequence[Any], trained: dict[int, State] | None
+) -> State:
+    """Models and optimizers under the names that Accelerate gives its files: `model`, `model_1`.
+
+    `trained`: None saves whole models. Otherwise it remembers what is trained of each model,
+    because the base must be hashed before the training begins.
+    """
+    inner = [unwrapped(model.module if _is_engine(model) else model) for model in models]
+    state: State = {numbered("model", index): model for index, model in enumerate(inner)}
+    # An optimizer may step several models, so the parameters of all models share one namespace.
+    known = inner[0] if len(inner) == 1 else torch.nn.ModuleDict(state)
+    for name, model in list(state.items()):
+        if trained is not None:
+            if id(model) not in trained:
+                trained[id(model)] = _trained.split(name, model)
+            state.update(trained[id(model)])
+        elif is_partitioned(model):  # Its own `state_dict` has empty tensors.
+            state[name] = _trained.Trained(model, saves_all=True)
+    ours = {id(param) for param in known.parameters()}
+    for index, optimizer in enumerate(optimizers):
+        params = [param for group in optimizer.param_groups for param in group["params"]]
+        # Parameters that are in no model have no name. Then save by number, as torch does.
+        if loose := [param for param in params if id(param) not in ours]:
+            state.setdefault(_LOOSE, []).extend(loose)
+        state[numbered("optimizer", index)] = (
+            optimizer if loose else OptimizerState(known, optimizer)
+        )
+    return state
+
+
+def numbered(name: str, index: int) -> str:
+    """`model`, `model_1`, `model_2`."""
+    return f"{name}_{index}" if index else name
+
+
+def own(optimizer: Any) -> Any:
+    """torch's optimizer inside Accelerate's wrapper."""
+    inside = getattr(optimizer, "optimizer", None)
+    return own(inside) if isinstance(inside, torch.optim.Optimizer) else optimizer
+
+
+class RankState:
+    """The state that a rank restores, and the part of it that the rank saves.
+
+    With DistributedDataParallel, all ranks have the same model and optimizer. The first rank saves
+    them, as in Accelerate, and all ranks read them from its shard. If they are sharded (DTensors),
+    each rank saves its own part. So it does with the optimizer of DeepSpeed.
+
+    Args:
+        ckpt: the Checkpointer of this rank.
+        big: models and optimizers.
+        rest: the state that each rank has for itself.
+        internal: the keys of `rest` that are the adapter's bookkeeping.
+        engines: those of DeepSpeed in `rest`.
+    """
+
+    def __init__(
+        self,
+        ckpt: Checkpointer,
+        big: State,
+        rest: State,
+        internal: Sequence[str] = (),
+        engines: Sequence[HostedEngine] = (),
+    ) -> None:
+        self.ckpt = ckpt
+        self.big = big
+        self.rest = rest
+        self._engines = engines
+        # `init_from` fills only `saved`. So with it, `saved` needs the models on all ranks.
+        apart = ckpt.rank > 0 and driver(ckpt).init_from is None and not _is_sharded(big)
+        self.saved = rest if apart else {**big, **rest}
+        self._apart, self._internal = apart, internal
+
+    def fill(
+        self,
+        found: Found | None,
+        exclude: Iterable[str] | None = None,
+        *,
+        strict: Strict = True,
+        rename: Rename | None = None,
+        cast: bool = False,
+        grow: Iterable[str] = (),
+        skipped: Sequence[str] = (),
+    ) -> Restored | None:
+        """Restores `found`, the checkpoint that all ranks have agreed on. The adapter itself reads
+        the `skipped` paths. The other arguments are those of `Checkpointer.restore`.
+        """
+        skipped = [*skipped, *(engine.key for engine in self._engines)]
+        if found and _LOOSE in self.big and _markers.at(self.first(found).tree, _LOOSE) is None:
+            skipped.append(_LOOSE)  # Earlier releases did not save them.
+        schedulers = [getattr(part, "scheduler", part) for part in self.saved.values()]
+        exclude = (*_patterns(exclude), *(skipped if found else ()))
+        if self._engines:
+            settings = {key: self.rest[key] for key in self.rest if key not in skipped}
+            exclude = (*exclude, *driver(self.ckpt).kept_options(found, settings))
+        loads = [one.plan(self.ckpt, found, Exclude(exclude), schedulers) for one in self._engines]
+        request = Request(False, flag(strict), None, exclude, rename, flag(cast), _patterns(grow))
+        shared = (lambda own: (self.first(own), self.big)) if self._apart else None
+        restored = driver(self.ckpt).fill(
+            found, self.saved, request, shared=shared, internal=[*self._internal, *skipped]
+        )
+        for load in loads:
+            load()
+        return restored
+
+    def first(self, found: Found) -> Found:
+        """See `first_shard`."""
+        return first_shard(self.ckpt, found)
+
+
+def of_prepared(
+    ckpt: Checkpointer,
+    models: Sequence[Any],
+    optimizers: Sequence[Any],
+    trained: dict[int, State] | None,
+    rest: State,
+    internal: Sequence[str],
+) -> RankState:
+    """The state of what Accelerate has prepared. Makes the optimizers wait for its copies."""
+    engines = [_hosted(ckpt, one, index) for index, one in enumerate(models) if _is_engine(one)]
+    optimizers = [] if engines else list(map(own, optimizers))
+    for engine in engines:
+        rest = {**rest, **engine.entries()}
+    ckpt.guard(*optimizers, *(engine.optimizer for engine in engines if engine.optimizer))
+    return RankState(ckpt, named(models, optimizers, trained), rest, internal, engines)
+
+
+def first_shard(ckpt: Checkpointer, found: Found) -> Found:
+    """The first rank's shard of the same checkpoint."""
+    first = min([found.rank, *found.other_ranks])
+    if found.rank == first:
+        return found
+    # Read the manifest of one rank instead of all. If this node does not have it, because each
+    # node has its own directory, ask all ranks.
+    with contextlib.suppress(TierkeepError):
+        return driver(ckpt).reader().choose_for(first, found.step, found.attempt)
+    return next(shard for shard in found.others() if shard.rank == first)
+
+
+def share_of_files(folder: Path, is_wanted: Callable[[str], bool]) -> Files:
+    """This rank's share of the files that all ranks have finished writing to `folder`. The first
+    rank takes all that it sees, and the others what only their node has. All ranks must call it.
+    """
+    listing = []
+    for path in sorted(folder.rglob("*")):
+        name = str(path.relative_to(folder))
+        if path.is_file() and is_wanted(name):
+            listing.append((name, path.stat().st_mtime_ns))
+    processes = PartialState()
+    of_first = set(gather_object(listing if processes.is_main_process else []))
+    files: Files = []
+    for name, written_at in listing:
+        if processes.is_main_process or (name, written_at) not in of_first:
+            files.append((name, np.fromfile(folder / name, dtype=np.uint8)))
+    processes.wait_for_everyone()  # The caller may delete the folder.
+    return files
+
+
+def _is_sharded(state: State) -> bool:
+    parts = (part.model if isinstance(part, _trained.Trained) else part for part in state.values())
+    models = (part for part in parts if isinstance(part, torch.nn.Module))
+    return any(
+        is_partitioned(model) or any(isinstance(param, DTensor) for param in model.parameters())
+        for model in models
+    )
+
+
+class Order:
+    """The order of a loader's rows, if its sampler has a seed (`use_seedable_sampler`)."""
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+
+    @property
+    def sampler(self) -> Any:
+        """The sampler inside Accelerate's wrappers. None for a loader that is a plain iterable."""
+        batches: Any = getattr(self._loader, "batch_sampler", None)
+        if isinstance(getattr(self._loader, "sampler", None), torch.utils.data.BatchSampler):
+            batches = self._loader.sampler
+        while hasattr(batches, "batch_sampler"):
+            batches = batches.batch_sampler
+        return getattr(batches, "sampler", None)
+
+    def state_dict(self) -> State:
+        """The sampler's seed; None if it has none."""
+        return {"seed": getattr(self.sampler, "initial_seed", None)}
+
+    def load_state_dict(self, state: State) -> None:
+        """Sets the saved seed. The sampler draws a new order from it at the
+        beginning of each epoch.
+        """
+        if state["seed"] is not None and hasattr(self.sampler, "initial_seed"):
+            self.sampler.initial_seed = state["seed"]

@@ -1,0 +1,57 @@
+"""The private names of Accelerate that tierkeep uses, and the differences between its releases."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+from accelerate.data_loader import DataLoaderShard
+
+from tierkeep._run._changes import Changes
+from tierkeep._settings._versions import require_names
+
+#: Only a stateful loader has this name.
+_UNCHECKED = ("_initial_iter_for_state_dict",)
+
+
+def check_accelerator(accelerator: Any) -> None:
+    """Raises if Accelerate lacks a name that the `Keeper` uses."""
+    prepared = ("_models", "_optimizers", "_schedulers", "_dataloaders", "_custom_objects")
+    hooks = ("_save_model_state_pre_hook", "_load_model_state_pre_hook")
+    require_names("accelerate", accelerator, "step", *prepared, *hooks)
+
+
+def is_fsdp2(accelerator: Any) -> bool:
+    """Whether the accelerator uses FSDP2. Before 1.6, there is only FSDP1."""
+    return bool(getattr(accelerator, "is_fsdp2", False))
+
+
+def keep_epoch_when_skipping(changes: Changes, module: Any) -> None:
+    """Fixes the `skip_first_batches` that `module` has imported. In older releases its loader is at
+    epoch 0, so a job that resumes within a later epoch would read its rows in the wrong order.
+    """
+    name = "skip_first_batches"
+    if hasattr(module, name):
+        changes.patch(module, name, lambda skip: functools.partial(_skip_within_epoch, skip))
+
+
+def _skip_within_epoch(skip: Any, dataloader: Any, num_batches: int = 0, **more: Any) -> Any:
+    if isinstance(dataloader, list | tuple):  # Accelerate can skip only in a DataLoader.
+        return dataloader[num_batches:]
+    rest = skip(dataloader, num_batches, **more)
+    if hasattr(dataloader, "iteration"):
+        rest.iteration = dataloader.iteration
+    return rest
+
+
+def fix_loader_positions(changes: Changes) -> None:
+    """With several ranks, older releases subtract batches from the position of a stateful loader
+    that has not read ahead. A resumed job would train on them again.
+    """
+    name = "adjust_state_dict_for_prefetch"
+    if vars(DataLoaderShard).get(name) in (None, _keep_position):
+        changes.patch(DataLoaderShard, name, lambda _: _keep_position)
+
+
+def _keep_position(loader: Any) -> None:
+    pass

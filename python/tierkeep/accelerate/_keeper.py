@@ -1,0 +1,298 @@
+"""`Keeper`: saves and restores what an `Accelerator` has prepared.
+
+`Keeper` does not use `register_save_state_pre_hook` itself, because that hook can only keep
+Accelerate from writing model weights. Accelerate pickles optimizers, schedulers and random numbers
+to `output_dir` in any case, and with FSDP it writes the weights before it calls the hook. A
+checkpoint would have two halves, and a crash could leave only one of them. The largest part would
+go to disk while the training waits.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Iterable, Mapping
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Literal
+
+import torch
+from accelerate import Accelerator
+
+from tierkeep._advice import WayIn
+from tierkeep._checkpointer import Checkpointer, driver
+from tierkeep._facts import Restored
+from tierkeep._job.carried_files import FILES
+from tierkeep._restore._differences import Strict
+from tierkeep._restore._rename import Rename
+from tierkeep._rng import Rng
+from tierkeep._run import _rollback
+from tierkeep._settings import _versions
+from tierkeep._settings._address import keeping
+from tierkeep._settings._checks import flag
+from tierkeep._tierkeep import Save
+from tierkeep._torch import _loader_start
+from tierkeep.accelerate import _common
+from tierkeep.accelerate._common import Order, RankState, State, numbered
+from tierkeep.accelerate._compat import check_accelerator, fix_loader_positions
+from tierkeep.accelerate._hooks import Hooks
+from tierkeep.errors import InvalidError
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
+
+logger = logging.getLogger("tierkeep")
+
+
+class Keeper:
+    """Saves and restores everything that an `Accelerator` has prepared.
+
+    To resume at the right position in the data, create the `Accelerator` with
+    `DataLoaderConfiguration(use_stateful_dataloader=True, use_seedable_sampler=True)`. These
+    settings give you torchdata's stateful loaders, and a seed for their shuffling. With other
+    loaders, tierkeep restores only the epoch, so you must skip the batches that were already
+    trained with `accelerator.skip_first_batches`. The random numbers after a resume then differ
+    from those of an uninterrupted run.
+
+    If all ranks have the same model (DistributedDataParallel), only the first rank saves it, as
+    Accelerate itself does. If the model is sharded (FSDP2, ZeRO, tensor parallelism), every rank
+    saves its own part.
+
+    With `capture="overlap"`, the state is copied in the background, and the prepared optimizers
+    wait for that copy before they step. If your script itself writes to parameters in place after a
+    save, call `keeper.ckpt.fence()` first. A script does that, for example, to evaluate an average
+    of the weights, or to load the best weights at the end.
+
+    Args:
+        accelerator: Your `Accelerator`. Call its `prepare` and `register_for_checkpointing` before
+            the first restore or save.
+        destination, every, options: These are passed to `tierkeep.Checkpointer`, and the resulting
+            object is available as `keeper.ckpt`. If the accelerator's project configuration has a
+            `total_limit`, that is the default for `keep_last`.
+        trainable_only: If True, frozen parameters are left out of the checkpoints, as described for
+            `tierkeep.torch.training_state`.
+
+    Raises:
+        InvalidError: The accelerator uses Megatron-LM or FSDP1. tierkeep supports neither here.
+    """
+
+    def __init__(
+        self,
+        accelerator: Accelerator,
+        destination: str | os.PathLike[str],
+        *,
+        every: int | Literal["auto"] | None = None,
+        trainable_only: bool = False,
+        **options: Any,
+    ) -> None:
+        _common.check(accelerator)
+        check_accelerator(accelerator)
+        if accelerator._dataloaders:
+            _versions.require("accelerate", "0.34", "a Keeper with data loaders")
+        self.accelerator = accelerator
+        if limit := accelerator.project_configuration.total_limit:
+            options = keeping(destination, limit, options)
+        self._trained: dict[int, State] | None = {} if trainable_only else None
+        self.ckpt = Checkpointer(destination, every=every, **options)
+        driver(self.ckpt).advisor.way_in = WayIn.ACCELERATE
+        fix_loader_positions(driver(self.ckpt).changes)
+        self._hooks = Hooks(accelerator)
+        self._held: RankState | None = None
+        self._parts: list[int] = []
+
+    def restore(
+        self,
+        *,
+        step: int | None = None,
+        attempt: int | None = None,
+        rollback: bool = False,
+        rollback_to: int | str | None = None,
+        accept_older: bool | None = None,
+        strict: Strict = True,
+        exclude: Iterable[str] | None = None,
+        rename: Rename | None = None,
+        cast: bool = False,
+        grow: Iterable[str] = (),
+    ) -> Restored | None:
+        """Restores the newest complete checkpoint, or the checkpoint of `step` if you pass one.
+
+        Call it on all ranks, after the accelerator has prepared everything and before you begin to
+        iterate over the data loaders. See `Checkpointer.restore` for the arguments and the result.
+        """
+        for trouble in _without_place(self.accelerator._dataloaders):
+            logger.warning("%s", trouble)
+        if not self.accelerator._models and self.ckpt.latest_step() is None:
+            raise InvalidError("nothing is prepared: call accelerator.prepare(...) first")
+        for loader in self.accelerator._dataloaders:
+            _drop_unseeded_order(loader)
+        held = self._all()
+        found = driver(self.ckpt).find(
+            step,
+            attempt,
+            rollback=flag(rollback),
+            accept_older=flag(accept_older),
+            rollback_to=_rollback.parse(rollback_to),
+        )
+        restored = held.fill(found, exclude, strict=strict, rename=rename, cast=cast, grow=grow)
+        if found is not None:
+            self._hooks.load(found, lambda: held.first(found))
+            before, now = len(found.other_ranks) + 1, len(self.ckpt.settings["savers"])
+            loaders = self.accelerator._dataloaders if self.ckpt.rank == 0 else ()
+            if before != now and any(loader.use_stateful_dataloader for loader in loaders):
+                logger.warning(
+                    "%d ranks saved the position in the data and the job has %d now. Accelerate's "
+                    "loaders count batches per rank, so unless the global batch size is the same, "
+                    "this epoch repeats or skips rows",
+                    *(before, now),
+                )
+        return restored
+
+    def step(
+        self, step: int, *, metrics: Mapping[str, float] | None = None, tags: Iterable[str] = ()
+    ) -> Save | None:
+        """Saves if a save is due at `step`, according to `every`. Otherwise it returns None at
+        once.
+
+        tierkeep does not save gradients. So with gradient accumulation, call this method only after
+        the optimizer has stepped, which is when `accelerator.sync_gradients` is true.
+        """
+        return (
+            self.save(step, metrics=metrics, tags=tags)
+            if driver(self.ckpt).wants(step, metrics)
+            else None
+        )
+
+    def save(
+        self, step: int, *, metrics: Mapping[str, float] | None = None, tags: Iterable[str] = ()
+    ) -> Save:
+        """Saves now, regardless of `every`. See `Checkpointer.save` for the details."""
+        held = self._all()
+        if self._hooks.savers and driver(self.ckpt).has_begun:
+            driver(self.ckpt).begin_stall()
+        self._hooks.call(step)
+        return self.ckpt.save(step, held.saved, metrics=metrics, tags=tags)
+
+    def stop_requested(self) -> bool:
+        """Returns True if the training loop must end now, because the job has received a stop
+        signal such as SIGTERM. See `Checkpointer.stop_requested` for the details.
+        """
+        return self.ckpt.stop_requested()
+
+    def close(self) -> None:
+        """Waits until the newest checkpoint is on disk and in the bucket, if the run has these
+        tiers, and then releases the run. See `Checkpointer.close` for the details.
+        """
+        self.ckpt.close()
+
+    def __enter__(self) -> Self:
+        self.ckpt.__enter__()
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self.ckpt.__exit__(kind, error, trace)
+
+    # -- the state ---------------------------------------------------------------------------
+
+    def _all(self) -> RankState:
+        """The state of everything that is prepared now. Made again if the script
+        has prepared more since.
+        """
+        acc = self.accelerator
+        lists = (acc._models, acc._optimizers, acc._schedulers, acc._dataloaders)
+        parts = [id(part) for some in (*lists, acc._custom_objects) for part in some]
+        if self._held is None or parts != self._parts:
+            if not acc._models:
+                logger.warning("the checkpoint has no model: call accelerator.prepare(...) first")
+            rest: State = {"accelerator": _Count(acc, self._hooks), "rng": Rng()}
+            for name, some in (
+                ("scheduler", acc._schedulers),
+                ("dataloader", [_Loader(loader) for loader in acc._dataloaders]),
+                ("custom_checkpoint", acc._custom_objects),
+            ):
+                rest.update((numbered(name, index), part) for index, part in enumerate(some))
+            if acc.scaler is not None:
+                rest["scaler"] = acc.scaler
+            internal = [key for key, part in rest.items() if isinstance(part, _Count | _Loader)]
+            self._held = _common.of_prepared(
+                self.ckpt, acc._models, acc._optimizers, self._trained, rest, internal
+            )
+            self._parts = parts
+        return self._held
+
+
+class _Count:
+    """The number of accumulated batches, and the files of the script's hooks."""
+
+    def __init__(self, accelerator: Accelerator, hooks: Hooks) -> None:
+        self._accelerator = accelerator
+        self._hooks = hooks
+
+    def state_dict(self) -> State:
+        return {"step": self._accelerator.step, FILES: self._hooks.files}
+
+    def load_state_dict(self, state: State) -> None:
+        self._accelerator.step = state["step"]
+        self._hooks.files = state.get(FILES, [])
+
+
+class _Loader:
+    """The position of a prepared loader: its epoch, the seed of its order, and its place in the
+    epoch if the loader can tell.
+    """
+
+    def __init__(self, loader: Any) -> None:
+        if loader.use_stateful_dataloader:
+            _versions.require_names("accelerate", loader, "dl_state_dict")
+        self._loader = loader
+        self._order = Order(loader)
+
+    def state_dict(self) -> State:
+        loader = self._loader
+        # In the loop over a loader, at the last batch, the loader's count of epochs is one too low.
+        inside = any(loop is loader for loop in loader.gradient_state.dataloader_references)
+        epoch = loader.iteration + (inside and loader.end_of_dataloader)
+        place = loader.state_dict() if loader.use_stateful_dataloader else None
+        return {"epoch": epoch, "order": self._order.state_dict(), "place": place}
+
+    def load_state_dict(self, state: State) -> None:
+        loader = self._loader
+        self._order.load_state_dict(state["order"])
+        # Set the epoch before the place, because the loader draws the order of the rows when
+        # it looks for its place.
+        loader.set_epoch(state["epoch"])
+        if state["place"] is not None and loader.use_stateful_dataloader:
+            loader.load_state_dict(state["place"])
+            _loader_start.defer(loader.base_dataloader)
+            loader.dl_state_dict = state["place"]
+
+
+def _drop_unseeded_order(loader: Any) -> None:
+    """`prepare` starts a stateful loader's workers before it puts the seeded sampler in. They would
+    read the first epoch in an order that no resume can find again.
+    """
+    is_unused = getattr(loader, "_initial_iter_for_state_dict", False)
+    if is_unused and loader.num_workers and hasattr(Order(loader).sampler, "initial_seed"):
+        loader.load_state_dict({})
+
+
+def _without_place(loaders: list[Any]) -> Iterable[str]:
+    """Warnings about loaders that cannot continue in the middle of an epoch."""
+    for index, loader in enumerate(loaders):
+        name = numbered("dataloader", index)
+        sampler = Order(loader).sampler
+        if not loader.use_stateful_dataloader:
+            yield (
+                f"{name} cannot save its position in the data, so a resume starts the epoch again: "
+                "use DataLoaderConfiguration(use_stateful_dataloader=True)"
+            )
+        elif isinstance(sampler, torch.utils.data.RandomSampler) and not hasattr(
+            sampler, "initial_seed"
+        ):
+            yield (
+                f"{name} is shuffled without a seed, so a resume reads the rows in another order: "
+                "use DataLoaderConfiguration(use_seedable_sampler=True)"
+            )

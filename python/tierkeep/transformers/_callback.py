@@ -1,0 +1,617 @@
+"""`CheckpointCallback`: translates the events of the Trainer for a `Job`.
+
+How a run resumes: only the Trainer can skip the epochs and batches that are done. It reads them
+from the file `trainer_state.json` in a directory. So `newest` makes a directory with only this
+file, where the Trainer finds its epoch, step, log, best metric and callbacks as usual. At the
+beginning of the training, each rank restores everything large from RAM, straight into its live
+tensors. (A directory in Hugging Face's layout would need one more write and read of the state, and
+a gather if it is sharded.) The Trainer must not look for weights in this directory, so its method
+`_load_from_checkpoint` is replaced for this one path. If a later Trainer does not have it, the path
+causes an error, and the Trainer does not continue with wrong weights. (Early stopping keeps its
+count. Other callbacks need `restore_callback_states_from_checkpoint=True`, as in any resume.)
+
+When a save is taken: at the beginning of the next step, not at the end of its own step. In between,
+the Trainer logs, evaluates, finds the best metric, and draws random numbers for this. A resumed run
+gets its random numbers back at the same point. It gets those from the beginning of the epoch back
+where the Trainer draws the order of the rows. So the run resumes bit for bit, with one exception:
+if rows are made with random numbers of the process itself, one or two of them were fetched before
+the save, as in the Trainer's own resume.
+
+No collective is called, except for the files of a subclass. At the start, all ranks learn through
+the store of the process group which of the Trainer's own checkpoints the first rank sees. `newest`
+begins the attempt, because nodes with directories of their own know only then which checkpoints of
+the run are complete. All ranks follow this one decision.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import os
+from collections.abc import Callable, Iterable
+from typing import Any, Literal
+
+import transformers.trainer
+from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+
+from tierkeep._advice import WayIn
+from tierkeep._checkpointer import Checkpointer, driver
+from tierkeep._job import best_model, defaults, job, launcher, unfinished
+from tierkeep._job.carried_files import FILES
+from tierkeep._job.decisions import Action
+from tierkeep._job.patches import end_with, replaced, wrapped
+from tierkeep._ranks.broadcast import broadcast
+from tierkeep._ranks.store import distributed
+from tierkeep._restore._differences import Strict
+from tierkeep._restore._rename import Rename
+from tierkeep._run import _rollback
+from tierkeep._settings._checks import flag
+from tierkeep._state import _markers
+from tierkeep._state._trainer_log import Log, rows_of
+from tierkeep._tierkeep import Found
+from tierkeep.accelerate import _common
+from tierkeep.accelerate._common import Order, RankState, State
+from tierkeep.accelerate._compat import keep_epoch_when_skipping
+from tierkeep.errors import InvalidError
+from tierkeep.transformers import _best, _files, _loop, _native_rollback, _overrides
+from tierkeep.transformers._compat import (
+    RunningLoss,
+    check_trainer,
+    expecting_lost,
+    planning_resume,
+)
+from tierkeep.transformers._ending import Ending
+from tierkeep.transformers._own_checkpoints import OwnCheckpoints
+
+logger = logging.getLogger("tierkeep")
+
+
+class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
+    """Saves the Trainer's full training state at the interval `every`. Training waits only while
+    the state is copied to RAM.
+
+    The saved state consists of the model, the optimizer, the scheduler, the gradient scaler, each
+    rank's random number generators, the `TrainerState` with the state of stateful callbacks, the
+    seed that determines the order of the data, and the running sums, such as the loss, that the
+    Trainer has not logged yet. If all ranks have the same model (DistributedDataParallel), only the
+    first rank saves it, as the Trainer itself does. If the model is sharded (FSDP2, DeepSpeed),
+    every rank saves its own part.
+
+    If a subclass of the Trainer adds files to its checkpoints, tierkeep saves these files too. To
+    get them, it has the Trainer write one of its own checkpoints at each save, and training waits
+    for that as well.
+
+    After SIGTERM, all ranks save the same step and stop within seconds, regardless of `every`, and
+    `train` returns. The model is only partly trained at that point, so tierkeep keeps the script
+    from writing it, and exits with the code 143. To handle the stop yourself instead, read the
+    property `stopped` after `train`. If the script calls `train` again with the same callback, the
+    earlier signal no longer counts, and only a new one stops the training.
+
+    If you start a finished job again, it does not train. A job counts as finished if it has reached
+    its limit of steps or epochs, if `EarlyStoppingCallback` has stopped it, or if the callback that
+    stopped it has set `self.tierkeep_finished = True`. After any other stop, the next start
+    continues training.
+
+    With `keep_best`, each step that has an evaluation is saved with its metric. If you use the
+    Trainer's `load_best_model_at_end`, `keep_best` defaults to 1, and the best model is loaded from
+    the run if it is no longer in `output_dir`.
+
+    With `capture="overlap"`, the state is copied in the background, and the optimizer waits for
+    that copy before it steps. The Trainer also waits for it at the end of each epoch, because other
+    weights may be loaded afterwards, as `load_best_model_at_end` does. If one of your callbacks
+    writes to parameters in place between the beginning of a step and the optimizer's update, it
+    must call `keeper.ckpt.fence()` first.
+
+    Args:
+        destination, every, options: These are passed to `tierkeep.Checkpointer`. The resulting
+            object is available as `keeper.ckpt`, from your call of `newest` until training ends.
+            With `fresh=True`, training starts over. If you also pass one of the Trainer's own
+            checkpoints as `resume_from_checkpoint`, it starts from that checkpoint.
+        trainable_only: If True, frozen parameters are left out of the checkpoints, as described for
+            `tierkeep.torch.training_state`. With PEFT, this means that the adapters are saved
+            without the base model.
+    """
+
+    #: Whether the best checkpoint is kept even if the Trainer does not load it.
+    _best_is_result = False
+    #: Whether `newest` considers the Trainer's own checkpoints.
+    _uses_output_dir = True
+    #: Whether the `train` of a subclass sees the result of `newest`.
+    _train_gets_path = True
+    #: A checkpoint of the Trainer that `rollback_to` may use, beside those in `output_dir`.
+    _named: str | None = None
+    _rollback_to: str | None = None
+    _has_steps_left = True
+    #: Whether `tierkeep run` has added this callback. It then says what the job resumes from.
+    _is_attached = False
+    _way_in = WayIn.TRAINER
+
+    def __init__(
+        self,
+        destination: str | os.PathLike[str],
+        *,
+        every: int | Literal["auto"] | None = None,
+        trainable_only: bool = False,
+        **options: Any,
+    ) -> None:
+        self.ckpt: Checkpointer | None = None
+        self._job: job.Job | None = None
+        self._stopped = False
+        #: How the process should exit if `_stopped`.
+        self._exit_code = job.TERMINATED
+        self._open: dict[str, Any] = {"destination": destination, "every": every, **options}
+        self._trainable_only = trainable_only
+        self._log = Log()
+        self._ending: Ending | None = None
+        self._evaluations = _best.Evaluations()
+        #: The Trainer's best checkpoint, if it was gone when this training began.
+        self._lost: str | None = None
+        #: The newest step that the schedule has chosen.
+        self._scheduled: int | None = None
+        self._trainer: Trainer | None = None
+        self._held: RankState | None = None
+        self._how: State = {}
+        self._subclass: _files.SubclassFiles | None = None
+        self._rng, self._epoch_rng = _loop.Numbers(), _loop.Numbers()
+        #: The run's newest checkpoint, which all ranks have agreed on.
+        self._found: Found | None = None
+        #: Whether random numbers are still to be put back: at the beginning of the first epoch,
+        #: and of its first step.
+        self._resumes = False
+        #: This training saves only later steps.
+        self._begun_at = 0
+        self._epoch_ended_at: int | None = None
+        #: Between two epochs: whether the newest step is not saved yet.
+        self._unsaved = False
+        #: Removes the folder from which the Trainer resumes, and our changes to the Trainer.
+        self._cleanup = contextlib.ExitStack()
+
+    @property
+    def stopped(self) -> bool:
+        """Whether a signal such as SIGTERM has ended the training early.
+
+        After such a stop, tierkeep normally keeps the script from writing the partly trained model,
+        and exits with the code 143. If your script reads this property after `train`, tierkeep does
+        neither, and leaves both decisions to the script.
+        """
+        unfinished.acknowledge()
+        return self._stopped
+
+    @stopped.setter
+    def stopped(self, value: bool) -> None:
+        self._stopped = value
+
+    def newest(
+        self,
+        trainer: Trainer,
+        *,
+        step: int | None = None,
+        attempt: int | None = None,
+        rollback: bool = False,
+        rollback_to: int | str | None = None,
+        accept_older: bool | None = None,
+        strict: Strict = True,
+        exclude: Iterable[str] | None = None,
+        rename: Rename | None = None,
+        cast: bool = False,
+        grow: Iterable[str] = (),
+    ) -> str | None:
+        """Finds the checkpoint to resume from, and returns the value that you pass to `train` as
+        `resume_from_checkpoint`. That is a path, or None if there is nothing to resume from. Call
+        this method on all ranks, before `train`.
+
+        Besides tierkeep's checkpoints, it considers the Trainer's own checkpoints in `output_dir`,
+        if they are complete and continue this run. The keyword arguments mean the same as in
+        `Checkpointer.restore`, and apply only to tierkeep's checkpoints. The exception is
+        `rollback_to`, which also accepts a step that only the Trainer has kept.
+
+        Raises:
+            InvalidError: The Trainer uses FSDP1 or `auto_find_batch_size`. tierkeep supports
+                neither here.
+        """
+        unfinished.will_train(os.fspath(self._open["destination"]))
+        _common.check(trainer.accelerator)
+        check_trainer(trainer)
+        if trainer.args.auto_find_batch_size:
+            raise InvalidError(
+                "auto_find_batch_size restarts training several times, which tierkeep does not "
+                "support: find the size first, then set per_device_train_batch_size"
+            )
+        if self.ckpt is not None:
+            self.ckpt.close()
+        self._cleanup.close()
+        self._cleanup = contextlib.ExitStack()
+        self._trainer, self._held = trainer, None
+        self._how.update(exclude=exclude, strict=strict, rename=rename, cast=cast, grow=grow)
+        self._subclass = _files.SubclassFiles(trainer, self._train_gets_path)
+        if self._subclass.are_needed:
+            around = self._subclass.around_own_save
+            self._cleanup.enter_context(wrapped(trainer, "_save_checkpoint", around))
+        if self._stopped:
+            job.train_again()
+        self._resumes = self._unsaved = self._stopped = False
+        if self not in trainer.callback_handler.callbacks:
+            trainer.add_callback(self)
+        self._ending = Ending(trainer)
+        self._cleanup.enter_context(
+            planning_resume(trainer, self._is_finished, _loop.stream_position)
+        )
+        args, self._scheduled, self._lost = trainer.args, None, None
+        self._best_is_result = launcher.is_launched() and launcher.is_run(self._open["destination"])
+        self.ckpt = ckpt = best_model.open_run(
+            self._open,
+            _best.metric_of(args, self._best_is_result),
+            "max" if args.greater_is_better else "min",
+        )
+        way = defaults.of(defaults.TRAINER, is_launched=self._is_attached)
+        self._job = job.Job(ckpt, driver(ckpt), way, has_default_signals=self._is_attached)
+        driver(ckpt).advisor.way_in = self._way_in
+        end_with(driver(ckpt).changes, self._cleanup)
+        follows_trainer = not best_model.is_chosen_by_user(self._open)
+        self._evaluations = _best.Evaluations(ckpt.settings["metric"], follows_trainer)
+        request = _rollback.parse(rollback_to)
+        self._rollback_to = None if request is None else str(request)
+        own = OwnCheckpoints(args.output_dir, self._open["destination"], self._rollback_to)
+        native = None
+        if request is not None:
+            native = _native_rollback.folder_for(ckpt, own, request.step, self._named)
+            request = request._replace(is_native=native is not None)
+        # This node's directory may lack checkpoints, so use the common decision of all ranks.
+        self._found = found = driver(ckpt).find(
+            step,
+            attempt,
+            rollback=flag(rollback),
+            accept_older=flag(accept_older),
+            rollback_to=request,
+        )
+        only: State = {"trainer": {"state": {}}}
+        if found is not None:
+            driver(ckpt).fill_part(found, only, ["trainer/state/*"])
+        fields = only["trainer"]["state"]
+        fields["log_history"] = rows_of(fields.get("log_history", []))
+        theirs = None
+        if request is not None and driver(ckpt).goes_back:
+            if ckpt.rank == 0:
+                own.move_aside_after(request.step)
+                own.abandon_after(request.step)
+                if self._uses_output_dir:
+                    theirs = own.since_rollback(_step_of(found), fields["log_history"])
+            theirs = _of_first_rank(ckpt, theirs)
+            if native and not theirs and _step_of(found) < request.step:
+                _native_rollback.keep_new_settings(trainer, self._cleanup)
+                self._subclass.was_written(request.step)
+                return self._resume_from(native)
+        elif ckpt.rank == 0 and (flag(rollback) or flag(self._open.get("fresh"))):
+            own.abandon_after(_step_of(found))
+        elif ckpt.rank == 0 and (left := driver(ckpt).abandoned_non_finite()):
+            self._rollback_to = f"non-finite {left}"
+            own = OwnCheckpoints(args.output_dir, self._open["destination"], self._rollback_to)
+            own.move_aside_after(_step_of(found))
+            own.abandon_after(_step_of(found))
+            if self._uses_output_dir and step is None:
+                theirs = own.since_rollback(_step_of(found), fields["log_history"])
+        elif ckpt.rank == 0 and self._uses_output_dir and step is None:
+            theirs = own.newest(_step_of(found), fields["log_history"])
+        if theirs := _of_first_rank(ckpt, theirs):
+            self._subclass.was_written(int(theirs.rpartition("-")[2]))
+            return self._resume_from(theirs)
+        if found is None:
+            return None
+        self._ending.restore_patience(fields["stateful_callbacks"])
+        is_changed = bool(exclude or rename or grow) or strict is not True
+        shards = _common.first_shard(ckpt, found), found
+        folder = self._subclass.resume_folder(shards, fields, is_changed)
+        return self._resume_from(self._cleanup.enter_context(folder))
+
+    def _resume_from(self, path: str) -> str:
+        assert self.ckpt is not None and self._trainer is not None
+        if self._trainer.args.load_best_model_at_end or self._best_is_result:
+            lost = _best.lost_checkpoint(path) if self.ckpt.rank == 0 else None
+            self._lost = _of_first_rank(self.ckpt, lost)
+        if self._lost:
+            self._cleanup.enter_context(expecting_lost(self._lost))
+        return path
+
+    def _is_finished(self, path: str, max_steps: int) -> bool:
+        """The first rank decides, because a callback may have set its attribute only there."""
+        assert self.ckpt is not None and self._ending is not None
+        is_finished = bool(_of_first_rank(self.ckpt, self._ending.is_finished(path, max_steps)))
+        self._has_steps_left = not is_finished
+        return is_finished
+
+    # -- events of the Trainer ---------------------------------------------------------------
+
+    def on_train_begin(
+        self,
+        args: TrainingArguments,
+        state: TrainerState,
+        control: TrainerControl,
+        *,
+        model: Any = None,
+        optimizer: Any = None,
+        lr_scheduler: Any = None,
+        train_dataloader: Any = None,
+        **more: Any,
+    ) -> None:
+        """Restores the state, because the Trainer has now created and wrapped everything."""
+        ckpt, trainer = self.ckpt, self._trainer
+        if ckpt is None or trainer is None:
+            raise InvalidError(
+                "the keeper does not know the Trainer: call "
+                "trainer.train(resume_from_checkpoint=keeper.newest(trainer))"
+            )
+        if self._held is not None:
+            raise InvalidError(
+                "the keeper still belongs to a train() call that did not end: call "
+                "keeper.newest(trainer) once for each call of train"
+            )
+        found = self._found
+        # If the training begins at a later step, the Trainer has loaded a checkpoint of its own.
+        if state.global_step < _step_of(found):
+            raise InvalidError(
+                f"the training begins at step {state.global_step}, the run has step "
+                f"{_step_of(found)}: call "
+                "trainer.train(resume_from_checkpoint=keeper.newest(trainer)). To start over, "
+                "pass rollback_to=0 to newest"
+            )
+        assert self._job is not None
+        if self._has_steps_left and not self._is_attached:
+            self._job.report_start(state.global_step)
+        self._begun_at = state.global_step
+        self._epoch_ended_at = state.global_step if args.save_strategy == "epoch" else None
+        if state.global_step and args.eval_on_start:  # It would count for early stopping.
+            self._cleanup.enter_context(replaced(args, eval_on_start=False))
+        self._log.stored(state.log_history)  # So the first save encodes only new rows, too.
+        self._loss = RunningLoss(trainer, self._cleanup)
+        rest: State = {
+            "trainer": _loop.exported(trainer, state, None, self._loss),
+            "scheduler": lr_scheduler,
+            "order": Order(train_dataloader),
+            "rng": self._rng,
+            "epoch_rng": self._epoch_rng,
+        }
+        scaler = getattr(trainer.accelerator, "scaler", None)
+        if scaler is not None:
+            rest["scaler"] = scaler
+        model = trainer.model_wrapped if trainer.is_deepspeed_enabled else model
+        trained: dict[int, State] | None = {} if self._trainable_only else None
+        internal = ("trainer", "order", "rng", "epoch_rng")
+        self._held = _common.of_prepared(ckpt, [model], [optimizer], trained, rest, internal)
+        if self._lost and state.global_step and state.best_model_checkpoint is None:
+            state.best_model_checkpoint = self._lost  # Newer releases forget a path that is gone.
+        self._best = best_model.BestModels(
+            ckpt, bool(state.best_model_checkpoint) and not ckpt.rank
+        )
+        handler = trainer.callback_handler
+        self._cleanup.enter_context(wrapped(handler, "on_epoch_end", self._after_epoch_end))
+        loaders = _overrides.names(
+            [trainer] if args.load_best_model_at_end else [], "_load_best_model"
+        )
+        hooks = _overrides.names(trainer.callback_handler.callbacks, "on_train_end")
+        self._end_hooks = _of_first_rank(ckpt, ", ".join(loaders + hooks))
+        load = functools.partial(self._load_best_model, trainer._load_best_model, bool(loaders))
+        self._cleanup.enter_context(replaced(trainer, _load_best_model=load))
+        keep_epoch_when_skipping(driver(ckpt).changes, transformers.trainer)
+        if state.global_step > _step_of(found):
+            # The run goes on from the Trainer's checkpoint.
+            driver(ckpt).prepare(self._held.saved)
+            self._evaluations.resume(state)
+            if found is not None:  # Only a save shows whether this step has NaN or infinity.
+                self._scheduled = state.global_step
+            if self._evaluations.due is not None or found is not None:
+                self._begun_at = state.global_step - 1
+            self._unsaved = True  # It may be the last step.
+            return
+        if found is not None:
+            rest["trainer"]["sums"] = {}  # Takes those that the checkpoint has.
+        has_files = found is not None and _markers.at(found.tree, "trainer", FILES)
+        self._held.fill(found, skipped=[f"trainer/{FILES}"] if has_files else [], **self._how)
+        self._resumes = found is not None
+        if found is not None:
+            _loop.put_sums_back(trainer, rest["trainer"]["sums"], self._loss)
+
+    def on_epoch_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
+    ) -> None:
+        """Notes the random numbers, or puts them back, because the Trainer is about to
+        draw the order of the rows.
+        """
+        self._unsaved = False
+        if self._resumes:
+            self._epoch_rng.put_back()
+        else:
+            self._epoch_rng.note()
+
+    def on_step_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
+    ) -> None:
+        """Saves the step before if it is due, because all work that belongs to it is done now."""
+        assert self.ckpt is not None
+        step = state.global_step
+        if self._resumes:
+            self._rng.put_back()
+            self._resumes = False
+        elif step > self._begun_at and step in (self._scheduled, self._evaluations.due):
+            self._rng.note()
+            self._save(state, may_skip=step != self._evaluations.due)
+
+    def on_pre_optimizer_step(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
+    ) -> None:
+        """Waits for the copy of the state. The optimizer would wait in its step, but the gradient
+        scaler may skip that step.
+        """
+        assert self.ckpt is not None
+        driver(self.ckpt).wait_for_copy()
+
+    def on_step_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
+    ) -> None:
+        """Stops the training after this step if the job was asked to stop."""
+        assert self._job is not None
+        step = state.global_step
+        action = self._job.after_step(step, before=step - 1)
+        if action is not Action.CONTINUE:
+            self._scheduled = step  # `on_step_begin` saves.
+        if action is Action.SAVE_AND_STOP:
+            self._stopped = control.should_training_stop = True
+
+    def on_evaluate(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
+    ) -> None:
+        """Notes the metrics for the save of this step."""
+        if self._ending is not None:
+            self._ending.has_evaluated = True
+        self._evaluations.was_evaluated(state.global_step, more.get("metrics") or {})
+
+    def on_save(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
+    ) -> None:
+        """Notes a step that may have become the Trainer's best checkpoint."""
+        self._evaluations.was_written(state.global_step)
+        if self._subclass is not None:
+            self._subclass.was_written(state.global_step)
+            if self._subclass.have_failed:
+                self._scheduled = state.global_step
+        if state.is_world_process_zero:
+            OwnCheckpoints(
+                args.output_dir, self._open["destination"], self._rollback_to
+            ).was_written(state.global_step)
+
+    def on_epoch_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
+    ) -> None:
+        """Saves the last step of a job that a signal stops within an epoch."""
+        assert self.ckpt is not None
+        if self._resumes:  # Data without a length had no batch left.
+            self._rng.put_back()
+            self._resumes = False
+        self._unsaved = state.global_step > self._begun_at
+        if self._is_cut_short() and not _is_between_epochs(state):
+            # An undisturbed run does none of this here, and it could replace the best model.
+            control.should_log = control.should_evaluate = control.should_save = False
+            self._save_last(state)
+        # Other code may put other weights in place before the next optimizer step, so
+        # wait for the copy here.
+        self.ckpt.fence()
+
+    def _after_epoch_end(self, callbacks: Callable[..., Any], *args: Any, **more: Any) -> Any:
+        """Saves the last step if the training ends here, because no next step begins. If the
+        Trainer still logs or evaluates, this belongs to the step and may find the best model: then
+        `on_log` saves.
+        """
+        state = args[1]
+        stops_within_epoch = args[2].should_training_stop
+        assert self._trainer is not None
+        control = callbacks(*args, **more)
+        self._trainer.control = control  # A callback may return a new one.
+        self._epoch_ended_at = None if stops_within_epoch else state.global_step
+        has_more = control.should_log or control.should_evaluate or control.should_save
+        if control.should_training_stop and not has_more:
+            self._save_last(state)
+        return control
+
+    def on_log(
+        self,
+        args: TrainingArguments,
+        state: TrainerState,
+        control: TrainerControl,
+        logs: State | None = None,
+        **more: Any,
+    ) -> None:
+        """Saves the last step when the Trainer logs the sums of the whole training. An evaluation
+        after an epoch may end the training, and so may the last epoch, without any sign before.
+        """
+        # Other callbacks remove this key from `logs`, and an evaluation may have a "train_loss".
+        if self._unsaved and any("total_flos" in row for row in state.log_history[-1:]):
+            self._save_last(state)
+
+    def on_train_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
+    ) -> None:
+        """Waits until the newest checkpoint is on disk."""
+        assert self._job is not None
+        ended = self._job
+        self.ckpt = self._job = self._held = None
+        self._found, self._unsaved = None, False
+        self._cleanup.close()
+        self._exit_code = ended.end()
+        assert self._subclass is not None and self._ending is not None
+        self._subclass.end(self._ending.will_continue(self._stopped))
+        if self._resumes:  # No step was left.
+            self._epoch_rng.put_back()
+            self._rng.put_back()
+        if self._is_cut_short():
+            assert self._trainer is not None
+            owners = [self._trainer, *self._trainer.model.modules()]
+            ended.guard_unfinished(state.global_step, os.fspath(self._open["destination"]), owners)
+
+    def _load_best_model(self, load: Callable[[], None], is_own: bool) -> None:
+        assert self._trainer is not None and self._held is not None
+        state, lost = self._trainer.state, self._lost
+        self._save_last(state)  # Older releases send no event after the last evaluation.
+        if lost and _of_first_rank(self._held.ckpt, lost == state.best_model_checkpoint):
+            _best.load_from_run(self._trainer, self._held, load, is_own)
+        else:
+            load()
+
+    def _is_cut_short(self) -> bool:
+        """Whether the training would have continued without the signal."""
+        assert self._ending is not None
+        return self._stopped and self._ending.will_continue(is_signalled=True)
+
+    def _save_last(self, state: TrainerState) -> None:
+        """Saves the newest step between two epochs, because the next epoch may never begin."""
+        if not self._unsaved:
+            return
+        assert self.ckpt is not None
+        self._unsaved = False
+        self._rng.note()
+        if _is_between_epochs(state) or self._epoch_ended_at == state.global_step:
+            # A run that resumes here begins an epoch, and needs random numbers only at the
+            # beginning of the epoch.
+            self._epoch_rng.note()
+            self._rng.forget()
+        self._save(state, is_last=True)
+        self.ckpt.fence()
+
+    def _save(self, state: TrainerState, is_last: bool = False, may_skip: bool = False) -> None:
+        assert self.ckpt is not None and self._held is not None and self._trainer is not None
+        log = self._log.stored(state.log_history)
+        exported = _loop.exported(self._trainer, state, log, self._loss)
+        control = exported["state"]["stateful_callbacks"].get("TrainerControl", {})
+        assert self._ending is not None
+        control.update(self._ending.entries(is_last, self._stopped))
+        control[_loop.EPOCH_ENDED] = self._epoch_ended_at == state.global_step
+        control["tierkeep_end_hooks"] = self._end_hooks  # `export` names them.
+        if self._subclass is not None and self._subclass.are_needed:
+            driver(self.ckpt).begin_stall()
+            files = self._subclass.collect()
+            if files is None:
+                return
+            if files:
+                exported[FILES] = files
+            control[_files.HAS_MODEL] = self._subclass.have_model
+        self._held.saved["trainer"] = exported
+        metrics = self._evaluations.metrics(state, self._trainer.args.eval_strategy != "no")
+        if may_skip:
+            driver(self.ckpt).allow_skip()
+        _best.save(self._trainer, self._best, self._held.saved, metrics, self._best_is_result)
+
+
+# -- the Trainer ------------------------------------------------------------------------------
+
+
+def _of_first_rank(ckpt: Checkpointer, seen: Any) -> Any:
+    """Each node may have an `output_dir` of its own, so all ranks use what the first one sees."""
+    group = distributed()
+    return broadcast(group, "trainer", seen) if group is not None and ckpt.world_size > 1 else seen
+
+
+def _step_of(found: Found | None) -> int:
+    return 0 if found is None else found.step
+
+
+def _is_between_epochs(state: TrainerState) -> bool:
+    return float(state.epoch).is_integer()
