@@ -71,7 +71,7 @@ pub(crate) struct Handle {
     ram_dir: PathBuf,
     cache: Mutex<Cache>,
     allow_pickle: HashSet<String>,
-    /// `tierkeep._cuda.Stager`.
+    /// `tierkeep._device._cuda.Stager`.
     stager: Py<PyAny>,
     /// Set once a save has met a tensor on a device. From then on slots are registered with CUDA.
     pins: OnceLock<()>,
@@ -461,6 +461,19 @@ impl Handle {
     /// Records for the report that training has completed `step`.
     fn note_step(&self, step: u64) {
         self.core.note_step(step);
+    }
+
+    /// Records whether the script itself is ending with an error.
+    fn note_abort(&self, is_aborted: bool) {
+        self.core.note_abort(is_aborted);
+    }
+
+    /// The step and the attempt of the checkpoint with NaN or infinity that the run has abandoned for the one
+    /// that this start resumes from.
+    fn abandoned_non_finite(&self, py: Python<'_>) -> PyResult<Option<(u64, u32)>> {
+        let core = self.core();
+        let left = py.detach(move || core.abandoned_non_finite()).raise(py)?;
+        Ok(left.map(|left| (left.step, left.attempt.number)))
     }
 
     /// Records for the report how long ago this process was started.
