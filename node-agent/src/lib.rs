@@ -16,7 +16,7 @@ mod context;
 mod device_plugin;
 mod doctor;
 mod export;
-mod folder;
+mod run;
 pub mod service;
 
 mod exit;

@@ -33,7 +33,7 @@ use crate::{
     context::{Context, choose},
     device_plugin, doctor,
     exit::{Failure, NOT_FOUND, runs_below},
-    export, folder, service, text,
+    export, run, service, text,
 };
 
 /// Runs one command and returns its exit code.
@@ -51,10 +51,10 @@ pub(crate) fn run(cli: &Cli, out: &mut dyn Write) -> Result<i32, Failure> {
     }
     match &cli.command {
         Command::Run(args) => match &args.folder {
-            Some(path) => folder::run(cli, args, path),
-            None => folder::run_attached(cli, args, export::run),
+            Some(path) => run::run_with_folder(cli, args, path),
+            None => run::run_attached(cli, args, export::run),
         },
-        Command::Put(args) => folder::put(cli, args, out),
+        Command::Put(args) => run::put(cli, args, out),
         Command::Ls(args) => match &args.dest {
             Some(dest) => on(cli, out, dest, |c| ls::run(c, args)),
             None if args.cluster => runs::of_cluster(ram_dir, json, out),

@@ -13,7 +13,7 @@ use super::{Context, no_run};
 use crate::{
     cli::{Cli, FolderJob, Reset},
     exit::{FAILED, Failure, OK, USAGE, print_line},
-    folder, text,
+    run, text,
 };
 
 const CLOSE: Duration = Duration::from_secs(60);
@@ -21,7 +21,7 @@ const CLOSE: Duration = Duration::from_secs(60);
 pub(super) fn run(context: &mut Context<'_>, cli: &Cli, args: &Reset) -> Result<i32, Failure> {
     let job =
         FolderJob { dest: args.dest.clone(), disk: args.disk.clone(), ..FolderJob::default() };
-    let (config, run) = (folder::configure(cli, &job)?, shell_word(context.dest));
+    let (config, run) = (run::configure(cli, &job)?, shell_word(context.dest));
     if config.bucket.is_none() {
         let hint = format!("to start it over, delete it with `tierkeep rm {run}`");
         return Err(Failure::own(USAGE, format!("{run} is not in a bucket"), hint));
@@ -57,6 +57,6 @@ fn start_over(context: &Context<'_>, handle: &Checkpointer) -> Result<u32, Failu
         let why = format!("{} has not recorded the reset", shell_word(context.dest));
         Failure::own(FAILED, why, "run this again")
     })?;
-    folder::record_reset(reader.home(), attempt.number)?;
+    run::record_reset(reader.home(), attempt.number)?;
     Ok(attempt.number)
 }

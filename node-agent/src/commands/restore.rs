@@ -21,9 +21,8 @@ use super::{Context, choose};
 use crate::{
     cli::Restore,
     exit::{FAILED, Failure, NOT_FOUND, OK, USAGE, print_line},
-    folder,
     progress::Bar,
-    text,
+    run, text,
 };
 
 #[derive(Serialize)]
@@ -79,7 +78,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
             && !wants_run
             && args.which.step.is_none()
             && reader.steps().is_ok_and(|steps| steps.is_empty())
-            && folder::restore_other_files(&reader, None, &args.to)?
+            && run::restore_other_files(&reader, None, &args.to)?
         {
             print_line("note: the run has no step, only other files");
             if context.json {
@@ -93,10 +92,10 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
         let (key, savers) = chosen?;
         let ranks: Vec<Rank> = savers.iter().copied().map(Rank).collect();
         let copied = match reader.shards(&key, &ranks) {
-            Ok(shards) if !wants_run && shards.iter().all(folder::has_files) => {
-                match folder::restore_files(shards, &args.to) {
+            Ok(shards) if !wants_run && shards.iter().all(run::has_files) => {
+                match run::restore_files(shards, &args.to) {
                     Ok(written) => {
-                        folder::restore_other_files(&reader, Some(&key), &args.to)?;
+                        run::restore_other_files(&reader, Some(&key), &args.to)?;
                         return print_files(context, args, (&key, savers), written);
                     }
                     Err(e) => Err(e),
@@ -128,7 +127,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
             );
         }
     }
-    if !wants_run && folder::has_other_files(&reader) {
+    if !wants_run && run::has_other_files(&reader) {
         print_line(
             "note: this is a copy of the run: --results writes the trainer's models and logs",
         );
@@ -171,7 +170,7 @@ fn write_results(
     reader: &Reader,
     key: &CheckpointKey,
 ) -> Result<i32, Failure> {
-    if !folder::restore_other_files(reader, Some(key), &args.to)? {
+    if !run::restore_other_files(reader, Some(key), &args.to)? {
         let why = format!("the run has no results for {key}");
         return Err(Failure::own(NOT_FOUND, why, "`tierkeep export` writes the model of a step"));
     }
@@ -192,9 +191,8 @@ fn copy(
     let (ram_dir, options) = (context.ram_dir, context.options);
     let bar = Bar::new("copying", shards.iter().map(|it| it.manifest().payload.length).sum());
     let copied = copy_out(from, key, savers, to, ram_dir, options, &|bytes| bar.add(bytes))?;
-    if to != context.dest && (shards.iter().all(folder::has_files) || folder::has_other_files(from))
-    {
-        folder::copy_other_files(from, key, &Reader::open_with(to, ram_dir, options)?)?;
+    if to != context.dest && (shards.iter().all(run::has_files) || run::has_other_files(from)) {
+        run::copy_other_files(from, key, &Reader::open_with(to, ram_dir, options)?)?;
     }
     Ok(copied)
 }

@@ -15,9 +15,8 @@ use super::{Context, no_run, no_step};
 use crate::{
     cli::Verify,
     exit::{DAMAGE, FAILED, Failure, OK, print_line, tier_name},
-    folder,
     progress::Bar,
-    text,
+    run, text,
 };
 
 /// How often a step of a running job is read again before its damage is reported.
@@ -74,9 +73,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Verify) -> Result<i32, Failu
         }
     }
     if args.deep {
-        records
-            .findings
-            .extend(folder::verify_other_files(&reader, args.step.unwrap_or(u64::MAX))?);
+        records.findings.extend(run::verify_other_files(&reader, args.step.unwrap_or(u64::MAX))?);
     }
     let mut data = Data {
         destination: context.dest.display().to_string(),

@@ -143,7 +143,7 @@ pub(crate) fn run(context: &mut Context<'_>, args: &cli::Export) -> Result<i32, 
         || args.prefix.is_some()
         || !args.include.is_empty()
         || !args.rename.is_empty();
-    if !wants_bytes && sources.iter().any(crate::folder::has_files) {
+    if !wants_bytes && sources.iter().any(crate::run::has_files) {
         let run = shell_word(context.dest);
         let hint = format!(
             "`tierkeep restore {run} --to DIR` writes them, with the final model; --raw exports their bytes"

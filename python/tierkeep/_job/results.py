@@ -1,6 +1,6 @@
 """Names the trainer's output folder to `tierkeep run`, which restores and stores its files.
 
-Only the first rank calls this. `node-agent/src/folder/results.rs` reads the messages.
+Only the first rank calls this. `node-agent/src/run/results.rs` reads the messages.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tierkeep._settings import _address
 
 
 class Output(NamedTuple):
-    """Names and patterns in the folder, as in `node-agent/src/folder/others/output.rs`."""
+    """Names and patterns in the folder, as in `node-agent/src/run/others/output.rs`."""
 
     checkpoints: Sequence[str]
     kept: Sequence[str] = ()

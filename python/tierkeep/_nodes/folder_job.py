@@ -1,6 +1,6 @@
 """Carries out the plan for a job of `tierkeep run`, and keeps the node's agent running.
 
-`node-agent/src/folder/agents.rs` starts this program, and exchanges JSON lines with it: first the
+`node-agent/src/run/agents.rs` starts this program, and exchanges JSON lines with it: first the
 rank's settings, then the rounds of the group, then the events of the job.
 """
 

@@ -8,7 +8,7 @@ their model from it.
 - When training has finished, `output_dir` has the models of the best and the last checkpoint that
   the Trainer's arguments ask for, also if they were lost with an earlier start's folder.
 - No other model is written while the script runs. If the command ends without one, the launcher
-  exports the last step (`node-agent/src/folder/last_model.rs`).
+  exports the last step (`node-agent/src/run/last_model.rs`).
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ use super::{
     select::{is_excluded_by_name, is_model, may_be_model},
     store::{Snapshot, Store},
 };
-use crate::folder::{
+use crate::run::{
     layout::{Folder, is_usual_pointer},
     listing::{Entry, birth_ns, is_below, modified_ns, now_ns},
     messages::Result,
@@ -26,31 +26,31 @@ use crate::folder::{
 };
 
 /// The newest snapshot of a node, on its way back.
-pub(in crate::folder) struct Rewind<'a> {
+pub(in crate::run) struct Rewind<'a> {
     store: &'a Store,
     snapshot: Snapshot,
 }
 
 impl<'a> Rewind<'a> {
-    pub(in crate::folder) fn of(store: &'a Store) -> Result<Self> {
+    pub(in crate::run) fn of(store: &'a Store) -> Result<Self> {
         let first = Snapshot { since_ns: now_ns(), ..Snapshot::default() };
         Ok(Self { store, snapshot: store.snapshot(u64::MAX)?.unwrap_or(first) })
     }
 
-    pub(in crate::folder) fn since_ns(&self) -> i64 {
+    pub(in crate::run) fn since_ns(&self) -> i64 {
         self.snapshot.since_ns
     }
 
     /// The names of the unmarked steps.
-    pub(in crate::folder) fn copies(&self) -> &BTreeSet<String> {
+    pub(in crate::run) fn copies(&self) -> &BTreeSet<String> {
         &self.snapshot.unmarked.names
     }
 
-    pub(in crate::folder) fn start_over(&mut self, folder: &Path) -> Result<()> {
+    pub(in crate::run) fn start_over(&mut self, folder: &Path) -> Result<()> {
         self.replace(Snapshot::default(), self.since_ns(), folder)
     }
 
-    pub(in crate::folder) fn return_to(&mut self, step: &ShardReader, folder: &Path) -> Result<()> {
+    pub(in crate::run) fn return_to(&mut self, step: &ShardReader, folder: &Path) -> Result<()> {
         let saved_ns = step.manifest().meta.saved_unix_ms.cast_signed().saturating_mul(1_000_000);
         self.replace(self.store.snapshot(step.step().0)?.unwrap_or_default(), saved_ns, folder)
     }
@@ -78,7 +78,7 @@ impl<'a> Rewind<'a> {
     }
 
     /// In a folder that has missed a rollback, moves aside the command's models that the run has dropped.
-    pub(in crate::folder) fn drop_missed(&self, folder: &Folder, tiers: &[PathBuf]) -> Result<()> {
+    pub(in crate::run) fn drop_missed(&self, folder: &Folder, tiers: &[PathBuf]) -> Result<()> {
         let periods = CurrentPeriod::begin(&folder.path)?.periods.clone();
         let mut dirs = vec![PathBuf::new()];
         while let Some(dir) = dirs.pop() {
@@ -101,7 +101,7 @@ impl<'a> Rewind<'a> {
     }
 
     /// For a step that has no snapshot of its own.
-    pub(in crate::folder) fn drop_steps_after(&mut self, step: u64, folder: &Folder) {
+    pub(in crate::run) fn drop_steps_after(&mut self, step: u64, folder: &Folder) {
         let Snapshot { files, unmarked, .. } = &mut self.snapshot;
         let is_later = |name: &&String| folder.number_in(name) > Some(step);
         let later = Vec::from_iter(files.keys().filter(is_later).cloned());
@@ -120,7 +120,7 @@ impl<'a> Rewind<'a> {
         }
     }
 
-    pub(in crate::folder) fn publish(
+    pub(in crate::run) fn publish(
         &mut self,
         attempt: u32,
         step: u64,

@@ -14,7 +14,7 @@ use super::{
     select::{METADATA, Scope, WITH_METADATA, is_log, is_model, matches},
     store::StoredFile,
 };
-use crate::folder::{
+use crate::run::{
     formats::{DCP_METADATA, dcp_lengths, is_complete, is_dcp},
     listing::{Entry, base_name, created_ns, is_below, is_empty_marker, parent},
 };

@@ -14,11 +14,11 @@ use super::store::Snapshot;
 
 /// What one start knows about those files.
 #[derive(Clone, Default)]
-pub(in crate::folder) struct AfterTraining {
+pub(in crate::run) struct AfterTraining {
     /// These stay in the snapshots, although the folder lacks them.
-    pub(in crate::folder) withheld: BTreeSet<String>,
+    pub(in crate::run) withheld: BTreeSet<String>,
     /// The command trains further, so a later start could not create the same files again.
-    pub(in crate::folder) trains_again: bool,
+    pub(in crate::run) trains_again: bool,
     /// The folder's files at the end of training. The thread that takes snapshots shares them.
     at_end: Arc<OnceLock<HashSet<PathBuf>>>,
 }

@@ -21,7 +21,7 @@ use super::{
     store::{Group, Snapshot},
     versions::shard_set,
 };
-use crate::folder::{
+use crate::run::{
     formats::is_dcp,
     listing::{Entry, base_name, last_modified_ns, list, parent},
     messages::warn,

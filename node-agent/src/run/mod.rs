@@ -55,5 +55,5 @@ pub(crate) use self::{
     },
     rank::configure,
     shard::has_files,
-    supervise::run,
+    supervise::run_with_folder,
 };

@@ -23,7 +23,7 @@ use tierkeep::util::{
     files::write_note,
 };
 
-use crate::folder::{
+use crate::run::{
     listing::{OWN, birth_ns, modified_ns},
     messages::{At, Result},
 };
@@ -35,14 +35,14 @@ const AFTER_HEARTBEAT_NS: i64 = 2_000_000_000;
 
 /// Times in nanoseconds since 1970.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(in crate::folder) struct Periods {
+pub(in crate::run) struct Periods {
     ended: Vec<(i64, i64)>,
     running_since: Option<i64>,
 }
 
 impl Periods {
     /// Only the current start, which has begun `elapsed` ago.
-    pub(in crate::folder) fn of_last(elapsed: Duration, folder: &Path) -> Self {
+    pub(in crate::run) fn of_last(elapsed: Duration, folder: &Path) -> Self {
         const SECOND: i64 = 1_000_000_000;
         let before = folder.metadata().ok().map(|it| modified_ns(&it));
         let touched = touch(folder).ok();
@@ -93,15 +93,15 @@ impl Periods {
 }
 
 /// The period of the current start. It ends when this is dropped.
-pub(in crate::folder) struct CurrentPeriod {
-    pub(in crate::folder) periods: Periods,
+pub(in crate::run) struct CurrentPeriod {
+    pub(in crate::run) periods: Periods,
     note: PathBuf,
     _heartbeat: mpsc::Sender<()>,
 }
 
 impl CurrentPeriod {
     /// An empty folder stays empty, because some trainers refuse one with other files.
-    pub(in crate::folder) fn begin(folder: &Path) -> Result<Self> {
+    pub(in crate::run) fn begin(folder: &Path) -> Result<Self> {
         let own = folder.join(OWN);
         let mut periods = Periods::read(&own);
         let is_empty = fs::read_dir(folder).at("list", folder)?.next().is_none();
@@ -126,7 +126,7 @@ impl CurrentPeriod {
     }
 
     /// Writes the note. tierkeep's directory in the folder must exist.
-    pub(in crate::folder) fn record(&self) -> Result<()> {
+    pub(in crate::run) fn record(&self) -> Result<()> {
         let text = serde_json::to_vec(&self.periods).expect("periods are numbers");
         Ok(write_note(&self.note, &text)?)
     }

@@ -27,7 +27,7 @@ use tierkeep::{
 };
 
 use super::traffic::{Traffic, unless_stalled};
-use crate::folder::{
+use crate::run::{
     listing::{Entry, is_below, is_users},
     messages::{Result, failure, warn},
 };
@@ -86,10 +86,10 @@ pub(super) struct Group {
 
 /// The folders in a snapshot that are named like steps, and have no marker.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(in crate::folder) struct Unmarked {
-    pub(in crate::folder) names: BTreeSet<String>,
+pub(in crate::run) struct Unmarked {
+    pub(in crate::run) names: BTreeSet<String>,
     /// The number of files in the last one that looked complete, or 0.
-    pub(in crate::folder) files: usize,
+    pub(in crate::run) files: usize,
     /// Those that look half-written and have left the folder. Only the user brings them back.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) set_aside: BTreeSet<String>,
@@ -140,7 +140,7 @@ pub(crate) fn record_reset(bucket: &dyn Tier, attempt: u32) -> tierkeep::Result<
 }
 
 /// The snapshots of one node's folder.
-pub(in crate::folder) struct Store {
+pub(in crate::run) struct Store {
     run: Reader,
     /// The index of the run's tier that has them. `None`: this process can write to none.
     tier: Option<usize>,
@@ -149,14 +149,14 @@ pub(in crate::folder) struct Store {
     on_disk: Option<Box<Store>>,
     /// The job's checkpoint and attempt, until the snapshots that are outdated for it have been dropped.
     resumed: Mutex<Option<(CheckpointKey, u32)>>,
-    pub(in crate::folder) is_through_agent: bool,
+    pub(in crate::run) is_through_agent: bool,
     pub(super) traffic: Traffic,
 }
 
 impl Store {
     /// In the bucket, or else in the run's directory. An installed agent may reach those although this
     /// process cannot: with its own credentials, or outside this pod.
-    pub(in crate::folder) fn of_job(handle: &Checkpointer, node: usize) -> Result<Self> {
+    pub(in crate::run) fn of_job(handle: &Checkpointer, node: usize) -> Result<Self> {
         let config = handle.config();
         let on_disk = (config.bucket.is_some() && !config.is_bucket_only()).then(|| {
             let disk = Reader::of(vec![Arc::new(DiskTier::reader(&config.home()))]);
@@ -175,7 +175,7 @@ impl Store {
     }
 
     /// For the launcher of an attached trainer, which is no rank.
-    pub(in crate::folder) fn of_launcher(config: &Config) -> Result<Self> {
+    pub(in crate::run) fn of_launcher(config: &Config) -> Result<Self> {
         // The agent checks all settings. These are valid whether or not the trainer has chosen a disk.
         let mut neutral = config.clone();
         neutral.slots = 3;
@@ -235,12 +235,12 @@ impl Store {
         }
     }
 
-    pub(in crate::folder) fn exists(&self) -> bool {
+    pub(in crate::run) fn exists(&self) -> bool {
         self.tier.is_some()
     }
 
     /// Tries with a chunk that no snapshot needs, and that the next collection deletes.
-    pub(in crate::folder) fn accepts_writes(self: &Arc<Self>) -> bool {
+    pub(in crate::run) fn accepts_writes(self: &Arc<Self>) -> bool {
         let store = self.clone();
         let write = move || -> Result<()> {
             let bytes = tierkeep::ids::Id::random()?.to_string().into_bytes();
@@ -270,7 +270,7 @@ impl Store {
         Ok(self.traffic.track(0, || call(tier))?)
     }
 
-    pub(in crate::folder) fn is_down(&self) -> bool {
+    pub(in crate::run) fn is_down(&self) -> bool {
         self.traffic.is_down()
     }
 
@@ -288,7 +288,7 @@ impl Store {
     }
 
     /// The attempt of the last `tierkeep reset`, or 0.
-    pub(in crate::folder) fn last_reset(&self) -> Result<u32> {
+    pub(in crate::run) fn last_reset(&self) -> Result<u32> {
         let attempts = self.list(FILES)?.filter_map(|name| name.strip_prefix(RESET)?.parse().ok());
         Ok(attempts.max().unwrap_or(0))
     }
@@ -332,7 +332,7 @@ impl Store {
     }
 
     /// The values of `--rollback-to` that the newest snapshot lists.
-    pub(in crate::folder) fn rollbacks(&self) -> Result<BTreeSet<String>> {
+    pub(in crate::run) fn rollbacks(&self) -> Result<BTreeSet<String>> {
         let Some((_, bytes)) = self.find(u64::MAX)? else { return Ok(BTreeSet::new()) };
         Ok(decode(&bytes)?.rollbacks)
     }
@@ -413,7 +413,7 @@ impl Store {
     }
 
     /// Called before `attempt` resumes from `key`, which may have been saved with a bucket that it lacks.
-    pub(in crate::folder) fn resume_from(&self, key: Option<&CheckpointKey>, attempt: u32) {
+    pub(in crate::run) fn resume_from(&self, key: Option<&CheckpointKey>, attempt: u32) {
         *self.resumed.lock().unwrap_or_else(PoisonError::into_inner) =
             key.map(|key| (key.clone(), attempt));
     }
@@ -476,7 +476,7 @@ impl Store {
     }
 }
 
-pub(in crate::folder) fn has_installed_agent(config: &Config) -> bool {
+pub(in crate::run) fn has_installed_agent(config: &Config) -> bool {
     config.agent.as_ref().is_some_and(|socket| !socket.to_string_lossy().contains(AGENT_DIR_PREFIX))
 }
 

@@ -41,7 +41,7 @@ use crate::{
 };
 
 /// Call this before `step`, a number and a name, is restored. `last_start` has last used the folder.
-pub(in crate::folder) fn restore(
+pub(in crate::run) fn restore(
     store: &Store,
     folder: &Folder,
     step: Option<(u64, &str)>,
@@ -161,7 +161,7 @@ fn unfinished_saves<'a>(
 }
 
 /// Puts the copies back, in a run without a step. The caller must check them before the command starts.
-pub(in crate::folder) fn restore_unmarked(store: &Store, folder: &Path) -> Result<Unmarked> {
+pub(in crate::run) fn restore_unmarked(store: &Store, folder: &Path) -> Result<Unmarked> {
     let snapshot = store.snapshot(0)?.unwrap_or_default();
     let mut wanted = Vec::new();
     for step in snapshot.unmarked.names.difference(&snapshot.unmarked.set_aside) {

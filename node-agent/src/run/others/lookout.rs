@@ -18,7 +18,7 @@ use super::{
     select::{Scope, is_excluded_by_name, may_be_model},
     unmarked::QUIET_NS,
 };
-use crate::folder::listing::{cpu_time, digest, modified_ns, now_ns, parent};
+use crate::run::listing::{cpu_time, digest, modified_ns, now_ns, parent};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The folder may have a data set.

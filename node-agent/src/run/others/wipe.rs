@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, fs, os::unix::fs::DirEntryExt, path::Path};
 
-use crate::folder::listing::created_ns;
+use crate::run::listing::created_ns;
 
 /// The entries directly in the folder, with their inodes and times of creation. `rm -r out/*` spares hidden
 /// ones, so they do not count.

@@ -17,7 +17,7 @@ use super::{
     store::{Snapshot, Store, StoredFile},
     traffic::unless_stalled,
 };
-use crate::folder::{
+use crate::run::{
     listing::{Entry, base_name, parent},
     messages::{Result, failure},
 };
@@ -25,7 +25,7 @@ use crate::folder::{
 /// Lightning's logger fails if this file exists, and has a column that this start has not logged yet.
 const OF_ONE_START: &str = "metrics.csv";
 /// With a step, the directory for the model of a command that writes none.
-pub(in crate::folder) const EXPORTED: &str = "tierkeep-model-";
+pub(in crate::run) const EXPORTED: &str = "tierkeep-model-";
 /// The files of one model. Its next version may have another number of them.
 const SHARDS: &str =
     "model.safetensors* model-*-of-* pytorch_model.bin* pytorch_model-*-of-* *.distcp";
@@ -34,23 +34,23 @@ const VOCABULARY: &str = "vocab.txt merges.txt";
 
 /// The stored files that the running command does not get.
 #[derive(Default)]
-pub(in crate::folder) struct Withheld {
+pub(in crate::run) struct Withheld {
     files: BTreeMap<String, StoredFile>,
     /// They are from the same step at which this start ends.
     is_final: bool,
 }
 
 impl Withheld {
-    pub(in crate::folder) fn names(&self) -> BTreeSet<String> {
+    pub(in crate::run) fn names(&self) -> BTreeSet<String> {
         self.files.keys().cloned().collect()
     }
 
-    pub(in crate::folder) fn drop_exported_model(&mut self) {
+    pub(in crate::run) fn drop_exported_model(&mut self) {
         self.files.retain(|name, _| !name.starts_with(EXPORTED));
     }
 
     /// Writes those that the command has not written again. A log with other lines gets another name.
-    pub(in crate::folder) fn put_back(&self, store: &Store, folder: &Path) -> Result<()> {
+    pub(in crate::run) fn put_back(&self, store: &Store, folder: &Path) -> Result<()> {
         let mut wanted = Vec::new();
         for (name, file) in &self.files {
             let Some(found) = Entry::at(&folder.join(name)) else {
@@ -80,7 +80,7 @@ fn has_shards(dir: &Path) -> bool {
 /// Writes the files that go with `step`, unless `folder` has them or they match one of `outdated`.
 /// If the job `is_finished`, and its end was stored, nothing is outdated. Files from after training are
 /// added to `withheld` instead.
-pub(in crate::folder) fn put_back(
+pub(in crate::run) fn put_back(
     store: &Arc<Store>,
     folder: &Path,
     step: u64,

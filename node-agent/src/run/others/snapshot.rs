@@ -34,7 +34,7 @@ use super::{
     versions::{Inspector, created_since_step, is_same_model, is_same_tree, shard_set},
     wipe::TopLevel,
 };
-use crate::folder::{
+use crate::run::{
     listing::{
         CLOCK_TICK_MS, Entry, Listing, Permissions, is_below, list, open_files, parent,
         wait_for_next_tick,

@@ -39,7 +39,7 @@ const REMINDER: Duration = Duration::from_secs(300);
 /// How long a command may run without any step before that is logged, in units of `--warn-after`.
 const FIRST_STEP: u32 = 30;
 
-pub(crate) fn run(cli: &Cli, args: &Run, folder: &Path) -> Result<i32> {
+pub(crate) fn run_with_folder(cli: &Cli, args: &Run, folder: &Path) -> Result<i32> {
     child::handle_signals();
     let position = launcher::position(&args.job, &args.command)?;
     let config = rank::configure(cli, &args.job)?;

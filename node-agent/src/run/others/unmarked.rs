@@ -16,7 +16,7 @@ use super::{
     select::{Scope, is_excluded_by_name, is_model, matches, may_be_model},
     store::{Snapshot, Store},
 };
-use crate::folder::{
+use crate::run::{
     finished::missing_rank_files,
     layout::rank_files,
     listing::{
@@ -34,10 +34,10 @@ const BEFORE_MARKER: &str = "training_args.bin optimizer.bin rng_state*.pth rand
                              *_states.pt model_optim_rng.pt *_world_size_* *.distcp";
 
 /// The files of an unmarked folder that a copy of it has.
-pub(in crate::folder) struct UnmarkedStep(Listing);
+pub(in crate::run) struct UnmarkedStep(Listing);
 
 impl UnmarkedStep {
-    pub(in crate::folder) fn list(folder: &Path, name: &str) -> Result<Self> {
+    pub(in crate::run) fn list(folder: &Path, name: &str) -> Result<Self> {
         let mut files = list(folder, name)?;
         files.retain(|file, entry| {
             *entry != Entry::Dir && !file.split('/').any(is_excluded_by_name)
@@ -46,7 +46,7 @@ impl UnmarkedStep {
     }
 
     /// Fails if the files show that the folder is half-written.
-    pub(in crate::folder) fn check(&self, folder: &Path) -> Result<()> {
+    pub(in crate::run) fn check(&self, folder: &Path) -> Result<()> {
         if self.0.is_empty() {
             return Err(failure("it has no files"));
         }
@@ -55,15 +55,15 @@ impl UnmarkedStep {
             .map_or(Ok(()), |why| Err(failure(why)))
     }
 
-    pub(in crate::folder) fn files(&self) -> usize {
+    pub(in crate::run) fn files(&self) -> usize {
         self.0.len()
     }
 
-    pub(in crate::folder) fn last_written(&self) -> Option<&str> {
+    pub(in crate::run) fn last_written(&self) -> Option<&str> {
         self.0.iter().max_by_key(|(_, entry)| entry.modified_ns()).map(|(name, _)| name.as_str())
     }
 
-    pub(in crate::folder) fn may_have_model(&self) -> bool {
+    pub(in crate::run) fn may_have_model(&self) -> bool {
         self.0.iter().any(|(name, entry)| may_be_model(name, entry.bytes()))
     }
 
@@ -72,12 +72,12 @@ impl UnmarkedStep {
     }
 
     /// Whether a known trainer's step begins like this.
-    pub(in crate::folder) fn may_await_marker(&self) -> bool {
+    pub(in crate::run) fn may_await_marker(&self) -> bool {
         self.0.keys().any(|name| matches(BEFORE_MARKER, name))
             || self.0.keys().all(|name| matches("*.json *.md", name))
     }
 
-    pub(in crate::folder) fn is_stored(&self, store: &Store) -> bool {
+    pub(in crate::run) fn is_stored(&self, store: &Store) -> bool {
         matches!(store.snapshot(0), Ok(Some(snapshot)) if self.is_in(&snapshot))
     }
 

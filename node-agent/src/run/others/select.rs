@@ -76,7 +76,7 @@ pub(super) fn may_be_model(name: &str, bytes: u64) -> bool {
     is_model(name) || bytes >= LARGE_FILE_BYTES && !is_log(name)
 }
 
-pub(in crate::folder) fn is_model(name: &str) -> bool {
+pub(in crate::run) fn is_model(name: &str) -> bool {
     matches(MODELS, name)
 }
 
@@ -95,23 +95,23 @@ pub(super) fn is_log(name: &str) -> bool {
 
 /// The state of the job for which a snapshot is taken.
 #[derive(Clone)]
-pub(in crate::folder) struct Scope {
-    pub(in crate::folder) folder: Arc<Folder>,
+pub(in crate::run) struct Scope {
+    pub(in crate::run) folder: Arc<Folder>,
     /// Directories of tierkeep, which may be inside the folder.
-    pub(in crate::folder) tiers: [PathBuf; 2],
-    pub(in crate::folder) periods: Periods,
+    pub(in crate::run) tiers: [PathBuf; 2],
+    pub(in crate::run) periods: Periods,
     /// Only for an attached trainer.
-    pub(in crate::folder) output: Option<Output>,
-    pub(in crate::folder) attempt: u32,
+    pub(in crate::run) output: Option<Output>,
+    pub(in crate::run) attempt: u32,
     /// The number and the name of the newest step. 0 and empty if there is none.
-    pub(in crate::folder) number: u64,
-    pub(in crate::folder) step: String,
-    pub(in crate::folder) step_bytes: u64,
-    pub(in crate::folder) step_modified_ns: i64,
+    pub(in crate::run) number: u64,
+    pub(in crate::run) step: String,
+    pub(in crate::run) step_bytes: u64,
+    pub(in crate::run) step_modified_ns: i64,
     /// The older steps that it refers to.
-    pub(in crate::folder) best: BTreeSet<String>,
-    pub(in crate::folder) has_ended: bool,
-    pub(in crate::folder) has_succeeded: bool,
+    pub(in crate::run) best: BTreeSet<String>,
+    pub(in crate::run) has_ended: bool,
+    pub(in crate::run) has_succeeded: bool,
 }
 
 impl Scope {

@@ -9,21 +9,21 @@ use tierkeep::{
 };
 
 use super::after_training::AfterTraining;
-use crate::folder::listing::is_below;
+use crate::run::listing::is_below;
 
 /// All names and patterns are relative to the folder.
 #[derive(Clone, Deserialize)]
-pub(in crate::folder) struct Output {
+pub(in crate::run) struct Output {
     /// Patterns for the trainer's own checkpoints. The run has steps in their place.
     checkpoints: Vec<String>,
     /// The checkpoints that are results, whichever start has written them: the best and the last.
-    pub(in crate::folder) kept: Vec<String>,
+    pub(in crate::run) kept: Vec<String>,
     /// Patterns for entries that other programs may write while the command runs.
     shared: Vec<String>,
     /// The trainer's directories among those.
     own: Vec<String>,
     #[serde(skip)]
-    pub(in crate::folder) after_training: AfterTraining,
+    pub(in crate::run) after_training: AfterTraining,
 }
 
 pub(super) fn matches_any(patterns: &[String], name: &str) -> bool {
@@ -32,14 +32,14 @@ pub(super) fn matches_any(patterns: &[String], name: &str) -> bool {
 
 impl Output {
     /// If `folder` is also the run's directory, the run's own entries count as checkpoints.
-    pub(in crate::folder) fn without_run_in(mut self, folder: &Path) -> Self {
+    pub(in crate::run) fn without_run_in(mut self, folder: &Path) -> Self {
         if folder.join(ATTEMPTS).is_dir() && folder.join("_locks").is_dir() {
             self.checkpoints.extend([ATTEMPTS.into(), BAD.into(), "_*".into(), "[0-9]".repeat(20)]);
         }
         self
     }
 
-    pub(in crate::folder) fn note_end_of_training(&self, folder: &Path) {
+    pub(in crate::run) fn note_end_of_training(&self, folder: &Path) {
         self.after_training.begin(folder, |name| self.is_foreign(name));
     }
 

@@ -13,7 +13,7 @@ use tierkeep::{
 /// Parallel uploads share a slow link and end together. Until they would at this rate, no answer is due.
 const SLOW_BYTES_PER_SECOND: u64 = 2 << 20;
 /// How long a step waits for a snapshot that makes no progress.
-pub(in crate::folder) const STALL: Duration = Duration::from_secs(10);
+pub(in crate::run) const STALL: Duration = Duration::from_secs(10);
 
 /// `None` if `request` takes longer than [`STALL`]. It then continues in the background.
 pub(super) fn unless_stalled<T: Send + 'static>(
