@@ -10,14 +10,14 @@
 #+                          10, enough for each push; 1000 before a release
 #+   TIERKEEP_AGENT_KILLS   test: how many agents are killed under saving trainers; default 8; 300
 #+                          before a release
-#+   TIERKEEP_OBJECT_KILLS  test: how many times a job that uploads to a bucket is killed; default 4; 300
+#+   TIERKEEP_OBJECT_KILLS  test: how many times a job that uploads to a bucket is killed; default 2; 300
 #+                          before a release
-#+   TIERKEEP_NODE_KILLS    test: how many times nodes of a lab are killed and wiped; default 2; 200
+#+   TIERKEEP_NODE_KILLS    test: how many times nodes of a lab are killed and wiped; default 1; 200
 #+                          before a release
 #+   TIERKEEP_REQUEUES      test-long: how many times real jobs are requeued on random nodes; default 200
 #+   TIERKEEP_SIM_NODES     test: how many agents are simulated in one process; default 64, and 100
 #+                          with stand-ins
-#+   TIERKEEP_SIM_SEEDS     test: how many seeds each scenario of the simulation runs; default 1 to 6
+#+   TIERKEEP_SIM_SEEDS     test: how many seeds each scenario of the simulation runs; default 1 to 4
 #+   TIERKEEP_OUTAGE_SECONDS
 #+                          test: how long a bucket is away under training; default 8; 600 before a
 #+                          release

@@ -62,4 +62,4 @@ system-rust: system-tools
 
 # The slow tests use the cores while the others wait for their nodes.
 system-python: system-tools compile develop
-	$(call python-tests,system,--tier slow --numprocesses 3 --dist loadfile)
+	$(call python-tests,system,--tier slow --numprocesses 4 --dist loadfile)

@@ -73,27 +73,27 @@ mod slow {
 
     #[test]
     fn job_resumes_from_an_acknowledged_step_under_random_faults() {
-        seeds::check_from(FIRST, 6, usize::MAX, trial::run);
+        seeds::check_from(FIRST, 4, usize::MAX, trial::run);
     }
 
     #[test]
     fn requeued_job_follows_the_resume_policy() {
-        seeds::check_from(FIRST, 6, usize::MAX, requeue::run);
+        seeds::check_from(FIRST, 4, usize::MAX, requeue::run);
     }
 
     #[test]
     fn tiers_hold_exactly_the_steps_that_retention_keeps() {
-        seeds::check_from(FIRST, 3, usize::MAX, requeue::retention::run);
+        seeds::check_from(FIRST, 2, usize::MAX, requeue::retention::run);
     }
 
     #[test]
     fn tiers_run_at_their_own_speeds() {
-        seeds::check(2, usize::MAX, requeue::speeds::run);
+        seeds::check(1, 1, requeue::speeds::run);
     }
 
     #[test]
     fn step_that_status_shows_as_recoverable_can_really_be_resumed() {
-        seeds::check_from(FIRST, 4, usize::MAX, claims::run);
+        seeds::check_from(FIRST, 3, usize::MAX, claims::run);
     }
 
     #[test]

@@ -397,7 +397,7 @@ RANKS = """
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["DDP", pytest.param("FSDP2", marks=pytest.mark.long)])
 def test_two_ranks_resume_and_replicated_state_is_saved_once(run: Path, kind: str) -> None:
     results = [ended(rank) for rank in start(2, RANKS, run, 6, kind)]

@@ -93,7 +93,7 @@ def test_rank_that_reopens_the_run_saves_with_the_others(run: Path) -> None:
     assert lineage(run) == [1, 2, 3, 4, 5]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs("torch", "2.7", "saving in another process")
 def test_async_save_process_continues_from_the_step_the_trainer_loaded(
     run: Path, monkeypatch: pytest.MonkeyPatch

@@ -222,8 +222,7 @@ def test_killed_rank_resumes_bit_for_bit(run: Path, adapter: str) -> None:
     assert_resumes(adapter, 1, run)
 
 
-@pytest.mark.slow
-@pytest.mark.sample(2)
+@pytest.mark.long
 @pytest.mark.parametrize("adapter", JOBS)
 def test_two_killed_ranks_resume_bit_for_bit(run: Path, adapter: str) -> None:
     assert_resumes(adapter, 2, run)

@@ -145,6 +145,7 @@ def test_agent_upgrade_on_a_cordoned_node_does_not_wait_for_trainers(node: Node)
     assert "the agent stops when the trainers have ended" not in agent.log.read_text()
 
 
+@pytest.mark.long
 def test_api_server_outage_changes_nothing_and_later_updates_apply(node: Node) -> None:
     agent = node.start()
     node.api.spec(unschedulable=True)
@@ -170,6 +171,7 @@ def test_untrusted_api_server_is_rejected(node: Node, tmp_path: Path) -> None:
     assert (other.asked, other.strangers) == ({}, 0)
 
 
+@pytest.mark.long
 def test_node_topology_comes_from_labels_and_survives_an_agent_restart(
     node: Node, tmp_path: Path
 ) -> None:

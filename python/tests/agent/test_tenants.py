@@ -213,6 +213,7 @@ def test_urls_of_a_tenant_with_the_same_disk_are_separate_runs(node: Node) -> No
         assert job.stdout == f"{resumed} {resumed}\n", job.stderr
 
 
+@pytest.mark.long
 def test_signing_keys_come_from_the_api_server_and_are_cached_for_outages(node: Node) -> None:
     server = ApiServer(node.place / "api", "gpu-1", node.cluster)
     asks = ["--kubernetes-api", server.url, "--kubernetes-dir", str(server.dir)]

@@ -115,7 +115,7 @@ def start(body: str, run: Path, attached: bool = True, **variables: object) -> R
     return Result(process.returncode, out.partition("weights:")[2], log, kinds)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @each_trainer
 def test_stopped_and_finished_jobs_resume(trainer: str, run: Path) -> None:
     # This also leaves a later checkpoint in the trainer's folder, which must not be resumed.

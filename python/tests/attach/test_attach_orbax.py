@@ -522,6 +522,7 @@ manager.wait_until_finished()
 """
 
 
+@pytest.mark.long
 def test_command_stops_at_sigterm_and_ends_with_a_native_step(run, folder):
     command = [COMMAND, "run", run, "--", sys.executable, "-c", SCRIPT, folder]
     for code, native in [(128 + signal.SIGTERM, ["1"]), (0, ["1", "9"])]:

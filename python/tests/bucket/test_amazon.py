@@ -71,6 +71,7 @@ def test_job_resumes_from_s3(amazon, bucket, options, ram):
     assert "Uploads" not in amazon.list_multipart_uploads(Bucket=bucket)
 
 
+@pytest.mark.long
 def test_job_resumes_from_s3_express_without_extra_options(amazon, bucket, ram, tmp_path):
     with express.Express(amazon.meta.endpoint_url, bucket, tmp_path) as store:
         try:

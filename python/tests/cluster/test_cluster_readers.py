@@ -105,6 +105,7 @@ print(tierkeep.latest_step({run!r}), state["small0"][0], small[0])
     check_copy(lab.root / "joined", 1, 3)
 
 
+@pytest.mark.long
 def test_pin_and_gc_commands_also_apply_to_replicas_and_nodes_the_job_has_left(lab: Lab) -> None:
     run, owner, node = f"{lab.here}/disk/moved", User(lab, OWNER), lab.nodes[3]
     stop(owner.train(lab.nodes[:2], run, [1, 2], keep_last=9))

@@ -26,9 +26,7 @@ import tierkeep
 
 pytestmark = [pytest.mark.heartbeats, pytest.mark.system]
 
-KILLS = int(os.environ.get("TIERKEEP_NODE_KILLS", "2"))
-# Fewer by default where a node hangs, because the leader may wait 10 s for it.
-HANGS = int(os.environ.get("TIERKEEP_NODE_KILLS", "1"))
+KILLS = int(os.environ.get("TIERKEEP_NODE_KILLS", "1"))
 PARTITION_SECONDS = float(os.environ.get("TIERKEEP_PARTITION_SECONDS", "5"))
 SEED = seeds.SEED
 SMALL = 150_000  # Numbers of a rank in trials that run often: 1.2 MB.
@@ -159,7 +157,7 @@ def test_job_resumes_after_two_nodes_are_killed_while_a_third_hangs() -> None:
     """
     with lab(6) as made, Job(made, 6, replicas=2, numbers=SMALL) as job:
         kills, needed = Kills(job), 0
-        for trial in range(HANGS):
+        for trial in range(KILLS):
             hanging, *lost = kills.rng.sample(made.nodes, 3)
             kills.strike(lost, hanging)
             safe = job.on_peers

@@ -105,7 +105,7 @@ def strike(made, loss):
     return [dead if dead in back else spare, *others]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.long
 @pytest.mark.parametrize(
     "loss", [pytest.param(loss, marks=[pytest.mark.long] * (" and " in loss)) for loss in table()]
 )

@@ -41,8 +41,7 @@ def test_each_start_gets_the_batches_and_numbers_of_the_plain_loop(seed, run, ca
     assert found == expected
 
 
-@pytest.mark.sample(1)
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [1, 2, 3, 32])
 def test_interrupted_job_equals_the_undisturbed_one(seed):
     check(plan_of(seed))

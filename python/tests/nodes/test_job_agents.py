@@ -342,6 +342,7 @@ def test_job_with_an_explicit_launch_id_still_starts_its_own_agents(lab):
     until(lambda: "_whole" in nodes[1].run("find", lab.run), "the agents finish the step")
 
 
+@pytest.mark.long
 def test_slots_and_replicas_without_room_in_memory_are_stored_in_files(lab):
     a, b, spare = nodes = lab.nodes[:3]
     for node in nodes:

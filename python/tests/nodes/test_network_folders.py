@@ -141,6 +141,7 @@ def operations(*arguments):
     return json.loads(subprocess.check_output(command))["by_file"]
 
 
+@pytest.mark.long
 def test_a_rank_touches_only_its_own_files_however_many_steps_are_kept():
     """Leaves out what depends on time: how often each node and the leader look for news."""
     found = operations("--nodes", 2, "--ranks", 4, "--saves", 4)

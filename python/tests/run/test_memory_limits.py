@@ -184,6 +184,7 @@ def test_only_killed_starts_without_a_checkpoint_cause_warnings(new_pod):
     assert WARNING in new_pod(1000, mib=1)[2]
 
 
+@pytest.mark.long
 def test_ranks_with_a_small_dev_shm_survive_the_loss_of_links_or_files(
     run: Path, small_shm: Path
 ) -> None:

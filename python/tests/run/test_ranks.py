@@ -61,8 +61,7 @@ def job(run: Path, stop: int, group: bool) -> list[dict[str, object]]:
     return [json.loads(out) for _, out, _ in results]
 
 
-@pytest.mark.slow
-@pytest.mark.sample(1)
+@pytest.mark.long
 @pytest.mark.parametrize("group", [True, False], ids=["process group", "environment only"])
 def test_two_ranks_are_killed_and_resumed_together(run: Path, tmp_path: Path, group: bool) -> None:
     baseline = job(tmp_path / "whole", 0, group)

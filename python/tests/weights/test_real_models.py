@@ -96,8 +96,7 @@ def round_trip(name, **variables):
         job("exported", 0)
 
 
-@pytest.mark.sample(1)
-@pytest.mark.system
+@pytest.mark.long
 @pytest.mark.parametrize("name", SMALL)
 def test_small_real_model_round_trips_through_a_checkpoint(ram, name):
     round_trip(name)

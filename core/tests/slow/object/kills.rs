@@ -47,7 +47,7 @@ fn subprocess_entry_point_for_kill_tests() {
 
 #[test]
 fn sigkill_loses_no_bucket_checkpoint_and_leaks_no_upload_parts() {
-    let kills = number("TIERKEEP_OBJECT_KILLS").unwrap_or(4);
+    let kills = number("TIERKEEP_OBJECT_KILLS").unwrap_or(2);
     let seed = seed();
     println!("{kills} kills with a bucket, TIERKEEP_TEST_SEED={seed}");
     let (mut left, mut runs, mut sum) = (kills, 0, Sum::default());

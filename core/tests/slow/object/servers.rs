@@ -411,6 +411,8 @@ pub(crate) fn s3_place(url: String, port: u16) -> Place {
         ("aws_access_key_id", KEY.0),
         ("aws_secret_access_key", KEY.1),
         ("aws_region", "us-east-1"),
+        // Reading them for each client would take a fifth of these tests' time.
+        ("disable_system_certificates", "true"),
     ];
     let options = options.map(|(name, value)| (name.into(), value.into()));
     Place { url, options: options.into() }
