@@ -161,3 +161,10 @@ def test_run_that_starts_over_warns_of_its_own_last_file(run, tmp_path, caplog):
     assert "the run starts over" not in caplog.text
     fit_last("last", rollback_to=0)
     assert caplog.text.count("the run starts over, but Lightning has loaded") == 1
+
+
+def test_release_without_a_private_name_is_refused_before_the_first_step(run, monkeypatch):
+    monkeypatch.delattr(pl.loops.fit_loop._FitLoop, "_can_stop_early")
+    with pytest.raises(tierkeep.InvalidError, match=r"has no _FitLoop\._can_stop_early"):
+        fit(Net(), 3, run)
+    assert tierkeep.latest_step(run) is None

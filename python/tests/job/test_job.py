@@ -5,10 +5,11 @@ from __future__ import annotations
 import logging
 import signal
 
+import processes
 import pytest
 
 import tierkeep
-from tierkeep._job import decisions, defaults
+from tierkeep._job import decisions, defaults, job
 from tierkeep._job.decisions import Action
 
 
@@ -76,3 +77,79 @@ def test_warning_names_tierkeep_unless_the_script_formats_its_log(capsys, caplog
     monkeypatch.setattr(logger, "propagate", False)
     logger.warning("step %d is late", 2)
     assert capsys.readouterr().err == "tierkeep: step 2 is late\n"
+
+
+SIGNALS_ITSELF = """
+import signal, sys, tierkeep
+
+class Counter:
+    steps = 0
+    def state_dict(self):
+        if self.steps == 3:  # This is the last save.
+            signal.raise_signal(signal.Signals[sys.argv[2]])
+        return {"steps": self.steps}
+    def load_state_dict(self, saved):
+        self.steps = saved["steps"]
+
+counter = Counter()
+with tierkeep.Checkpointer(sys.argv[1], every=100) as ckpt:
+    for step in ckpt.loop({"counter": counter}, 9):
+        counter.steps += 1
+        if step == 3:
+            signal.raise_signal(signal.SIGUSR1)
+"""
+
+
+@pytest.mark.parametrize("second", ["SIGTERM", "SIGUSR1"])
+def test_second_signal_does_not_interrupt_the_last_save(run, second):
+    code, _, log = processes.ended(processes.python(SIGNALS_ITSELF, run, second))
+    assert code == 128 + signal.SIGUSR1, log
+    assert tierkeep.load(run)["counter"] == {"steps": 3}
+
+
+def test_stop_of_a_loop_keeps_the_steps_of_a_second_checkpointer(run, tmp_path):
+    def train():
+        model = {"weight": 0}
+        average = {"weight": 0}
+        with (
+            tierkeep.Checkpointer(tmp_path / "average", every=1) as other,
+            tierkeep.Checkpointer(run, every=100) as ckpt,
+        ):
+            other.restore(average)
+            for step in ckpt.loop(model, 5):
+                model["weight"] += 1
+                average["weight"] += model["weight"]
+                other.step(step, average)
+                if step == 3:
+                    signal.raise_signal(signal.SIGTERM)
+        return model["weight"], average["weight"]
+
+    with pytest.raises(SystemExit, match="143"):
+        train()
+    job.train_again()
+    assert train() == (5, 15)
+
+
+REPORTS_ALONE = """
+import sys, torch, tierkeep
+
+torch.distributed.init_process_group("gloo")
+state = {"weight": torch.zeros(1)}
+with tierkeep.Checkpointer(sys.argv[1], every=4) as ckpt:
+    loop = ckpt.loop(state, int(sys.argv[2]))
+    for step in loop:
+        state["weight"] += 1
+        torch.distributed.barrier()
+        if step % 4 and ckpt.rank == int(sys.argv[3]):
+            loop.report(loss=1 / step)
+print(loop.start, int(state["weight"]))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("reporter", [0, 1])
+def test_report_on_one_rank_only_neither_hangs_nor_loses_a_step(run, reporter):
+    for start, total in [(0, 8), (8, 12)]:
+        ranks = processes.start(2, REPORTS_ALONE, run, total, reporter)
+        for code, out, log in list(map(processes.ended, ranks)):
+            assert (code, out.split()) == (0, [str(start), str(total)]), log
