@@ -33,7 +33,9 @@ use crate::{
     context::{Context, choose},
     device_plugin, doctor,
     exit::{Failure, NOT_FOUND, runs_below},
-    export, run, service, text,
+    export,
+    run::{put, run_attached, run_with_folder},
+    service, text,
 };
 
 /// Runs one command and returns its exit code.
@@ -51,10 +53,10 @@ pub(crate) fn run(cli: &Cli, out: &mut dyn Write) -> Result<i32, Failure> {
     }
     match &cli.command {
         Command::Run(args) => match &args.folder {
-            Some(path) => run::run_with_folder(cli, args, path),
-            None => run::run_attached(cli, args, export::run),
+            Some(path) => run_with_folder(cli, args, path),
+            None => run_attached(cli, args, export::run),
         },
-        Command::Put(args) => run::put(cli, args, out),
+        Command::Put(args) => put(cli, args, out),
         Command::Ls(args) => match &args.dest {
             Some(dest) => on(cli, out, dest, |c| ls::run(c, args)),
             None if args.cluster => runs::of_cluster(ram_dir, json, out),

@@ -18,7 +18,8 @@ use super::{Context, no_run};
 use crate::{
     cli::Report,
     exit::{FAILED, Failure, OK},
-    run, text,
+    run::has_files,
+    text,
 };
 
 #[derive(Serialize)]
@@ -105,7 +106,7 @@ fn collect(context: &Context<'_>) -> Result<Data, Failure> {
     }
     let (mut starts, saved) = (timeline.split(), view.resume.as_ref().map_or(0, |key| key.step.0));
     let shard = view.resume.as_ref().and_then(|key| reader.shard(key, Rank(0)).ok());
-    if shard.as_ref().is_some_and(run::has_files) {
+    if shard.as_ref().is_some_and(has_files) {
         let mut has_failed = false;
         for start in &mut starts {
             start.steps_lost.take_if(|_| has_failed);

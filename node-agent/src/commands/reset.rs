@@ -13,7 +13,8 @@ use super::{Context, no_run};
 use crate::{
     cli::{Cli, FolderJob, Reset},
     exit::{FAILED, Failure, OK, USAGE, print_line},
-    run, text,
+    run::{configure, record_reset},
+    text,
 };
 
 const CLOSE: Duration = Duration::from_secs(60);
@@ -21,7 +22,7 @@ const CLOSE: Duration = Duration::from_secs(60);
 pub(super) fn run(context: &mut Context<'_>, cli: &Cli, args: &Reset) -> Result<i32, Failure> {
     let job =
         FolderJob { dest: args.dest.clone(), disk: args.disk.clone(), ..FolderJob::default() };
-    let (config, run) = (run::configure(cli, &job)?, shell_word(context.dest));
+    let (config, run) = (configure(cli, &job)?, shell_word(context.dest));
     if config.bucket.is_none() {
         let hint = format!("to start it over, delete it with `tierkeep rm {run}`");
         return Err(Failure::own(USAGE, format!("{run} is not in a bucket"), hint));
@@ -57,6 +58,6 @@ fn start_over(context: &Context<'_>, handle: &Checkpointer) -> Result<u32, Failu
         let why = format!("{} has not recorded the reset", shell_word(context.dest));
         Failure::own(FAILED, why, "run this again")
     })?;
-    run::record_reset(reader.home(), attempt.number)?;
+    record_reset(reader.home(), attempt.number)?;
     Ok(attempt.number)
 }

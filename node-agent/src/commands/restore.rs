@@ -22,7 +22,8 @@ use crate::{
     cli::Restore,
     exit::{FAILED, Failure, NOT_FOUND, OK, USAGE, print_line},
     progress::Bar,
-    run, text,
+    run::{copy_other_files, has_files, has_other_files, restore_files, restore_other_files},
+    text,
 };
 
 #[derive(Serialize)]
@@ -78,7 +79,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
             && !wants_run
             && args.which.step.is_none()
             && reader.steps().is_ok_and(|steps| steps.is_empty())
-            && run::restore_other_files(&reader, None, &args.to)?
+            && restore_other_files(&reader, None, &args.to)?
         {
             print_line("note: the run has no step, only other files");
             if context.json {
@@ -92,10 +93,10 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
         let (key, savers) = chosen?;
         let ranks: Vec<Rank> = savers.iter().copied().map(Rank).collect();
         let copied = match reader.shards(&key, &ranks) {
-            Ok(shards) if !wants_run && shards.iter().all(run::has_files) => {
-                match run::restore_files(shards, &args.to) {
+            Ok(shards) if !wants_run && shards.iter().all(has_files) => {
+                match restore_files(shards, &args.to) {
                     Ok(written) => {
-                        run::restore_other_files(&reader, Some(&key), &args.to)?;
+                        restore_other_files(&reader, Some(&key), &args.to)?;
                         return print_files(context, args, (&key, savers), written);
                     }
                     Err(e) => Err(e),
@@ -127,7 +128,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
             );
         }
     }
-    if !wants_run && run::has_other_files(&reader) {
+    if !wants_run && has_other_files(&reader) {
         print_line(
             "note: this is a copy of the run: --results writes the trainer's models and logs",
         );
@@ -170,7 +171,7 @@ fn write_results(
     reader: &Reader,
     key: &CheckpointKey,
 ) -> Result<i32, Failure> {
-    if !run::restore_other_files(reader, Some(key), &args.to)? {
+    if !restore_other_files(reader, Some(key), &args.to)? {
         let why = format!("the run has no results for {key}");
         return Err(Failure::own(NOT_FOUND, why, "`tierkeep export` writes the model of a step"));
     }
@@ -191,8 +192,8 @@ fn copy(
     let (ram_dir, options) = (context.ram_dir, context.options);
     let bar = Bar::new("copying", shards.iter().map(|it| it.manifest().payload.length).sum());
     let copied = copy_out(from, key, savers, to, ram_dir, options, &|bytes| bar.add(bytes))?;
-    if to != context.dest && (shards.iter().all(run::has_files) || run::has_other_files(from)) {
-        run::copy_other_files(from, key, &Reader::open_with(to, ram_dir, options)?)?;
+    if to != context.dest && (shards.iter().all(has_files) || has_other_files(from)) {
+        copy_other_files(from, key, &Reader::open_with(to, ram_dir, options)?)?;
     }
     Ok(copied)
 }

@@ -16,7 +16,8 @@ use crate::{
     cli::Verify,
     exit::{DAMAGE, FAILED, Failure, OK, print_line, tier_name},
     progress::Bar,
-    run, text,
+    run::verify_other_files,
+    text,
 };
 
 /// How often a step of a running job is read again before its damage is reported.
@@ -73,7 +74,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Verify) -> Result<i32, Failu
         }
     }
     if args.deep {
-        records.findings.extend(run::verify_other_files(&reader, args.step.unwrap_or(u64::MAX))?);
+        records.findings.extend(verify_other_files(&reader, args.step.unwrap_or(u64::MAX))?);
     }
     let mut data = Data {
         destination: context.dest.display().to_string(),

@@ -14,7 +14,7 @@ use tierkeep::{
 use super::{groups::warn_of_mixed_saves, restore::write_all, store::Store};
 use crate::{
     exit::Failure,
-    folder::{
+    run::{
         listing::Entry,
         messages::{Result, warn},
     },

@@ -28,7 +28,7 @@ use super::{
     versions::{Inspector, is_same_model, is_same_tree},
 };
 use crate::{
-    folder::{
+    run::{
         formats::{DCP_METADATA, is_dcp},
         layout::Folder,
         listing::{Entry, Permissions, base_name, check_closed, is_below, parent},

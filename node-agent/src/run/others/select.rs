@@ -25,7 +25,7 @@ use super::{
     traffic::Traffic,
 };
 use crate::{
-    folder::{
+    run::{
         formats::is_dcp,
         handshake::is_handshake_file,
         layout::{self, Folder},
