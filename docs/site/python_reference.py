@@ -119,7 +119,10 @@ def parse(module: str) -> ast.Module:
 def find(path: str) -> Definition:
     """The definition of a dotted name, which its module may have imported from another one."""
     module, _, name = path.rpartition(".")
-    for node in reversed(parse(module).body):  # As in Python, the last binding of a name wins.
+    statements: list[ast.stmt] = []
+    for node in parse(module).body:
+        statements += node.body if isinstance(node, ast.With) else [node]
+    for node in reversed(statements):  # As in Python, the last binding of a name wins.
         if isinstance(node, Definition) and node.name == name:
             return node
         if isinstance(node, ast.ImportFrom) and name in [alias.name for alias in node.names]:

@@ -78,8 +78,8 @@ pub(crate) struct Start {
     /// Steps with their `training_us`: the first one, and the last few that were saved.
     pub(crate) points: Vec<(u64, u64)>,
     pub(crate) end: Option<End>,
-    /// The script itself has ended training with an error. `end` cannot show that: a job also fails because of
-    /// a signal, and it may close in order after `sys.exit(1)`.
+    /// The script itself has ended training with an error. `end` cannot show that: a job also fails because
+    /// of a signal, and it may close in order after `sys.exit(1)`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) aborted: bool,
 }

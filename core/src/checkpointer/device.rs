@@ -5,8 +5,8 @@
 //! ```
 //!
 //! This module guarantees that nobody uses a slot while a device writes to it. It does not start the
-//! copies on the device: the Python layer does (`python/tierkeep/_device/_cuda.py`), because only that layer knows
-//! whose tensors they are.
+//! copies on the device: the Python layer does (`python/tierkeep/_device/_cuda.py`), because only that
+//! layer knows whose tensors they are.
 //!
 //! # Invariants
 //!

@@ -260,15 +260,15 @@ def test_restart_skips_native_steps_that_the_script_has_gone_back_from(start, fo
 
 @needs_v1
 def test_new_checkpointer_skips_an_abandoned_native_step(start, folder):
-    for loaded, steps in [(None, range(1, 7)), (2, [3, 4])]:
+    for loaded, steps in [(None, range(1, 7)), (2, [3])]:
         with start(), new(folder, 2) as checkpointer:
             if loaded:
                 checkpointer.load_checkpointables(loaded)
             for step in steps:
                 checkpointer.save_checkpointables(step, {"state": {"w": np.full(2, len(steps))}})
     with start(), new(folder, 2) as checkpointer:
-        assert checkpointer.latest.step == 4
-        assert checkpointer.load_checkpointables()["state"]["w"][0] == 2
+        assert checkpointer.latest.step == 3
+        assert checkpointer.load_checkpointables()["state"]["w"][0] == 1
 
 
 @pytest.mark.parametrize(

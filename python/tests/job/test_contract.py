@@ -82,14 +82,14 @@ def test_job_meets_each_event(run, monkeypatch, way, is_launched, ranks):
     spoiled = saved // 5 * 5 + 5
     assert job.start(ENDLESS, "NaN", at=spoiled).code != 0
     result = job.start(ENDLESS)
-    assert_resumes(result, spoiled)
+    assert f"resumes from step {spoiled}, which has NaN" in result.log
     assert (result.code, result.steps) == (1, [spoiled + 1]), result.log
 
     # The job finishes, is started again, and is extended.
     total = saved + 6
     result = job.start(total)
     assert_resumes(result, saved)
-    assert lines(result, f"goes back to step {saved}\\b") == 1, result.log
+    assert result.log.count(f"goes back to step {saved},") == 1, result.log
     assert (result.code, result.weight) == (0, total), result.log
     result = job.start(total)
     assert (result.code, result.steps, result.weight) == (0, [], total), result.log

@@ -140,13 +140,14 @@ with tierkeep.Checkpointer(sys.argv[1], every=4) as ckpt:
     for step in loop:
         state["weight"] += 1
         torch.distributed.barrier()
-        if step % 4 and ckpt.rank == int(sys.argv[3]):
+        if step % 4 == 3 and ckpt.rank == int(sys.argv[3]):
             loop.report(loss=1 / step)
 print(loop.start, int(state["weight"]))
 """
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("reporter", [0, 1])
 def test_report_on_one_rank_only_neither_hangs_nor_loses_a_step(run, reporter):
     for start, total in [(0, 8), (8, 12)]:

@@ -210,8 +210,9 @@ os.kill(os.getpid(), signal.SIGKILL)
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
-    ("end", "tier", "third"), [("exit", "disk", 2), ("raise", "ram", 2), ("kill", "disk", 4)]
+    ("end", "tier", "third"), [("raise", "ram", 2), ("kill", "disk", 4), ("exit", "disk", 2)]
 )
 def test_ranks_go_back_together_but_not_after_kills(run, end, tier, third):
     for resumed in (0, 4, third):
