@@ -22,8 +22,9 @@ from torch import nn
 
 import tierkeep
 from tierkeep._checkpointer import driver
-from tierkeep.accelerate import Keeper, _Count
+from tierkeep.accelerate import Keeper
 from tierkeep.accelerate._common import RankState
+from tierkeep.accelerate._keeper import _Count
 
 pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
 

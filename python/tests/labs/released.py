@@ -117,6 +117,8 @@ MOVED = {
 def pytest_configure() -> None:
     for old, new in MOVED.items():
         _add_module(f"tierkeep.{old}", importlib.import_module(f"tierkeep.{new}"))
+    keeper = importlib.import_module("tierkeep.accelerate._keeper")
+    sys.modules["tierkeep.accelerate"]._Count = keeper._Count
 
 
 def _add_module(name: str, module: ModuleType) -> None:

@@ -183,8 +183,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         _versions.require(_host.PACKAGE, "2.5", "tierkeep.lightning.CheckpointCallback")
         if self._options.get("resume_from") is not None:
             raise InvalidError("with Lightning, pass fit(ckpt_path=...) instead of resume_from")
-        check_trainer(_host.PACKAGE, trainer, writers_of(trainer))
         self._state, self._rest = state_of(trainer, self._allow_pickle, self._trainable_only)
+        check_trainer(_host.PACKAGE, trainer, writers_of(trainer))
         self._ckpt = ckpt = self._open(trainer)
         if self._stopped:
             job.train_again()
