@@ -266,12 +266,21 @@ def test_newer_of_trainer_and_tierkeep_checkpoints_is_used_if_complete(
     assert callback.newest(trainer) == str(theirs)
     assert callback.ckpt is not None
     callback.ckpt.close()
+    # The run saves the Trainer's step at once, and resumes from that copy as the Trainer would.
+    callback = CheckpointCallback(run, every=100)
+    trainer = make(tmp_path / "out", 1, callback, Kill(14), **own)
+    with pytest.raises(Killed):
+        trainer.train(resume_from_checkpoint=callback.newest(trainer))
+    callback.ckpt.close()
+    assert tierkeep.latest_step(run) == 12
     callback = CheckpointCallback(run, every=1)
     trainer = make(tmp_path / "out", 1, callback, **own)
     trainer.train(resume_from_checkpoint=callback.newest(trainer))
-    assert callback._begun_at == 12
-    with tierkeep.Checkpointer(run) as ckpt:
-        assert ckpt.latest_step() == 15
+    assert tierkeep.latest_step(run) == 15
+    plain = make(tmp_path / "plain", 1, **own)
+    plain.train(resume_from_checkpoint=str(theirs))
+    weights = plain.model.state_dict()
+    torch.testing.assert_close(trainer.model.state_dict(), weights, rtol=0, atol=0)
 
 
 @pytest.mark.slow

@@ -69,6 +69,9 @@ DIFFERENCES: dict[str, str] = {
     "test_optimizer_saved_in_another_format_is_named_in_the_error[itself]": (
         "it expects a refusal, and that optimizer is now restored"
     ),
+    "test_newer_of_trainer_and_tierkeep_checkpoints_is_used_if_complete": (
+        "it reads a private field, which is lower because the Trainer's step is now saved too"
+    ),
     "test_stopped_script_ends_as_usual_but_not_with_success": (
         "its script imports a private module that has moved"
     ),
