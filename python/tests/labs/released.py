@@ -72,6 +72,7 @@ DIFFERENCES: dict[str, str] = {
     "test_newer_of_trainer_and_tierkeep_checkpoints_is_used_if_complete": (
         "it reads a private field, which is lower because the Trainer's step is now saved too"
     ),
+    "test_broadcast_ignores_what_killed_ranks": "it calls a private module that `Group` replaces",
     "test_stopped_script_ends_as_usual_but_not_with_success": (
         "its script imports a private module that has moved"
     ),
@@ -110,7 +111,6 @@ MOVED = {
     "_managers.run": "_job.managers.run",
     "_nodes.group": "_ranks.group",
     "_cuda": "_device._cuda",
-    "_settings._broadcast": "_ranks.broadcast",
     "_versions": "_settings._versions",
     "_versions.accelerate": "accelerate._compat",
     "_versions.transformers": "transformers._compat",

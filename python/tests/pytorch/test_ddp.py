@@ -120,10 +120,10 @@ def test_loop_stores_one_copy_after_rank_0_has_evaluated_alone(run):
 @pytest.mark.slow
 def test_no_rank_waits_for_one_that_has_stopped_comparing(run):
     script = """
-        import tierkeep._ranks.intersection as waits
+        import tierkeep._ranks.group as waits
         until = waits.until
 
-        def never_in_vain(is_so, seconds):
+        def never_in_vain(is_so, seconds, pause):
             assert until(is_so, min(seconds, 20)) or seconds < 20
             return is_so()
 

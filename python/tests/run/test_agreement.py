@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 import torch.distributed as dist
-from processes import ended, start
 from seeds import SEED
 
+from tierkeep._ranks import board
 from tierkeep._ranks.store import _TorchStore
 from tierkeep._run import _agreement
 
@@ -17,8 +17,8 @@ from tierkeep._run import _agreement
 @pytest.mark.parametrize("seed", range(3 * SEED, 3 * SEED + 3))
 def test_ranks_get_one_answer_in_any_outage_and_order(seed, monkeypatch):
     pick, store = random.Random(seed), dist.HashStore()
-    monkeypatch.setattr(_agreement, "store_of", lambda *_: _TorchStore(store, None))
-    monkeypatch.setattr(_agreement, "_ANSWERS_KEPT", 4)
+    monkeypatch.setattr(board, "store_of", lambda *_: _TorchStore(store, None))
+    monkeypatch.setattr(board, "_ENTRIES_KEPT", 4)
     handle = SimpleNamespace(attempt_name=lambda: "first", end_with=lambda _: None)
     sessions = [SimpleNamespace(rank=rank, world_size=3, handle=handle) for rank in range(3)]
     ranks = list(map(_agreement.Agreement, sessions))
@@ -38,17 +38,3 @@ def test_ranks_get_one_answer_in_any_outage_and_order(seed, monkeypatch):
         assert cut_off or (saves, stops) == (is_due, is_asked)
         has_stopped = stops
     assert store.num_keys() <= 3 * 4
-
-
-@pytest.mark.slow
-def test_first_answer_counts_in_the_store_of_jax():
-    script = """
-        import os, jax
-        from tierkeep._ranks.store import _JaxStore
-        jax.distributed.initialize(
-            f"127.0.0.1:{os.environ['MASTER_PORT']}", 1, 0, cluster_detection_method="deactivate"
-        )
-        print(*(_JaxStore().put_if_absent("key", text) for text in ("yes", "no")))
-    """
-    code, out, err = ended(*start(1, script))
-    assert (code, out) == (0, "yes yes\n"), err

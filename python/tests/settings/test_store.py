@@ -9,7 +9,6 @@ import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from types import SimpleNamespace
 
 import folder_jobs
 import ports
@@ -19,57 +18,6 @@ import torch.distributed as dist
 from repository import python_path
 
 import tierkeep
-
-
-class KilledError(Exception):
-    pass
-
-
-class DyingStore:
-    """Ends all ranks of a start when they have used up `calls`."""
-
-    def __init__(self, store, calls):
-        self._store, self._calls = store, calls
-
-    def __getattr__(self, name):
-        if next(self._calls, None) is None:
-            raise KilledError
-        return getattr(self._store, name)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["file", "tcp"])
-def test_broadcast_ignores_what_killed_ranks_have_left_in_the_store(kind, tmp_path, monkeypatch):
-    from tierkeep._ranks import broadcast
-
-    def rank_main(rank, size, start, calls):
-        group = SimpleNamespace(
-            get_backend=lambda: "nccl",
-            get_rank=lambda: rank,
-            get_world_size=lambda: size,
-            distributed_c10d=SimpleNamespace(_get_default_store=lambda: DyingStore(store, calls)),
-        )
-        with contextlib.suppress(KilledError):
-            for call in range(3):
-                assert broadcast.broadcast(group, "t", [start, call, rank]) == [start, call, 0]
-            arrived.add((start, rank))
-            broadcast.barrier(group, "t")
-            assert all((start, other) in arrived for other in range(size))
-            return True
-
-    if kind == "file":
-        store = dist.FileStore(str(tmp_path / "store"), -1)
-    else:
-        store = dist.TCPStore("127.0.0.1", 0, is_master=True)
-    arrived = set()
-    for start in range(60):
-        monkeypatch.setattr(broadcast, "_received", {})
-        size, is_killed = random.randint(2, 4), start % 3 < 2
-        calls = iter(range(random.randrange(80) if is_killed else 100_000))
-        with ThreadPoolExecutor(size) as pool:
-            order = random.sample(range(size), size)
-            ranks = [pool.submit(rank_main, rank, size, start, calls) for rank in order]
-        assert [rank.result() for rank in ranks] == [True] * size or is_killed
 
 
 def test_only_the_recipient_decrypts_and_only_an_unchanged_message():

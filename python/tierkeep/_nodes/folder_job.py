@@ -16,7 +16,7 @@ from typing import Any
 
 from tierkeep._nodes import Nodes
 from tierkeep._ranks import identity
-from tierkeep._ranks.group import Group, _outcome, _value
+from tierkeep._ranks.group import Group, Judge, _outcome, _value, _verdict
 from tierkeep._settings import _agent
 from tierkeep.errors import TierkeepError
 
@@ -35,12 +35,10 @@ def _receive() -> Any:
 class _CommandGroup(Group):
     """Uses the connections between the commands, in place of a store."""
 
-    def decide(
-        self, report: Callable[[], Any], judge: Callable[[list[Any]], Any], seconds: float
-    ) -> Any:
-        _send(gather=_outcome(report))
+    def decide(self, report: Callable[[], Any] | None, judge: Judge, seconds: float) -> Any:
+        _send(gather=_outcome(report or (lambda: None)))
         reports = _receive()
-        _send(gather=None if self.rank else _outcome(lambda: judge([*map(_value, reports)])))
+        _send(gather=None if self.rank else _verdict(judge, reports))
         return _value(_receive()[0])
 
 

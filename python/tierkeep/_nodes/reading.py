@@ -26,9 +26,8 @@ from typing import Any
 from tierkeep._nodes import Nodes, job_agent
 from tierkeep._nodes.folder import Folder
 from tierkeep._nodes.place import Place, read
-from tierkeep._ranks import identity, roll_call
+from tierkeep._ranks import identity
 from tierkeep._ranks.group import RANKS_MAX, Group
-from tierkeep._ranks.store import Store, store_of
 from tierkeep._settings import _address, _agent, _launchers, _names
 from tierkeep._settings._core import place_settings
 from tierkeep._tierkeep import is_local_folder, reader_for, settings_for
@@ -57,8 +56,9 @@ def connect(run: str, step: int | None, options: Mapping[str, Any]) -> None:
     if ranks is None or not 1 < ranks.world_size <= RANKS_MAX or is_rehearsal:
         return
     key = _address.run_key(run)
-    store = store_of(ranks.rank, ranks.world_size)
-    if _is_settled(key) or store is None or not _may_have_other_nodes(store, ranks):
+    topic = hashlib.sha256(os.fsencode(key)).hexdigest()
+    readers = Group.named(ranks.rank, ranks.world_size, f"readers-{topic}")
+    if _is_settled(key) or readers is None or not _may_have_other_nodes(readers.host, ranks):
         return
     view = _View(run, ranks, options)
     if view.may_start_agents():
@@ -66,7 +66,7 @@ def connect(run: str, step: int | None, options: Mapping[str, Any]) -> None:
         if step is not None and view.is_shared(step):
             return
         if view.may_miss_steps():
-            _meet(view, store, key)
+            _meet(view, readers, key)
     _settled.add(key)
 
 
@@ -79,12 +79,12 @@ def _is_settled(key: str) -> bool:
     return above.step is not None and above.run in _settled
 
 
-def _may_have_other_nodes(store: Store, ranks: identity.Ranks) -> bool:
+def _may_have_other_nodes(host: str | None, ranks: identity.Ranks) -> bool:
     if _launchers.has_other_nodes(os.environ, ranks.world_size):
         return True
     if "LOCAL_WORLD_SIZE" in os.environ or os.environ.get("SLURM_STEP_NUM_NODES") == "1":
         return False
-    return store.host is not None and not _LOOPBACK.fullmatch(store.host)
+    return host is not None and not _LOOPBACK.fullmatch(host)
 
 
 class _View:
@@ -160,11 +160,10 @@ def _is_locked(path: Path) -> bool:
     return name in (read(Path("/proc/locks")) or "")
 
 
-def _meet(view: _View, store: Store, key: str) -> None:
-    topic = hashlib.sha256(os.fsencode(key)).hexdigest()
+def _meet(view: _View, readers: Group, key: str) -> None:
     ranks = view.ranks
     try:
-        group = roll_call.attend(store, topic, ranks.rank, ranks.world_size, _WAIT_SECONDS)
+        group = readers.meet(_WAIT_SECONDS)
     except RuntimeError:  # Rank 0 has exited, and its store with it.
         group = None
     if group is None:

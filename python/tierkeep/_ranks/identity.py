@@ -15,7 +15,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from tierkeep import _jax
-from tierkeep._ranks.broadcast import broadcast, broadcast_in_jax
+from tierkeep._ranks.board import Board
+from tierkeep._ranks.group import of_first_rank
 from tierkeep._ranks.store import distributed
 from tierkeep._settings import _launchers
 from tierkeep.errors import InvalidError
@@ -120,12 +121,13 @@ def shared_attempt_id(ranks: Ranks) -> str | None:
     earlier process of this rank has claimed.
     """
     if ranks.world_size > 1 and ranks.source == "jax.distributed":
-        name = f"tierkeep/{next(_asked)}"
-        return broadcast_in_jax(name, uuid.uuid4().hex if ranks.rank == 0 else None)
+        # JAX's store is empty at each start.
+        board = Board(ranks.rank, ranks.world_size)
+        return board.post(f"tierkeep/attempt-{next(_asked)}", uuid.uuid4().hex)
     if ranks.world_size == 1 or ranks.source != "torch.distributed":
         return None
     with warning_if_late(ranks):
-        return str(broadcast(distributed(), "attempt", uuid.uuid4().hex))
+        return str(of_first_rank("attempt", uuid.uuid4().hex))
 
 
 @contextlib.contextmanager

@@ -15,14 +15,8 @@ for a stop, which a save follows.
 
 from __future__ import annotations
 
-import collections
-import contextlib
-
-from tierkeep._ranks.store import store_of
+from tierkeep._ranks.board import Board
 from tierkeep._run._session import Session
-
-#: How many of its answers a rank leaves in the store, for ranks that are behind.
-_ANSWERS_KEPT = 256
 
 
 class Agreement:
@@ -32,7 +26,7 @@ class Agreement:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._keys: collections.deque[str] = collections.deque()
+        self._board = Board(session.rank, session.world_size)
         # The attempt in which the ranks have agreed to stop.
         self._stopped_attempt: str | None = None
         #: Whether the store has answered no since the last save. The step that the core has chosen
@@ -63,21 +57,13 @@ class Agreement:
 
     def _first_answer(self, question: str, own: bool) -> bool:
         session = self._session
-        if session.world_size == 1:
+        if session.world_size == 1 or not self._board.exists():
             return own
-        store = store_of(session.rank, session.world_size)
         attempt = session.handle.attempt_name()
-        if store is None or attempt is None:
+        if attempt is None:
             return own
-        key = f"tierkeep/{attempt}/{question}"
         proposal = f"{'yes' if own else 'no'} from {session.rank}"
-        answer = proposal
-        with contextlib.suppress(RuntimeError):  # The store may have ended with rank 0.
-            answer = store.put_if_absent(key, proposal)
-            if answer == proposal and key not in self._keys:
-                self._keys.append(key)
-            if len(self._keys) > _ANSWERS_KEPT:
-                store.delete(self._keys.popleft())
+        answer = self._board.post(f"tierkeep/{attempt}/{question}", proposal)
         is_yes = answer.startswith("yes")
         self.has_declined |= not is_yes
         return is_yes

@@ -29,8 +29,9 @@ from typing import Any
 
 from tierkeep import _advice
 from tierkeep._nodes.place import read, replace
+from tierkeep._ranks.board import Board
 from tierkeep._ranks.group import listed
-from tierkeep._ranks.store import store_of, until
+from tierkeep._ranks.store import until
 from tierkeep._rng import positions
 from tierkeep._run._fingerprint import Fingerprint
 from tierkeep._run._session import Session
@@ -145,24 +146,27 @@ class RankCheck:
         name, label = f"{session.shard_rank}-{name}", f"{attempt}-{step}"
         key = f"tierkeep/{session.shared_id or session.run}/{name}-{label}"
 
-        def exchange(own: Fingerprint, store: Any) -> None:
+        board = Board(session.rank, session.world_size)
+
+        def exchange(own: Fingerprint, has_board: bool) -> None:
             try:
                 if self._saves:
                     text = " ".join([label, *map(str, own.words())])
-                    if store:
-                        store.put(key, text)
+                    if has_board:
+                        board.post(key, text)
                     else:
                         self._write(name, text)
                     return
                 theirs = self._wait(
-                    lambda: store.get(key) if store else read(self._file(name)), label
+                    lambda: board.read(key) if has_board else read(self._file(name)), label
                 )
                 report(own.differences(theirs))
             except Exception as error:
                 _log_failure(error)
 
         try:
-            arguments = (take(), store_of(session.rank, session.world_size))
+            board.hold()
+            arguments = (take(), board.exists())
             thread = threading.Thread(None, exchange, "tierkeep-ranks", arguments, daemon=True)
             thread.start()
             self._threads.append(thread)

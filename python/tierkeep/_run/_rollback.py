@@ -87,7 +87,7 @@ def carried_out(session: Session, request: Rollback, newest: Found | None) -> li
 
     # This also keeps the first rank from going back while others still look for `newest`. Without
     # a process group, such a rank follows the rollback instead, and finds nothing to abandon.
-    return session.decide(lambda: None, search) or []
+    return session.decide(None, search) or []
 
 
 def log_repeat(request: Rollback, done: list[str]) -> None:
@@ -123,7 +123,7 @@ def carry_out(
     reached = newest.step if newest else 0
     starts_over = request.step == 0 and newest is not None
     if newest is not None and reached < request.step:
-        attempt = session.decide(lambda: None, lambda _: _non_finite_attempt(session, request.step))
+        attempt = session.decide(None, lambda _: _non_finite_attempt(session, request.step))
         if attempt is not None:
             warn("the run returns to step %d, although it has NaN or infinity", request.step)
             return session.begin("rollback", request.step, attempt, accept_older)

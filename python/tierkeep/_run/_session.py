@@ -33,7 +33,7 @@ from tierkeep._advice import Advisor
 from tierkeep._device._cuda import Stager
 from tierkeep._facts import StepInfo
 from tierkeep._nodes import Nodes
-from tierkeep._ranks.group import Group
+from tierkeep._ranks.group import Group, Judge
 from tierkeep._run._changes import Changes
 from tierkeep._run._events import Callback, EventDispatcher
 from tierkeep._run._status import Status
@@ -246,12 +246,14 @@ class Session:
         self.handle.note_process_age(_process_age())
         return found
 
-    def decide(self, report: Callable[[], Any], judge: Callable[[list[Any]], Any]) -> Any:
+    def decide(self, report: Callable[[], Any] | None, judge: Judge) -> Any:
         """All ranks get what `judge` makes of their reports, which are JSON. Without a process
         group, each rank judges its own.
         """
         group = Group.find(self.rank, self.world_size, self.shared_id)
-        return group.decide(report, judge, _DECIDE_SECONDS) if group else judge([report()])
+        if group is None:
+            return judge([report()] if report else [])
+        return group.decide(report, judge, _DECIDE_SECONDS)
 
     @property
     def _on_disk(self) -> str:

@@ -18,32 +18,28 @@ which does not depend on the tier that is away.
 from __future__ import annotations
 
 import collections
-import contextlib
 import functools
 import threading
 import time
 from collections.abc import Callable
 
-from tierkeep._ranks.store import store_of
+from tierkeep._ranks.board import Board
 from tierkeep._run._session import Session
 from tierkeep._tierkeep import Save
 
 #: How long a report must last, because a script may repeat a save as soon as it sees the skip.
 _RETRY_SECONDS = 2.0
-#: How many of its reports a rank leaves in the store, for ranks that are behind.
-_REPORTS_KEPT = 256
 
 
 class Watch:
     """Looks for the report about one step, while a wait lacks the shards of other ranks."""
 
-    def __init__(self, key: str, rank: int, world_size: int) -> None:
+    def __init__(self, key: str, board: Board) -> None:
         self.key = key
         self.is_on = True
         #: Whether it has ended a wait.
         self.has_found = False
-        self._rank = rank
-        self._world_size = world_size
+        self._board = board
         self._seen_at: float | None = None
         self._report: str | None = None
         self._reader: threading.Thread | None = None
@@ -67,9 +63,7 @@ class Watch:
 
     def _read(self) -> None:
         try:
-            store = store_of(self._rank, self._world_size)
-            if store is not None:
-                self._report = store.get(self.key)
+            self._report = self._board.read(self.key)
         except RuntimeError:  # The store may have ended with rank 0.
             self.is_on = False
 
@@ -80,10 +74,10 @@ class Skips:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._lock = threading.Lock()
-        # One thread at a time sends these, in order. Only that thread uses `_reported`.
-        self._requests: collections.deque[Callable[[], None]] = collections.deque()
+        # One thread at a time sends these, in order. Only that thread changes the board.
+        self._requests: collections.deque[Callable[[], object]] = collections.deque()
         self._is_sending = False
-        self._reported: collections.deque[str] = collections.deque()
+        self._board = Board(session.rank, session.world_size)
         # That of the newest save that could be skipped.
         self._watch: Watch | None = None
 
@@ -93,7 +87,7 @@ class Skips:
         if watch is None or watch.key != self._key(step):
             return
         watch.is_on = False
-        self._send(functools.partial(self._withdraw, watch.key))
+        self._send(functools.partial(self._board.withdraw, watch.key))
 
     def after_save(self, save: Save, *, may_skip: bool) -> Watch | None:
         """Reports a skip of `save`. Otherwise returns what its waits use to notice one."""
@@ -103,11 +97,11 @@ class Skips:
         key = self._key(save.step)
         if self._watch is not None and self._watch.key == key:
             return None
-        self._watch = Watch(key, session.rank, session.world_size)
+        self._watch = Watch(key, self._board)
         now = save.progress()
         if now.skipped:
             text = f"rank {session.rank} has skipped it ({now.skipped})"
-            self._send(functools.partial(self._report, key, text))
+            self._send(functools.partial(self._board.post, key, text))
         if now.skipped or now.error:
             return None
         session.handle.watch_skips(save, self._watch.why_skipped)
@@ -116,7 +110,7 @@ class Skips:
     def _key(self, step: int) -> str:
         return f"tierkeep/{self._session.handle.attempt_name()}/skipped-{step}"
 
-    def _send(self, request: Callable[[], None]) -> None:
+    def _send(self, request: Callable[[], object]) -> None:
         with self._lock:
             self._requests.append(request)
             if not self._is_sending:
@@ -129,25 +123,7 @@ class Skips:
                     self._is_sending = False
                     return
                 request = self._requests.popleft()
-            with contextlib.suppress(RuntimeError):  # The store may have ended with rank 0.
-                request()
-
-    def _report(self, key: str, text: str) -> None:
-        store = store_of(self._session.rank, self._session.world_size)
-        if store is None:
-            return
-        if store.put_if_absent(key, text) == text:
-            self._reported.append(key)
-        if len(self._reported) > _REPORTS_KEPT:
-            store.delete(self._reported.popleft())
-
-    def _withdraw(self, key: str) -> None:
-        if key not in self._reported:
-            return
-        self._reported.remove(key)
-        store = store_of(self._session.rank, self._session.world_size)
-        if store is not None:
-            store.delete(key)
+            request()
 
 
 def _start(work: Callable[[], None]) -> threading.Thread | None:

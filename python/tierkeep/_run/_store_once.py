@@ -15,14 +15,16 @@ They are stored like replicated DTensors, so the ranks divide the work, and read
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import logging
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 from tierkeep._nodes import Nodes
-from tierkeep._ranks.intersection import has_any_left, intersection, leave
-from tierkeep._ranks.store import distributed, store_of
+from tierkeep._ranks.board import Board
+from tierkeep._ranks.group import Group
+from tierkeep._ranks.store import distributed
 from tierkeep._torch import _ddp
 from tierkeep._torch._checksums import checksums
 from tierkeep._torch._expanded import Expanded
@@ -72,7 +74,7 @@ class StoreOnce:
             self._common = set()
             return state
         expanded = Expanded(state, self._allow_pickle)
-        series = f"tierkeep/{self._settings['attempt_id']}/identical-{attempt}"
+        series = f"{self._settings['attempt_id']}/identical-{attempt}"
         identical = self._compare(series, step, expanded.tensors)
         if identical is None:
             identical = {}
@@ -102,34 +104,51 @@ class StoreOnce:
             and bool(self._nodes.neighbours)
             and _ddp.is_in(state)
             and distributed() is not None
-            and store_of(self._settings["rank"], size) is not None
+            and self._board().exists()
         )
+
+    def _board(self) -> Board:
+        return Board(self._settings["rank"], self._settings["world_size"])
+
+    def _has_any_left(self, series: str) -> bool:
+        """Whether some rank has stopped comparing."""
+        try:
+            return self._board().read(f"tierkeep/{series}/left") is not None
+        except RuntimeError:
+            return False
+
+    def _words_of_all(self, series: str, name: str, words: list[str]) -> set[str] | None:
+        """The words that all ranks have. None if a rank is late."""
+        group = Group.named(self._settings["rank"], self._settings["world_size"], series)
+        if group is None:
+            return None
+        waits_for_evaluation = self.expects_rank_0 and group.rank != 0
+        seconds = _EVALUATION_SECONDS if waits_for_evaluation else _WAIT_SECONDS
+        is_in_vain = functools.partial(self._has_any_left, series)
+        common = group.try_decide(name, words, _intersection, seconds, is_in_vain)
+        return None if common is None else set(common)
 
     def _compare(self, series: str, step: int, tensors: dict[str, Any]) -> dict[str, str] | None:
         """The checksums of the tensors that all ranks have. None if a rank is late."""
-        dist = distributed()
-        waits_for_evaluation = self.expects_rank_0 and self._settings["rank"] != 0
-        seconds = _EVALUATION_SECONDS if waits_for_evaluation else _WAIT_SECONDS
         own = _checksums(tensors, tensors.keys() - self._differing)
         summary = hashlib.sha256(" ".join(sorted(own.values())).encode()).hexdigest()
-        common = intersection(dist, series, f"{step}/all", [summary], seconds)
+        common = self._words_of_all(series, f"{step}/all", [summary])
         if common is None:
             return None
         if summary in common:
             return own
         own |= _checksums(tensors, tensors.keys() - own.keys())
-        common = intersection(dist, series, f"{step}/each", own.values(), seconds)
+        common = self._words_of_all(series, f"{step}/each", [*own.values()])
         if common is None:
             return None
         return {name: checksum for name, checksum in own.items() if checksum in common}
 
     def _note_late(self, series: str, step: int) -> None:
-        dist = distributed()
         self._late_saves += 1
-        is_for_good = self._late_saves == _LATE_SAVES_MAX or has_any_left(dist, series)
+        is_for_good = self._late_saves == _LATE_SAVES_MAX or self._has_any_left(series)
         if is_for_good:
             self._late_saves = _LATE_SAVES_MAX
-            leave(dist, series)
+            self._board().post(f"tierkeep/{series}/left", "yes")
         if self._settings["rank"] == 0:
             logger.log(
                 logging.WARNING if is_for_good else logging.INFO,
@@ -139,6 +158,10 @@ class StoreOnce:
                 _WAIT_SECONDS,
                 " from now on" if is_for_good else "",
             )
+
+
+def _intersection(reports: list[list[str]]) -> list[str]:
+    return [*set(reports[0]).intersection(*reports[1:])]
 
 
 def _checksums(tensors: dict[str, Any], names: Iterable[str]) -> dict[str, str]:

@@ -16,7 +16,7 @@ import zlib
 from collections.abc import Callable
 from typing import Any
 
-from tierkeep._ranks.broadcast import reduce
+from tierkeep._ranks import group
 from tierkeep._state import _sharded, _types
 
 # Elements that are summed at a time. Each takes 8 bytes of temporary memory.
@@ -65,13 +65,12 @@ def merged(
         return [merge(column) for column in zip(*rows, strict=True)]
 
     results: dict[str, Any] = {}
-    dist = sys.modules["torch"].distributed
     for ranks in sorted({ranks for ranks, _ in parts.values()}):
         names = sorted(name for name in parts if parts[name][0] == ranks)
         for first in range(0, len(names), _BATCH):
             batch = names[first : first + _BATCH]
             own = [parts[name][1] for name in batch]
-            values = reduce(dist, ranks, own, merge_each) if len(ranks) > 1 else merge_each([own])
+            values = group.merged(ranks, own, merge_each)
             results.update(zip(batch, values, strict=True))
     return results
 

@@ -12,7 +12,6 @@ from collections.abc import Callable, Collection
 from typing import Any, Literal
 
 import torch
-import torch.distributed as dist
 from deepspeed.runtime.checkpoint_engine import TorchCheckpointEngine
 from deepspeed.runtime.checkpoint_engine.checkpoint_engine import CheckpointCommitInfo
 from deepspeed.runtime.checkpoint_engine.checkpoint_engine import (
@@ -20,7 +19,7 @@ from deepspeed.runtime.checkpoint_engine.checkpoint_engine import (
 )
 
 from tierkeep._checkpointer import Checkpointer, driver
-from tierkeep._ranks.broadcast import barrier
+from tierkeep._ranks.group import of_first_rank
 from tierkeep._settings import _ignored
 from tierkeep._settings._address import anywhere
 from tierkeep._tierkeep import Reader, parse_address
@@ -331,8 +330,8 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
                 _files.lay(os.path.join(load_dir, tag), place, names)
                 _files.name_latest(load_dir, tag)
         finally:
-            if self.ckpt.world_size > 1 and dist.is_initialized():
-                barrier(dist, "deepspeed")
+            if self.ckpt.world_size > 1:
+                of_first_rank("deepspeed")  # Waits until each node has its files.
         return tag
 
     def load(self, path: str, map_location: Any = None) -> Any:

@@ -20,7 +20,7 @@ from torch.distributed.checkpoint.storage import WriteResult
 from torch.futures import Future
 
 from tierkeep._checkpointer import driver
-from tierkeep._ranks.broadcast import broadcast
+from tierkeep._ranks.group import of_first_rank
 from tierkeep._run._saves import failure
 from tierkeep._settings._names import is_place, place
 from tierkeep._tierkeep import Save
@@ -329,7 +329,7 @@ def _shared_start() -> str | None:
     """
     global _start
     if _start is None and dist.get_world_size() > 1:
-        _start = broadcast(dist, "dcp", uuid.uuid4().hex)
+        _start = of_first_rank("dcp", uuid.uuid4().hex)
     return _start
 
 

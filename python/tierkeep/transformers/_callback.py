@@ -41,8 +41,7 @@ from tierkeep._job import best_model, defaults, job, launcher, unfinished
 from tierkeep._job.carried_files import FILES
 from tierkeep._job.decisions import Action
 from tierkeep._job.patches import end_with, replaced, wrapped
-from tierkeep._ranks.broadcast import broadcast
-from tierkeep._ranks.store import distributed
+from tierkeep._ranks.group import of_first_rank
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
 from tierkeep._run import _rollback
@@ -605,8 +604,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
 
 def _of_first_rank(ckpt: Checkpointer, seen: Any) -> Any:
     """Each node may have an `output_dir` of its own, so all ranks use what the first one sees."""
-    group = distributed()
-    return broadcast(group, "trainer", seen) if group is not None and ckpt.world_size > 1 else seen
+    return of_first_rank("trainer", seen) if ckpt.world_size > 1 else seen
 
 
 def _step_of(found: Found | None) -> int:
