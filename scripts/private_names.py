@@ -1,7 +1,8 @@
-"""Fails if a framework's folder uses a private name that its `_compat.py` does not list.
+"""Fails if a framework's folder uses a private name outside its `_compat.py`, or if that file uses
+one without listing it.
 
-That file checks at the start of a job that the installed release has these names. A folder's own
-private members are exempt, and so are the methods of named tuples.
+That file checks at the start of a job that the installed release has the listed names. A folder's
+own private members are exempt, and so are the methods of named tuples.
 """
 
 from __future__ import annotations
@@ -49,11 +50,14 @@ def own_members(files: list[Path]) -> set[str]:
 
 def unlisted(folder: Path) -> Iterator[str]:
     files = sorted(folder.rglob("*.py"))
-    known = listed(folder / "_compat.py") | own_members(files) | OF_NAMED_TUPLES
+    own = own_members(files) | OF_NAMED_TUPLES
     for path in files:
+        is_compat = path.name == "_compat.py"
+        known = own | listed(path) if is_compat else own
+        advice = "check it at the start of a job" if is_compat else "move that to _compat.py"
         for name in sorted({name for node in nodes(path) for name in used(node)} - known):
             if name.startswith("_") and not name.startswith("__"):
-                yield f"{path.relative_to(PACKAGE)} uses {name}: check it in _compat.py"
+                yield f"{path.relative_to(PACKAGE)} uses {name}: {advice}"
 
 
 def main() -> int:

@@ -116,20 +116,6 @@ def start(body: str, run: Path, attached: bool = True, **variables: object) -> R
 
 
 @pytest.mark.long
-@each_trainer
-def test_stopped_and_finished_jobs_resume(trainer: str, run: Path) -> None:
-    # This also leaves a later checkpoint in the trainer's folder, which must not be resumed.
-    expected = start(trainer, run, attached=False).weights
-    stopped = start(trainer, run, SIGNAL=int(signal.SIGTERM))
-    assert (stopped.code, stopped.weights, stopped.reports) == (143, "", {"attached"}), stopped.log
-    for step in (5, 8):
-        result = start(trainer, run)
-        assert (result.code, result.weights) == (0, expected), result.log
-        assert result.reports == {"attached", "finished"}
-        assert result.log.count(f"resuming from step {step}, saving to {run}") == 1
-
-
-@pytest.mark.long
 def test_list_of_batches_resumes_within_an_epoch(run: Path) -> None:
     body = TRAINERS["transformers"]
     body += "Trainer.get_train_dataloader = lambda _: [{'x': row} for row in rows[:3]]"

@@ -41,6 +41,7 @@ def assert_resumes(result: Result, step: int) -> None:
     ("way", "is_launched", "ranks"),
     [
         case("own adapter", "alone", 1),
+        case("own adapter", "alone", 2, long),
         case("loop", "alone", 1, long),
         case("loop", "alone", 2, slow),
         case("loop", "run", 1, slow),
@@ -50,12 +51,14 @@ def assert_resumes(result: Result, step: int) -> None:
         case("Trainer", "run", 1, slow),
         case("Trainer", "run", 2, long),
         case("Lightning", "alone", 1, long),
+        case("Lightning", "alone", 2, long),
         case("Lightning with stop_on_sigterm", "alone", 1, long),
         case("Lightning with stop_on_sigterm", "alone", 2, long),
         case("Lightning", "run", 1, slow),
         case("Lightning", "run", 2, long),
         case("Orbax", "alone", 1, long),
         case("Orbax", "run", 1, slow),
+        case("Orbax", "run", 2, long),
     ],
 )
 def test_job_meets_each_event(run, monkeypatch, way, is_launched, ranks):

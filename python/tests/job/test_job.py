@@ -10,7 +10,7 @@ import pytest
 
 import tierkeep
 from tierkeep._job import decisions, defaults, job
-from tierkeep._job.decisions import Action
+from tierkeep._job.decisions import Action, Origin
 
 
 @pytest.mark.parametrize(
@@ -30,6 +30,25 @@ def test_only_a_single_rank_puts_a_stop_off_for_its_gradients(
     assert action is decisions.after_step(
         is_due=is_due, is_asked_to_stop=is_asked, has_gradients=has_gradients, ranks=ranks
     )
+
+
+@pytest.mark.parametrize(
+    ("ours", "native", "facts", "origin"),
+    [
+        (None, [None], {}, Origin.FRESH),
+        (None, [5, None], {}, Origin.FRESH),
+        (None, [5], {}, Origin.NATIVE),
+        (7, [5], {}, Origin.OURS),
+        (7, [9], {}, Origin.NATIVE),
+        (7, [9, 5], {}, Origin.OURS),
+        (7, [7], {}, Origin.OURS),
+        (7, [7], {"is_native": False}, Origin.NATIVE),
+        (7, [9], {"abandoned": [9]}, Origin.OURS),
+        (7, [5], {"needs_native": True}, Origin.NATIVE),
+    ],
+)
+def test_start_takes_the_newest_step_that_all_ranks_can_load(ours, native, facts, origin):
+    assert decisions.origin(ours, native, **facts) is origin
 
 
 @pytest.mark.parametrize("way", ["LOOP", "TRAINER", "LIGHTNING", "MANAGER"])

@@ -49,6 +49,9 @@ from tierkeep._job import defaults
 from tierkeep._job.decisions import Action
 from tierkeep._job.job import Job
 
+if RANKS > 1:
+    import torch
+    torch.distributed.init_process_group("gloo")
 state = {"weight": numpy.zeros(1)}
 with tierkeep.Checkpointer(RUN) as ckpt:
     job = Job(ckpt, driver(ckpt), defaults.MANAGER)
@@ -57,6 +60,8 @@ with tierkeep.Checkpointer(RUN) as ckpt:
     job.report_finished(start) if start == TOTAL else job.report_start(start)
     for step in range(start + 1, TOTAL + 1):
         state["weight"] += in_step(step, state["weight"])
+        if RANKS > 1:
+            torch.distributed.barrier()
         action = job.after_step(step)
         if action is not Action.CONTINUE or step == TOTAL:
             ckpt.save(step, state)
@@ -130,6 +135,12 @@ report(net.state_dict()["weight"])
 _ORBAX = """
 import numpy, orbax.checkpoint as ocp
 
+if RANKS > 1:
+    import jax
+    from jax.experimental.multihost_utils import sync_global_devices
+    address = f"127.0.0.1:{os.environ['MASTER_PORT']}"
+    rank = int(os.environ["RANK"])
+    jax.distributed.initialize(address, RANKS, rank, cluster_detection_method="deactivate")
 if not link:
     import tierkeep
     tierkeep.attach(RUN)
@@ -141,6 +152,8 @@ with ocp.CheckpointManager(os.path.abspath("orbax"), options=options) as manager
         state = manager.restore(start, args=ocp.args.StandardRestore(state))
     for step in range(start + 1, TOTAL + 1):
         state = {"weight": state["weight"] + in_step(step, state["weight"])}
+        if RANKS > 1:
+            sync_global_devices("step")
         manager.save(step, args=ocp.args.StandardSave(state))
 report(state["weight"][0])
 """

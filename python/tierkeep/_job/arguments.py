@@ -152,7 +152,7 @@ def changes(saved: Inputs | None, live: Arguments) -> dict[str, Change]:
 
 def agreed_changes(run: Driver, saved: Inputs | None, live: Arguments) -> dict[str, Change]:
     """The `changes` of the first rank, because an argument may depend on the rank."""
-    decided = run.decide(lambda: None, lambda _: changes(saved, live))
+    decided = run.decide(None, lambda _: changes(saved, live))
     return {name: Change(text, Effect(effect)) for name, (text, effect) in decided.items()}
 
 

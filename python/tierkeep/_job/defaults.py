@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 
 class Defaults(NamedTuple):
-    """How one way in stops."""
+    """How one way in protects and stops its job."""
 
     #: Whether the stop signals make the job save its current step and stop.
     stops_at_signals: bool = True
@@ -20,6 +20,8 @@ class Defaults(NamedTuple):
     exit_names_signal: bool = False
     #: Whether a job that stops in another thread makes the main thread exit too.
     ends_main_thread: bool = False
+    #: The replicas of a job with several ranks, if the user has chosen no protection.
+    replicas: int | None = None
 
 
 #: `Checkpointer.loop`.
@@ -29,7 +31,7 @@ TRAINER = Defaults()
 #: Lightning's callback without that argument leaves all signals to Lightning.
 LIGHTNING = Defaults(stops_at_signals=False)
 #: `tierkeep.attach`, for the managers of Orbax and torchtitan.
-MANAGER = Defaults()
+MANAGER = Defaults(replicas=1)
 
 
 def of(own: Defaults, *, is_launched: bool) -> Defaults:

@@ -3,7 +3,7 @@
 An adapter translates its framework's hooks into these calls, and saves if the action is to save:
 
     job = Job(ckpt, driver(ckpt), defaults.MANAGER)
-    ...                                   # restore
+    ...                                   # restore, with `begin` if there are native steps
     job.report_start(step)
     job.listen()
     job.take_ctrl_c()
@@ -16,7 +16,8 @@ An adapter translates its framework's hooks into these calls, and saves if the a
 
 # Invariants
 
-- All ranks get the same action for a step.
+- All ranks begin from the same step, and get the same action for each step.
+- When the run goes back, the framework's later steps are abandoned with ours.
 - A stopped job never looks finished: it exits with the code of a signal, unless the script has
   shown that it knows of the stop (`unfinished.py`).
 - Ctrl-C is a stop signal only from `take_ctrl_c` until `release_ctrl_c` or the end of the job.
@@ -33,10 +34,13 @@ from collections.abc import Callable, Iterable
 from typing import Any, NoReturn, Protocol
 
 from tierkeep._job import decisions, unfinished
-from tierkeep._job.decisions import Action
+from tierkeep._job.decisions import Action, Origin
 from tierkeep._job.defaults import Defaults
+from tierkeep._job.native import GoingBack, NativeSteps, Start, Stored
+from tierkeep._ranks import group
 from tierkeep._run import _stop
 from tierkeep._run._driver import Driver
+from tierkeep._run._rollback import Rollback
 
 logger = logging.getLogger("tierkeep")
 
@@ -47,6 +51,8 @@ TERMINATED = unfinished.EXIT_CODE
 class Saves(Protocol):
     """The public members of `Checkpointer` that a job uses."""
 
+    @property
+    def rank(self) -> int: ...
     @property
     def world_size(self) -> int: ...
     def wait_all(self) -> None: ...
@@ -75,6 +81,49 @@ class Job:
         self._sigterm: Any = None
 
     # -- the beginning -----------------------------------------------------------------------
+
+    def begin(
+        self,
+        ours: int | None,
+        native: NativeSteps,
+        *,
+        request: Rollback | None = None,
+        starts_over: bool = False,
+        stored: Stored | None = None,
+    ) -> Start:
+        """Chooses between our step and the framework's. All ranks call this after `Driver.find`.
+
+        Args:
+            ours: the step that `find` has returned.
+            request: the `rollback_to` that `find` was given.
+            starts_over: the script has asked for `fresh=True` or `rollback=True`.
+        """
+
+        def follow_run(_: object) -> list[int] | None:
+            if self._ckpt.rank != 0:  # Without a process group, each rank judges by itself.
+                return None
+            back = self._going_back(ours or 0, request, starts_over)
+            return None if back is None else native.abandon_after(back)
+
+        left: list[int] | None = self._driver.decide(None, follow_run)
+        is_native, needs_native, earlier = stored or Stored()
+        abandoned = {*earlier, *(left or ())}
+        newest = native.newest(has_changed=left is not None)
+
+        def choose(reports: list[int | None]) -> str:
+            return decisions.origin(ours, reports, is_native, needs_native, abandoned).name
+
+        return Start(Origin[self._driver.decide(lambda: newest, choose)], left)
+
+    def _going_back(
+        self, step: int, request: Rollback | None, starts_over: bool
+    ) -> GoingBack | None:
+        if request is not None and self._driver.goes_back:
+            return GoingBack(request.step, str(request))
+        if starts_over:
+            return GoingBack(step, None)
+        left = self._driver.abandoned_non_finite()
+        return None if left is None else GoingBack(step, f"non-finite {left}")
 
     def report_start(self, step: int) -> None:
         """Tells the user from which step the job resumes, if that is not 0."""
@@ -223,6 +272,11 @@ class Job:
 
     def _exit_signal(self) -> int:
         return decisions.exit_signal(self._defaults, _stop.first_signal())
+
+
+def of_first_rank(ckpt: Saves, seen: Any) -> Any:
+    """Each node may have an output folder of its own, so all ranks use what the first one sees."""
+    return group.of_first_rank("trainer", seen) if ckpt.world_size > 1 else seen
 
 
 def train_again() -> None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import functools
-from typing import Any
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 from accelerate.data_loader import DataLoaderShard
 
@@ -16,9 +17,38 @@ _UNCHECKED = ("_initial_iter_for_state_dict",)
 
 def check_accelerator(accelerator: Any) -> None:
     """Raises if Accelerate lacks a name that the `Keeper` uses."""
-    prepared = ("_models", "_optimizers", "_schedulers", "_dataloaders", "_custom_objects")
+    lists = ("_models", "_optimizers", "_schedulers", "_dataloaders", "_custom_objects")
     hooks = ("_save_model_state_pre_hook", "_load_model_state_pre_hook")
-    require_names("accelerate", accelerator, "step", *prepared, *hooks)
+    require_names("accelerate", accelerator, "step", *lists, *hooks)
+
+
+class Prepared(NamedTuple):
+    """The objects that a script has prepared, or registered for checkpointing."""
+
+    models: list[Any]
+    optimizers: list[Any]
+    schedulers: list[Any]
+    loaders: list[Any]
+    custom: list[Any]
+
+
+def prepared(acc: Any) -> Prepared:
+    return Prepared(
+        acc._models, acc._optimizers, acc._schedulers, acc._dataloaders, acc._custom_objects
+    )
+
+
+def save_hooks(accelerator: Any) -> list[Callable[..., None]]:
+    return list(accelerator._save_model_state_pre_hook.values())
+
+
+def load_hooks(accelerator: Any) -> list[Callable[..., None]]:
+    return list(accelerator._load_model_state_pre_hook.values())
+
+
+def has_unused_iterator(loader: Any) -> bool:
+    """Whether a stateful loader has started its workers only to get its state."""
+    return bool(getattr(loader, "_initial_iter_for_state_dict", False))
 
 
 def is_fsdp2(accelerator: Any) -> bool:

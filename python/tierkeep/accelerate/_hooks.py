@@ -20,6 +20,7 @@ from tierkeep._job import carried_files
 from tierkeep._rng import Rng
 from tierkeep._tierkeep import Found
 from tierkeep.accelerate._common import numbered, share_of_files
+from tierkeep.accelerate._compat import load_hooks, prepared, save_hooks
 
 logger = logging.getLogger("tierkeep")
 
@@ -46,7 +47,7 @@ class Hooks:
     @property
     def savers(self) -> list[Callable[..., None]]:
         """The functions that run at each save."""
-        return list(self._accelerator._save_model_state_pre_hook.values())
+        return save_hooks(self._accelerator)
 
     def call(self, step: int) -> None:
         """Lets the script write its files for the save of `step`."""
@@ -59,7 +60,7 @@ class Hooks:
         if self._saves_shards:
             size = self._call_after_sharded_save(step)
         elif self.savers:
-            weights = [] if is_sharded else [model.state_dict() for model in acc._models]
+            weights = [] if is_sharded else [model.state_dict() for model in prepared(acc).models]
             with tempfile.TemporaryDirectory(prefix="tierkeep-") as parent:
                 folder = _new_folder(Path(parent), step)
                 self._call_savers(weights, folder)
@@ -76,7 +77,7 @@ class Hooks:
 
     def _call_savers(self, weights: list[Any], folder: Path) -> None:
         for hook in self.savers:
-            hook(list(self._accelerator._models), weights, str(folder))
+            hook(list(prepared(self._accelerator).models), weights, str(folder))
 
     def _call_after_sharded_save(self, step: int) -> int:
         """All ranks use one folder. Returns the size of its files."""
@@ -102,7 +103,7 @@ class Hooks:
         """Gives the files of a checkpoint to the script's hooks: those of this rank, which are
         restored already, and those of the `first` rank, because often only that rank writes files.
         """
-        hooks = list(self._accelerator._load_model_state_pre_hook.values())
+        hooks = load_hooks(self._accelerator)
         shard = first() if hooks else found
         files = [
             *(carried_files.saved(shard, "accelerator") if shard is not found else []),
@@ -127,7 +128,7 @@ class Hooks:
         is_sharded = self._accelerator.distributed_type.name in _SHARDED
         with tempfile.TemporaryDirectory(prefix="tierkeep-") as folder:
             carried_files.write(folder, files)
-            models = [] if is_sharded else list(self._accelerator._models)
+            models = [] if is_sharded else list(prepared(self._accelerator).models)
             for hook in hooks:
                 hook(models, folder)
         Rng().load_state_dict(rng)
@@ -143,11 +144,13 @@ def _new_folder(parent: Path, step: int) -> Path:
 def _save_sharded(acc: Any, folder: str) -> None:
     """Writes the files that exist when `save_state` calls the hooks."""
     if acc.distributed_type.name == "DEEPSPEED":
-        for index, engine in enumerate(acc._models):
+        for index, engine in enumerate(prepared(acc).models):
             engine.save_checkpoint(folder, numbered("pytorch_model", index))
         return
     plugin = acc.state.fsdp_plugin
-    for index, model in enumerate(acc._models):
+    for index, model in enumerate(prepared(acc).models):
         save_fsdp_model(plugin, acc, model, folder, index)
-    for index, (optimizer, model) in enumerate(zip(acc._optimizers, acc._models, strict=False)):
+    for index, (optimizer, model) in enumerate(
+        zip(prepared(acc).optimizers, prepared(acc).models, strict=False)
+    ):
         save_fsdp_optimizer(plugin, acc, optimizer, model, folder, index)

@@ -33,7 +33,12 @@ from tierkeep._tierkeep import Save
 from tierkeep._torch import _loader_start
 from tierkeep.accelerate import _common
 from tierkeep.accelerate._common import Order, RankState, State, numbered
-from tierkeep.accelerate._compat import check_accelerator, fix_loader_positions
+from tierkeep.accelerate._compat import (
+    check_accelerator,
+    fix_loader_positions,
+    has_unused_iterator,
+    prepared,
+)
 from tierkeep.accelerate._hooks import Hooks
 from tierkeep.errors import InvalidError
 
@@ -86,7 +91,7 @@ class Keeper:
     ) -> None:
         _common.check(accelerator)
         check_accelerator(accelerator)
-        if accelerator._dataloaders:
+        if prepared(accelerator).loaders:
             _versions.require("accelerate", "0.34", "a Keeper with data loaders")
         self.accelerator = accelerator
         if limit := accelerator.project_configuration.total_limit:
@@ -118,11 +123,11 @@ class Keeper:
         Call it on all ranks, after the accelerator has prepared everything and before you begin to
         iterate over the data loaders. See `Checkpointer.restore` for the arguments and the result.
         """
-        for trouble in _without_place(self.accelerator._dataloaders):
+        for trouble in _without_place(prepared(self.accelerator).loaders):
             logger.warning("%s", trouble)
-        if not self.accelerator._models and self.ckpt.latest_step() is None:
+        if not prepared(self.accelerator).models and self.ckpt.latest_step() is None:
             raise InvalidError("nothing is prepared: call accelerator.prepare(...) first")
-        for loader in self.accelerator._dataloaders:
+        for loader in prepared(self.accelerator).loaders:
             _drop_unseeded_order(loader)
         held = self._all()
         found = driver(self.ckpt).find(
@@ -136,7 +141,7 @@ class Keeper:
         if found is not None:
             self._hooks.load(found, lambda: held.first(found))
             before, now = len(found.other_ranks) + 1, len(self.ckpt.settings["savers"])
-            loaders = self.accelerator._dataloaders if self.ckpt.rank == 0 else ()
+            loaders = prepared(self.accelerator).loaders if self.ckpt.rank == 0 else ()
             if before != now and any(loader.use_stateful_dataloader for loader in loaders):
                 logger.warning(
                     "%d ranks saved the position in the data and the job has %d now. Accelerate's "
@@ -202,23 +207,23 @@ class Keeper:
         has prepared more since.
         """
         acc = self.accelerator
-        lists = (acc._models, acc._optimizers, acc._schedulers, acc._dataloaders)
-        parts = [id(part) for some in (*lists, acc._custom_objects) for part in some]
+        lists = prepared(acc)
+        parts = [id(part) for some in lists for part in some]
         if self._held is None or parts != self._parts:
-            if not acc._models:
+            if not lists.models:
                 logger.warning("the checkpoint has no model: call accelerator.prepare(...) first")
             rest: State = {"accelerator": _Count(acc, self._hooks), "rng": Rng()}
             for name, some in (
-                ("scheduler", acc._schedulers),
-                ("dataloader", [_Loader(loader) for loader in acc._dataloaders]),
-                ("custom_checkpoint", acc._custom_objects),
+                ("scheduler", lists.schedulers),
+                ("dataloader", [_Loader(loader) for loader in lists.loaders]),
+                ("custom_checkpoint", lists.custom),
             ):
                 rest.update((numbered(name, index), part) for index, part in enumerate(some))
             if acc.scaler is not None:
                 rest["scaler"] = acc.scaler
             internal = [key for key, part in rest.items() if isinstance(part, _Count | _Loader)]
             self._held = _common.of_prepared(
-                self.ckpt, acc._models, acc._optimizers, self._trained, rest, internal
+                self.ckpt, lists.models, lists.optimizers, self._trained, rest, internal
             )
             self._parts = parts
         return self._held
@@ -274,7 +279,7 @@ def _drop_unseeded_order(loader: Any) -> None:
     """`prepare` starts a stateful loader's workers before it puts the seeded sampler in. They would
     read the first epoch in an order that no resume can find again.
     """
-    is_unused = getattr(loader, "_initial_iter_for_state_dict", False)
+    is_unused = has_unused_iterator(loader)
     if is_unused and loader.num_workers and hasattr(Order(loader).sampler, "initial_seed"):
         loader.load_state_dict({})
 

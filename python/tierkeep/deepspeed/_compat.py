@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import types
 from collections.abc import Callable
 from typing import Any
 
@@ -9,6 +11,7 @@ import torch
 from deepspeed.runtime import engine as engine_module
 from deepspeed.utils import zero_to_fp32
 
+from tierkeep._job.patches import replaced
 from tierkeep._settings._versions import expect_names, require_names
 
 #: Only some ZeRO optimizers have the first name. The others are torch's.
@@ -28,6 +31,49 @@ def check_hosted_engine(engine: Any) -> None:
     require_names("deepspeed", engine, "_save_checkpoint", "_save_zero_checkpoint")
     effect = "saves may be larger, or fail"
     expect_names("deepspeed", engine, "module_state_dict", "_copy_recovery_script", effect=effect)
+
+
+def write_without_model(engine: Any, tag: str, save: Callable[[Any, str], None]) -> None:
+    """Calls `save` with the content and the path of each of this rank's files."""
+    with replaced(
+        engine,
+        checkpoint_engine=types.SimpleNamespace(save=save),
+        module_state_dict=lambda **_: {},
+        _copy_recovery_script=lambda _: None,
+    ):
+        engine._save_checkpoint("tierkeep", tag, exclude_frozen_parameters=True)
+        if engine.save_zero_checkpoint:
+            engine._save_zero_checkpoint("tierkeep", tag)
+
+
+def param_shapes(engine: Any) -> Any:
+    """The shapes of the parameters in each of ZeRO's groups, by name."""
+    return engine._get_zero_param_shapes()
+
+
+def slice_mappings(optimizer: Any) -> Any:
+    """Where the parameters lie in this rank's partition, in ZeRO 1 and 2."""
+    return optimizer._param_slice_mappings
+
+
+def model_parallel_part(engine: Any) -> str:
+    """The part of a file's name that says which part of the model the file has: `mp_rank_00`."""
+    [part] = re.findall(r"mp_rank_\d+", engine._get_ckpt_name("", ""))
+    return str(part)
+
+
+def versions_of(state_dict: Any) -> Any:
+    """The versions of the modules, which torch attaches to their `state_dict()`, or None."""
+    return getattr(state_dict, "_metadata", None)
+
+
+def attach_versions(state_dict: Any, versions: Any) -> None:
+    state_dict._metadata = versions
+
+
+def tensor_without_storage(cls: Any, shape: Any, **options: Any) -> Any:
+    """An instance of `cls`, which is a subclass of `torch.Tensor`."""
+    return cls._make_wrapper_subclass(cls, shape, **options)
 
 
 def committed_tag(info: Any) -> str:

@@ -26,7 +26,7 @@ from tierkeep._state._paths import Exclude
 from tierkeep._tierkeep import Found
 from tierkeep._torch import _rates
 from tierkeep.deepspeed import _files, _values
-from tierkeep.deepspeed._compat import check_hosted_engine
+from tierkeep.deepspeed._compat import check_hosted_engine, param_shapes, write_without_model
 from tierkeep.deepspeed._partition import Partition
 from tierkeep.deepspeed._reading import HOSTED, CheckpointShards
 from tierkeep.deepspeed._repartition import repartition
@@ -75,16 +75,8 @@ class HostedEngine:
         def save(state_dict: Any, path: str) -> None:
             files[os.path.basename(path)] = _values.plain(state_dict)
 
-        with replaced(
-            engine,
-            checkpoint_engine=types.SimpleNamespace(save=save),
-            module_state_dict=lambda **_: {},
-            _copy_recovery_script=lambda _: None,
-        ):
-            if self.optimizer is not None:
-                engine._save_checkpoint("tierkeep", _TAG, exclude_frozen_parameters=True)
-                if engine.save_zero_checkpoint:
-                    engine._save_zero_checkpoint("tierkeep", _TAG)
+        if self.optimizer is not None:
+            write_without_model(engine, _TAG, save)
         return files
 
     def load_state_dict(self, state: Any) -> None:
@@ -160,7 +152,7 @@ class HostedEngine:
         if name := next((n for n in trained if exclude.covers((self._model_key, n))), None):
             return f"its optimizer has a copy of {name}, which is excluded"
         if saved["param_shapes"] and saved["dp_world_size"] == engine.seq_dp_world_size:
-            is_same = saved["param_shapes"] == engine._get_zero_param_shapes()
+            is_same = saved["param_shapes"] == param_shapes(engine)
             return (
                 None if is_same else "the names, shapes or order of the trained parameters differ"
             )

@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 
 from tierkeep._state._sharded import Box, Pieces
+from tierkeep.deepspeed._compat import tensor_without_storage
 
 Index = tuple[int, ...]
 
@@ -24,7 +25,7 @@ class Partition(torch.Tensor, Pieces):  # type: ignore[misc]
 
     def __new__(cls, refresh: Callable[[], None], param: Any) -> Any:
         options = {"dtype": param.ds_tensor.dtype, "device": param.ds_tensor.device}
-        return cls._make_wrapper_subclass(
+        return tensor_without_storage(
             cls, param.ds_shape, requires_grad=param.requires_grad, **options
         )
 

@@ -16,6 +16,7 @@ import torch.distributed as dist
 from deepspeed.runtime.zero.stage3 import DeepSpeedZeroOptimizer_Stage3
 from deepspeed.runtime.zero.stage_1_and_2 import DeepSpeedZeroOptimizer
 
+from tierkeep.deepspeed import _compat
 from tierkeep.deepspeed._layout import Copy, Flat, Group, copies, flat
 from tierkeep.errors import InvalidError, MismatchError
 
@@ -62,7 +63,7 @@ def repartition(engine: Any, own: Iterable[str], read: Read) -> Repartition | No
     """
     if not engine.zero_optimization() or engine.load_universal_checkpoint():
         return None
-    model_file = f"{_model_parallel(engine)}_model_states.pt"
+    model_file = f"{_compat.model_parallel_part(engine)}_model_states.pt"
     facts = read(next(filter(_MODEL.fullmatch, own), model_file), _FACTS)
     if facts.get("dp_world_size") in (None, engine.seq_dp_world_size) or _is_elastic(facts):
         return None
@@ -107,7 +108,7 @@ class Repartition:
     def optimizer_file(self, saved: Iterable[str]) -> str | None:
         """The name of this rank's optimizer file. `saved` are the names of the saved files."""
         rank = dist.get_rank(group=self._engine.optimizer.dp_process_group)
-        rest = f"_{_model_parallel(self._engine)}_optim_states.pt"
+        rest = f"_{_compat.model_parallel_part(self._engine)}_optim_states.pt"
         for name in saved:
             if (file := _FILE.fullmatch(name)) is not None and file["rest"] == rest:
                 return f"{file['kind']}{rank}{rest}"
@@ -171,7 +172,7 @@ class Repartition:
         """The parameter groups of the checkpoint, and those of this job."""
         before = _sized(self._facts["param_shapes"], saved_paddings)
         paddings = getattr(self._engine.optimizer, "round_robin_bit16_padding", None)
-        now = _sized(self._engine._get_zero_param_shapes(), paddings)
+        now = _sized(_compat.param_shapes(self._engine), paddings)
         theirs = {name: size for group in before for name, size in group.sizes.items()}
         ours = {name: size for group in now for name, size in group.sizes.items()}
         differences = [
@@ -245,7 +246,7 @@ class Repartition:
         joined["partition_count"] = optimizer.partition_count
         if self._stage < 3:
             joined["group_paddings"] = [one.padding for one in mine]
-            joined["param_slice_mappings"] = optimizer._param_slice_mappings
+            joined["param_slice_mappings"] = _compat.slice_mappings(optimizer)
             if hasattr(optimizer, "round_robin_bit16_padding"):
                 joined["param_alignment_paddings"] = optimizer.round_robin_bit16_padding
         return joined
@@ -278,12 +279,6 @@ class Repartition:
             "weights "
             "(tierkeep.deepspeed.export writes files for DeepSpeed's zero_to_fp32.py)"
         )
-
-
-def _model_parallel(engine: Any) -> str:
-    """The part of a file's name that says which part of the model the file has: `mp_rank_00`."""
-    [part] = re.findall(r"mp_rank_\d+", engine._get_ckpt_name("", ""))
-    return str(part)
 
 
 class _SavedTensors:

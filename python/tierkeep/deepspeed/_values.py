@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from deepspeed.runtime.fp16.loss_scaler import DynamicLossScaler, LossScaler
 
 from tierkeep._state._types import name_of
+from tierkeep.deepspeed._compat import attach_versions, versions_of
 from tierkeep.errors import InvalidError
 
 #: Classes whose objects consist of their attributes only. All others need
@@ -38,7 +39,7 @@ def plain(value: Any) -> Any:
         return {key: plain(below) for key, below in value.items()}
     if kind is collections.OrderedDict:
         rows = collections.OrderedDict((key, plain(below)) for key, below in value.items())
-        if (metadata := getattr(value, "_metadata", None)) is not None:
+        if (metadata := versions_of(value)) is not None:
             rows[METADATA] = plain(metadata)
         return rows
     return kind(map(plain, value)) if kind in (list, tuple) else value
@@ -60,6 +61,6 @@ def given(value: Any) -> Any:
         metadata = value.pop(METADATA, None)
         value.update((key, given(below)) for key, below in list(value.items()))
         if metadata is not None:
-            value._metadata = given(metadata)
+            attach_versions(value, given(metadata))
         return value
     return kind(map(given, value)) if kind in (list, tuple) else value

@@ -10,7 +10,7 @@ from tierkeep._advice import WayIn
 from tierkeep._checkpointer import driver
 from tierkeep._job import arguments, inputs, job, launcher
 from tierkeep._job.arguments import Arguments, Effect
-from tierkeep.lightning import CheckpointCallback
+from tierkeep.lightning import CheckpointCallback, _compat
 from tierkeep.lightning._results import ResultsCallback, beside_own
 
 _LIMITS = ("max_steps", "max_epochs")
@@ -118,7 +118,7 @@ def _hyperparameters(owner: Any, name: str) -> Arguments:
 
 def _of_optimizers(trainer: Any) -> Arguments:
     """LightningCLI and many scripts keep these settings outside the hyperparameters."""
-    if _is_tuned or any(hasattr(one, "_early_exit") for one in trainer.callbacks):
+    if _is_tuned or any(map(_compat.is_tuner, trainer.callbacks)):
         return {}
     found = {}
     for index, optimizer in enumerate(trainer.optimizers):
@@ -134,7 +134,7 @@ def train(original: Callable[..., Any], trainer: Any, model: Any, *args: Any, **
     """
     global _is_tuned
     keeper = next((one for one in trainer.callbacks if isinstance(one, CheckpointCallback)), None)
-    if any(getattr(one, "_early_exit", False) for one in trainer.callbacks):
+    if any(map(_compat.only_tunes, trainer.callbacks)):
         launcher.begin()  # The Tuner tries some steps, and undoes them.
         _is_tuned = True
         return original(trainer, model, *args, **kwargs)

@@ -17,7 +17,7 @@ from tierkeep._job.best_model import BestModels
 from tierkeep._run._load import read
 from tierkeep._torch._wrappers import as_in_torch
 from tierkeep.errors import CheckpointNotFoundError, TierkeepError
-from tierkeep.lightning import _host
+from tierkeep.lightning import _compat, _host
 from tierkeep.lightning._state import with_configs, writers_of
 
 logger = logging.getLogger("tierkeep")
@@ -48,7 +48,7 @@ def _followed(trainer: Any) -> list[Any]:
         for one in writers_of(trainer)
         if one.monitor
         or one.every_n_epochs != 1
-        or one._save_on_train_epoch_end is False
+        or _compat.saves_only_after_validation(one)
         or not in_epochs
     ]
 
@@ -63,7 +63,7 @@ def write(writer: Any, save: Callable[[Any, str], None], trainer: Any, filepath:
 def _newest_files(writer: Any) -> Iterator[tuple[str, str, int]]:
     """A name, the path and the step of the newest file without a metric, and of `last.ckpt`."""
     unranked = 0 if writer.monitor else getattr(writer, "tierkeep_step", 0)
-    last = writer._last_global_step_saved
+    last = getattr(writer, _compat.LAST_STEP)
     for path, step in ((writer.best_model_path, unranked), (writer.last_model_path, last)):
         if path and step:
             yield f"{zlib.crc32(os.fsencode(path)):x}/{step}", path, step

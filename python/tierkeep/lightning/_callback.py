@@ -14,8 +14,8 @@ from typing import Any, Literal
 from tierkeep._advice import WayIn, go_back
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
-from tierkeep._job import best_model, defaults, job, unfinished
-from tierkeep._job.decisions import Action
+from tierkeep._job import best_model, decisions, defaults, job, unfinished
+from tierkeep._job.decisions import Action, Origin
 from tierkeep._job.patches import replaced, wrapped
 from tierkeep._job.stop_rules import ATTRIBUTE, StopRules, log_no_step_left
 from tierkeep._rng import Rng
@@ -23,8 +23,7 @@ from tierkeep._run import _rollback
 from tierkeep._settings import _ignored, _versions
 from tierkeep._torch import _rates
 from tierkeep.errors import InvalidError, MismatchError
-from tierkeep.lightning import _best, _epoch_start, _host, _pruning, _repeats
-from tierkeep.lightning._compat import check_trainer
+from tierkeep.lightning import _best, _compat, _epoch_start, _host, _pruning, _repeats
 from tierkeep.lightning._edits import Edits
 from tierkeep.lightning._rollback import warn_of_own_file
 from tierkeep.lightning._state import LightningState, state_of, writers_of
@@ -184,7 +183,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if self._options.get("resume_from") is not None:
             raise InvalidError("with Lightning, pass fit(ckpt_path=...) instead of resume_from")
         self._state, self._rest = state_of(trainer, self._allow_pickle, self._trainable_only)
-        check_trainer(_host.PACKAGE, trainer, writers_of(trainer))
+        _compat.check_trainer(_host.PACKAGE, trainer, writers_of(trainer))
         self._ckpt = ckpt = self._open(trainer)
         if self._stopped:
             job.train_again()
@@ -197,8 +196,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._job.listen_before_framework(self._requeue_signal(trainer))
         self._seen, self._is_due, self.restored = trainer.global_step, False, None
         was_ahead, self._is_ahead = self._is_ahead, False
-        if not was_ahead and self._seen > 0 and self._seen >= (ckpt.latest_step() or 0):
-            # A second `fit`, further than the run.
+        if not was_ahead and self._continues_in_memory(ckpt):
             driver(ckpt).find(rollback_to=_rollback.parse(self._how.get("rollback_to")))
         else:
             old, new = dict(vars(pl_module)), vars(pl_module)
@@ -206,10 +204,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             self._loaded_attributes = [name for name in new if new[name] is not old.get(name)]
         if self.restored is not None:
             # After a requeue Lightning itself chooses its file, which is from within a step.
-            if (
-                trainer.ckpt_path
-                and trainer.ckpt_path != trainer._checkpoint_connector._hpc_resume_path
-            ):
+            if trainer.ckpt_path and trainer.ckpt_path != _compat.requeue_path(trainer):
                 with driver(ckpt).advisor.applied():
                     remedy = go_back("STEP")
                 logger.warning(
@@ -228,9 +223,17 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             self._validations.put_best_back(trainer)
         self._watch(trainer)
 
+    def _continues_in_memory(self, ckpt: Checkpointer) -> bool:
+        """Whether this is a second `fit`, whose state is as far as the run or further. That is the
+        only native step here, because the run always wins over Lightning's files.
+        """
+        if self._seen == 0:
+            return False
+        return decisions.origin(ckpt.latest_step(), [self._seen], is_native=False) is Origin.NATIVE
+
     def _requeue_signal(self, trainer: Any) -> int | None:
         """The signal on which Lightning requeues a Slurm job, unless the script stops at it."""
-        environment = trainer._accelerator_connector.cluster_environment
+        environment = _compat.cluster_environment(trainer)
         if not getattr(environment, "auto_requeue", False):
             return None
         number: int = environment.requeue_signal
@@ -274,7 +277,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         """
         assert self._rest is not None
         self._seen = trainer.global_step
-        loop, epochs = trainer.fit_loop, trainer.current_epoch + (not self._rest.at_epoch_start)
+        epochs = trainer.current_epoch + (not self._rest.at_epoch_start)
         self._is_ahead = 0 <= trainer.max_epochs < epochs or 0 <= trainer.max_steps < self._seen
         exhausted = filter(_has_stopped, trainer.early_stopping_callbacks)
         self._rules.resume(self._rest.stop_record, exhausted)
@@ -287,24 +290,20 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if trainer.is_global_zero:
             self._log_resume(trainer, self._rest.stop_record)
         if self._rest.at_epoch_start:
-            # All counts are at the end of an epoch, so this is no restart,
-            # whatever `max_steps` says.
-            loop._restarting = loop._resuming_from_checkpoint = False
-            loop.epoch_loop.restarting = False
-            loop.epoch_loop.val_loop.restarting = True  # No sanity check in a resumed run.
+            _compat.resume_between_epochs(trainer)
 
     def _log_resume(self, trainer: Any, stop_record: str | None) -> None:
         step = trainer.global_step
         has_all_steps = 0 <= trainer.max_steps <= step
         has_all_epochs = 0 <= trainer.max_epochs <= trainer.current_epoch
-        is_out_of_time = _stops(trainer) and self._rules.finisher is None
-        is_below_minimum = trainer.should_stop and not _stops(trainer)
+        is_out_of_time = _compat.stops(trainer) and self._rules.finisher is None
+        is_below_minimum = trainer.should_stop and not _compat.stops(trainer)
         if has_all_steps or has_all_epochs or is_out_of_time:
             log_no_step_left(step)
             return
         if not is_below_minimum:
             self._rules.log_resume(stop_record, step)
-        if self._job is not None and not (self._is_attached or _stops(trainer)):
+        if self._job is not None and not (self._is_attached or _compat.stops(trainer)):
             self._job.report_start(step)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
@@ -354,11 +353,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         rest, fit_loop, loop = self._rest, trainer.fit_loop, trainer.fit_loop.epoch_loop
 
         def end_batch(finish: Callable[[Any], None], data_fetcher: Any) -> None:
-            if loop._skip_next_val and self.restored is not None:
-                # A resumed loop repeats the end of the last batch, without its validation.
-                # Our checkpoint was saved after all of that, so skip it. (Lightning saves its
-                # own files before that.)
-                loop._skip_next_val = False
+            if self.restored is not None and _compat.cancel_repeated_batch_end(trainer):
+                # Unlike Lightning's own files, our checkpoint was saved after the end of the batch.
                 return
             rest.metrics.add_pending()
             finish(data_fetcher)
@@ -366,7 +362,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
         def end_epoch(finish: Callable[[], None]) -> None:
             rest.metrics.pending.clear()
-            if self._is_cut_short and not loop._num_ready_batches_reached():
+            if self._is_cut_short and not _compat.ends_epoch(trainer):
                 # An undisturbed run calls no hook here, and one could replace the best model.
                 _count_epoch(fit_loop)
                 return
@@ -382,13 +378,13 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._wrap(loop, "on_run_start", rest.draws.after_hooks)
         self._wrap(fit_loop, "setup_data", rest.loaders.around_setup_data)
         for writer in writers_of(trainer):
-            self._wrap(writer, "_save_checkpoint", functools.partial(_best.write, writer))
+            self._wrap(writer, _compat.WRITE_FILE, functools.partial(_best.write, writer))
         for early in trainer.early_stopping_callbacks:
             self._wrapped.enter_context(
                 replaced(early, **{ATTRIBUTE: getattr(early, ATTRIBUTE, False)})
             )
             check = functools.partial(_check_early_stopping, early)
-            self._wrap(early, "_run_early_stopping_check", check)
+            self._wrap(early, _compat.CHECK_EARLY_STOPPING, check)
 
     def _wrap(self, owner: Any, name: str, around: Callable[..., None]) -> None:
         self._wrapped.enter_context(wrapped(owner, name, around))
@@ -400,22 +396,22 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if self not in trainer.callbacks:
             return  # LearningRateFinder and BatchSizeFinder are trying steps, which they undo.
         # Otherwise Lightning would skip ReduceLROnPlateau at the end of a resumed epoch.
-        trainer.fit_loop._restarting = False
+        _compat.end_restart(trainer)
         step, before = trainer.global_step, self._seen
         if self._job is None or self._validations is None:
             return
         if step == before:
-            if _stops(trainer) and step > self._validations.saved_step:
+            if _compat.stops(trainer) and step > self._validations.saved_step:
                 self._is_due = True
                 self._save(trainer)
             self._validations.drop(trainer)
             return  # The batch has only accumulated gradients.
         self._seen = step
         action = self._job.after_step(step, before=before)
-        ends_epoch = trainer.fit_loop.epoch_loop._num_ready_batches_reached()
+        ends_epoch = _compat.ends_epoch(trainer)
         is_last = 0 < trainer.max_steps <= step
         is_last |= ends_epoch and 0 < trainer.max_epochs <= trainer.current_epoch + 1
-        is_last |= _stops(trainer)
+        is_last |= _compat.stops(trainer)
         if action is Action.SAVE_AND_STOP:
             self._is_cut_short |= not is_last
             is_last = trainer.should_stop = self._stopped = True
@@ -425,7 +421,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     def save_end(self, trainer: Any) -> None:
         """Saves the end of the training, if it is the end of an epoch."""
-        if trainer.fit_loop.epoch_loop._num_ready_batches_reached():
+        if _compat.ends_epoch(trainer):
             self._is_due = True
             self.save_epoch(trainer)
         self._put_newest_back(trainer)
@@ -461,7 +457,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         """
         run()
         loop, module = trainer.fit_loop, trainer.lightning_module
-        if self._rng is None or self._rest is None or loop._combined_loader is None:
+        if self._rng is None or self._rest is None or _compat.TrainingData(loop).combined is None:
             return
         is_within_epoch = not self._rest.at_epoch_start
         owners = _repeats.of_finished_job(trainer)
@@ -507,7 +503,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     def _forget(self, trainer: Any) -> Checkpointer | None:
         if self._ckpt is not None and self._stop_on_sigterm:
             # After an exception Lightning does this later, and would put our handlers back.
-            trainer._signal_connector.teardown()
+            _compat.remove_signal_handlers(trainer)
         self._job = None
         trainer.callbacks = [one for one in trainer.callbacks if not self._is_first(one)]
         ckpt, self._ckpt, self._validations = self._ckpt, None, None
@@ -521,11 +517,6 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
 def _hook_owners(trainer: Any) -> list[Any]:
     return [*trainer.callbacks, trainer.lightning_module]
-
-
-def _stops(trainer: Any) -> bool:
-    """Lightning ignores `should_stop` until `min_steps` and `min_epochs` are reached."""
-    return bool(trainer.should_stop and trainer.fit_loop._can_stop_early)
 
 
 def _check_early_stopping(

@@ -5,6 +5,8 @@ from __future__ import annotations
 import inspect
 from typing import Any
 
+import torch
+
 from tierkeep._settings._versions import is_before, require, require_names
 
 #: Names of objects that exist only later, or only in some jobs: loaders and their iterators,
@@ -14,6 +16,15 @@ _UNCHECKED = (
     *("_early_exit", "_internal_optimizer_metadata", "_scheduler_state", "_BatchNorm"),
     *("_optimizer", "_load_state"),
 )
+
+#: The methods of `ModelCheckpoint` and `EarlyStopping` that the callback wraps.
+WRITE_FILE = "_save_checkpoint"
+CHECK_EARLY_STOPPING = "_run_early_stopping_check"
+#: The fields in which a `ModelCheckpoint` remembers its last save. Its own state lacks them.
+LAST_STEP = "_last_global_step_saved"
+LAST_PATH = "_last_checkpoint_saved"
+#: The entry in the state of a `StatefulDataLoader` that marks the end of an epoch.
+LOADER_HAS_ENDED = "_iterator_finished"
 
 
 def check_trainer(package: str, trainer: Any, writers: list[Any]) -> None:
@@ -36,10 +47,9 @@ def check_trainer(package: str, trainer: Any, writers: list[Any]) -> None:
     require_names(package, epoch_loop, "on_advance_end", "on_run_start", "restarting")
     require_names(package, epoch_loop, "_skip_next_val", "_num_ready_batches_reached", "_results")
     for writer in writers:
-        require_names(package, writer, "_save_checkpoint", "_save_on_train_epoch_end")
-        require_names(package, writer, "_last_global_step_saved", "_last_checkpoint_saved")
+        require_names(package, writer, WRITE_FILE, "_save_on_train_epoch_end", LAST_STEP, LAST_PATH)
     for early in trainer.early_stopping_callbacks:
-        require_names(package, early, "_run_early_stopping_check")
+        require_names(package, early, CHECK_EARLY_STOPPING)
 
 
 def load_options(package: str, io: Any, weights_only: bool | None) -> dict[str, Any]:
@@ -49,3 +59,178 @@ def load_options(package: str, io: Any, weights_only: bool | None) -> dict[str, 
     if weights_only:
         require(package, "2.6", "weights_only=True")
     return {}
+
+
+# -- the Trainer ---------------------------------------------------------------------------------
+
+
+def checkpoint_connector(trainer: Any) -> Any:
+    """The object that makes and loads Lightning's checkpoint dict."""
+    return trainer._checkpoint_connector
+
+
+def set_loaded_checkpoint(trainer: Any, checkpoint: dict[str, Any]) -> None:
+    """Sets the dict that the connector's `restore_` methods read."""
+    trainer._checkpoint_connector._loaded_checkpoint = checkpoint
+
+
+def requeue_path(trainer: Any) -> Any:
+    """The file that Lightning has written before it requeued a Slurm job, or None."""
+    return trainer._checkpoint_connector._hpc_resume_path
+
+
+def cluster_environment(trainer: Any) -> Any:
+    return trainer._accelerator_connector.cluster_environment
+
+
+def remove_signal_handlers(trainer: Any) -> None:
+    trainer._signal_connector.teardown()
+
+
+def newest_metrics(trainer: Any) -> dict[str, Any]:
+    """The dict behind `trainer.callback_metrics`, whose getter would compute more."""
+    metrics: dict[str, Any] = trainer._logger_connector._callback_metrics
+    return metrics
+
+
+def logged_results(trainer: Any) -> Any:
+    """What `self.log` has gathered in this epoch, by key."""
+    return trainer.fit_loop.epoch_loop._results
+
+
+def ends_epoch(trainer: Any) -> bool:
+    """Whether the newest batch is the last one of its epoch."""
+    return bool(trainer.fit_loop.epoch_loop._num_ready_batches_reached())
+
+
+def stops(trainer: Any) -> bool:
+    """Lightning ignores `should_stop` until `min_steps` and `min_epochs` are reached."""
+    return bool(trainer.should_stop and trainer.fit_loop._can_stop_early)
+
+
+def end_restart(trainer: Any) -> None:
+    """Makes the loop treat the current epoch like any other."""
+    trainer.fit_loop._restarting = False
+
+
+def resume_between_epochs(trainer: Any) -> None:
+    """All counts are at the end of an epoch, so this is no restart, whatever `max_steps` says."""
+    loop = trainer.fit_loop
+    loop._restarting = loop._resuming_from_checkpoint = False
+    loop.epoch_loop.restarting = False
+    loop.epoch_loop.val_loop.restarting = True  # No sanity check in a resumed run.
+
+
+def cancel_repeated_batch_end(trainer: Any) -> bool:
+    """Whether a resumed loop was about to repeat the end of the last batch, without validation."""
+    loop = trainer.fit_loop.epoch_loop
+    repeats = bool(loop._skip_next_val)
+    loop._skip_next_val = False
+    return repeats
+
+
+# -- loaders -------------------------------------------------------------------------------------
+
+
+class TrainingData:
+    """The training loaders of a `fit_loop`."""
+
+    def __init__(self, fit_loop: Any) -> None:
+        self._loop = fit_loop
+
+    @property
+    def combined(self) -> Any:
+        """The `CombinedLoader`, or None before the loaders are created."""
+        return self._loop._combined_loader
+
+    @property
+    def fetcher(self) -> Any:
+        return self._loop._data_fetcher
+
+    @property
+    def iterators(self) -> Any:
+        return self.combined._iterator.iterators
+
+    @property
+    def created_in_epoch(self) -> Any:
+        return self._loop._last_train_dl_reload_epoch
+
+    @created_in_epoch.setter
+    def created_in_epoch(self, epoch: Any) -> None:
+        self._loop._last_train_dl_reload_epoch = epoch
+
+    def take_pending_states(self) -> list[dict[str, Any]]:
+        """The states of the loaders from a checkpoint, which Lightning then no longer loads."""
+        states: list[dict[str, Any]] = self._loop._combined_loader_states_to_load
+        self._loop._combined_loader_states_to_load = []
+        return states
+
+    def load_states(self, states: list[dict[str, Any]]) -> None:
+        self.combined._load_state_dicts(states)
+
+
+def is_sampler_wrapper(dataset: Any) -> bool:
+    """Lightning wraps a sampler in such a data set to divide its rows among the ranks."""
+    return type(dataset).__name__ == "_DatasetSamplerWrapper"
+
+
+def wrapped_sampler(dataset: Any) -> Any:
+    return getattr(dataset, "_sampler", None)
+
+
+def skip_batches(iterator: Any, batches: int) -> None:
+    """Reads only the batches that the workers of a `DataLoader` have already been asked for."""
+    requested = min(batches, getattr(iterator, "_send_idx", 0))
+    for _ in range(batches - requested):
+        iterator._next_index()
+    for _ in range(requested):
+        next(iterator)
+
+
+# -- callbacks and modules -----------------------------------------------------------------------
+
+
+def is_tuner(callback: Any) -> bool:
+    """Whether this is a `LearningRateFinder` or a `BatchSizeFinder`."""
+    return hasattr(callback, "_early_exit")
+
+
+def only_tunes(callback: Any) -> bool:
+    """Whether such a callback ends `fit` after its search, as it does under the `Tuner`."""
+    return bool(getattr(callback, "_early_exit", False))
+
+
+def is_finetuning(callback: Any) -> bool:
+    return hasattr(callback, "_internal_optimizer_metadata")
+
+
+def keep_parameter_groups(finetuning: Any) -> None:
+    """Keeps a restored `BaseFinetuning` from adding its groups to the optimizers again."""
+    finetuning._restarting = False
+
+
+def has_begun_averaging(callback: Any) -> bool:
+    """Whether this is a `StochasticWeightAveraging` with the saved state of its scheduler."""
+    return hasattr(callback, "swa_end") and bool(getattr(callback, "_scheduler_state", None))
+
+
+def saves_only_after_validation(writer: Any) -> bool:
+    return writer._save_on_train_epoch_end is False
+
+
+def inner_optimizer(optimizer: Any) -> Any:
+    return getattr(optimizer, "_optimizer", optimizer)
+
+
+def metric_states(owner: Any) -> Any:
+    """The names of the states of a metric of torchmetrics, or None for another object."""
+    return getattr(owner, "_defaults", None)
+
+
+def is_batch_norm(module: Any) -> bool:
+    return isinstance(module, torch.nn.modules.batchnorm._BatchNorm)
+
+
+def module_from(saving: Any, cls: type, checkpoint: dict[str, Any], **options: Any) -> Any:
+    """The second half of `load_from_checkpoint`. `saving` is the module that has it."""
+    return saving._load_state(cls, checkpoint, **options)

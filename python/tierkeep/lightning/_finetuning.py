@@ -8,14 +8,13 @@ from __future__ import annotations
 
 from typing import Any
 
-import torch
-
+from tierkeep.lightning import _compat
 from tierkeep.torch import OptimizerState
 
 
 def callbacks(trainer: Any) -> list[Any]:
     """The callbacks that unfreeze parameters during the training."""
-    return [one for one in trainer.callbacks if hasattr(one, "_internal_optimizer_metadata")]
+    return [one for one in trainer.callbacks if _compat.is_finetuning(one)]
 
 
 class Unfreezing(OptimizerState):
@@ -30,10 +29,10 @@ class Unfreezing(OptimizerState):
                 _unfreeze(self._model, {id(params[name]) for name in names})
 
 
-def _unfreeze(model: torch.nn.Module, ids: set[int]) -> None:
+def _unfreeze(model: Any, ids: set[int]) -> None:
     for module in model.modules():
         for param in module.parameters(recurse=False):
             if id(param) in ids:
                 param.requires_grad = True
-                if isinstance(module, torch.nn.modules.batchnorm._BatchNorm):
+                if _compat.is_batch_norm(module):
                     module.track_running_stats = True

@@ -14,7 +14,7 @@ from tierkeep._notes import add_note
 from tierkeep._run._load import load
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
 from tierkeep.lightning import _host, _markers
-from tierkeep.lightning._compat import load_options
+from tierkeep.lightning._compat import load_options, module_from
 from tierkeep.lightning._state import with_configs, without_code
 from tierkeep.torch import _runs
 
@@ -234,7 +234,7 @@ def load_from_checkpoint(
     checkpoint = (io or CheckpointIO()).load_checkpoint(path)
     key = cls.CHECKPOINT_HYPER_PARAMS_KEY
     checkpoint[key] = {**checkpoint.get(key, {}), **kwargs}
-    return _host.saving._load_state(cls, checkpoint, strict=strict, **kwargs)
+    return module_from(_host.saving, cls, checkpoint, strict=strict, **kwargs)
 
 
 def _moved(value: Any, where: Any) -> Any:

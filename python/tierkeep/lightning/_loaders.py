@@ -14,6 +14,8 @@ from typing import Any
 
 import torch
 
+from tierkeep.lightning import _compat
+
 logger = logging.getLogger("tierkeep")
 
 #: The script's own samplers may find their position themselves, so they are not advanced.
@@ -25,6 +27,7 @@ class Loaders:
 
     def __init__(self, fit_loop: Any) -> None:
         self._loop = fit_loop
+        self._data = _compat.TrainingData(fit_loop)
         self._noted: dict[str, Any] = {}
         #: These three are from a checkpoint, until `put_back`.
         self._saved: dict[str, Any] = {}
@@ -43,21 +46,20 @@ class Loaders:
         return self._noted | {
             "now": [generator.get_state() for generator in self._generators()],
             "lengths": list(map(_skippable_length, self._all())),
-            "created_in_epoch": self._loop._last_train_dl_reload_epoch,
+            "created_in_epoch": self._data.created_in_epoch,
         }
 
     def load(self, saved: dict[str, Any], is_own: bool) -> None:
         """Call it after the loop has loaded its state. `is_own`: this rank has saved it."""
         self._saved, self._is_own = saved, is_own
-        self._states = self._loop._combined_loader_states_to_load
-        self._loop._combined_loader_states_to_load = []
+        self._states = self._data.take_pending_states()
 
     def around_setup_data(self, setup_data: Callable[[], None]) -> None:
         """Lightning calls `setup_data` before each epoch, and it may create the loaders."""
         self._set([torch.default_generator], "created")
-        before, numbers = self._loop._combined_loader, torch.get_rng_state()
+        before, numbers = self._data.combined, torch.get_rng_state()
         setup_data()
-        if self._loop._combined_loader is not before:
+        if self._data.combined is not before:
             self._noted["created"] = [numbers]
 
     def around_epoch_start(self, start: Callable[[Any], None], fetcher: Any) -> None:
@@ -81,11 +83,11 @@ class Loaders:
             self._load_states([_unfinished(state) for state in self._states])
         self._set(self._generators(), "begun")
         # Earlier releases saved only these generators.
-        self._set([getattr(one._sampler, "generator", None) for one in self._wrappers()], "orders")
+        self._set([getattr(one, "generator", None) for one in self._wrapped()], "orders")
         if not at_epoch_start:
             self._enter_epoch(epoch)
         self._set(self._generators(), "now")
-        loop._last_train_dl_reload_epoch = saved.get("created_in_epoch", epoch)
+        self._data.created_in_epoch = saved.get("created_in_epoch", epoch)
         self._noted["begun"], self._saved, self._states = saved.get("begun", []), {}, []
 
     def _enter_epoch(self, epoch: int) -> None:
@@ -94,20 +96,19 @@ class Loaders:
             for wrapper in self._wrappers():
                 wrapper.reset()
         if epoch > 0 and not ("orders" in self._saved and self._states):
-            iter(loop._data_fetcher)
+            iter(self._data.fetcher)
         self._load_states(self._states)
         done = loop.epoch_loop.batch_progress.current.completed
-        iterators, lengths = (
-            loop._combined_loader._iterator.iterators,
-            self._saved.get("lengths", ()),
-        )
-        for loader, iterator, length in zip(self._all(), iterators, lengths, strict=False):
+        lengths = self._saved.get("lengths", ())
+        for loader, iterator, length in zip(
+            self._all(), self._data.iterators, lengths, strict=False
+        ):
             if length and length == _skippable_length(loader):
-                _skip(iterator, done % length)
+                _compat.skip_batches(iterator, done % length)
                 before = list(warnings.filters)
                 warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended")
                 self._filters += [one for one in warnings.filters if one not in before]
-        if getattr(loop._data_fetcher, "batches", None):
+        if getattr(self._data.fetcher, "batches", None):
             logger.warning(
                 "the loader has no length, so Lightning had read one batch ahead when this "
                 "checkpoint was saved: the resumed training skips that batch"
@@ -121,8 +122,8 @@ class Loaders:
             return
         for wrapper in self._wrappers():
             wrapper.reset = lambda: None  # Or torchdata's search for the position draws new orders.
-        self._loop._combined_loader._load_state_dicts(states)
-        iter(self._loop._data_fetcher)
+        self._data.load_states(states)
+        iter(self._data.fetcher)
         for wrapper in self._wrappers():
             vars(wrapper).pop("reset", None)
 
@@ -135,7 +136,7 @@ class Loaders:
                 generator.set_state(state)
 
     def _all(self) -> list[Any]:
-        combined = self._loop._combined_loader
+        combined = self._data.combined
         # The truth value of the loader is its length, and a stream has none.
         return [] if combined is None else list(combined.flattened)
 
@@ -143,12 +144,14 @@ class Loaders:
         return [sampler for loader in self._all() for sampler in _samplers_of(loader)]
 
     def _wrappers(self) -> list[Any]:
-        """Lightning wraps a sampler like this to divide its rows among the ranks."""
         datasets = (getattr(sampler, "dataset", None) for sampler in self._samplers())
-        return [one for one in datasets if type(one).__name__ == "_DatasetSamplerWrapper"]
+        return list(filter(_compat.is_sampler_wrapper, datasets))
+
+    def _wrapped(self) -> list[Any]:
+        return list(map(_compat.wrapped_sampler, self._wrappers()))
 
     def _generators(self) -> list[torch.Generator]:
-        owners = [*self._all(), *self._samplers(), *(one._sampler for one in self._wrappers())]
+        owners = [*self._all(), *self._samplers(), *self._wrapped()]
         found = [torch.default_generator, *(getattr(one, "generator", None) for one in owners)]
         return list(dict.fromkeys(one for one in found if isinstance(one, torch.Generator)))
 
@@ -167,19 +170,12 @@ def _skippable_length(loader: Any) -> int | None:
     if isinstance(loader.dataset, data.IterableDataset):
         return None
     samplers = [loader.batch_sampler, *_samplers_of(loader)]
-    samplers += [getattr(getattr(one, "dataset", None), "_sampler", None) for one in samplers]
+    samplers += [_compat.wrapped_sampler(getattr(one, "dataset", None)) for one in samplers]
     is_known = all(one is None or type(one).__module__.startswith(_LIBRARIES) for one in samplers)
     return len(loader) if is_known else None
 
 
-def _skip(iterator: Any, batches: int) -> None:
-    """Reads only the batches that workers have already been asked for."""
-    requested = min(batches, getattr(iterator, "_send_idx", 0))
-    for _ in range(batches - requested):
-        iterator._next_index()
-    for _ in range(requested):
-        next(iterator)
-
-
 def _unfinished(state: dict[str, Any]) -> dict[str, Any]:
-    return {**state, "_iterator_finished": False} if "_iterator_finished" in state else state
+    return (
+        {**state, _compat.LOADER_HAS_ENDED: False} if _compat.LOADER_HAS_ENDED in state else state
+    )

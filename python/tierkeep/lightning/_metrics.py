@@ -10,6 +10,8 @@ from typing import Any
 
 import torch
 
+from tierkeep.lightning import _compat
+
 
 class Metrics:
     """The newest value of each metric, and the sums of `self.log(..., on_epoch=True)`."""
@@ -22,18 +24,19 @@ class Metrics:
     def state_dict(self) -> dict[str, Any]:
         """Leaves out the metrics of torchmetrics that keep a list of all predictions."""
         sums, objects = dict(self.pending), {}
-        for key, result in self._trainer.fit_loop.epoch_loop._results.items():
+        for key, result in _compat.logged_results(self._trainer).items():
             if not result.meta.on_epoch or result.has_reset:
                 continue
             owner = result if result.is_tensor else result.value
-            state = _tensors({name: getattr(owner, name) for name in owner._defaults})
-            if len(state) < len(owner._defaults):
+            names = _compat.metric_states(owner)
+            state = _tensors({name: getattr(owner, name) for name in names})
+            if len(state) < len(names):
                 continue
             if result.is_tensor:
                 sums[key] = state
             else:
                 objects[result.meta.metric_attribute] = state
-        newest = _tensors(self._trainer._logger_connector._callback_metrics)
+        newest = _tensors(_compat.newest_metrics(self._trainer))
         return {"newest": newest, "sums": sums, "objects": objects}
 
     def load(self, saved: dict[str, Any], is_own: bool) -> None:
@@ -43,7 +46,7 @@ class Metrics:
         def placed(values: dict[str, Any]) -> dict[str, Any]:
             return {name: value.to(module.device, copy=True) for name, value in values.items()}
 
-        self._trainer._logger_connector._callback_metrics.update(placed(saved["newest"]))
+        _compat.newest_metrics(self._trainer).update(placed(saved["newest"]))
         if is_own:
             self.pending = saved["sums"]
             for name, part in module.named_modules():
@@ -51,7 +54,7 @@ class Metrics:
 
     def add_pending(self) -> None:
         """Called after each batch, because Lightning creates a sum when it is first logged."""
-        results = self._trainer.fit_loop.epoch_loop._results
+        results = _compat.logged_results(self._trainer)
         for key in self.pending.keys() & results.keys():
             result, meta = results[key], results[key].meta
             join = meta.reduce_fx if meta.is_max_reduction or meta.is_min_reduction else torch.add

@@ -16,7 +16,7 @@ from tierkeep._job.patches import replaced
 from tierkeep._state import _markers, _omegaconf, _tree, _types
 from tierkeep._torch import _ddp
 from tierkeep.errors import InvalidError
-from tierkeep.lightning import _finetuning, _host, _pruning
+from tierkeep.lightning import _compat, _finetuning, _host, _pruning
 from tierkeep.lightning._edits import Edits
 from tierkeep.lightning._epoch_start import Draws
 from tierkeep.lightning._loaders import Loaders
@@ -31,7 +31,7 @@ logger = logging.getLogger("tierkeep")
 _CONFIGS = "tierkeep_configs"
 
 # What a `ModelCheckpoint` knows of its newest file, and does not save.
-_WRITTEN = ("_last_global_step_saved", "_last_checkpoint_saved", "tierkeep_step")
+_WRITTEN = (_compat.LAST_STEP, _compat.LAST_PATH, "tierkeep_step")
 
 # Strategies that keep state outside the module's own tensors and the optimizers.
 _REFUSED = {
@@ -153,7 +153,7 @@ class LightningState:
     def load_state_dict(self, tree: dict[str, Any]) -> None:
         """Lets Lightning load the dict. Model and optimizers are already restored."""
         trainer = self._trainer
-        connector = trainer._checkpoint_connector
+        connector = _compat.checkpoint_connector(trainer)
         self.at_epoch_start = tree.pop("at_epoch_start")
         ours = tree.pop(_markers.PER_RANK, {"loaders": {"orders": tree.pop("orders")}})
         is_own = ours.get("rank") in (None, trainer.global_rank)
@@ -167,13 +167,14 @@ class LightningState:
             state = tree["callbacks"].get(callback.state_key, {})
             # By default each start has a new folder, and Lightning would forget its files.
             state["dirpath"] = callback.dirpath
-            callback._last_checkpoint_saved = state.get("last_model_path", "")  # Earlier releases
+            # Earlier releases of tierkeep saved only this path.
+            setattr(callback, _compat.LAST_PATH, state.get("last_model_path", ""))
             vars(callback).update({name: state.pop(name) for name in _WRITTEN if name in state})
         _pruning.put_back(trainer.lightning_module, ours.get("pruned", {}))
         model = {"state_dict": trainer.lightning_module.state_dict()}
         optimizers = [optimizer.state_dict() for optimizer in trainer.optimizers]
         checkpoint = {**model, **with_configs(tree), "optimizer_states": optimizers}
-        connector._loaded_checkpoint = checkpoint
+        _compat.set_loaded_checkpoint(trainer, checkpoint)
         assert self.edits is not None
         try:
             with self.edits.of_optimizers(checkpoint):
@@ -182,7 +183,7 @@ class LightningState:
                 connector.restore_datamodule()
                 connector.restore_callbacks()
             for callback in _finetuning.callbacks(trainer):
-                callback._restarting = False  # The optimizers have their groups already.
+                _compat.keep_parameter_groups(callback)  # The optimizers have their groups already.
             connector.restore_precision_plugin_state()
             # Lightning would refuse the checkpoint of a later `fit` with more epochs.
             with replaced(trainer.fit_loop, max_epochs=-1):
@@ -194,7 +195,7 @@ class LightningState:
                 self.metrics.load(ours["metrics"], is_own)
         finally:
             # Also drops what `fit(ckpt_path=...)` has loaded, because the run's own state is newer.
-            connector._loaded_checkpoint = {}
+            _compat.set_loaded_checkpoint(trainer, {})
 
 
 def writers_of(trainer: Any) -> list[Any]:
@@ -207,8 +208,7 @@ def _resume_averaging(trainer: Any) -> None:
     changes the restored learning rates.
     """
     for callback in trainer.callbacks:
-        has_begun = hasattr(callback, "swa_end") and getattr(callback, "_scheduler_state", None)
-        if has_begun and trainer.current_epoch <= callback.swa_end:
+        if _compat.has_begun_averaging(callback) and trainer.current_epoch <= callback.swa_end:
             groups = [(group, dict(group)) for group in trainer.optimizers[0].param_groups]
             callback.on_train_epoch_start(trainer, trainer.lightning_module)
             for group, restored in groups:
@@ -235,11 +235,11 @@ def _is_seen(trainer: Any) -> bool:
 def _dump_live(trainer: Any, model: dict[str, Any], is_seen: bool) -> dict[str, Any]:
     """Lightning's checkpoint dict with the live tensors, without a copy or a collective."""
     strategy = trainer.strategy
-    connector = trainer._checkpoint_connector
+    connector = _compat.checkpoint_connector(trainer)
     dump = connector.dump_checkpoint
 
     def of(optimizer: Any) -> Any:
-        return getattr(optimizer, "_optimizer", optimizer).state_dict() if is_seen else {}
+        return _compat.inner_optimizer(optimizer).state_dict() if is_seen else {}
 
     live: dict[str, Any] = {"lightning_module_state_dict": lambda: model, "optimizer_state": of}
     real = {name: getattr(strategy, name) for name in live}

@@ -10,7 +10,7 @@ import orbax.checkpoint.experimental.v1 as ocp
 from etils import epath
 
 from tierkeep._settings import _versions
-from tierkeep.orbax import _cleanup, _runs, _trees
+from tierkeep.orbax import _cleanup, _compat, _runs, _trees
 
 # The name of the tree that Orbax's `save` and `load` are about.
 _STATE = "state"
@@ -42,7 +42,9 @@ class PyTreeHandler:
 
     async def save(self, directory: Any, checkpointable: Any) -> Awaitable[None]:
         """Copies the arrays into RAM. Orbax may commit after the returned awaitable has ended."""
-        how = self._how()._replace(primary_host=_current().multiprocessing_options.primary_host)
+        how = self._how()._replace(
+            primary_host=_compat.current_context().multiprocessing_options.primary_host
+        )
         commit = _runs.save(epath.Path(directory.path), checkpointable, how)
         return self._commit(commit, directory)
 
@@ -62,7 +64,7 @@ class PyTreeHandler:
                 directory, abstract_checkpointable
             )
             return theirs
-        partial = _current().pytree_options.loading.partial_load
+        partial = _compat.current_context().pytree_options.loading.partial_load
         return self._load(where, abstract_checkpointable, partial)
 
     async def _load(self, directory: epath.Path, target: Any, partial: bool) -> Any:
@@ -108,10 +110,3 @@ def context(handler: type[PyTreeHandler] = PyTreeHandler) -> ocp.Context:
     made = ocp.Context()
     made.checkpointables.registry = registry
     return made
-
-
-def _current() -> ocp.Context:
-    """The context that the caller is in. Orbax has no public function for this."""
-    from orbax.checkpoint.experimental.v1._src.context.context import get_context
-
-    return get_context()

@@ -17,6 +17,7 @@ from torch.distributed.checkpoint.planner import LoadItemType, LoadPlan, LoadPla
 from torch.distributed.checkpoint.storage import StorageReader as _StorageReader
 from torch.futures import Future
 
+from tierkeep._job import decisions
 from tierkeep._nodes import reading
 from tierkeep._restore import _upload
 from tierkeep._restore._builder import Builder, Key, Part
@@ -216,8 +217,10 @@ class StorageReader(_StorageReader):
                 return
             if not old:
                 raise
-        is_newer = old and old[-1].path != path and (old[-1].step or 0) > self._chosen[0]
-        if is_newer or not self._shards:
+        ours = self._chosen[0] if self._shards else None
+        has_rival = bool(old) and (ours is None or old[-1].path != path)
+        theirs = (old[-1].step or 0) if has_rival else None
+        if decisions.origin(ours, [theirs]) is decisions.Origin.NATIVE:
             self._theirs = FileSystemReader(old[-1].path, *self._extensions)
             self._chosen = old[-1].step or 0, 0
 

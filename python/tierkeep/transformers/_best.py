@@ -24,6 +24,7 @@ from tierkeep._job.patches import replaced
 from tierkeep._state._trainer_log import plain
 from tierkeep.accelerate._common import RankState
 from tierkeep.errors import CheckpointNotFoundError
+from tierkeep.transformers._compat import save_model
 
 #: The other files of a checkpoint. A subclass may give the weights any name.
 _NO_WEIGHTS = r"(\.|optim|sched|scaler|rng_|training_args|tokenizer).*|.*\.(json|md|txt|jinja)"
@@ -187,7 +188,7 @@ def load_from_run(trainer: Any, held: RankState, load: Callable[[], None], is_ow
 
     last = [part.to("cpu", copy=True) for part in _parts_of(trainer.model) if is_own]
     fill()
-    trainer.save_model(folder, _internal_call=True)
+    save_model(trainer, folder)
     carried_files.write(folder, carried_files.saved(found, "trainer"))
     if is_own:
         for part, values in zip(_parts_of(trainer.model), last, strict=True):

@@ -39,9 +39,8 @@ from tierkeep._advice import WayIn
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._job import best_model, defaults, job, launcher, unfinished
 from tierkeep._job.carried_files import FILES
-from tierkeep._job.decisions import Action
+from tierkeep._job.decisions import Action, Origin
 from tierkeep._job.patches import end_with, replaced, wrapped
-from tierkeep._ranks.group import of_first_rank
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
 from tierkeep._run import _rollback
@@ -53,12 +52,15 @@ from tierkeep.accelerate import _common
 from tierkeep.accelerate._common import Order, RankState, State
 from tierkeep.accelerate._compat import keep_epoch_when_skipping
 from tierkeep.errors import InvalidError
-from tierkeep.transformers import _best, _files, _loop, _native_rollback, _overrides
+from tierkeep.transformers import _best, _files, _loop, _native, _overrides
 from tierkeep.transformers._compat import (
+    LOAD_BEST,
+    SAVE,
     RunningLoss,
     check_trainer,
     expecting_lost,
     planning_resume,
+    put_sums_back,
 )
 from tierkeep.transformers._ending import Ending
 from tierkeep.transformers._own_checkpoints import OwnCheckpoints
@@ -226,7 +228,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._subclass = _files.SubclassFiles(trainer, self._train_gets_path)
         if self._subclass.are_needed:
             around = self._subclass.around_own_save
-            self._cleanup.enter_context(wrapped(trainer, "_save_checkpoint", around))
+            self._cleanup.enter_context(wrapped(trainer, SAVE, around))
         if self._stopped:
             job.train_again()
         self._resumes = self._unsaved = self._stopped = False
@@ -250,12 +252,11 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         follows_trainer = not best_model.is_chosen_by_user(self._open)
         self._evaluations = _best.Evaluations(ckpt.settings["metric"], follows_trainer)
         request = _rollback.parse(rollback_to)
-        self._rollback_to = None if request is None else str(request)
-        own = OwnCheckpoints(args.output_dir, self._open["destination"], self._rollback_to)
-        native = None
+        may_resume = self._uses_output_dir and step is None
+        run = self._open["destination"]
+        native = _native.TrainerSteps(ckpt, args.output_dir, run, request, may_resume)
         if request is not None:
-            native = _native_rollback.folder_for(ckpt, own, request.step, self._named)
-            request = request._replace(is_native=native is not None)
+            request = native.look_for(request, self._named)
         # This node's directory may lack checkpoints, so use the common decision of all ranks.
         self._found = found = driver(ckpt).find(
             step,
@@ -269,32 +270,17 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             driver(ckpt).fill_part(found, only, ["trainer/state/*"])
         fields = only["trainer"]["state"]
         fields["log_history"] = rows_of(fields.get("log_history", []))
-        theirs = None
-        if request is not None and driver(ckpt).goes_back:
-            if ckpt.rank == 0:
-                own.move_aside_after(request.step)
-                own.abandon_after(request.step)
-                if self._uses_output_dir:
-                    theirs = own.since_rollback(_step_of(found), fields["log_history"])
-            theirs = _of_first_rank(ckpt, theirs)
-            if native and not theirs and _step_of(found) < request.step:
-                _native_rollback.keep_new_settings(trainer, self._cleanup)
-                self._subclass.was_written(request.step)
-                return self._resume_from(native)
-        elif ckpt.rank == 0 and (flag(rollback) or flag(self._open.get("fresh"))):
-            own.abandon_after(_step_of(found))
-        elif ckpt.rank == 0 and (left := driver(ckpt).abandoned_non_finite()):
-            self._rollback_to = f"non-finite {left}"
-            own = OwnCheckpoints(args.output_dir, self._open["destination"], self._rollback_to)
-            own.move_aside_after(_step_of(found))
-            own.abandon_after(_step_of(found))
-            if self._uses_output_dir and step is None:
-                theirs = own.since_rollback(_step_of(found), fields["log_history"])
-        elif ckpt.rank == 0 and self._uses_output_dir and step is None:
-            theirs = own.newest(_step_of(found), fields["log_history"])
-        if theirs := _of_first_rank(ckpt, theirs):
-            self._subclass.was_written(int(theirs.rpartition("-")[2]))
-            return self._resume_from(theirs)
+        native.ours = _step_of(found), fields["log_history"]
+        starts_over = bool(flag(rollback) or flag(self._open.get("fresh")))
+        ours = None if found is None else found.step
+        start = self._job.begin(ours, native, request=request, starts_over=starts_over)
+        self._rollback_to = native.label
+        if start.origin is Origin.NATIVE:
+            assert native.step is not None and native.path is not None
+            if native.is_requested:
+                _native.keep_new_settings(trainer, self._cleanup)
+            self._subclass.was_written(native.step)
+            return self._resume_from(native.path)
         if found is None:
             return None
         self._ending.restore_patience(fields["stateful_callbacks"])
@@ -307,7 +293,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         assert self.ckpt is not None and self._trainer is not None
         if self._trainer.args.load_best_model_at_end or self._best_is_result:
             lost = _best.lost_checkpoint(path) if self.ckpt.rank == 0 else None
-            self._lost = _of_first_rank(self.ckpt, lost)
+            self._lost = job.of_first_rank(self.ckpt, lost)
         if self._lost:
             self._cleanup.enter_context(expecting_lost(self._lost))
         return path
@@ -315,7 +301,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     def _is_finished(self, path: str, max_steps: int) -> bool:
         """The first rank decides, because a callback may have set its attribute only there."""
         assert self.ckpt is not None and self._ending is not None
-        is_finished = bool(_of_first_rank(self.ckpt, self._ending.is_finished(path, max_steps)))
+        is_finished = bool(job.of_first_rank(self.ckpt, self._ending.is_finished(path, max_steps)))
         self._has_steps_left = not is_finished
         return is_finished
 
@@ -384,13 +370,11 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         )
         handler = trainer.callback_handler
         self._cleanup.enter_context(wrapped(handler, "on_epoch_end", self._after_epoch_end))
-        loaders = _overrides.names(
-            [trainer] if args.load_best_model_at_end else [], "_load_best_model"
-        )
+        loaders = _overrides.names([trainer] if args.load_best_model_at_end else [], LOAD_BEST)
         hooks = _overrides.names(trainer.callback_handler.callbacks, "on_train_end")
-        self._end_hooks = _of_first_rank(ckpt, ", ".join(loaders + hooks))
-        load = functools.partial(self._load_best_model, trainer._load_best_model, bool(loaders))
-        self._cleanup.enter_context(replaced(trainer, _load_best_model=load))
+        self._end_hooks = job.of_first_rank(ckpt, ", ".join(loaders + hooks))
+        load = functools.partial(self._load_best, bool(loaders))
+        self._cleanup.enter_context(wrapped(trainer, LOAD_BEST, load))
         keep_epoch_when_skipping(driver(ckpt).changes, transformers.trainer)
         if state.global_step > _step_of(found):
             # The run goes on from the Trainer's checkpoint.
@@ -408,7 +392,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._held.fill(found, skipped=[f"trainer/{FILES}"] if has_files else [], **self._how)
         self._resumes = found is not None
         if found is not None:
-            _loop.put_sums_back(trainer, rest["trainer"]["sums"], self._loss)
+            put_sums_back(trainer, rest["trainer"]["sums"], self._loss)
 
     def on_epoch_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
@@ -546,11 +530,11 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             owners = [self._trainer, *self._trainer.model.modules()]
             ended.guard_unfinished(state.global_step, os.fspath(self._open["destination"]), owners)
 
-    def _load_best_model(self, load: Callable[[], None], is_own: bool) -> None:
+    def _load_best(self, is_own: bool, load: Callable[[], None]) -> None:
         assert self._trainer is not None and self._held is not None
         state, lost = self._trainer.state, self._lost
         self._save_last(state)  # Older releases send no event after the last evaluation.
-        if lost and _of_first_rank(self._held.ckpt, lost == state.best_model_checkpoint):
+        if lost and job.of_first_rank(self._held.ckpt, lost == state.best_model_checkpoint):
             _best.load_from_run(self._trainer, self._held, load, is_own)
         else:
             load()
@@ -600,11 +584,6 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
 
 
 # -- the Trainer ------------------------------------------------------------------------------
-
-
-def _of_first_rank(ckpt: Checkpointer, seen: Any) -> Any:
-    """Each node may have an `output_dir` of its own, so all ranks use what the first one sees."""
-    return of_first_rank("trainer", seen) if ckpt.world_size > 1 else seen
 
 
 def _step_of(found: Found | None) -> int:

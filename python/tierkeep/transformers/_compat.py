@@ -11,18 +11,60 @@ from typing import Any
 from tierkeep._job.patches import wrapped
 from tierkeep._settings._versions import require_names
 
+# Methods of the Trainer that the callback replaces, or that it looks for in subclasses.
+SAVE = "_save_checkpoint"
+LOAD_MODEL = "_load_from_checkpoint"
+LOAD_BEST = "_load_best_model"
+LOAD_OPTIMIZER = "_load_optimizer_and_scheduler"
+MODEL_WRITERS = ("save_model", "_save")
+_PARTS = ("optimizer_and_scheduler", "scaler", "rng_state")
+#: The methods that write and read each part of a checkpoint.
+PART_WRITERS = {part: f"_save_{part}" for part in _PARTS}
+PART_READERS = {part: f"_load_{part}" for part in _PARTS}
+#: Beside `train`, the methods that get the folder's path at a resume.
+READERS = (
+    *("_inner_training_loop", "_init_training_state", "_prepare_for_training", LOAD_MODEL),
+    *PART_READERS.values(),
+)
+
 
 def check_trainer(trainer: Any) -> None:
     """Raises if the Trainer lacks a name that the callback replaces."""
     loop = ("_inner_training_loop", "set_initial_training_values", "current_flos")
-    files = ("_save_checkpoint", "_load_from_checkpoint", "_load_best_model")
-    optimizer = ("_save_optimizer_and_scheduler", "_load_optimizer_and_scheduler")
-    require_names("transformers", trainer, *loop, *files, *optimizer)
+    files = (SAVE, LOAD_MODEL, LOAD_BEST, "_save_optimizer_and_scheduler", LOAD_OPTIMIZER)
+    require_names("transformers", trainer, *loop, *files)
     module = sys.modules["transformers.trainer"]
     if trainer.is_deepspeed_enabled:
         require_names("transformers", module, "deepspeed_load_checkpoint")
     if trainer.is_fsdp_enabled:
         require_names("transformers", module, "load_fsdp_model")
+
+
+def save_model(trainer: Any, folder: str) -> None:
+    """Writes the model as for a checkpoint, so that it is not pushed to the Hub."""
+    trainer.save_model(folder, _internal_call=True)
+
+
+def save_optimizer(trainer: Any, folder: str) -> None:
+    """Under FSDP, this also writes the shards of the model."""
+    trainer._save_optimizer_and_scheduler(folder)
+
+
+def unlogged_sums(trainer: Any, loss: RunningLoss) -> dict[str, Any]:
+    """The sums since the Trainer has last logged. It keeps them in none of its files."""
+    names = ("_globalstep_last_logged", "current_flos")
+    sums = {name: getattr(trainer, name) for name in names if hasattr(trainer, name)}
+    if (tensor := loss.get()) is not None:
+        sums["_tr_loss"] = tensor
+    return sums
+
+
+def put_sums_back(trainer: Any, sums: dict[str, Any], loss: RunningLoss) -> None:
+    """`sums` is a result of `unlogged_sums`, or empty."""
+    trainer.current_flos = sums.get("current_flos", trainer.current_flos)
+    if "_tr_loss" in sums:
+        loss.restore(sums["_tr_loss"])
+        trainer._globalstep_last_logged = sums["_globalstep_last_logged"]
 
 
 class RunningLoss:

@@ -31,37 +31,28 @@ from tierkeep._job.patches import wrapped
 from tierkeep._state._trainer_log import plain
 from tierkeep._tierkeep import Found
 from tierkeep.accelerate import _common
-from tierkeep.transformers import _extra_checkpoint, _overrides
+from tierkeep.transformers import _compat, _extra_checkpoint, _overrides
 
 logger = logging.getLogger("tierkeep")
 
 #: An entry in `stateful_callbacks["TrainerControl"]`: `SubclassFiles.have_model`.
 HAS_MODEL = "tierkeep_model_files"
 
-_LOAD_MODEL = "_load_from_checkpoint"
-_MODEL_WRITERS = ("save_model", "_save")
 _MODEL_FILES = r"(adapter_|pytorch_)?model(-\d+-of-\d+)?\.(safetensors|bin)(\.index\.json)?"
 _OPTIMIZER_FILES = r"(optimizer|scheduler)\.pt"
 
-#: The files of each pair of methods `_save_NAME` and `_load_NAME`.
+#: The files of each part that the Trainer writes and reads with a pair of methods.
 _PARTS = {
     "optimizer_and_scheduler": _OPTIMIZER_FILES,
     "scaler": r"scaler\.pt",
     "rng_state": r"rng_state(_\d+)?\.pth",
 }
-_PART_WRITERS = tuple(f"_save_{part}" for part in _PARTS)
 
 #: The Trainer's other files, and those of DeepSpeed and FSDP.
 _NEVER_STORED = (
     r"trainer_state\.json|training_args\.bin|\.tierkeep-(run|rollback)",
     r"global_step\d+/.*|latest|zero_to_fp32\.py",
     r"(pytorch_model_fsdp|optimizer)(_\d+/.*|(_rank\d+)?\.bin)",
-)
-
-#: Beside `train`, the methods that get the folder's path at a resume.
-_READERS = (
-    *("_inner_training_loop", "_init_training_state", "_prepare_for_training", _LOAD_MODEL),
-    *(f"_load_{part}" for part in _PARTS),
 )
 
 #: The overrides in these modules add nothing that a resume needs, unless the trainer has the named
@@ -87,14 +78,18 @@ def _is_overridden(trainer: Any, *names: str) -> bool:
 
 def _adds_files(trainer: Any, train_gets_path: bool) -> bool:
     """Whether `trainer` can add files to a checkpoint, and read them back."""
-    reads_best = trainer.args.load_best_model_at_end and _is_overridden(trainer, "_load_best_model")
+    reads_best = trainer.args.load_best_model_at_end and _is_overridden(trainer, _compat.LOAD_BEST)
     # Tracing libraries patch `Trainer.train`.
     has_own_train = any(one is not Trainer.train for one in _overrides.of(trainer, "train"))
-    reads_model = reads_best or _is_overridden(trainer, _LOAD_MODEL)
-    if reads_model and _is_overridden(trainer, *_MODEL_WRITERS):
+    reads_model = reads_best or _is_overridden(trainer, _compat.LOAD_MODEL)
+    if reads_model and _is_overridden(trainer, *_compat.MODEL_WRITERS):
         return True
-    reads = reads_best or (has_own_train and train_gets_path) or _is_overridden(trainer, *_READERS)
-    return reads and _is_overridden(trainer, "_save_checkpoint", *_PART_WRITERS)
+    reads = (
+        reads_best
+        or (has_own_train and train_gets_path)
+        or _is_overridden(trainer, *_compat.READERS)
+    )
+    return reads and _is_overridden(trainer, _compat.SAVE, *_compat.PART_WRITERS.values())
 
 
 class SubclassFiles:
@@ -102,11 +97,11 @@ class SubclassFiles:
 
     def __init__(self, trainer: Any, train_gets_path: bool) -> None:
         self._trainer = trainer
-        self._save = trainer._save_checkpoint
+        self._save = getattr(trainer, _compat.SAVE)
         #: Whether each step of the run needs a checkpoint of the Trainer.
         self.are_needed = _adds_files(trainer, train_gets_path)
-        self._loads_model = _is_overridden(trainer, _LOAD_MODEL)
-        self._writes_parts = _is_overridden(trainer, *_PART_WRITERS)
+        self._loads_model = _is_overridden(trainer, _compat.LOAD_MODEL)
+        self._writes_parts = _is_overridden(trainer, *_compat.PART_WRITERS.values())
         is_sharded = trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled
         #: Whether they include the files of the model.
         self.have_model = self.are_needed and self._loads_model and not is_sharded
@@ -114,7 +109,8 @@ class SubclassFiles:
         if not self.have_model:
             self._left_out.append(_MODEL_FILES)
         for part, files in _PARTS.items():
-            has_pair = all(_is_overridden(trainer, f"_{verb}_{part}") for verb in ("save", "load"))
+            pair = _compat.PART_WRITERS[part], _compat.PART_READERS[part]
+            has_pair = all(_is_overridden(trainer, name) for name in pair)
             if is_sharded or not has_pair:
                 self._left_out.append(files)
         self._written_step: int | None = None
@@ -220,7 +216,7 @@ class SubclassFiles:
                 torch.save(trainer.lr_scheduler.state_dict(), os.path.join(folder, SCHEDULER_NAME))
 
         with contextlib.ExitStack() as stack:
-            stack.enter_context(wrapped(trainer, _LOAD_MODEL, load_model))
+            stack.enter_context(wrapped(trainer, _compat.LOAD_MODEL, load_model))
             if trainer.is_deepspeed_enabled:
                 stack.enter_context(
                     wrapped(transformers.trainer, "deepspeed_load_checkpoint", load_engine)
@@ -249,5 +245,5 @@ class SubclassFiles:
                     "this resume may lack state of %s, because its %s needs a file that the step "
                     "does not have (%s). If it matters, protect the Trainer's own checkpoints with "
                     "`tierkeep run --folder` instead",
-                    *(type(self._trainer).__name__, _LOAD_MODEL, error),
+                    *(type(self._trainer).__name__, _compat.LOAD_MODEL, error),
                 )

@@ -13,10 +13,7 @@ from transformers.trainer_callback import ExportableState
 
 from tierkeep._rng import Rng
 from tierkeep.accelerate._common import State
-from tierkeep.transformers._compat import RunningLoss
-
-#: With the loss, the sums since the Trainer has last logged. It keeps them in none of its files.
-_SINCE_LOGGED = ("_globalstep_last_logged", "current_flos")
+from tierkeep.transformers._compat import RunningLoss, unlogged_sums
 
 #: An entry in `stateful_callbacks["TrainerControl"]`: whether the saved step's epoch has ended.
 EPOCH_ENDED = "tierkeep_epoch_ended"
@@ -59,17 +56,7 @@ def exported(trainer: Trainer, state: TrainerState, log: Any, loss: RunningLoss)
     fields["log_history"] = log
     # The Trainer sets these on each rank when it resumes. Its own file has the values of rank 0.
     fields.update(is_local_process_zero=True, is_world_process_zero=True)
-    sums = {name: getattr(trainer, name) for name in _SINCE_LOGGED if hasattr(trainer, name)}
-    if (tensor := loss.get()) is not None:
-        sums["_tr_loss"] = tensor
-    return {"state": fields, "sums": sums}
-
-
-def put_sums_back(trainer: Trainer, sums: State, loss: RunningLoss) -> None:
-    trainer.current_flos = sums.get("current_flos", trainer.current_flos)
-    if "_tr_loss" in sums:
-        loss.restore(sums["_tr_loss"])
-        trainer._globalstep_last_logged = sums["_globalstep_last_logged"]
+    return {"state": fields, "sums": unlogged_sums(trainer, loss)}
 
 
 def stream_position(args: TrainingArguments, path: str) -> tuple[int, int]:

@@ -25,11 +25,13 @@ import torch
 from transformers.trainer import TRAINING_ARGS_NAME
 
 from tierkeep._job import launcher, results
+from tierkeep._job.job import of_first_rank
 from tierkeep._job.patches import wrapped
 from tierkeep._rng import Rng
 from tierkeep.errors import CheckpointNotFoundError
 from tierkeep.transformers import _best
-from tierkeep.transformers._callback import CheckpointCallback, _of_first_rank
+from tierkeep.transformers._callback import CheckpointCallback
+from tierkeep.transformers._compat import save_model, save_optimizer
 from tierkeep.transformers._extra_checkpoint import folder_of
 from tierkeep.transformers._own_checkpoints import is_abandoned
 
@@ -75,7 +77,7 @@ class ResultsCallback(CheckpointCallback):
         is_missing = ckpt.rank == 0 and self._lacks_last(args, state, last)
         is_free = is_missing and not (_best.has_model(last) or is_abandoned(str(last)))
         is_lost = is_free and self._was_due_earlier(args, state)
-        if lost := _of_first_rank(ckpt, str(last) if is_lost else None):
+        if lost := of_first_rank(ckpt, str(last) if is_lost else None):
             _write_model(self._trainer, lost)
         if ckpt.rank > 0:
             return
@@ -117,7 +119,7 @@ def _after_log(keeper: CheckpointCallback, trainer: Any) -> None:
     lost = keeper._lost
     # The Trainer fails next if its best checkpoint does not exist.
     if lost and not trainer.args.load_best_model_at_end:
-        if _of_first_rank(keeper.ckpt, lost == state.best_model_checkpoint):
+        if of_first_rank(keeper.ckpt, lost == state.best_model_checkpoint):
             state.best_model_checkpoint = _put_best_back(keeper, trainer, lost)
         keeper._lost = None
     if keeper.ckpt.rank == 0 and not keeper._is_cut_short():
@@ -130,7 +132,7 @@ def _put_best_back(keeper: CheckpointCallback, trainer: Any, lost: str) -> str |
     if keeper._is_cut_short():
         return None
     folder = os.path.join(trainer.args.output_dir, os.path.basename(lost))
-    if _of_first_rank(held.ckpt, _best.is_of_job(folder, trainer.state)):
+    if of_first_rank(held.ckpt, _best.is_of_job(folder, trainer.state)):
         return folder
     trainer.state.best_model_checkpoint = lost
     try:
@@ -207,10 +209,10 @@ def _write_model(trainer: Any, folder: str) -> None:
     is_ours = not os.path.lexists(folder)
     trainer.accelerator.wait_for_everyone()
     try:
-        trainer.save_model(folder, _internal_call=True)
+        save_model(trainer, folder)
         plugin = trainer.accelerator.state.fsdp_plugin if trainer.is_fsdp_enabled else None
         if plugin is not None and "FULL_STATE_DICT" not in str(plugin.state_dict_type):
-            trainer._save_optimizer_and_scheduler(folder)  # It writes the shards.
+            save_optimizer(trainer, folder)  # It writes the shards.
     except Exception as error:  # The script may save in its own way.
         if is_ours:
             shutil.rmtree(folder, ignore_errors=True)

@@ -23,6 +23,7 @@ from pathlib import Path
 
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._job.managers.base import Manager
+from tierkeep._job.native import GoingBack
 from tierkeep._run._rollback import Rollback, log_repeat
 from tierkeep._settings._address import is_url
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
@@ -33,22 +34,21 @@ logger = logging.getLogger("tierkeep")
 _ASIDE = "abandoned"
 
 
-def follow_run(
-    manager: Manager, ckpt: Checkpointer, step: int, *, needs_native: bool
-) -> list[int] | None:
-    """Abandons the native steps after `step`, if the run has gone back there from a step with NaN
-    or infinity. Returns those that stay in place, or None if it has not. All ranks call this.
-    """
+class ManagerSteps:
+    """The steps of a manager, for `Job.begin`. `Pending` carries out a request before that."""
 
-    def clear(_: object) -> list[int] | None:
-        if driver(ckpt).abandoned_non_finite() is None:
-            return None
-        later = [number for number in manager.native_steps() if number > step]
-        if needs_native:
+    def __init__(self, manager: Manager, *, needs_native: bool) -> None:
+        self._manager = manager
+        self._needs_native = needs_native
+
+    def abandon_after(self, back: GoingBack) -> list[int]:
+        manager = self._manager
+        later = [number for number in manager.native_steps() if number > back.step]
+        if self._needs_native:
             logger.warning(
                 "this job has several checkpoint managers, which resume from their own newest "
                 "steps: to go back, move the steps after %d out of each one's folder",
-                step,
+                back.step,
             )
             return later
         if not is_url(manager.folder):
@@ -65,10 +65,10 @@ def follow_run(
             )
         return later
 
-    left: list[int] | None = driver(ckpt).decide(lambda: None, clear)
-    if left is not None:
-        manager.reload()
-    return left
+    def newest(self, has_changed: bool) -> int | None:
+        if has_changed:
+            self._manager.reload()
+        return self._manager.newest_native()
 
 
 def _move_aside(manager: Manager, name: str) -> None:
@@ -98,7 +98,7 @@ class Pending:
                 "--rollback-to does not apply to a job with several checkpoint managers: move the "
                 f"steps after {self._step} out of each one's folder, and start without the flag"
             )
-        is_native = self._driver.decide(lambda: None, lambda _: self._clear(manager, newest))
+        is_native = self._driver.decide(None, lambda _: self._clear(manager, newest))
         manager.reload()
         if self._has_later_steps(manager):  # Another node may have a folder of its own.
             raise self._left_to_user(manager, "a node still has them")
@@ -125,7 +125,7 @@ class Pending:
                 manager.make_folder(_ASIDE)
                 self._mark(manager).touch()
 
-        self._driver.decide(lambda: None, mark)
+        self._driver.decide(None, mark)
         self._driver.script.record_rollbacks([str(self._request)])
 
     def _clear(self, manager: Manager, newest: int) -> bool:

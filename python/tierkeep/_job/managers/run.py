@@ -28,11 +28,12 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from tierkeep._advice import WayIn
 from tierkeep._checkpointer import Checkpointer, driver
-from tierkeep._job import defaults, job, launcher, results
-from tierkeep._job.decisions import Action
+from tierkeep._job import decisions, defaults, job, launcher, results
+from tierkeep._job.decisions import Action, Origin
 from tierkeep._job.managers import choice, plan, rollback
 from tierkeep._job.managers.base import Manager
 from tierkeep._job.managers.choice import Offer
+from tierkeep._job.native import Stored
 from tierkeep._ranks.identity import detect
 from tierkeep._run import _rollback
 from tierkeep._settings._address import is_url
@@ -52,7 +53,7 @@ RECORD = "tierkeep:manager"
 _NOTHING = -1
 
 
-class _Stored(NamedTuple):
+class _Saved(NamedTuple):
     step: int
     is_native: bool
 
@@ -96,7 +97,7 @@ class Run:
         self._newest = None if self._found is None else self._found.step
         self._is_shown = False
         self._has_trained = False
-        self._stored: _Stored | None = None
+        self._stored: _Saved | None = None
         #: The step that `wants` has last decided about, and the result.
         self._decided: int | None = None
         self._is_due = False
@@ -129,29 +130,20 @@ class Run:
             self._has_met_owner = True
         if self._has_trained:  # The script starts again within this process.
             self._begin()
-        self._follow_run(manager)
+        if self._found is not None:
+            self._has_met_owner = True
+            self._choose(manager, self._found.step)
         if self._may_be_only_here(manager) and (last := manager.newest_native()) is not None:
             self._note_native(manager, last)
-        if self._found is None:
-            return
-        self._has_met_owner = True
-        choose = functools.partial(
-            choice.resumes_ours,
-            self._found.step,
-            is_native=self.is_found_native,
-            needs_native=bool(self._recorded("needs_native")),
-            abandoned=self._abandoned,
-        )
-        self._is_shown = self._driver.decide(manager.newest_native, choose)
 
-    def _follow_run(self, manager: Manager) -> None:
-        """Abandons the later native steps, if the run has left a step with NaN or infinity."""
-        if self._found is None:
-            return
+    def _choose(self, manager: Manager, ours: int) -> None:
         needs_native = bool(self._recorded("needs_native"))
-        left = rollback.follow_run(manager, self.ckpt, self._found.step, needs_native=needs_native)
-        if left is not None:
-            self._abandoned.update(left)
+        native = rollback.ManagerSteps(manager, needs_native=needs_native)
+        stored = Stored(self.is_found_native, needs_native, self._abandoned)
+        start = self.job.begin(ours, native, stored=stored)
+        self._is_shown = start.origin is Origin.OURS
+        if start.abandoned is not None:
+            self._abandoned.update(start.abandoned)
             self._has_left_non_finite = True
 
     @property
@@ -243,7 +235,7 @@ class Run:
             if not (is_native and self._stored.is_native):
                 return
             self._driver.replace(step)  # The script overwrites its native step.
-        self._stored = _Stored(step, is_native)
+        self._stored = _Saved(step, is_native)
         self._driver.begin_stall()
         record = {
             "folder": self._folder,
@@ -307,7 +299,7 @@ class Run:
             later = [number for number in manager.native_steps() if number >= step]
             return later, self._newest is not None and loaded > self._newest
 
-        later, is_ahead = self._driver.decide(lambda: None, judge)
+        later, is_ahead = self._driver.decide(None, judge)
         if self._has_left_non_finite or not self._abandoned.issuperset(later):
             self._replacing = step
         self._abandoned.update(later)
@@ -373,7 +365,7 @@ class Run:
         for manager in list(_managers):
             manager.wait()
         # torchrun kills the other ranks soon after the first one has exited.
-        self._driver.decide(lambda: None, lambda _: None)
+        self._driver.decide(None, lambda _: None)
 
     def leave(self, manager: Manager) -> None:
         """Closes the run with the manager that has saved to it."""
@@ -411,15 +403,10 @@ class Run:
         if self._local_native is None:
             return
         step, path = self._local_native
-        ours = self._stored or _Stored(self.ckpt.latest_step() or 0, self.is_found_native)
+        ours = self._stored or _Saved(self.ckpt.latest_step() or 0, self.is_found_native)
         kept = [path.name]
-        if choice.resumes_ours(
-            ours.step,
-            [step],
-            is_native=ours.is_native,
-            needs_native=False,
-            abandoned=self._abandoned,
-        ):
+        origin = decisions.origin(ours.step, [step], ours.is_native, abandoned=self._abandoned)
+        if origin is Origin.OURS:
             kept = []  # This replaces the result of an earlier end.
         results.begin(self.ckpt, ours.step, path.parent, results.Output(["*"]), outdated=["*"])
         results.end(ours.step, results.Output(["*"], kept))
@@ -519,5 +506,5 @@ def _options(asked: plan.Plan, manager: Manager) -> dict[str, Any]:
     names = ("replicas", "redundancy", "agent")
     has_chosen = any(setting(name, asked.options.get(name), "") != "" for name in names)
     if detect(None, None).world_size > 1 and not has_chosen:
-        return {**usual, "replicas": 1, **asked.options}
+        return {**usual, "replicas": defaults.MANAGER.replicas, **asked.options}
     return {**usual, **asked.options}

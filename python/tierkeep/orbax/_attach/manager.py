@@ -28,7 +28,6 @@ from tierkeep import _maxtext
 from tierkeep._checkpointer import driver
 from tierkeep._job import job, launcher
 from tierkeep._job.managers import base, plan, run
-from tierkeep._job.patches import replaced
 from tierkeep._ranks.identity import detect
 from tierkeep._settings._address import run_key
 from tierkeep.errors import InvalidError
@@ -76,7 +75,7 @@ class Manager(base.Manager):
         self._previous = -1
         #: The job's last step, if the trainer makes it known.
         self.last_step: int | None = None
-        options = inner._options
+        options = _compat.options_of(inner)
         policy = getattr(options, "preservation_policy", None)
         self.keeps_best = options.best_fn is not None or hasattr(policy, "get_metric_fn")
 
@@ -99,7 +98,7 @@ class Manager(base.Manager):
         return max(self.native_steps(), default=None)
 
     def name_of(self, step: int) -> str:
-        return str(self._inner._step_name_format.build_name(step))
+        return _compat.step_name(self._inner, step)
 
     def reload(self) -> None:
         with natively():
@@ -114,9 +113,7 @@ class Manager(base.Manager):
             self._inner.wait_until_finished()
 
     def handles_sigterm(self) -> bool:
-        state = sys.modules["jax._src.distributed"].global_state
-        is_caught = job.has_native_sigterm_handler()
-        return is_caught and state.preemption_sync_manager is not None
+        return job.has_native_sigterm_handler() and _compat.has_preemption_service()
 
     def is_preempted(self, step: int) -> bool:
         # JAX names the step after the last one that it was asked about, which a script may skip.
@@ -184,8 +181,7 @@ class Manager(base.Manager):
                     again[name] = trees.target_like(restored[name])
                 reader = driver(opened.ckpt)
                 self._save_resumed = lambda: save_natively(step.read(again, reader))
-                # Orbax's thread pools have ended when the handlers of `atexit` run.
-                threading._register_atexit(self._at_exit, os.getpid())  # type: ignore[attr-defined]
+                _compat.before_threads_end(self._at_exit, os.getpid())
         return restored
 
     def before_close(self, error: BaseException | None) -> None:
@@ -197,7 +193,7 @@ class Manager(base.Manager):
         if step is None or self._save_resumed is None or may_be_alone:
             return
         logger.info("step %d was resumed and is the last one: saving it natively", step.number)
-        with natively(), replaced(self._inner, _get_old_steps_to_remove=list):
+        with natively(), _compat.keeping_all_steps(self._inner):
             self._save_resumed()
             self.wait()
 
@@ -308,7 +304,7 @@ def construct(theirs: Any, native: Callable[[], None], inner: Callable[[], Any])
         native()
     try:
         manager = Manager(type(theirs).__name__, inner())
-        options = inner()._options
+        options = _compat.options_of(inner())
         processes = options.multiprocessing_options
     except AttributeError as error:
         raise unsupported(f"has no attribute {error.name}") from error

@@ -11,10 +11,9 @@ from collections.abc import Callable
 from typing import Any
 
 import orbax.checkpoint as ocp
-from orbax.checkpoint import checkpoint_manager
 
 from tierkeep.errors import InvalidError
-from tierkeep.orbax import Save
+from tierkeep.orbax import Save, _compat
 from tierkeep.orbax._attach import manager as common
 from tierkeep.orbax._attach.items import Files, Item, Step, Tree, Wanted
 from tierkeep.orbax._attach.manager import Manager
@@ -92,7 +91,7 @@ def _item_metadata(manager: Manager, theirs: Any, native: Native, step: int) -> 
     added = manager.added()
     if added is None or added.number != step:
         return native()
-    build = sys.modules["orbax.checkpoint._src.metadata.tree"].build_default_tree_metadata
+    build = _compat.tree_metadata
     trees = added.metadata()
     return _joined({k: build(v) if isinstance(v, dict | list) else v for k, v in trees.items()})
 
@@ -109,20 +108,16 @@ def _by_name(theirs: Any, args: Any, items: Any, extra: Any, *, saves: bool) -> 
         return {_DEFAULT: args}
     if items is None and extra is None:
         return {}
-    if theirs._default_item.get():
+    if _compat.has_one_unnamed_item(theirs):
         items = {_DEFAULT: items}
         extra = {_DEFAULT: extra}
     items = items or {}
     extra = extra or {}
     named = {}
     for name in {**items, **extra}:
-        save, restore = checkpoint_manager._get_args_for_key(theirs._checkpointer.handler, name)
+        save, restore = _compat.args_classes(theirs, name)
         named[name] = (save if saves else restore)(items.get(name), **(extra.get(name) or {}))
     return named
-
-
-def _handler(theirs: Any, name: str, args: Any) -> Any:
-    return theirs._checkpointer.handler._get_or_set_handler(name, args)
 
 
 def _name_of(cls: type) -> str:
@@ -172,7 +167,7 @@ def _item(theirs: Any, name: str, args: Any) -> Item:
 
     def write(folder: Any) -> None:
         # A handler may keep state from a native save until that is finalized.
-        handler = copy.copy(_handler(theirs, name, args))
+        handler = copy.copy(_compat.handler_of(theirs, name, args))
         if isinstance(handler, ocp.AsyncCheckpointHandler):
             theirs.wait_until_finished()
         handler.save(folder, args=args)
@@ -239,4 +234,4 @@ def _wanted(theirs: Any, step: Step, name: str, args: Any) -> Wanted:
     if args is None:
         handler = ocp.args.get_registered_handler_cls(_save_class(step, name))
         args = ocp.args.get_registered_args_cls(handler)[1]()
-    return functools.partial(_handler(theirs, name, args).restore, args=args)
+    return functools.partial(_compat.handler_of(theirs, name, args).restore, args=args)

@@ -15,15 +15,14 @@ import jax
 import orbax.checkpoint.experimental.v1 as ocp
 
 from tierkeep._settings import _versions
-from tierkeep.orbax import PyTreeHandler
+from tierkeep.orbax import PyTreeHandler, _compat
 from tierkeep.orbax._attach import manager as common
 from tierkeep.orbax._attach.items import Item, Step, Tree, Wanted
 from tierkeep.orbax._attach.manager import Manager
 from tierkeep.orbax._attach.trees import Target
 
 with _versions.importing("attaching to Orbax's v1 Checkpointer", "orbax-checkpoint"):
-    from orbax.checkpoint.experimental.v1._src.context.context import get_context
-    from orbax.checkpoint.experimental.v1._src.handlers import registration, types
+    registration, types = _compat.handler_modules()
 
 Native = Callable[[], Any]
 
@@ -31,7 +30,9 @@ Native = Callable[[], Any]
 def construct(original: Callable[..., None], theirs: Any, *args: Any, **kwargs: Any) -> None:
     """In place of the manager's constructor."""
     _patch()
-    common.construct(theirs, lambda: original(theirs, *args, **kwargs), lambda: theirs._manager)
+    common.construct(
+        theirs, lambda: original(theirs, *args, **kwargs), lambda: _compat.manager_of(theirs)
+    )
 
 
 @functools.cache
@@ -131,7 +132,7 @@ def _save(
     custom_metadata: Any,
 ) -> Any:
     def describe() -> dict[str, Item]:
-        context = get_context(theirs._context)
+        context = _compat.current_context(theirs)
         return {name: _item(context, name, value) for name, value in checkpointables.items()}
 
     arguments = {"metrics": metrics, "custom_metadata": custom_metadata}
@@ -192,7 +193,7 @@ def _load(
                 values[name] = _Copy(Path(ours.folder, name))
         theirs.save_checkpointables(ours.number, values, force=True, **ours.arguments)
 
-    context = get_context(theirs._context)
+    context = _compat.current_context(theirs)
     targets = getattr(abstract_checkpointables, "metadata", abstract_checkpointables)
     targets = targets or dict.fromkeys(ours.handlers)
     wanted = {name: _wanted(context, ours, name, target) for name, target in targets.items()}

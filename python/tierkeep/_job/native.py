@@ -1,0 +1,47 @@
+"""What a `Job` needs to know about the checkpoints that its framework writes by itself."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple, Protocol
+
+from tierkeep._job.decisions import Origin
+
+
+class GoingBack(NamedTuple):
+    """The run has abandoned its steps after `step`."""
+
+    step: int
+    #: The same at each start that repeats this rollback, so that native steps which were written
+    #: since can be told from abandoned ones. None if every start means to go back.
+    label: str | None
+
+
+class NativeSteps(Protocol):
+    """An adapter implements this if a job can resume from the framework's own checkpoints too."""
+
+    def abandon_after(self, back: GoingBack) -> list[int]:
+        """Keeps later starts from finding the later native steps, and deletes none. Returns those
+        that they would still find. Only the first rank calls this.
+        """
+
+    def newest(self, has_changed: bool) -> int | None:
+        """The native step that this rank could resume from. All ranks call this. `has_changed`
+        means that `abandon_after` has run.
+        """
+
+
+class Stored(NamedTuple):
+    """What our checkpoint records about the native ones, as `decisions.origin` takes it."""
+
+    is_native: bool = True
+    needs_native: bool = False
+    abandoned: Collection[int] = ()
+
+
+class Start(NamedTuple):
+    """The result of `Job.begin`, which is the same on all ranks."""
+
+    origin: Origin
+    #: The result of `NativeSteps.abandon_after`, or None if the run has not gone back.
+    abandoned: list[int] | None

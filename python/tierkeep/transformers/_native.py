@@ -1,0 +1,129 @@
+"""The Trainer's own checkpoints as the native steps of a job. It often keeps older steps than a
+run, so `rollback_to` may use one of them too.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+from collections.abc import Callable
+from typing import Any
+
+from tierkeep._checkpointer import Checkpointer, driver
+from tierkeep._job.job import of_first_rank
+from tierkeep._job.native import GoingBack
+from tierkeep._job.patches import wrapped
+from tierkeep._run._rollback import Rollback
+from tierkeep._torch import _rates
+from tierkeep.errors import TierkeepError
+from tierkeep.transformers._compat import LOAD_OPTIMIZER
+from tierkeep.transformers._own_checkpoints import Log, OwnCheckpoints
+
+logger = logging.getLogger("tierkeep")
+
+
+class TrainerSteps:
+    """The checkpoints in `output_dir`, as the first rank sees them.
+
+    Args:
+        may_resume: False if the script does not resume from them, unless it goes back.
+    """
+
+    def __init__(
+        self,
+        ckpt: Checkpointer,
+        output_dir: str,
+        run: str | os.PathLike[str],
+        request: Rollback | None,
+        may_resume: bool,
+    ) -> None:
+        self._ckpt = ckpt
+        self._places = output_dir, run
+        self._may_resume = may_resume
+        self._back: GoingBack | None = None
+        #: The rollback that new checkpoints are marked with.
+        self.label = None if request is None else str(request)
+        #: The run's newest step with its log, which a checkpoint must continue.
+        self.ours: tuple[int, Log] = 0, []
+        #: The step of `rollback_to` and its folder, if only the Trainer has it.
+        self._requested: tuple[int, str] | None = None
+        #: The result of `newest`.
+        self.path: str | None = None
+        self.step: int | None = None
+        self.is_requested = False
+
+    def _own(self) -> OwnCheckpoints:
+        return OwnCheckpoints(*self._places, self.label)
+
+    def look_for(self, request: Rollback, named: str | None) -> Rollback:
+        """Returns the request for `find`. `named` is a further folder. All ranks call this."""
+        ckpt = self._ckpt
+        step = request.step
+
+        def choose(_: object) -> str | None:
+            folder = self._own().at(step, named)
+            if folder is not None:
+                with contextlib.suppress(TierkeepError):  # The resume deals with a silent tier.
+                    if any(
+                        it.step == step and it.complete and it.in_lineage for it in ckpt.steps()
+                    ):
+                        return None
+            return folder
+
+        driver(ckpt).reader()  # The ranks set up their nodes together.
+        folder = driver(ckpt).decide(None, choose)
+        if folder is not None:
+            self._requested = step, folder
+        return request._replace(is_native=folder is not None)
+
+    def abandon_after(self, back: GoingBack) -> list[int]:
+        self._back = back
+        if back.label is not None:
+            self.label = back.label
+            self._own().move_aside_after(back.step)
+        self._own().abandon_after(back.step)
+        return []
+
+    def newest(self, has_changed: bool) -> int | None:
+        self.path = of_first_rank(self._ckpt, self._continuing() if self._ckpt.rank == 0 else None)
+        if self.path is not None:
+            self.step = int(self.path.rpartition("-")[2])
+        elif self._requested is not None and driver(self._ckpt).goes_back:
+            self.step, self.path = self._requested
+            self.is_requested = True
+        return self.step
+
+    def _continuing(self) -> str | None:
+        if not self._may_resume:
+            return None
+        if self._back is None:
+            return self._own().newest(*self.ours)
+        return None if self._back.label is None else self._own().since_rollback(*self.ours)
+
+
+def keep_new_settings(trainer: Any, undo: contextlib.ExitStack) -> None:
+    """Keeps the script's learning rate and other settings when the Trainer loads its optimizer."""
+
+    def around(load: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        optimizer = trainer.optimizer
+        groups = [dict(group) for group in optimizer.param_groups]
+        load(*args, **kwargs)
+        for index, (ours, saved) in enumerate(zip(groups, optimizer.param_groups, strict=False)):
+            for name in ours.keys() & {"weight_decay", "betas", "eps"}:
+                saved[name] = ours[name]
+            rate = _rates.kept(optimizer, index, ours, saved)
+            if rate is None and ours["lr"] != saved["lr"]:
+                _warn_of_rate(trainer)
+            elif rate is not None and rate.initial != saved["initial_lr"]:
+                _rates.put([rate], [trainer.lr_scheduler])
+
+    if trainer.is_deepspeed_enabled:
+        _warn_of_rate(trainer)
+    else:
+        undo.enter_context(wrapped(trainer, LOAD_OPTIMIZER, around))
+
+
+def _warn_of_rate(trainer: Any) -> None:
+    if trainer.is_world_process_zero():
+        logger.warning("only the Trainer's checkpoint has this step, so its learning rate applies")
