@@ -110,10 +110,13 @@ class Job:
         abandoned = {*earlier, *(left or ())}
         newest = native.newest(has_changed=left is not None)
 
-        def choose(reports: list[int | None]) -> str:
-            return decisions.origin(ours, reports, is_native, needs_native, abandoned).name
+        def choose(reports: list[int | None]) -> tuple[str, int]:
+            origin = decisions.origin(ours, reports, is_native, needs_native, abandoned)
+            steps = [ours] if origin is Origin.OURS else reports
+            return origin.name, min(step or 0 for step in steps)
 
-        return Start(Origin[self._driver.decide(lambda: newest, choose)], left)
+        name, step = self._driver.decide(lambda: newest, choose)
+        return Start(Origin[name], step, left)
 
     def _going_back(
         self, step: int, request: Rollback | None, starts_over: bool

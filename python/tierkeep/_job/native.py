@@ -43,5 +43,7 @@ class Start(NamedTuple):
     """The result of `Job.begin`, which is the same on all ranks."""
 
     origin: Origin
+    #: The step to resume from, which is 0 for `Origin.FRESH`.
+    step: int
     #: The result of `NativeSteps.abandon_after`, or None if the run has not gone back.
     abandoned: list[int] | None

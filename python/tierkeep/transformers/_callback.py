@@ -276,10 +276,10 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         start = self._job.begin(ours, native, request=request, starts_over=starts_over)
         self._rollback_to = native.label
         if start.origin is Origin.NATIVE:
-            assert native.step is not None and native.path is not None
+            assert native.path is not None
             if native.is_requested:
                 _native.keep_new_settings(trainer, self._cleanup)
-            self._subclass.was_written(native.step)
+            self._subclass.was_written(start.step)
             return self._resume_from(native.path)
         if found is None:
             return None

@@ -48,9 +48,8 @@ class TrainerSteps:
         self.ours: tuple[int, Log] = 0, []
         #: The step of `rollback_to` and its folder, if only the Trainer has it.
         self._requested: tuple[int, str] | None = None
-        #: The result of `newest`.
+        #: The folder that `newest` has chosen, and whether it is that one.
         self.path: str | None = None
-        self.step: int | None = None
         self.is_requested = False
 
     def _own(self) -> OwnCheckpoints:
@@ -88,11 +87,12 @@ class TrainerSteps:
     def newest(self, has_changed: bool) -> int | None:
         self.path = of_first_rank(self._ckpt, self._continuing() if self._ckpt.rank == 0 else None)
         if self.path is not None:
-            self.step = int(self.path.rpartition("-")[2])
-        elif self._requested is not None and driver(self._ckpt).goes_back:
-            self.step, self.path = self._requested
-            self.is_requested = True
-        return self.step
+            return int(self.path.rpartition("-")[2])
+        if self._requested is None or not driver(self._ckpt).goes_back:
+            return None
+        step, self.path = self._requested
+        self.is_requested = True
+        return step
 
     def _continuing(self) -> str | None:
         if not self._may_resume:
