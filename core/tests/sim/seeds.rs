@@ -127,9 +127,11 @@ pub fn story(seed: u64, worker: usize) -> String {
     }
     let output = child.output().unwrap();
     fs::remove_dir_all(&root).unwrap();
-    let story = String::from_utf8_lossy(&output.stdout);
+    // The test harness adds this line by the real clock.
+    let late = format!("test {} has been running for over 60 seconds\n", test_name());
+    let story = String::from_utf8_lossy(&output.stdout).replace(&late, "");
     match output.status.success() {
-        true => story.into(),
+        true => story,
         false => format!("{story}{}{}", String::from_utf8_lossy(&output.stderr), output.status),
     }
 }
