@@ -127,16 +127,17 @@ def test_no_rank_waits_for_one_that_has_stopped_comparing(run):
             assert until(is_so, min(seconds, 20)) or seconds < 20
             return is_so()
 
-        waits.until = never_in_vain
         job = Job()
         for alone in (0, 1):
             with tierkeep.Checkpointer(run / str(alone), slots=4) as ckpt:
                 ckpt.restore(job.state)
                 _store_once._WAIT_SECONDS = 0.01 if rank == alone else 100
+                waits.until = never_in_vain
                 for step in (1, 2, 3):
                     job.train(step)
                     if rank == alone or step == 3:
                         ckpt.save(step, job.state)
+                waits.until = until
                 dist.barrier()
     """
     on_ranks(2, script, run)
