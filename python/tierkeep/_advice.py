@@ -14,7 +14,9 @@ from __future__ import annotations
 
 import contextlib
 import enum
-from collections.abc import Iterator
+import itertools
+import threading
+from collections.abc import Collection, Iterator
 from contextvars import ContextVar
 
 from tierkeep._notes import add_note
@@ -44,9 +46,25 @@ class Advisor:
 
     def __init__(self) -> None:
         self.way_in = WayIn.RESTORE
+        #: The requests to go back that the run has carried out. They would have no effect again.
+        self.used: set[str] = set()
+        #: The kinds and steps of the core's warnings that a rollback has made untrue.
+        self.outdated: set[tuple[str, int]] = set()
+        #: Held while a start chooses its step, and so fills these two sets.
+        self.choosing = threading.RLock()
+
+    def is_outdated(self, kind: str, step: int | None) -> bool:
+        """For an event. The core warns about the newest step before a rollback leaves it."""
+        if kind not in ("non_finite", "fresh"):
+            return False
+        with self.choosing:
+            return (kind, step) in self.outdated
 
     def spell(self, text: str) -> str:
         """A message of the core, with its remedies spelt for this way in."""
+        for request in filter(str.isdecimal, list(self.used)):
+            again = unused_request(int(request), self.used)
+            text = text.replace(_encoded(request), _encoded(repr(again)))
         return spell_advice(text, self.way_in.value)
 
     @contextlib.contextmanager
@@ -97,7 +115,18 @@ def offer_exclusion(sentence: str, path: str | None, *, otherwise: str = "") -> 
 
 def go_back(request: int | str) -> str:
     """How to pass `request`, as it is written in Python, as `rollback_to`."""
-    return spell_advice(WayIn.RESTORE.value.format(f"rollback_to={request}"), current_call())
+    return spell_advice(_encoded(request), current_call())
+
+
+def _encoded(request: int | str) -> str:
+    """The form in which the core's messages carry this remedy."""
+    return WayIn.RESTORE.value.format(f"rollback_to={request}")
+
+
+def unused_request(step: int, used: Collection[str]) -> str:
+    """A request to go back to `step` once more."""
+    requests = (f"{step}:{number}" for number in itertools.count(2))
+    return next(request for request in requests if request not in used)
 
 
 def new_run() -> str:

@@ -273,8 +273,8 @@ def test_new_checkpointer_skips_an_abandoned_native_step(start, folder):
 
 @pytest.mark.parametrize(
     ("every", "can_move", "expected"),
-    [(2, True, [0, 8, 6, 10]), (2, False, [0, 8, 6, 10]), (5, True, [0, 8, 9, 5, 10])],
-    ids=["both have it", "in a bucket", "only Orbax has it"],
+    [(2, True, [0, 8, 6, 10]), (2, False, [0, 8, 6, 10]), (5, True, [0, 8, 5, 10])],
+    ids=["both have it", "in a bucket", "due only for Orbax"],
 )
 def test_job_goes_back_from_a_native_step_with_nan(
     start, folder, monkeypatch, every, can_move, expected
@@ -288,10 +288,10 @@ def test_job_goes_back_from_a_native_step_with_nan(
             if first:
                 state = manager.restore(first, args=args.StandardRestore(state))
             for step in range(first + 1, 11):
-                state = {"w": state["w"] + (jnp.nan if (first, step) == (0, 8) else 1)}
-                manager.save(step, args=args.StandardSave(state))
                 if jnp.isnan(state["w"]).any():
                     sys.exit("the loss is NaN")
+                state = {"w": state["w"] + (jnp.nan if (first, step) == (0, 8) else 1)}
+                manager.save(step, args=args.StandardSave(state))
     assert starts == expected
     assert state["w"][0] == 10
     assert abandoned(folder) == (["8"] if can_move else [])
@@ -424,6 +424,19 @@ def test_rollback_moves_later_native_steps_aside_once(job, folder, step):
     with old(folder) as manager, old(folder / "abandoned") as aside:
         assert train(manager, 0, first=8) == (8, step + 10 * (8 - step))
         assert train(aside, 0) == (8, 8)
+
+
+@pytest.mark.parametrize("every", [3, 5])
+def test_rollback_to_a_native_step_holds_without_a_new_save_and_the_flag(
+    start, folder, caplog, every
+):
+    def job(last, back=None):
+        with start(back, every=every, keep_every=every), old(folder) as manager:
+            return train(manager, last)
+
+    job(10)
+    assert [job(0, "4"), job(0)] == [(4, 4), (4, 4)]
+    assert "starts over" not in caplog.text
 
 
 @pytest.mark.long

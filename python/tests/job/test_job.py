@@ -169,7 +169,10 @@ print(loop.start, int(state["weight"]))
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("reporter", [0, 1])
 def test_report_on_one_rank_only_neither_hangs_nor_loses_a_step(run, reporter):
+    logs = []
     for start, total in [(0, 8), (8, 12)]:
         ranks = processes.start(2, REPORTS_ALONE, run, total, reporter)
         for code, out, log in list(map(processes.ended, ranks)):
             assert (code, out.split()) == (0, [str(start), str(total)]), log
+            logs.append(log)
+    assert logs[reporter].count("call report on every rank") == 1, logs

@@ -131,6 +131,16 @@ def test_advice_to_go_back_acts_once(mistake, run, caplog):
     assert Script().start(run, "restore", 8, **given) == (6, pytest.approx(weight([0.1] * 8)))
 
 
+def test_advice_after_a_second_nan_is_a_new_request(run, caplog):
+    Script(nan_at=3).start(run, "restore", 4)
+    Script(nan_at=3).start(run, "restore", 4, rollback_to=2)
+    assert "resumes from step 4" not in caplog.text
+    caplog.clear()
+    Script().start(run, "restore", 4, rollback_to=2)
+    assert {advice["arguments"] for advice in CALL.finditer(caplog.text)} == {"rollback_to='2:2'"}
+    assert Script().start(run, "restore", 6, rollback_to="2:2")[0] == 2
+
+
 def test_advice_after_a_fresh_start_recovers_the_abandoned_step(run, tmp_path, caplog):
     Script().start(run, "restore", 4)
     Script(lr=0.5).start(run, "restore", 2, rollback_to=0)

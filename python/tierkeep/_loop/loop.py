@@ -24,6 +24,7 @@ from tierkeep._run._driver import Driver
 from tierkeep._settings._checks import flag, numbers
 from tierkeep._state import _script, _tree
 from tierkeep._state._types import MISSING
+from tierkeep._tierkeep import Save
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
@@ -41,7 +42,7 @@ class _Checkpointer(Protocol):
     @property
     def world_size(self) -> int: ...
     def restore(self, state: Any) -> Restored | None: ...
-    def save(self, step: int, state: Any, *, metrics: Any, tags: Any) -> object: ...
+    def save(self, step: int, state: Any, *, metrics: Any, tags: Any) -> Save: ...
     def wait_all(self) -> None: ...
     def close(self) -> None: ...
 
@@ -87,6 +88,8 @@ class Loop:
             launcher.begin()
             launcher.train_further()
         self._metrics: dict[str, float] | None = None
+        #: The saves with metrics that other ranks may still lack. None after a warning.
+        self._reported: list[Save] | None = [] if ckpt.world_size > 1 else None
         self.total = total
         if data is not None and not _script.has_room_for_record(state):
             raise InvalidError(
@@ -264,8 +267,28 @@ class Loop:
             return
         if self._arrays and self._progress.step > self.start:
             self._warn_of_old_arrays()
-        self._ckpt.save(self._progress.step, self._state, metrics=self._metrics, tags=tags or ())
+        step = self._progress.step
+        save = self._ckpt.save(step, self._state, metrics=self._metrics, tags=tags or ())
+        if self._reported is not None and self._metrics is not None:
+            self._reported.append(save)
         self._metrics = None
+        self._warn_of_lone_report()
+
+    def _warn_of_lone_report(self) -> None:
+        if not self._reported:
+            return
+        states = [save.progress() for save in self._reported]
+        lost = next((now for now in states if now.error and not now.ram), None)
+        if lost is None:
+            pairs = zip(self._reported, states, strict=True)
+            self._reported = [save for save, now in pairs if not (now.ram or now.done)]
+            return
+        self._reported = None
+        logger.warning(
+            "step %d has no checkpoint, so keep_best cannot keep it for its metrics (%s). If only "
+            "some ranks evaluate, still call report on every rank: the others pass no arguments",
+            *(lost.step, lost.error),
+        )
 
     def _warn_of_old_arrays(self) -> None:
         before = [id(array()) for array in self._arrays]

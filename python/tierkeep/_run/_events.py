@@ -84,6 +84,8 @@ def _dispatch_all(
             return
         if row is not None:
             severity, kind, text, step = row
+            if advisor.is_outdated(kind, step):
+                continue
             text = advisor.spell(text)
             # A tier that keeps failing for the same reason is an error only the first time.
             is_repeated = severity == "info" and kind.endswith("_failed")

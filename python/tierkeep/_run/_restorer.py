@@ -148,6 +148,7 @@ class Restorer:
         #: The step of a restore that has begun and not succeeded. `save` refuses while it is set.
         self.failed_step: int | None = None
         self.script = Script(session.rank, session.world_size)
+        session.advisor.used = self.script.rollbacks
         self.left_out = LeftOut(session.changes)
         self.after_stop = AfterStop(self.left_out.updates)
         self.missing = MissingState()
@@ -363,16 +364,17 @@ class Restorer:
                 )
             how = "fresh"
         accept_older = None if accept_older is None else bool(accept_older)
-        found = self._session.begin(how, step, attempt, accept_older)
-        if found is None and how == "newest" and self._session.rank == 0:
-            self._session.check_own_folder()
-        if how != "newest" or is_named:
-            self.script.record_rollbacks(_rollback.inherited(self._session))
-        elif found is not None:
-            found = self._back_to_stop(found, accept_older)
-        self.goes_back = False
-        if rollback_to is not None:
-            found = self._go_back_once(rollback_to, found, accept_older)
+        with self._session.advisor.choosing:
+            found = self._session.begin(how, step, attempt, accept_older)
+            if found is None and how == "newest" and self._session.rank == 0:
+                self._session.check_own_folder()
+            if how != "newest" or is_named:
+                self.script.record_rollbacks(_rollback.inherited(self._session))
+            elif found is not None:
+                found = self._back_to_stop(found, accept_older)
+            self.goes_back = False
+            if rollback_to is not None:
+                found = self._go_back_once(rollback_to, found, accept_older)
         self._resume_from(found)
         return found
 
@@ -440,6 +442,8 @@ class Restorer:
             self.begin_if_new()
 
     def begin_if_new(self) -> None:
+        """Called before each save."""
+        self._session.advisor.outdated.clear()  # Later warnings are about new checkpoints.
         if self.has_begun and not self._lacks_source:
             return
         if self.init_from is not None or self.resume_from is not None:

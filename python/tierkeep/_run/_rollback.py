@@ -13,7 +13,6 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import logging
 import re
 from collections.abc import Iterator
@@ -95,12 +94,11 @@ def log_repeat(request: Rollback, done: list[str]) -> None:
 
     The run may never have gone back: a request for a step that it had not reached is listed too.
     """
-    others = (f"{request.step}:{number}" for number in itertools.count(2))
     logger.warning(
         "an earlier start has already had this request for step %d, and it counts only once, so "
         "the run resumes from its newest step. To go back now, use %s",
         request.step,
-        _advice.go_back(repr(next(one for one in others if one not in done))),
+        _advice.go_back(repr(_advice.unused_request(request.step, done))),
     )
 
 
@@ -135,10 +133,19 @@ def carry_out(
                 *(request.step, reached),
             )
         return newest
+    session.advisor.outdated.add(("non_finite", reached))
     if starts_over:
         return session.begin("fresh", None, None, accept_older)
-    # After "replace", the old steps count until the run has a new one.
-    how = "replace" if request.is_native else "rollback"
-    found = session.begin(how, request.step, None, accept_older)
-    warn("the run goes back from step %d to step %d", reached, request.step)
+    if request.is_native:
+        # This finds the newest older step, but the later ones would count until the next save.
+        older = session.begin("replace", request.step, None, accept_older)
+        if older is None:
+            session.advisor.outdated.add(("fresh", reached))
+            found = session.begin("fresh", None, None, accept_older)
+        else:
+            found = session.begin("rollback", older.step, older.attempt, accept_older)
+    else:
+        found = session.begin("rollback", request.step, None, accept_older)
+    rest = "" if found else ". Its abandoned steps stay until `tierkeep gc --abandoned`"
+    warn("the run goes back from step %d to step %d%s", reached, request.step, rest)
     return found

@@ -195,7 +195,8 @@ class Script:
         self._stored: _Stored | _WithModels | None = None
         self._has_begun = False
         self._inputs: Inputs = {}
-        self._rollbacks: list[str] = []
+        #: The requests to go back that the run has carried out. It is changed in place.
+        self.rollbacks: set[str] = set()
         #: Those of the restored checkpoint.
         self.saved_inputs: Inputs | None = None
         self.saved_record: Record | None = None
@@ -208,7 +209,7 @@ class Script:
 
     def record_rollbacks(self, requests: list[str]) -> None:
         """Adds `requests` to those in all later saves."""
-        self._rollbacks = sorted({*self._rollbacks, *requests})
+        self.rollbacks.update(requests)
         self._stored = None
 
     def look(self, state: Any) -> None:
@@ -240,7 +241,7 @@ class Script:
         if self._models.update(state):
             self._stored = None
         has_content = self.loop or self._inputs or self._params.names or self._models.records()
-        if self._before is None and not has_content and not self._rollbacks:
+        if self._before is None and not has_content and not self.rollbacks:
             return state
         if self._stored is None:
             members = {
@@ -252,7 +253,7 @@ class Script:
                 "forms": self._forms,
                 "sources": self._models.sources(),
                 **({"inputs": self._inputs} if self._inputs else {}),
-                **({"rollbacks": self._rollbacks} if self._rollbacks else {}),
+                **({"rollbacks": sorted(self.rollbacks)} if self.rollbacks else {}),
             }
             text, models = json.dumps(members), self._models.records()
             described = json.dumps(models, separators=(",", ":"))

@@ -380,9 +380,12 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             # The run goes on from the Trainer's checkpoint.
             driver(ckpt).prepare(self._held.saved)
             self._evaluations.resume(state)
-            if found is not None:  # Only a save shows whether this step has NaN or infinity.
+            # Only a save shows whether this step has NaN or infinity. After a rollback, it also
+            # lets a start without the request continue from here.
+            saves_now = found is not None or driver(ckpt).goes_back
+            if saves_now:
                 self._scheduled = state.global_step
-            if self._evaluations.due is not None or found is not None:
+            if self._evaluations.due is not None or saves_now:
                 self._begun_at = state.global_step - 1
             self._unsaved = True  # It may be the last step.
             return

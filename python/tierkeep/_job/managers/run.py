@@ -38,7 +38,7 @@ from tierkeep._ranks.identity import detect
 from tierkeep._run import _rollback
 from tierkeep._settings._address import is_url
 from tierkeep._settings._checks import setting
-from tierkeep._state import _markers
+from tierkeep._state import _markers, _non_finite
 from tierkeep._tierkeep import Found
 from tierkeep.errors import InvalidError
 
@@ -108,9 +108,6 @@ class Run:
         self._abandoned: set[int] = set(json.loads(self._recorded("abandoned") or "[]"))
         #: Whether this start follows a rollback from a step with NaN or infinity.
         self._has_left_non_finite = False
-        #: The first step after a native one that is newer than ours. Only a save shows whether the
-        #: state has NaN or infinity.
-        self._unchecked: int | None = None
 
     def _recorded(self, key: str) -> Any:
         return None if self._found is None else _markers.at(self._found.tree, RECORD, key)
@@ -188,7 +185,7 @@ class Run:
                 step, may_stop=self._is_listening, is_preempted=is_preempted
             )
             self._stops = action is Action.SAVE_AND_STOP
-            self._is_due = action is Action.SAVE or step in (self._replacing, self._unchecked)
+            self._is_due = action is Action.SAVE or step == self._replacing
         return self._is_due or self._stops
 
     def save(
@@ -220,6 +217,8 @@ class Run:
         is_due = bool(result) if self._needs_native else is_wanted
         if is_due and not goes_first:
             self._store(step, state, is_native=bool(result))
+        elif result and not goes_first:
+            self._store_if_non_finite(step, state())
         if self._stops and not self._needs_native:
             self.stop()
         return result
@@ -229,6 +228,13 @@ class Run:
         if self._accepts(manager, step):
             self._abandoned.discard(step)
             self._store(step, state, is_native=True)
+
+    def _store_if_non_finite(self, step: int, state: dict[str, Any]) -> None:
+        """A job may abort on such a native step before it offers another. The run can take it back
+        from there only if it has that step too.
+        """
+        if self._driver.decide(lambda: _non_finite.may_be_in(state), any):
+            self._store(step, lambda: state, is_native=True)
 
     def _store(self, step: int, state: Callable[[], dict[str, Any]], *, is_native: bool) -> None:
         if self._stored is not None and self._stored.step == step:
@@ -293,18 +299,15 @@ class Run:
     def _begin_training(self, manager: Manager, step: int, loaded: int | None) -> None:
         """`step` is the first one that continues `loaded`. Native steps from there on do not."""
 
-        def judge(_: object) -> tuple[list[int], bool]:
+        def later_steps(_: object) -> list[int]:
             if loaded is None:
-                return [], False
-            later = [number for number in manager.native_steps() if number >= step]
-            return later, self._newest is not None and loaded > self._newest
+                return []
+            return [number for number in manager.native_steps() if number >= step]
 
-        later, is_ahead = self._driver.decide(None, judge)
+        later = self._driver.decide(None, later_steps)
         if self._has_left_non_finite or not self._abandoned.issuperset(later):
             self._replacing = step
         self._abandoned.update(later)
-        if is_ahead:
-            self._unchecked = step
         self._driver.watch_for_abort()
 
     def _is_owner(self, manager: Manager, step: int) -> bool:

@@ -1,0 +1,41 @@
+"""Looks for NaN and infinity in a live state, without copying it."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import sys
+from typing import Any
+
+from tierkeep import _jax
+from tierkeep._state import _tree, _types
+
+
+def may_be_in(state: Any) -> bool:
+    """Whether this rank's part of a tensor has such a value. It calls no collective. The answer
+    comes from sums, so it is also True if one of those overflows.
+    """
+    sums = []
+    for _, leaf in _tree.leaves(state):
+        with contextlib.suppress(RuntimeError, TypeError, ValueError):  # Such as 8-bit floats.
+            sums += _sums(leaf)
+    return not all(math.isfinite(float(one)) for one in sums)
+
+
+def _sums(leaf: Any) -> list[Any]:
+    torch = _types.torch_if_imported()
+    if torch is not None and isinstance(leaf, torch.Tensor):
+        local = leaf.to_local() if hasattr(leaf, "to_local") else leaf
+        has_floats = local.is_floating_point() and not local.is_meta
+        return [local.detach().sum(dtype=torch.float32)] if has_floats else []
+    if _jax.is_array(leaf):
+        jax = _jax.if_imported()
+        if not jax.dtypes.issubdtype(leaf.dtype, jax.numpy.floating):
+            return []
+        shards = [shard for shard in leaf.addressable_shards if shard.replica_id == 0]
+        return [shard.data.sum(dtype="float32") for shard in shards]
+    numpy = sys.modules.get("numpy")
+    if numpy is not None and isinstance(leaf, numpy.ndarray) and leaf.dtype.kind == "f":
+        with numpy.errstate(all="ignore"):
+            return [leaf.sum(dtype="float64")]
+    return []
