@@ -199,6 +199,8 @@ class Job:
         """
         is_due = self._is_due(step, before)
         is_asked = may_stop and self._is_asked_to_stop(step, is_preempted)
+        if not is_due and not is_asked:  # Most steps end here.
+            return Action.CONTINUE
         loses_gradients = is_asked and has_gradients is not None and has_gradients()
         action = decisions.after_step(
             is_due=is_due,

@@ -310,10 +310,11 @@ class Saver:
         step = self._restorer.newest_step
         if self._policy.auto:
             own = handle.auto_stop_requested(step, asked)
-            is_unsure = handle.misses_plans()
         else:
             own = handle.stop_requested(step, self._policy.every, asked)
-            is_unsure = handle.may_miss_stop()
+        if not own and self._session.world_size == 1:
+            return False
+        is_unsure = handle.misses_plans() if self._policy.auto else handle.may_miss_stop()
         # This caller does not save when it stops, so a stop that was put off waits for a save.
         is_ready = not self._agreement.has_declined
         return self._agreement.stops(step, own, is_unsure=is_unsure, is_ready=is_ready)
