@@ -106,6 +106,10 @@ for tool; do
     torchtitan)
         scripts/uv.sh "$venv" venv --quiet --allow-existing --python "$venv/bin/python" build/tools/torchtitan
         trainer torchtitan "$(grep -o '^torch==[^ ]*' $constraints)"
+        # For scripts that import tierkeep: a folder with the tested build, and none of the other packages.
+        packages=$("$venv/bin/python" -c 'import sysconfig; print(sysconfig.get_path("platlib"))')
+        mkdir -p build/tools/torchtitan/package
+        ln -sfn "$packages/tierkeep" build/tools/torchtitan/package/tierkeep
         ;;
     *)
         echo "error: unknown tool $tool" >&2

@@ -17,7 +17,8 @@ def may_be_in(state: Any) -> bool:
     """
     sums = []
     for _, leaf in _tree.leaves(state):
-        with contextlib.suppress(RuntimeError, TypeError, ValueError):  # Such as 8-bit floats.
+        # Some types have no sum, such as 8-bit floats, and each library has its own error for that.
+        with contextlib.suppress(Exception):
             sums += _sums(leaf)
     return not all(math.isfinite(float(one)) for one in sums)
 

@@ -44,7 +44,7 @@ SERVERS = {
         ROOT / "build/tools/torchtitan/bin/python",
         _SCRIPT.format("torchtitan"),
         **_VARIABLES,
-        **python_path(ROOT / "python"),
+        **python_path(ROOT / "build/tools/torchtitan/package"),
     ),
 }
 _PORTS = itertools.cycle(range(21_000, 30_000))
