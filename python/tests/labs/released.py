@@ -151,11 +151,21 @@ def public_files(tests: Path) -> list[str]:
     return [str(files[name]) for name in sorted(names)]
 
 
+def follow_moves(tests: Path) -> None:
+    """Rewrites the imports for child processes, which do not load this plugin."""
+    for file in tests.rglob("*.py"):
+        text = file.read_text()
+        for old, new in MOVED.items():
+            text = text.replace(f"from tierkeep.{old} import", f"from tierkeep.{new} import")
+        file.write_text(text)
+
+
 def main(commit: str, *arguments: str) -> int:
     source = ROOT / "build" / "released"
     shutil.rmtree(source, ignore_errors=True)
     extract(commit, source)
     tests = source / "python" / "tests"
+    follow_moves(tests)
     labs = tests / "labs"
     for name in ("released.py", "lab_release.py"):
         shutil.copy(Path(__file__).with_name(name), labs)

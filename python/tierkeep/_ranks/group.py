@@ -243,7 +243,7 @@ def merged(ranks: Sequence[int], value: Any, merge: Judge) -> Any:
 def _decide_in_torch(
     dist: Any, topic: str, ranks: Sequence[int], report: Callable[[], Any] | None, judge: Judge
 ) -> Any:
-    if len(ranks) == 1 or dist.get_backend() == "fake":
+    if len(ranks) <= 1 or dist.get_backend() == "fake":
         return judge([report()] if report else [])
     if dist.get_backend() == "mpi":
         return _decide_by_messages(dist, ranks, report() if report else None, judge)
