@@ -73,9 +73,6 @@ DIFFERENCES: dict[str, str] = {
         "it reads a private field, which is lower because the Trainer's step is now saved too"
     ),
     "test_broadcast_ignores_what_killed_ranks": "it calls a private module that `Group` replaces",
-    "test_stopped_script_ends_as_usual_but_not_with_success": (
-        "its script imports a private module that has moved"
-    ),
 }
 
 #: These check the release's repository and test tools, and not the installed package.
@@ -157,6 +154,9 @@ def follow_moves(tests: Path) -> None:
         text = file.read_text()
         for old, new in MOVED.items():
             text = text.replace(f"from tierkeep.{old} import", f"from tierkeep.{new} import")
+            package, _, member = old.rpartition(".")
+            line = f"from tierkeep.{package} import {member}\n"
+            text = text.replace(line, f"import tierkeep.{new} as {member}\n")
         file.write_text(text)
 
 

@@ -9,7 +9,7 @@ import pytest
 import torch.distributed as dist
 from seeds import SEED
 
-from tierkeep._ranks import board
+from tierkeep._ranks import entries
 from tierkeep._ranks.store import _TorchStore
 from tierkeep._run import _agreement
 
@@ -17,8 +17,8 @@ from tierkeep._run import _agreement
 @pytest.mark.parametrize("seed", range(3 * SEED, 3 * SEED + 3))
 def test_ranks_get_one_answer_in_any_outage_and_order(seed, monkeypatch):
     pick, store = random.Random(seed), dist.HashStore()
-    monkeypatch.setattr(board, "store_of", lambda *_: _TorchStore(store, None))
-    monkeypatch.setattr(board, "_ENTRIES_KEPT", 4)
+    monkeypatch.setattr(entries, "store_of", lambda *_: _TorchStore(store, None))
+    monkeypatch.setattr(entries, "_ENTRIES_KEPT", 4)
     handle = SimpleNamespace(attempt_name=lambda: "first", end_with=lambda _: None)
     sessions = [SimpleNamespace(rank=rank, world_size=3, handle=handle) for rank in range(3)]
     ranks = list(map(_agreement.Agreement, sessions))

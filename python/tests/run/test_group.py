@@ -120,13 +120,13 @@ def test_error_names_the_rank_that_has_not_come(store):
 def test_ranks_agree_in_the_store_of_jax():
     script = """
         import os, jax
-        from tierkeep._ranks.board import Board
+        from tierkeep._ranks.entries import SharedEntries
         from tierkeep._ranks.group import Group
         rank = int(os.environ["RANK"])
         jax.distributed.initialize(
             f"127.0.0.1:{os.environ['MASTER_PORT']}", 2, rank, cluster_detection_method="deactivate"
         )
-        first = Board(rank, 2).post("key", str(rank))
+        first = SharedEntries(rank, 2).post("key", str(rank))
         for _ in range(2):
             group = Group.named(rank, 2, "topic").meet(60)
             assert group.decide(lambda: first, lambda all: len(set(all)), 60) == 1

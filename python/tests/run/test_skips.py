@@ -14,7 +14,7 @@ from outages import skipping
 from polling import until
 
 import tierkeep
-from tierkeep._ranks import board
+from tierkeep._ranks import entries
 from tierkeep._ranks.store import _TorchStore
 from tierkeep._run import _skips
 
@@ -45,7 +45,7 @@ def two_ranks(run: Path, **options: object) -> Iterator[list[tierkeep.Checkpoint
 @pytest.fixture(autouse=True)
 def store(monkeypatch):
     store = dist.HashStore()
-    monkeypatch.setattr(board, "store_of", lambda *_: _TorchStore(store, None))
+    monkeypatch.setattr(entries, "store_of", lambda *_: _TorchStore(store, None))
     monkeypatch.setattr(_skips, "_RETRY_SECONDS", 0)
     return store
 

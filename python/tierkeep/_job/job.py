@@ -36,7 +36,7 @@ from typing import Any, NoReturn, Protocol
 from tierkeep._job import decisions, unfinished
 from tierkeep._job.decisions import Action, Origin
 from tierkeep._job.defaults import Defaults
-from tierkeep._job.native import GoingBack, NativeSteps, Start, Stored
+from tierkeep._job.native import NativeRecord, NativeSteps, RollbackPoint, Start
 from tierkeep._ranks import group
 from tierkeep._run import _stop
 from tierkeep._run._driver import Driver
@@ -89,7 +89,7 @@ class Job:
         *,
         request: Rollback | None = None,
         starts_over: bool = False,
-        stored: Stored | None = None,
+        record: NativeRecord | None = None,
     ) -> Start:
         """Chooses between our step and the framework's. All ranks call this after `Driver.find`.
 
@@ -102,11 +102,11 @@ class Job:
         def follow_run(_: object) -> list[int] | None:
             if self._ckpt.rank != 0:  # Without a process group, each rank judges by itself.
                 return None
-            back = self._going_back(ours or 0, request, starts_over)
+            back = self._rollback_point(ours or 0, request, starts_over)
             return None if back is None else native.abandon_after(back)
 
         left: list[int] | None = self._driver.decide(None, follow_run)
-        is_native, needs_native, earlier = stored or Stored()
+        is_native, needs_native, earlier = record or NativeRecord()
         abandoned = {*earlier, *(left or ())}
         newest = native.newest(has_changed=left is not None)
 
@@ -118,15 +118,15 @@ class Job:
         name, step = self._driver.decide(lambda: newest, choose)
         return Start(Origin[name], step, left)
 
-    def _going_back(
+    def _rollback_point(
         self, step: int, request: Rollback | None, starts_over: bool
-    ) -> GoingBack | None:
+    ) -> RollbackPoint | None:
         if request is not None and self._driver.goes_back:
-            return GoingBack(request.step, str(request))
+            return RollbackPoint(request.step, str(request))
         if starts_over:
-            return GoingBack(step, None)
+            return RollbackPoint(step, None)
         left = self._driver.abandoned_non_finite()
-        return None if left is None else GoingBack(step, f"non-finite {left}")
+        return None if left is None else RollbackPoint(step, f"non-finite {left}")
 
     def report_start(self, step: int) -> None:
         """Tells the user from which step the job resumes, if that is not 0."""

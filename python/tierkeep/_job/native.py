@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol
 from tierkeep._job.decisions import Origin
 
 
-class GoingBack(NamedTuple):
+class RollbackPoint(NamedTuple):
     """The run has abandoned its steps after `step`."""
 
     step: int
@@ -20,7 +20,7 @@ class GoingBack(NamedTuple):
 class NativeSteps(Protocol):
     """An adapter implements this if a job can resume from the framework's own checkpoints too."""
 
-    def abandon_after(self, back: GoingBack) -> list[int]:
+    def abandon_after(self, back: RollbackPoint) -> list[int]:
         """Keeps later starts from finding the later native steps, and deletes none. Returns those
         that they would still find. Only the first rank calls this.
         """
@@ -31,7 +31,7 @@ class NativeSteps(Protocol):
         """
 
 
-class Stored(NamedTuple):
+class NativeRecord(NamedTuple):
     """What our checkpoint records about the native ones, as `decisions.origin` takes it."""
 
     is_native: bool = True

@@ -8,5 +8,5 @@ this package uses a store.
 |---|---|
 | All ranks, and a missing one is an error | `Group.decide`, or its short form `of_first_rank` |
 | All ranks, but one may be late or never come | `Group.try_decide` |
-| Nobody, because the first entry counts | `Board.post` |
+| Nobody, because the first entry counts | `SharedEntries.post` |
 """

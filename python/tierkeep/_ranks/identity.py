@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from tierkeep import _jax
-from tierkeep._ranks.board import Board
+from tierkeep._ranks.entries import SharedEntries
 from tierkeep._ranks.group import of_first_rank
 from tierkeep._ranks.store import distributed
 from tierkeep._settings import _launchers
@@ -122,8 +122,8 @@ def shared_attempt_id(ranks: Ranks) -> str | None:
     """
     if ranks.world_size > 1 and ranks.source == "jax.distributed":
         # JAX's store is empty at each start.
-        board = Board(ranks.rank, ranks.world_size)
-        return board.post(f"tierkeep/attempt-{next(_asked)}", uuid.uuid4().hex)
+        entries = SharedEntries(ranks.rank, ranks.world_size)
+        return entries.post(f"tierkeep/attempt-{next(_asked)}", uuid.uuid4().hex)
     if ranks.world_size == 1 or ranks.source != "torch.distributed":
         return None
     with warning_if_late(ranks):

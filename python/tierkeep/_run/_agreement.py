@@ -15,7 +15,7 @@ for a stop, which a save follows.
 
 from __future__ import annotations
 
-from tierkeep._ranks.board import Board
+from tierkeep._ranks.entries import SharedEntries
 from tierkeep._run._session import Session
 
 
@@ -26,7 +26,7 @@ class Agreement:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._board = Board(session.rank, session.world_size)
+        self._entries = SharedEntries(session.rank, session.world_size)
         # The attempt in which the ranks have agreed to stop.
         self._stopped_attempt: str | None = None
         #: Whether the store has answered no since the last save. The step that the core has chosen
@@ -57,13 +57,13 @@ class Agreement:
 
     def _first_answer(self, question: str, own: bool) -> bool:
         session = self._session
-        if session.world_size == 1 or not self._board.exists():
+        if session.world_size == 1 or not self._entries.exists():
             return own
         attempt = session.handle.attempt_name()
         if attempt is None:
             return own
         proposal = f"{'yes' if own else 'no'} from {session.rank}"
-        answer = self._board.post(f"tierkeep/{attempt}/{question}", proposal)
+        answer = self._entries.post(f"tierkeep/{attempt}/{question}", proposal)
         is_yes = answer.startswith("yes")
         self.has_declined |= not is_yes
         return is_yes

@@ -29,7 +29,7 @@ from typing import Any
 
 from tierkeep import _advice
 from tierkeep._nodes.place import read, replace
-from tierkeep._ranks.board import Board
+from tierkeep._ranks.entries import SharedEntries
 from tierkeep._ranks.group import listed
 from tierkeep._ranks.store import until
 from tierkeep._rng import positions
@@ -146,27 +146,27 @@ class RankCheck:
         name, label = f"{session.shard_rank}-{name}", f"{attempt}-{step}"
         key = f"tierkeep/{session.shared_id or session.run}/{name}-{label}"
 
-        board = Board(session.rank, session.world_size)
+        entries = SharedEntries(session.rank, session.world_size)
 
-        def exchange(own: Fingerprint, has_board: bool) -> None:
+        def exchange(own: Fingerprint, has_store: bool) -> None:
             try:
                 if self._saves:
                     text = " ".join([label, *map(str, own.words())])
-                    if has_board:
-                        board.post(key, text)
+                    if has_store:
+                        entries.post(key, text)
                     else:
                         self._write(name, text)
                     return
                 theirs = self._wait(
-                    lambda: board.read(key) if has_board else read(self._file(name)), label
+                    lambda: entries.read(key) if has_store else read(self._file(name)), label
                 )
                 report(own.differences(theirs))
             except Exception as error:
                 _log_failure(error)
 
         try:
-            board.hold()
-            arguments = (take(), board.exists())
+            entries.hold()
+            arguments = (take(), entries.exists())
             thread = threading.Thread(None, exchange, "tierkeep-ranks", arguments, daemon=True)
             thread.start()
             self._threads.append(thread)

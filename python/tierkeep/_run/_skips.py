@@ -23,7 +23,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from tierkeep._ranks.board import Board
+from tierkeep._ranks.entries import SharedEntries
 from tierkeep._run._session import Session
 from tierkeep._tierkeep import Save
 
@@ -34,12 +34,12 @@ _RETRY_SECONDS = 2.0
 class Watch:
     """Looks for the report about one step, while a wait lacks the shards of other ranks."""
 
-    def __init__(self, key: str, board: Board) -> None:
+    def __init__(self, key: str, entries: SharedEntries) -> None:
         self.key = key
         self.is_on = True
         #: Whether it has ended a wait.
         self.has_found = False
-        self._board = board
+        self._entries = entries
         self._seen_at: float | None = None
         self._report: str | None = None
         self._reader: threading.Thread | None = None
@@ -63,7 +63,7 @@ class Watch:
 
     def _read(self) -> None:
         try:
-            self._report = self._board.read(self.key)
+            self._report = self._entries.read(self.key)
         except RuntimeError:  # The store may have ended with rank 0.
             self.is_on = False
 
@@ -74,10 +74,10 @@ class Skips:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._lock = threading.Lock()
-        # One thread at a time sends these, in order. Only that thread changes the board.
+        # One thread at a time sends these, in order. Only that thread changes the entries.
         self._requests: collections.deque[Callable[[], object]] = collections.deque()
         self._is_sending = False
-        self._board = Board(session.rank, session.world_size)
+        self._entries = SharedEntries(session.rank, session.world_size)
         # That of the newest save that could be skipped.
         self._watch: Watch | None = None
 
@@ -87,7 +87,7 @@ class Skips:
         if watch is None or watch.key != self._key(step):
             return
         watch.is_on = False
-        self._send(functools.partial(self._board.withdraw, watch.key))
+        self._send(functools.partial(self._entries.withdraw, watch.key))
 
     def after_save(self, save: Save, *, may_skip: bool) -> Watch | None:
         """Reports a skip of `save`. Otherwise returns what its waits use to notice one."""
@@ -97,11 +97,11 @@ class Skips:
         key = self._key(save.step)
         if self._watch is not None and self._watch.key == key:
             return None
-        self._watch = Watch(key, self._board)
+        self._watch = Watch(key, self._entries)
         now = save.progress()
         if now.skipped:
             text = f"rank {session.rank} has skipped it ({now.skipped})"
-            self._send(functools.partial(self._board.post, key, text))
+            self._send(functools.partial(self._entries.post, key, text))
         if now.skipped or now.error:
             return None
         session.handle.watch_skips(save, self._watch.why_skipped)

@@ -22,7 +22,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from tierkeep._nodes import Nodes
-from tierkeep._ranks.board import Board
+from tierkeep._ranks.entries import SharedEntries
 from tierkeep._ranks.group import Group
 from tierkeep._ranks.store import distributed
 from tierkeep._torch import _ddp
@@ -104,16 +104,16 @@ class StoreOnce:
             and bool(self._nodes.neighbours)
             and _ddp.is_in(state)
             and distributed() is not None
-            and self._board().exists()
+            and self._entries().exists()
         )
 
-    def _board(self) -> Board:
-        return Board(self._settings["rank"], self._settings["world_size"])
+    def _entries(self) -> SharedEntries:
+        return SharedEntries(self._settings["rank"], self._settings["world_size"])
 
     def _has_any_left(self, series: str) -> bool:
         """Whether some rank has stopped comparing."""
         try:
-            return self._board().read(f"tierkeep/{series}/left") is not None
+            return self._entries().read(f"tierkeep/{series}/left") is not None
         except RuntimeError:
             return False
 
@@ -148,7 +148,7 @@ class StoreOnce:
         is_for_good = self._late_saves == _LATE_SAVES_MAX or self._has_any_left(series)
         if is_for_good:
             self._late_saves = _LATE_SAVES_MAX
-            self._board().post(f"tierkeep/{series}/left", "yes")
+            self._entries().post(f"tierkeep/{series}/left", "yes")
         if self._settings["rank"] == 0:
             logger.log(
                 logging.WARNING if is_for_good else logging.INFO,

@@ -12,7 +12,7 @@ from typing import Any
 
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._job.job import of_first_rank
-from tierkeep._job.native import GoingBack
+from tierkeep._job.native import RollbackPoint
 from tierkeep._job.patches import wrapped
 from tierkeep._run._rollback import Rollback
 from tierkeep._torch import _rates
@@ -41,7 +41,7 @@ class TrainerSteps:
         self._ckpt = ckpt
         self._places = output_dir, run
         self._may_resume = may_resume
-        self._back: GoingBack | None = None
+        self._back: RollbackPoint | None = None
         #: The rollback that new checkpoints are marked with.
         self.label = None if request is None else str(request)
         #: The run's newest step with its log, which a checkpoint must continue.
@@ -76,7 +76,7 @@ class TrainerSteps:
             self._requested = step, folder
         return request._replace(is_native=folder is not None)
 
-    def abandon_after(self, back: GoingBack) -> list[int]:
+    def abandon_after(self, back: RollbackPoint) -> list[int]:
         self._back = back
         if back.label is not None:
             self.label = back.label

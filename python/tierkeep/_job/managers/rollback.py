@@ -23,7 +23,7 @@ from pathlib import Path
 
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._job.managers.base import Manager
-from tierkeep._job.native import GoingBack
+from tierkeep._job.native import RollbackPoint
 from tierkeep._run._rollback import Rollback, log_repeat
 from tierkeep._settings._address import is_url
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
@@ -41,7 +41,7 @@ class ManagerSteps:
         self._manager = manager
         self._needs_native = needs_native
 
-    def abandon_after(self, back: GoingBack) -> list[int]:
+    def abandon_after(self, back: RollbackPoint) -> list[int]:
         manager = self._manager
         later = [number for number in manager.native_steps() if number > back.step]
         if self._needs_native:

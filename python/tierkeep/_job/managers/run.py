@@ -33,7 +33,7 @@ from tierkeep._job.decisions import Action, Origin
 from tierkeep._job.managers import choice, plan, rollback
 from tierkeep._job.managers.base import Manager
 from tierkeep._job.managers.choice import Offer
-from tierkeep._job.native import Stored
+from tierkeep._job.native import NativeRecord
 from tierkeep._ranks.identity import detect
 from tierkeep._run import _rollback
 from tierkeep._settings._address import is_url
@@ -136,8 +136,8 @@ class Run:
     def _choose(self, manager: Manager, ours: int) -> None:
         needs_native = bool(self._recorded("needs_native"))
         native = rollback.ManagerSteps(manager, needs_native=needs_native)
-        stored = Stored(self.is_found_native, needs_native, self._abandoned)
-        start = self.job.begin(ours, native, stored=stored)
+        record = NativeRecord(self.is_found_native, needs_native, self._abandoned)
+        start = self.job.begin(ours, native, record=record)
         self._is_shown = start.origin is Origin.OURS
         if start.abandoned is not None:
             self._abandoned.update(start.abandoned)

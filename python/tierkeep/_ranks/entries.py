@@ -1,4 +1,4 @@
-"""`Board`: entries that the ranks make and read without waiting for each other."""
+"""`SharedEntries`: entries that the ranks make and read without waiting for each other."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tierkeep._ranks.store import Store, store_of
 _ENTRIES_KEPT = 256
 
 
-class Board:
+class SharedEntries:
     """One rank's view. The first entry under a key counts, so a key must name the job's start.
 
     Without a store, or once it has ended with rank 0, a rank sees no entries of others.
