@@ -101,12 +101,12 @@ class Group:
         return None if prefix is None else Group(self.rank, self.size, self._store, prefix)
 
     def _call(self, store: Store, seconds: float) -> str | None:
-        call = f"tierkeep/{uuid.uuid4().hex}"
-        store.put(self._prefix, call)
+        call = f"{self._prefix}/{uuid.uuid4().hex}"
+        store.put(f"{self._prefix}/call", call)
         try:
             is_complete = self._wait(lambda: store.count(f"{call}/here") >= self.size - 1, seconds)
         finally:
-            store.delete(self._prefix)
+            store.delete(f"{self._prefix}/call")
         store.put(f"{call}/result", _COMPLETE if is_complete else "incomplete")
         return call if is_complete else None
 
@@ -116,7 +116,7 @@ class Group:
 
         def joins() -> bool:
             nonlocal joined
-            call = store.get(self._prefix)
+            call = store.get(f"{self._prefix}/call")
             if call is None or call == joined:
                 return False
             store.count_in(f"{call}/here", self.rank)
