@@ -44,6 +44,7 @@ def test_only_a_single_rank_puts_a_stop_off_for_its_gradients(
         (7, [7], {}, Origin.OURS),
         (7, [7], {"is_native": False}, Origin.NATIVE),
         (7, [9], {"abandoned": [9]}, Origin.OURS),
+        (None, [9], {"abandoned": [9]}, Origin.FRESH),
         (7, [5], {"needs_native": True}, Origin.NATIVE),
     ],
 )

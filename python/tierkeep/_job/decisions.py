@@ -35,10 +35,10 @@ def origin(
     """
     common = min(-1 if step is None else step for step in native)
     theirs = Origin.FRESH if common < 0 else Origin.NATIVE
+    if not needs_native and any(step in abandoned for step in native):
+        return Origin.FRESH if ours is None else Origin.OURS
     if ours is None:
         return theirs
-    if not needs_native and any(step in abandoned for step in native):
-        return Origin.OURS
     is_ours = is_native if ours == common else ours > common and not needs_native
     return Origin.OURS if is_ours else theirs
 

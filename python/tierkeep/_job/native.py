@@ -12,8 +12,8 @@ class RollbackPoint(NamedTuple):
     """The run has abandoned its steps after `step`."""
 
     step: int
-    #: The same at each start that repeats this rollback, so that native steps which were written
-    #: since can be told from abandoned ones. None if every start means to go back.
+    #: Names the rollback, and is the same at each start that repeats it. An adapter can mark its
+    #: new native steps with it. None for `fresh=True` and `rollback=True`, which act at each start.
     label: str | None
 
 

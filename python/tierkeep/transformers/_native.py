@@ -27,7 +27,7 @@ class TrainerSteps:
     """The checkpoints in `output_dir`, as the first rank sees them.
 
     Args:
-        may_resume: False if the script does not resume from them, unless it goes back.
+        may_resume: False if only a step that `rollback_to` names may be loaded from them.
     """
 
     def __init__(
@@ -48,8 +48,9 @@ class TrainerSteps:
         self.ours: tuple[int, Log] = 0, []
         #: The step of `rollback_to` and its folder, if only the Trainer has it.
         self._requested: tuple[int, str] | None = None
-        #: The folder that `newest` has chosen, and whether it is that one.
+        #: The folder that `newest` has chosen.
         self.path: str | None = None
+        #: Whether that folder has the step of `rollback_to`.
         self.is_requested = False
 
     def _own(self) -> OwnCheckpoints:
