@@ -105,11 +105,12 @@ def test_cuda_simulation_detects_missing_synchronization(
     monkeypatch.setattr(holder, wait, lambda *_: None)
     # Copies that nobody waits for must not find their slot unmapped.
     monkeypatch.setattr(_cuda.Stager, "unpin", lambda *_: False)
+    # A copy that nobody waits for ends before, during or after the checksums are computed.
     try:
         outcome = str(round_trip(run, cuda))
-    except tierkeep.InvalidError as error:
+    except (tierkeep.InvalidError, tierkeep.CorruptError) as error:
         outcome = str(error)
-    assert outcome == "False" or "w changed while" in outcome
+    assert outcome == "False" or "w changed while" in outcome or "is damaged: chunk" in outcome
 
 
 @pytest.mark.slow
