@@ -35,14 +35,14 @@ pub mod tier;
 pub mod util;
 
 #[doc(hidden)]
-pub use crate::catalog::resume::Fallback;
-#[doc(hidden)]
 #[allow(deprecated)]
 pub use crate::released::{
     agree, attempt, begin, bucket, cascade, chunk, clock, codec, commit, glob, host, link,
     manifest, names, observe, ownership, packed, passing, peers, placement, probe, reader, retain,
     save, signal, snapshot, upkeep, verify,
 };
+#[doc(hidden)]
+pub use crate::{catalog::resume::Fallback, session::last_copies::store_last_step};
 pub use crate::{
     checkpointer::{Checkpointer, SaveRequest},
     config::Config,

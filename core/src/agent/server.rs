@@ -27,6 +27,7 @@ mod files;
 #[doc(hidden)]
 pub mod health;
 mod job;
+mod last_copies;
 mod local_run;
 mod maintenance;
 mod news;
@@ -44,6 +45,7 @@ mod reported;
 mod requests;
 mod run_folders;
 mod shares;
+mod spare_memory;
 mod status;
 mod tenants;
 mod transfers;

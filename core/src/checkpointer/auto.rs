@@ -289,6 +289,18 @@ impl Checkpointer {
         Ok(is_due && auto.saved.is_none_or(|it| it.0 < step))
     }
 
+    /// Whether the ranks make a plan at `step`. A caller that has only queued its steps on a device should
+    /// then wait for them, because the plan depends on their speed.
+    #[must_use]
+    pub fn plans_at(&self, step: u64) -> bool {
+        let context = self.inner.context();
+        let is_due = |auto: &AutoSchedule| {
+            auto.purpose != Purpose::Nothing
+                && auto.planner.needs_plan(&context.config, step, auto.now(context))
+        };
+        context.is_ours() && locked(&self.inner.auto).as_ref().is_some_and(is_due)
+    }
+
     /// Whether this rank could not read the last plan, so that other ranks may save or stop without it.
     #[must_use]
     pub fn misses_plans(&self) -> bool {

@@ -15,6 +15,7 @@
 
 mod auto;
 mod close;
+mod loss;
 mod refusal;
 pub mod device;
 #[doc(hidden)]

@@ -437,6 +437,16 @@ impl Decisions {
         Ok(self.store.get(&Topic::Refusal.name())?.map(|text| reason_in(&text)))
     }
 
+    /// Records that `rank` has died or failed.
+    pub(crate) fn record_loss(&self, rank: u32) -> Result<()> {
+        self.store.record(&Topic::Loss.name(), &rank.to_string()).map(drop)
+    }
+
+    /// The first such rank.
+    pub(crate) fn lost_rank(&self) -> Result<Option<u32>> {
+        Ok(self.store.get(&Topic::Loss.name())?.and_then(|text| text.parse().ok()))
+    }
+
     /// Deletes the decisions about steps before `step`. The decision where the job stops is kept.
     ///
     /// # Errors

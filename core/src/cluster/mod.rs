@@ -30,6 +30,7 @@ pub(crate) mod fetch;
 pub(crate) mod inventory;
 pub(crate) mod members;
 pub(crate) mod notice;
+pub(crate) mod optional;
 pub(crate) mod parity;
 pub mod placement;
 pub(crate) mod relay;

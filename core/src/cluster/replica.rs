@@ -298,6 +298,17 @@ impl ReplicaStore {
         Ok(is_freed)
     }
 
+    /// Frees the empty slots, and those of the replicas that `may_go`. Does nothing if the store is in use.
+    /// True if memory was freed.
+    pub(crate) fn free_if(&self, may_go: impl Fn(&CheckpointKey) -> bool) -> Result<bool> {
+        let Some(_changing) = self.try_changing() else { return Ok(false) };
+        let is_freed = self.pool.give_back_if(|held| held.is_none_or(&may_go))?;
+        if is_freed && self.pool.holds().is_empty() {
+            self.give_back()?;
+        }
+        Ok(is_freed)
+    }
+
     /// Takes over shards of the rank that were written beside the slots.
     pub(crate) fn adopt_again(&self) -> Result<()> {
         self.try_changing().map_or(Ok(()), |_changing| self.pool.adopt_again())

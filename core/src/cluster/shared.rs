@@ -14,6 +14,7 @@ use super::{
     Network, Peers, RunLocation,
     batch::Batcher,
     members::{Members, MembersCache},
+    optional::OptionalReplicas,
     parity::build::Group,
     start_news::StartNews,
     tree::Tree,
@@ -62,6 +63,7 @@ pub(crate) struct ClusterState {
     trees: Mutex<Recent<(RunLocation, String), Arc<Tree>, 32>>,
     /// By node and topic. The same holds here.
     batchers: Mutex<Recent<BatchKey, Arc<Batcher>, 128>>,
+    pub(crate) optional_replicas: OptionalReplicas,
 }
 
 type BatchKey = (String, String, RunLocation);

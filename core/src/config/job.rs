@@ -11,6 +11,19 @@ const NAME_BYTES_MAX: usize = 512;
 /// A file in the directory of a run whose jobs start their own agents.
 pub(crate) const JOB_AGENTS: &str = "_job_agents";
 
+/// Whether the jobs of the run in `home` have started their own agents although their nodes share that
+/// folder. Such a run can be resumed without agents.
+pub(crate) fn is_marked_as_shared(home: &Path) -> bool {
+    std::fs::read(home.join(JOB_AGENTS)).is_ok_and(|id| id.starts_with(b"shared-"))
+}
+
+/// Whether only agents of the job can read all checkpoints of the run in `home`.
+#[doc(hidden)]
+#[must_use]
+pub fn needs_job_agents(home: &Path) -> bool {
+    home.join(JOB_AGENTS).exists() && !is_marked_as_shared(home)
+}
+
 /// How the directories of such agents begin.
 pub const AGENT_DIR_PREFIX: &str = ".job-";
 
@@ -24,7 +37,13 @@ pub fn agent_dir(ram_dir: &Path) -> PathBuf {
 
 /// The lock that this agent holds.
 pub(crate) fn agent_lock(ram_dir: &Path) -> PathBuf {
-    agent_dir(ram_dir).join("run.lock")
+    agent_lock_in(&agent_dir(ram_dir))
+}
+
+#[doc(hidden)]
+#[must_use]
+pub fn agent_lock_in(agent_dir: &Path) -> PathBuf {
+    agent_dir.join("run.lock")
 }
 
 /// The names of a job. They stay the same over its restarts.

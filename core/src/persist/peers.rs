@@ -51,6 +51,7 @@ use crate::{
     cluster::{
         Peers,
         decisions::{RankProgress, StepOutcome},
+        optional::NO_ROOM,
         send::{Outbound, PeerReceipt, inform, send},
         shared::LocalSavers,
     },
@@ -107,6 +108,8 @@ struct ReplicaProgress {
     below: Option<Duration>,
     /// A save waits for the only slot, which holds this step.
     wanted: Option<u64>,
+    /// It was logged that the job has given up its optional replicas.
+    has_reported_no_room: bool,
 }
 
 /// The other nodes of a run, and what they hold already.
@@ -186,6 +189,31 @@ impl PeerLane {
         let sent = self.send_own()?;
         let watched = self.watch()?;
         Ok(chosen || sent || watched || self.repair()?)
+    }
+
+    /// See `cluster::optional`.
+    fn are_optional(&self) -> bool {
+        self.peers.cluster.optional_replicas.are_optional()
+    }
+
+    fn give_up(&self) {
+        self.peers.cluster.optional_replicas.give_up(self.context.record.attempt.number);
+    }
+
+    fn has_given_up(&self) -> bool {
+        self.peers.cluster.optional_replicas.are_given_up(self.context.record.attempt.number)
+    }
+
+    fn report_no_room(&self, step: u64) {
+        let has_reported = std::mem::replace(&mut locked(&self.state).has_reported_no_room, true);
+        if self.context.config.leads() && !has_reported {
+            let text = format!(
+                "{NO_ROOM}, so this job continues without them. Its newest step still survives a crash, \
+                 but after the loss of a node it resumes from the shared folder. To keep the replicas, \
+                 give the nodes more memory or a larger /dev/shm"
+            );
+            self.context.event_log.warn("replicas_do_not_fit", Some(step), text);
+        }
     }
 
     /// The step that is being sent.
@@ -311,7 +339,12 @@ impl PeerLane {
             return Ok(false);
         }
         let (rank, decisions) = (self.context.config.rank, &self.context.decisions);
-        match self.protect(step, &deadline) {
+        let sent = if self.has_given_up() {
+            Err(Error::unavailable(NO_ROOM))
+        } else {
+            self.protect(step, &deadline)
+        };
+        match sent {
             Ok((parity, receipts)) => {
                 let has_parity = parity.is_some();
                 self.context.report_copied(step, RankProgress::Held, parity.as_deref())?;
@@ -329,7 +362,7 @@ impl PeerLane {
             }
             Err(_) if self.context.lifecycle.is_stopped() => {}
             Err(e) => {
-                let why = blame(Rank(rank), &e);
+                let why = if self.has_given_up() { NO_ROOM.into() } else { blame(Rank(rank), &e) };
                 match decisions.on_peers(step, StepOutcome::GivenUp(why.clone())) {
                     // This rank had its replicas under an earlier agent.
                     Ok(StepOutcome::Whole) => self.was_completed_before(step),
@@ -362,6 +395,10 @@ impl PeerLane {
                     Ok(receipt) => receipts.push(receipt),
                     // This rank's own bytes are damaged, so another node would refuse them too.
                     Err(e @ Error::Damaged { .. }) => return Err(e),
+                    Err(e) if self.are_optional() && e.chain().contains(NO_ROOM) => {
+                        self.give_up();
+                        return Err(e);
+                    }
                     Err(e) => {
                         tracing::debug!(
                             "{node} did not accept the replica of {key}, {rank}: {}",
@@ -578,14 +615,14 @@ impl PeerLane {
         if self.context.config.redundancy != Default::default() {
             *locked(&self.node.protection) = None; // A new agent of the leader may have other groups.
         }
-        let error = Level::Peer.not_reached(step, why);
-        add(&self.context.event_log.counters.peer_failed, 1);
-        self.failures.report(
-            &self.context.event_log,
-            "peers_failed",
-            Some(step),
-            &error.to_string(),
-        );
+        if why == NO_ROOM {
+            self.give_up();
+            self.report_no_room(step);
+        } else {
+            let error = Level::Peer.not_reached(step, why).to_string();
+            add(&self.context.event_log.counters.peer_failed, 1);
+            self.failures.report(&self.context.event_log, "peers_failed", Some(step), &error);
+        }
         if let Some(shard) = self.shards.get(step) {
             self.context.outcomes().set(&shard.save, Level::Peer, Outcome::Failed(why.into()));
         }

@@ -35,7 +35,7 @@ impl Persister {
 
     /// Whether the other nodes have stored this rank's last step in all its tiers. The lanes then wait only
     /// for the lost node.
-    fn is_stored_without_lost_node(&self) -> bool {
+    pub(crate) fn is_stored_without_lost_node(&self) -> bool {
         let Some(step) = self.shards.lock().shards.keys().next_back().copied() else {
             return false;
         };
@@ -98,6 +98,11 @@ impl Persister {
     /// The newest step in RAM, if the agents have sealed it on their disks without the ranks of a lost node.
     pub(crate) fn rescued(&self) -> Option<u64> {
         self.newest().map(|key| key.step.0).filter(|step| self.disk.rescued() == Some(*step))
+    }
+
+    /// A node of the job whose agent is gone.
+    pub(crate) fn lost_node(&self) -> Option<String> {
+        self.peers.as_ref()?.lost_node()
     }
 
     /// The newest step of which all ranks have their replicas on other nodes.

@@ -275,7 +275,7 @@ fn copy_shards(
 }
 
 /// Copies one shard. Returns false if the destination had it already.
-fn copy_shard(
+pub(crate) fn copy_shard(
     shard: &ShardReader,
     place: &Arc<dyn Tier>,
     progress: &(dyn Fn(u64) + Sync),

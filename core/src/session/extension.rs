@@ -29,6 +29,10 @@ pub(crate) enum Request {
     Refuse { why: String },
     /// Asks whether another rank has reported that.
     Refusal,
+    /// This rank's script has failed.
+    ReportFailure,
+    /// Asks whether the job has lost another rank. Without an agent, the locks of `suspects` are checked.
+    FindLoss { suspects: Vec<u32> },
 }
 
 /// Requests that may come before an attempt.
@@ -82,6 +86,8 @@ pub(crate) struct Reply {
     pub(crate) experience: Experience,
     pub(crate) lost_work: Option<LostWork>,
     pub(crate) refusal: Option<String>,
+    /// What the job has lost, in words.
+    pub(crate) loss: Option<String>,
     /// A slow tier has a further slot, or can expect one.
     pub(crate) has_spare_memory: bool,
 }

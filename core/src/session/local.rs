@@ -16,6 +16,7 @@ mod adapter;
 mod close;
 mod home;
 mod leading;
+mod loss;
 mod pin;
 mod pressure;
 mod reclaim;
@@ -456,11 +457,13 @@ impl LocalSession {
     /// another node, and runs `work` once more.
     fn with_room<T>(&self, work: impl Fn() -> Result<T>) -> Result<T> {
         let done = work();
-        if self.live.is_none() || !matches!(done, Err(Error::Budget { .. })) {
+        let may_reclaim = self.live.is_some() || self.storage.has_job_agent;
+        if !may_reclaim || !matches!(done, Err(Error::Budget { .. })) {
             return done;
         }
         let freed = reclaim::reclaim(&self.storage.config);
-        let has_moved = self.running().is_some_and(|(_, persister)| persister.clear_moved());
+        let has_moved = self.live.is_some()
+            && self.running().is_some_and(|(_, persister)| persister.clear_moved());
         if freed.is_empty() && !has_moved {
             return done;
         }

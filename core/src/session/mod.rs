@@ -13,6 +13,7 @@
 
 pub(crate) mod context;
 pub(crate) mod extension;
+pub(crate) mod last_copies;
 pub(crate) mod local;
 pub(crate) mod start;
 

@@ -23,7 +23,7 @@ use std::{
         Arc, LazyLock, Mutex, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use self::lease::{Lease, Liveness, NETWORK_LEASE, Watch};
@@ -40,6 +40,8 @@ use crate::{
     },
 };
 
+/// How the file of a lock begins after [`Ownership::sign_off`].
+const SIGNED_OFF: &str = "closed\n";
 const POLL: Duration = Duration::from_millis(20);
 /// A shorter wait is most often for a process that is exiting.
 pub(crate) const LOG_AFTER: Duration = Duration::from_millis(500);
@@ -116,6 +118,8 @@ struct Rival {
     /// Not positive if it is on another host or in another container.
     pid: i32,
     lease: Option<Lease>,
+    /// The time of the lock file.
+    written_at: Option<SystemTime>,
 }
 
 impl Rival {
@@ -224,7 +228,10 @@ impl Ownership {
         on_expiry: &dyn Fn() -> Result<()>,
     ) -> Result<Self> {
         make_dirs(path.parent().unwrap_or(path), false)?;
-        let (begun, mut watch, mut is_logged) = (clock.monotonic(), Watch::default(), false);
+        let begun = clock.monotonic();
+        let mut watch = Watch::default();
+        let mut is_logged = false;
+        let mut is_first_look = true;
         loop {
             let rival = match Self::try_take(path, LockMode::Leases(own))? {
                 Ok(owned) => return Ok(owned),
@@ -233,7 +240,7 @@ impl Ownership {
             let waited = clock.monotonic().saturating_sub(begun);
             let mut log = |who: &dyn std::fmt::Display, lease: Duration| {
                 if waited >= LOG_AFTER && !std::mem::replace(&mut is_logged, true) {
-                    let seconds = lease.as_secs();
+                    let seconds = lease.as_secs_f64().ceil();
                     tracing::warn!(
                         "{what} is locked by {who}: waiting up to {seconds} s for its lease to expire, \
                          or {} s for it to end",
@@ -243,13 +250,18 @@ impl Ownership {
             };
             let may_refuse = match &rival.lease {
                 Some(lease) if lease.memory != own.memory => {
-                    log(lease, lease.length());
                     let liveness = watch.observe(lease, waited);
+                    log(lease, watch.left());
                     if liveness == Liveness::Expired {
                         tracing::warn!("taking over {what} from {lease}, which is dead or frozen");
                         on_expiry().and_then(|()| remove(path))?;
                     } else {
-                        check_writable(path, own)?;
+                        let probed_at = check_writable(path, own)?;
+                        let age = rival.written_at.and_then(|it| probed_at.duration_since(it).ok());
+                        if let Some(age) = age.filter(|_| is_first_look) {
+                            watch.note_age(age, clock.monotonic().saturating_sub(begun));
+                        }
+                        is_first_look = false;
                     }
                     liveness == Liveness::Renewed
                 }
@@ -308,7 +320,7 @@ impl Ownership {
             && let Some(owned) = table.owned.get(&id).filter(|o| o.is_ours())
         {
             if owned.is_cleaning || matches!(how, LockMode::Refused | LockMode::Cleans) {
-                return Ok(Err(Rival { pid: me.cast_signed(), lease: None }));
+                return Ok(Err(Rival { pid: me.cast_signed(), lease: None, written_at: None }));
             }
             owned.generation.store(generation, Ordering::Release);
             return Ok(Ok(Self { lock: owned.clone(), generation }));
@@ -317,12 +329,14 @@ impl Ownership {
         open.read(true).write(true).create(true).truncate(false);
         let file = sys::open_regular(&mut open, path).at("open", path)?;
         if let sys::Lock::HeldBy(pid) = sys::lock(&file).map_err(|e| refused(e, path))? {
-            return Ok(Err(Rival { pid, lease: Lease::read(&file) }));
+            let lease = Lease::read(&file);
+            let written_at = file.metadata().and_then(|it| it.modified()).ok();
+            return Ok(Err(Rival { pid, lease, written_at }));
         }
         let id = id_of(&file.metadata().at("stat", path)?);
         if file_id(path)? != Some(id) {
             // Removed between the two calls: nobody else would use this file.
-            return Ok(Err(Rival { pid: 0, lease: None }));
+            return Ok(Err(Rival { pid: 0, lease: None, written_at: None }));
         }
         // Some FUSE mounts cannot overwrite a file. A holder without a lease is never displaced.
         let lease = match how {
@@ -384,6 +398,19 @@ impl Ownership {
         self.check()
     }
 
+    /// Marks the file of a lock that is about to be released, so that nobody takes its owner for dead.
+    pub(crate) fn sign_off(&self) {
+        if !self.is_current() {
+            return;
+        }
+        let mut lease = locked(&self.lock.lease);
+        *lease = None;
+        if let Some(file) = &*locked(&self.lock.file) {
+            // The spaces replace the lease. Without the mark, other ranks only obey a SIGTERM earlier.
+            let _ = file.write_all_at(format!("{SIGNED_OFF:256}").as_bytes(), 0);
+        }
+    }
+
     /// Releases the lock now, although this value still exists. Another process can then take the rank.
     /// Does nothing if another handle of this process has taken the lock over.
     pub(crate) fn release(&self) {
@@ -409,10 +436,12 @@ impl Drop for Ownership {
     }
 }
 
-/// Writes beside the lock at `path`. This fails or waits if the holder's renewals do.
-fn check_writable(path: &Path, lease: &Lease) -> Result<()> {
+/// Writes beside the lock at `path`. This fails or waits if the holder's renewals do. Returns the time
+/// that the file system has given to the write.
+fn check_writable(path: &Path, lease: &Lease) -> Result<SystemTime> {
     let probe = path.with_file_name(format!("probe-{}", writer_suffix()));
-    let written = File::create_new(&probe).and_then(|file| lease.write(&file));
+    let written = File::create_new(&probe)
+        .and_then(|file| lease.write(&file).and_then(|()| file.metadata()?.modified()));
     remove(&probe).and(written.at("write", &probe))
 }
 
@@ -435,6 +464,24 @@ fn refused(source: std::io::Error, path: &Path) -> Error {
 /// The file system failed.
 pub fn is_held(path: &Path) -> Result<bool> {
     Ok(holder(path)?.is_some())
+}
+
+/// True if the last owner of the lock at `path` has ended without [`Ownership::sign_off`].
+pub(crate) fn is_abandoned(path: &Path) -> Result<bool> {
+    // Closing a descriptor would drop a lock that this process has, or takes meanwhile.
+    let table = locked(&TABLE);
+    let Some(id) = file_id(path)? else { return Ok(false) };
+    if table.owned.contains_key(&id) {
+        return Ok(false);
+    }
+    let file = sys::open_regular(OpenOptions::new().read(true), path).at("open", path)?;
+    if sys::holder(&file).at("check the lock on", path)?.is_some() {
+        return Ok(false);
+    }
+    let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
+    let mut first = [0; SIGNED_OFF.len()];
+    let len = file.read_at(&mut first, 0).at("read", path)?;
+    Ok(first[..len] != *SIGNED_OFF.as_bytes())
 }
 
 /// Which process has a lock.

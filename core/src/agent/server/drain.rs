@@ -42,7 +42,7 @@ const LOOK: Duration = Duration::from_millis(20);
 const LEADER_WITHIN: Duration = Duration::from_secs(1);
 
 /// Flushes the ranks of one run. Only the leader chooses steps for disk, and it may be on another node.
-fn flush(hosted_ranks: &[Arc<HostedRank>]) {
+pub(super) fn flush(hosted_ranks: &[Arc<HostedRank>]) {
     hosted_ranks.iter().for_each(|hosted| hosted.flush_now());
     let waiting = hosted_ranks.iter().filter(|hosted| !hosted.is_stored());
     let request = waiting.filter_map(|hosted| {
@@ -166,7 +166,7 @@ impl HostedRank {
         self.session.running().is_some_and(|(_, persister)| persister.rescued().is_some())
     }
 
-    fn is_stored(&self) -> bool {
+    pub(super) fn is_stored(&self) -> bool {
         self.is_durable() || self.is_rescued()
     }
 

@@ -253,6 +253,7 @@ impl HostedRank {
         }
         drop(state);
         if dead {
+            self.report_death();
             self.died(clock);
         }
     }
@@ -278,7 +279,26 @@ impl HostedRank {
     /// Checks whether the trainer died unnoticed, and frees its slots if it did.
     pub(super) fn check_trainer(&self, clock: &dyn Clock) {
         if self.has_lost_trainer(clock) {
+            self.report_death();
             self.died(clock);
+        }
+    }
+
+    /// Tells the other ranks. This runs on a thread of its own, because the leader's node may be lost too.
+    fn report_death(&self) {
+        let config = &self.session.storage.config;
+        let Some((_, persister)) = self.session.running() else { return };
+        if config.is_lone() || persister.is_fenced() {
+            return;
+        }
+        let rank = config.rank;
+        let record = move || {
+            if let Err(e) = persister.decisions().record_loss(rank) {
+                tracing::debug!("could not record the death of rank {rank}: {}", e.chain());
+            }
+        };
+        if let Err(e) = std::thread::Builder::new().name("tierkeep-decide".into()).spawn(record) {
+            tracing::error!("could not start a thread to record the death of rank {rank}: {e}");
         }
     }
 

@@ -87,8 +87,12 @@ impl Replicas {
         location: &RunLocation,
         place: (PathBuf, u32),
     ) -> Result<((PathBuf, u32), Arc<ReplicaStore>)> {
-        let (rank, ram_dir, budget) =
-            (Rank(place.1), self.node.ram_dir(location), self.node.budget(location, false)?);
+        let rank = Rank(place.1);
+        let ram_dir = self.node.ram_dir(location);
+        let mut budget = self.node.budget(location, false)?;
+        if self.node.cluster.optional_replicas.are_optional() {
+            budget = budget.optional(0);
+        }
         let mut replica_stores = locked(&self.stores);
         if self.owns(&place) {
             return Err(Error::Fenced {

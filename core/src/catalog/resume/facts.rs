@@ -55,6 +55,10 @@ pub(crate) struct Facts {
     /// See [`Starter::meets_in_bucket`].
     pub(super) meets_in_bucket: bool,
     pub(super) has_node_disks: bool,
+    /// See [`Starter::needs_no_nodes`].
+    pub(super) needs_no_nodes: bool,
+    /// For a start with agents, or after one: [`Starter::newest_in_ram`] of the last attempt.
+    pub(super) newest_in_ram: Option<u64>,
     /// For a start without connected agents: what its disk shows.
     pub(super) last_start: Option<LastStart>,
     pub(super) misses_agent: bool,
@@ -118,6 +122,7 @@ impl Facts {
             meets_in_bucket: starter.is_some_and(Starter::meets_in_bucket),
             has_node_disks: starter
                 .map_or(!sources.home.is_shared(), |it| it.has_node_disks(&attempts)),
+            needs_no_nodes: starter.is_some_and(Starter::needs_no_nodes),
             deleted_step: DeletedStep::find(sources, &attempts, target)?,
             attempts,
             evidence,
@@ -129,6 +134,13 @@ impl Facts {
         } else if starter.is_some() && Evidence::has_node_files(sources) {
             facts.last_start = Some(LastStart::on(sources.home)?);
             facts.misses_agent = starter.is_some_and(Starter::misses_agent);
+        }
+        let had_agents = sources.others.is_some() || facts.last_start.is_some();
+        if let Some((starter, last)) = starter.zip(facts.attempts.newest())
+            && had_agents
+            && facts.silent.is_empty()
+        {
+            facts.newest_in_ram = starter.newest_in_ram(last);
         }
         if !facts.deletions(sources, BY_RM)?.is_empty() {
             // A folder with records and no roster is a restored backup.

@@ -329,14 +329,15 @@ impl<'a> Decision<'a> {
     fn fall_back(&mut self, risk: Risk) -> Result<String, Stop> {
         if risk.may_appear {
             // A node that boots brings back only its disk.
-            let is_long =
-                self.facts.has_node_disks || self.facts.nodes.is_cut_off() || self.is_strict();
+            let is_long = self.facts.has_node_disks
+                || self.facts.nodes.is_cut_off()
+                || self.needs_all_nodes();
             self.wait_for_nodes(if is_long { Waited::Long } else { Waited::Short }, &risk.who)?;
         }
         let older = self.plan.found.key();
         let is_explained = self.facts.has_common_tier() || !self.may_be_far(&risk, older.as_ref());
         let is_accepted = self.request.fallback >= Fallback::AnyStep && older.is_some();
-        if self.is_strict() || !(is_explained || is_accepted) {
+        if self.needs_all_nodes() || !(is_explained || is_accepted) {
             let has_waited = risk.may_appear && self.waited == Waited::Long;
             return Err(Verdict::Refuse(Refusal::MissingNodes {
                 risk: risk.into(),
@@ -461,7 +462,31 @@ impl<'a> Decision<'a> {
             plan.skipped
                 .push(Skipped::Other(format!("{key}, which did not reach the disks of all nodes")));
         }
+        self.name_step_lost_in_ram();
         Ok(())
+    }
+
+    /// A step that was complete in RAM is never left behind in silence, even if all nodes answer.
+    fn name_step_lost_in_ram(&mut self) {
+        let Facts { attempts, evidence, job, newest_in_ram, .. } = self.facts;
+        let Some((last, parent)) = attempts.newest().zip(self.plan.found.parent) else { return };
+        let is_explained = !self.plan.skipped.is_empty()
+            && evidence.found.iter().any(|found| found.key.step.0 > parent.step);
+        let replicated = evidence.on_peers.iter().filter(|key| key.attempt.is(&last.attempt));
+        let newest = replicated.map(|key| key.step.0).chain(*newest_in_ram).max();
+        let is_deleted = |step: u64| evidence.deleted.iter().any(|key| key.step.0 == step);
+        if let Some(step) = newest.filter(|step| *step > parent.step && !is_deleted(*step))
+            && job.is_some()
+            && self.plan.takes_newest
+            && self.facts.deleted_step.is_none()
+            && !is_explained
+        {
+            self.plan.skipped.push(Skipped::Other(format!(
+                "step {step}, which was only in RAM, and resumes from step {}. The nodes that had \
+                 some of its shards and their replicas have been replaced or have lost their memory",
+                parent.step
+            )));
+        }
     }
 
     /// Replaces a step that may not have been trained with the stop's step. This follows all rules, which
@@ -554,6 +579,11 @@ impl<'a> Decision<'a> {
         self.request.fallback == Fallback::Never
     }
 
+    /// Replicas that nobody has asked for must not make a strict start refuse what it accepts without them.
+    fn needs_all_nodes(&self) -> bool {
+        self.is_strict() && !self.facts.needs_no_nodes
+    }
+
     fn wait(&self, until: Waited, who: &str) -> Result<(), Stop> {
         if self.waited < until {
             Err(Verdict::Wait { until, who: who.into() }.into())
@@ -563,6 +593,10 @@ impl<'a> Decision<'a> {
     }
 
     fn wait_for_nodes(&self, until: Waited, who: &str) -> Result<(), Stop> {
-        if self.facts.nodes.may_grow() || self.is_strict() { self.wait(until, who) } else { Ok(()) }
+        if self.facts.nodes.may_grow() || self.needs_all_nodes() {
+            self.wait(until, who)
+        } else {
+            Ok(())
+        }
     }
 }

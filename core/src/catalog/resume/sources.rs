@@ -52,6 +52,10 @@ pub(crate) trait Starter {
     fn job(&self) -> &JobNames;
     /// Whether nodes keep steps on disks that other nodes cannot mount.
     fn has_node_disks(&self, attempts: &Attempts) -> bool;
+    /// Whether the nodes share the run's folder, and nobody has asked for the replicas that they may have.
+    fn needs_no_nodes(&self) -> bool;
+    /// The newest step that was complete in the RAM of an attempt, if its decisions are on this disk.
+    fn newest_in_ram(&self, attempt: &AttemptRecord) -> Option<u64>;
     /// Whether the run has a bucket, and only that would show a later start on other nodes.
     fn meets_in_bucket(&self) -> bool;
     /// Whether this node's agent is down, and not turned off.

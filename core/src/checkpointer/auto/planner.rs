@@ -12,6 +12,10 @@ const PLAN_SECONDS: f64 = 5.0;
 /// The most steps between two plans. It limits the damage if steps suddenly get slower.
 const PLAN_STEPS: u64 = 1000;
 
+/// The speed of the steps is averaged over one to two times this. A host that only queues work for its device
+/// finishes several steps at once, and then waits for all of them.
+const AVERAGE_SECONDS: f64 = 30.0;
+
 /// The shortest delay of a plan that is worth a warning.
 const LATE_SECONDS: f64 = 60.0;
 
@@ -25,6 +29,8 @@ pub(super) struct Planner {
     saved_at: [Option<f64>; 3],
     /// The step and the time of the last plan or save.
     previous: (u64, f64),
+    /// The steps and the times of two earlier plans. The average speed counts from the older one.
+    averaged_from: Option<[(u64, f64); 2]>,
     /// When a step first found the next plan overdue.
     late_since: Option<f64>,
     /// The number and the step of the next plan.
@@ -64,6 +70,7 @@ impl Planner {
             has_checkpoint: resumed.is_some(),
             saved_at: [None; 3],
             previous: (step, 0.0),
+            averaged_from: None,
             late_since: None,
             number: 0,
             next: step.saturating_add(1),
@@ -128,7 +135,12 @@ impl Planner {
     fn plan_after(&self, config: &Config, step: u64, now: f64, pause: f64) -> Plan {
         // The first step says nothing about the speed: the job may have resumed from another tool's files.
         let steps = if self.number == 0 { 1 } else { step.saturating_sub(self.previous.0).max(1) };
-        let ahead = (pause * steps as f64 / (now - self.previous.1).max(1e-9)).ceil() as u64;
+        let speed = |steps: u64, since: f64| steps as f64 / (now - since).max(1e-9);
+        let recent = speed(steps, self.previous.1);
+        let average = self
+            .averaged_from
+            .map_or(recent, |[(from, since), _]| speed(step.saturating_sub(from), since));
+        let ahead = (pause * recent.min(average)).ceil() as u64;
         let next = step.saturating_add(ahead.clamp(1, steps.saturating_mul(4).min(PLAN_STEPS)));
         let kept =
             kept_multiples(config).map(|(every, _)| (step / every + 1).saturating_mul(every));
@@ -143,6 +155,10 @@ impl Planner {
 
     pub(super) fn follow(&mut self, plan: &Plan, now: f64) {
         (self.number, self.next, self.previous) = (plan.number + 1, plan.next, (plan.step, now));
+        let [older, newer] = self.averaged_from.get_or_insert([self.previous; 2]);
+        if now - newer.1 >= AVERAGE_SECONDS {
+            *older = std::mem::replace(newer, self.previous);
+        }
     }
 
     pub(super) fn was_saved(&mut self, step: u64, depth: Depth, now: f64) {

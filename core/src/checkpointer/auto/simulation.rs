@@ -256,3 +256,21 @@ fn warning_gives_the_share_of_training_that_the_daily_limit_has_cost() {
     }
     assert_eq!(LARGE.automatic(&config(), &[(60.0, false); 5]).warning, None);
 }
+
+#[test]
+fn host_that_runs_ahead_of_its_device_still_plans_every_few_steps() {
+    let config = config();
+    let mut planner = Planner::new(Some(0));
+    let mut furthest = 0;
+    while planner.next < 1000 {
+        let step = planner.next;
+        // A step takes 2 s, but the host waits for its device only at every tenth one.
+        let now = (step / 10 * 20) as f64 + (step % 10) as f64 / 1000.0;
+        let plan = planner.propose_no_save(&config, step, now);
+        planner.follow(&plan, now);
+        if step >= 50 {
+            furthest = furthest.max(plan.next - step);
+        }
+    }
+    assert!(furthest <= 4, "{furthest}");
+}

@@ -59,6 +59,8 @@ pub(super) enum Topic {
     LostWork,
     /// A saving rank has closed after its restore failed, so no step will be complete.
     Refusal,
+    /// A rank has died or failed, so ranks that wait for it need not outlive a SIGTERM.
+    Loss,
 }
 
 /// What has to get past a step before its decisions are deleted.
@@ -77,7 +79,7 @@ pub(super) enum Expiry {
 }
 
 /// Each topic with the first word of its names.
-const TOPICS: [(Topic, &str, Expiry); 32] = [
+const TOPICS: [(Topic, &str, Expiry); 33] = [
     (Topic::Due, "due", Expiry::Disk),
     (Topic::Saving, "save", Expiry::Disk),
     (Topic::Report(RankProgress::InRam), "inram", Expiry::Disk),
@@ -110,6 +112,7 @@ const TOPICS: [(Topic, &str, Expiry); 32] = [
     (Topic::Intervals, "intervals", Expiry::Attempt),
     (Topic::Refusal, "refusal", Expiry::Attempt),
     (Topic::LostWork, "lostwork", Expiry::Attempt),
+    (Topic::Loss, "loss", Expiry::Attempt),
 ];
 
 /// The name of a decision or report: `<topic>[-<step>][-<detail>]`.
@@ -180,7 +183,7 @@ mod tests {
         let words = TOPICS.map(|row| row.0.name().0).join(" ");
         let released = "due save inram alike ram carry ondisk gaveup sealed nonfinite stays copy held peers \
                         send inbucket bucket keep backlog bye stop init nodes writing replicating \
-                        uploading queued source plan intervals refusal lostwork";
+                        uploading queued source plan intervals refusal lostwork loss";
         assert_eq!(words, released);
         let name = Topic::Report(RankProgress::Held).at(7).with(3);
         assert_eq!((&*name, step_of(&name)), ("held-00000000000000000007-3", Some((7, "3"))));

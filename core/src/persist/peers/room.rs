@@ -33,6 +33,9 @@ impl PeerLane {
     /// The RAM that this node must keep free for other nodes, if shards have `len` bytes: its parity of two
     /// steps, or the replicas of the first steps, until they have arrived. Asks no other node.
     pub(in crate::persist) fn promised_bytes(&self, len: u64) -> u64 {
+        if self.has_given_up() {
+            return 0;
+        }
         let me = self.peers.network.me();
         let bytes = len.saturating_mul(self.ranks_on(&me) as u64);
         if self.context.config.redundancy == Default::default() {
@@ -53,7 +56,7 @@ impl PeerLane {
     pub(super) fn check_room(&self) {
         let (bytes, ranks) = {
             let mut sizes = locked(&self.node.sizes);
-            if !std::mem::take(&mut sizes.is_unchecked) {
+            if !std::mem::take(&mut sizes.is_unchecked) || self.are_optional() {
                 return;
             }
             (

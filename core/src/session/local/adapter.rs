@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::LocalSession;
+use super::{LocalSession, loss};
 use crate::{
     catalog::resume,
     catalog::{attempt::AttemptRecord, notes},
@@ -195,7 +195,11 @@ impl RunningAttempt for LocalAttempt {
     }
 
     fn request(&self, request: Request) -> Result<Reply> {
-        let is_optional = matches!(request, Request::Plan { proposal, .. } if !proposal.stops);
+        let is_optional = match &request {
+            Request::Plan { proposal, .. } => !proposal.stops,
+            Request::ReportFailure | Request::FindLoss { .. } => true,
+            _ => false,
+        };
         let _scope = self.persister.limit_calls(is_optional);
         match request {
             Request::OpenProgress => return self.session.open_progress(&self.record),
@@ -211,6 +215,14 @@ impl RunningAttempt for LocalAttempt {
             Request::Refusal => {
                 let refusal = self.persister.decisions().refusal()?;
                 return Ok(Reply { refusal, ..Reply::default() });
+            }
+            Request::ReportFailure => {
+                self.persister.decisions().record_loss(self.session.storage.config.rank)?;
+            }
+            Request::FindLoss { suspects } => {
+                let storage = &self.session.storage;
+                let loss = loss::find(storage, &self.record, &self.persister, &suspects)?;
+                return Ok(Reply { loss, ..Reply::default() });
             }
             Request::Plan { proposal, intervals } => return self.plan(proposal, intervals),
         }

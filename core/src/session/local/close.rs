@@ -223,6 +223,9 @@ impl LocalSession {
                     crate::util::files::remove(&live_lock(&config.ram_dir(), Rank(config.rank)));
             }
             self.live.iter().for_each(Ownership::release);
+            if self.storage.config.world > 1 && !self.storage.is_hosted {
+                self.storage.ownership.sign_off();
+            }
             self.storage.ownership.release();
             if self.storage.config.is_lone() {
                 self.end_start(); // No other rank needs the lock.

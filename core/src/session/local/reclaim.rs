@@ -1,8 +1,9 @@
 //! Frees the memory of dead runs when a live run needs it.
 //!
 //! RAM is a cache. What a dead run left there helps only that run's next start, and helps nobody if its
-//! disk has the same checkpoints or if the run was deleted. A trainer without an agent reclaims memory
-//! here when its own slots do not fit. An agent frees memory by itself (`agent::server`).
+//! disk has the same checkpoints or if the run was deleted. A trainer, or its job's own agent,
+//! reclaims memory here when its slots do not fit. An installed agent frees memory by itself
+//! (`agent::server`).
 //!
 //! # Invariants
 //!
@@ -12,6 +13,7 @@
 //!   with a kept step, and only if the newest complete step is undamaged.
 //! - A run counts as deleted only if the file system that it was on is still mounted.
 //! - Memory that does not name its run stays, because an older release or an agent wrote it.
+//! - So does an agent's memory, unless a job on a shared folder has started that agent, and both are dead.
 
 use std::{
     collections::BTreeMap,
@@ -30,7 +32,10 @@ use crate::{
         retention::pins,
         survey::{CheckpointListing, has_lost_payload, survey},
     },
-    config::Config,
+    config::{
+        Config,
+        job::{agent_dir, agent_lock, is_marked_as_shared},
+    },
     error::{Context, Result},
     format::paths::{CheckpointKey, parse_manifest_name, parse_step_dir},
     ids::{Rank, Step},
@@ -85,13 +90,20 @@ pub(super) fn reclaim(config: &Config) -> Vec<String> {
 fn reclaim_from(dir: &Path) -> Result<Option<String>> {
     let ram = MemoryTier::reader(dir);
     let Some(origin) = Origin::read(dir) else { return Ok(None) };
-    if OF_AGENTS.iter().any(|name| dir.join(name).exists()) {
-        return Ok(None);
-    }
     // Held until the memory is freed. A start of that run waits for these locks.
     let mut locks = Vec::new();
     let ranks = ram.list(LIVE)?;
-    if ranks.is_empty() {
+    if OF_AGENTS.iter().any(|name| dir.join(name).exists()) {
+        let lease = agent_dir(dir).join("lease");
+        if !lease.exists()
+            || is_held(&agent_lock(dir))?
+            || !is_marked_as_shared(&origin.destination)
+        {
+            return Ok(None);
+        }
+        let Some(lock) = Ownership::if_free(&lease)? else { return Ok(None) };
+        locks.push(lock);
+    } else if ranks.is_empty() {
         return Ok(None); // An agent or an older release keeps it.
     }
     for entry in ranks {

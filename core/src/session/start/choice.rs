@@ -26,7 +26,7 @@ use crate::{
         resume_point::{ResumeRequest, answering, describe_silent},
     },
     cluster::{ANSWER_WITHIN, answers::NodeAnswers, inventory::Inventory, notice::Notice},
-    config::job::JobNames,
+    config::job::{JobNames, is_marked_as_shared},
     error::{Error, ErrorKind, Result},
     restore::probe::filesystem,
     session::context::RankStorage,
@@ -206,7 +206,21 @@ impl Starter for Round<'_> {
             attempts.newest().zip(missing).map(|(last, node)| user_mark(&last.attempt, node));
         !config.is_bucket_only()
             && !disk.is_shared()
+            && !is_marked_as_shared(&config.home())
             && mark.is_none_or(|mark| disk.open(&mark).is_err())
+    }
+
+    fn needs_no_nodes(&self) -> bool {
+        let config = &self.storage.config;
+        let wants_replicas = config.replicas.is_some_and(|replicas| replicas > 0)
+            || config.redundancy != Default::default();
+        !wants_replicas && is_marked_as_shared(&config.home())
+    }
+
+    fn newest_in_ram(&self, attempt: &AttemptRecord) -> Option<u64> {
+        let decisions = rescue::decisions_of(self.storage, attempt);
+        let steps = decisions.progress.complete_in_ram(&attempt.savers).ok()?;
+        steps.into_iter().rfind(|(_, was_known)| *was_known).map(|(step, _)| step)
     }
 
     fn meets_in_bucket(&self) -> bool {

@@ -147,14 +147,14 @@ impl Budget {
         Self { among: Some(others), spare: SpareSignals::of_agent(own), ..self }
     }
 
-    /// The same budget for extra slots, which must leave room for `promised` bytes.
-    pub(super) fn optional(&self, promised: u64) -> Self {
+    /// The same budget for extra slots and optional replicas, which must leave room for `promised` bytes.
+    pub(crate) fn optional(&self, promised: u64) -> Self {
         Self { spare_beyond: Some(promised), ..self.clone() }
     }
 
     /// Whether a rank with `bytes` in so many `slots` has to give back its further ones. They go well before
     /// the others would move to files.
-    pub(super) fn wants_spare_back(&self, bytes: u64, slots: usize) -> bool {
+    pub(crate) fn wants_spare_back(&self, bytes: u64, slots: usize) -> bool {
         let free = self.groups().iter().map(|group| group.free()).chain(machine_available()).min();
         // Data loaders and other users' jobs share the tmpfs, and cannot ask.
         let slot_bytes = bytes / slots.max(1) as u64;
@@ -228,6 +228,18 @@ impl Budget {
         })
     }
 
+    /// The bytes that the files below `run_dir` could take, if no other file went.
+    ///
+    /// # Errors
+    /// The file system did not answer.
+    #[doc(hidden)]
+    pub fn room_for(&self, run_dir: &Path) -> Result<u64> {
+        let used = self.used()?;
+        let own = usage_below(run_dir, LEVELS, gone).map_or(0, |usage| usage.used);
+        let in_machine = machine_available().map_or(u64::MAX, |free| free.saturating_add(own));
+        Ok(self.limit(used)?.0.saturating_sub(used.saturating_sub(own)).min(in_machine))
+    }
+
     fn tmpfs_limit(&self, used: u64) -> Result<(u64, String)> {
         if let Some(max) = self.bytes_max {
             return Ok((max, "TIERKEEP_RAM_BYTES_MAX (ram_bytes_max)".into()));
@@ -296,7 +308,7 @@ impl Budget {
 
     /// Checks that an extra slot of `len` bytes leaves as much again and `promised` bytes, in the budget and
     /// in the machine.
-    pub(super) fn check_spare(&self, len: u64, promised: u64) -> Result<()> {
+    pub(crate) fn check_spare(&self, len: u64, promised: u64) -> Result<()> {
         let bytes = len.saturating_mul(2).saturating_add(promised);
         let what = format!("a further slot and its margin need {}", human(bytes));
         self.check_limits(bytes, &what)?;

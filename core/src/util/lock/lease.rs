@@ -10,6 +10,9 @@
 //!   Earlier releases write none, and truncate the file.
 //! - The waiting process measures that time on its own clock, and only while it can write to the directory
 //!   itself. So an outage, a full disk or a wrong clock expires no lease.
+//! - The silence before its wait counts too. That is the difference between the times of two files, which a
+//!   file server takes from one clock. Some file systems ask each writer's clock instead, so the waiting
+//!   process must still see for itself that two renewals in a row are missing.
 //! - A holder with the same RAM tier is never displaced, because it could still write into the slots.
 //! - If two processes take over at once, one of them finds at its next renewal that it is displaced.
 //!   Checkpoints do not depend on that: each attempt has its own names, and a newer one fences it.
@@ -104,19 +107,41 @@ pub(super) struct Watch {
     last: Option<Lease>,
     read_at: Duration,
     silent_since: Duration,
+    /// For how long the holder had been silent by then.
+    silent_before: Duration,
 }
 
 impl Watch {
+    /// After the first `observe`: the file system says that the last renewal was `age` before `now`. That
+    /// counts only if the answer has come quickly, because after an outage a holder needs time to reconnect.
+    pub(super) fn note_age(&mut self, age: Duration, now: Duration) {
+        if now <= OUTAGE
+            && let Some(lease) = &self.last
+        {
+            let watched_at_least = lease.interval() * 5 / 2;
+            self.silent_before = age.min(lease.length().saturating_sub(watched_at_least));
+        }
+    }
+
+    /// How long the last lease may still be silent.
+    pub(super) fn left(&self) -> Duration {
+        let silent = self.read_at.saturating_sub(self.silent_since) + self.silent_before;
+        self.last.as_ref().map_or(Duration::ZERO, |lease| lease.length().saturating_sub(silent))
+    }
+
     /// `lease` was read at `now`, and the directory was writable since the last call.
     pub(super) fn observe(&mut self, lease: &Lease, now: Duration) -> Liveness {
         let before = self.last.replace(lease.clone());
         if before.as_ref() != Some(lease) || now > self.read_at + OUTAGE {
             self.silent_since = now;
+            self.silent_before = Duration::ZERO;
         }
         self.read_at = now;
         match before {
             Some(before) if before != *lease => Liveness::Renewed,
-            _ if now.saturating_sub(self.silent_since) > lease.length() => Liveness::Expired,
+            _ if now.saturating_sub(self.silent_since) + self.silent_before > lease.length() => {
+                Liveness::Expired
+            }
             _ => Liveness::Unknown,
         }
     }
@@ -151,6 +176,28 @@ mod tests {
             }
             let expired_after = (1..200).find(|_| after(1, &lease) == Liveness::Expired);
             prop_assert!(matches!(expired_after, Some(82..=91)), "{expired_after:?}");
+        }
+
+        /// `age` is what the times of the files claim, which may come from two clocks.
+        #[test]
+        fn earlier_silence_shortens_the_wait_but_never_displaces_a_holder_that_renews(
+            age in 0_u64..100_000,
+            first_renewal in prop::option::of(1_u64..=18),
+        ) {
+            let mut lease = Lease::new("/proc".as_ref(), "/".as_ref()).unwrap();
+            let mut watch = Watch::default();
+            let expired_after = (0..200).find(|second| {
+                let renews = first_renewal.is_some_and(|at| *second >= at && (second - at) % 9 == 0);
+                lease.renewals += u64::from(renews);
+                let now = Duration::from_secs(*second);
+                let liveness = watch.observe(&lease, now);
+                if *second == 0 {
+                    watch.note_age(Duration::from_secs(age), now);
+                }
+                liveness == Liveness::Expired
+            });
+            let expected = 91_u64.saturating_sub(age).max(23);
+            prop_assert_eq!(expired_after, first_renewal.is_none().then_some(expected));
         }
     }
 }

@@ -7,10 +7,15 @@ use tierkeep_proto::peer::{self as wire, reply::Answer};
 use crate::{
     agent::{
         protocol::convert,
-        server::{local_run::LocalRun, rank::HostedRank, replicas::Replicas, transfers::Transfer},
+        server::{
+            local_run::LocalRun, rank::HostedRank, replicas::Replicas, spare_memory,
+            transfers::Transfer,
+        },
     },
     catalog::attempt,
-    cluster::{key_of, parity, replica::OfferResult, replica_owner::ReplicaOwner},
+    cluster::{
+        key_of, optional::NO_ROOM, parity, replica::OfferResult, replica_owner::ReplicaOwner,
+    },
     config::redundancy::Redundancy,
     error::{Error, Result},
     format::{manifest::decode, paths::CheckpointKey},
@@ -20,6 +25,26 @@ use crate::{
 };
 
 pub(super) fn offer(
+    replicas: &Replicas,
+    run: LocalRun<'_>,
+    from: String,
+    offer: wire::Offer,
+) -> Result<Answer> {
+    let optional = &run.node.cluster.optional_replicas;
+    let attempt = offer.attempt;
+    if !optional.are_given_up(attempt) {
+        match take_offer(replicas, run, from, offer) {
+            Err(Error::Budget { sum }) if optional.are_optional() => {
+                tracing::info!("giving up the optional replicas: {sum}");
+                optional.give_up(attempt);
+            }
+            answer => return answer,
+        }
+    }
+    Err(Error::unavailable(NO_ROOM))
+}
+
+fn take_offer(
     replicas: &Replicas,
     run: LocalRun<'_>,
     from: String,
@@ -153,6 +178,9 @@ pub(super) fn keep_records(run: LocalRun<'_>, records: wire::Records) -> Result<
 /// Checks that the slots which live ranks of this node have yet to create still fit. A replica can go to
 /// another node, and a slot cannot.
 fn check_room_for_own_slots(run: LocalRun<'_>) -> Result<()> {
+    if run.node.cluster.optional_replicas.are_optional() {
+        return spare_memory::check_room_for_further_slots(run);
+    }
     let missing = |hosted: &Arc<HostedRank>| {
         let storage = &hosted.session.storage;
         let (bytes, made) = (storage.pool.bytes(), storage.pool.inodes().len() as u64);

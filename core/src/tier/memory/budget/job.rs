@@ -61,7 +61,8 @@ impl Budget {
     /// Runs `request`, and again with files on disk if memory has no room. `more` bytes beyond a limit
     /// that the user has set stay an error.
     pub(crate) fn or_overflow<T>(&self, more: u64, request: impl Fn() -> Result<T>) -> Result<T> {
-        let overflow = self.overflow().filter(|overflow| !overflow.is_active());
+        let is_needed = self.spare_beyond.is_none();
+        let overflow = self.overflow().filter(|overflow| is_needed && !overflow.is_active());
         let is_allowed = || match self.bytes_max {
             Some(_) => !self.groups().is_empty() && self.check_tmpfs(more, "").is_ok(),
             None => self.check_quotas(more).is_ok(),

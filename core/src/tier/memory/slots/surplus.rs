@@ -81,6 +81,14 @@ impl SlotPool {
         }
     }
 
+    /// Memory has been freed, so a pool that has found no room may look again at once.
+    pub(crate) fn retry_further(&self) {
+        let mut further = locked(&self.further);
+        if further.why_no_room().is_some() {
+            *further = Further::Allowed;
+        }
+    }
+
     pub(crate) fn further(&self) -> Further {
         locked(&self.further).clone()
     }
