@@ -50,6 +50,11 @@ pub(crate) struct Run {
     /// Restart a failed command up to this many times
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) restarts: u32,
+    /// If no training step has ended for this long, log the Python stack of each rank on this node, and kill
+    /// the command. It then exits with 124, or is started again with --restarts. Choose a time that is longer
+    /// than your longest evaluation. The start-up and tierkeep's own waits do not count [default: off]
+    #[arg(long, value_name = "TIME", conflicts_with = "folder", value_parser = hang_time)]
+    pub(crate) hang_after: Option<Duration>,
     /// Resume from this older step, or start over with 0. This happens only once, so later restarts with the
     /// same value resume from the newest checkpoint. To go back to the same step again, add a new label, as
     /// in 500:again. Without --folder, the rollback also applies a changed learning rate
@@ -134,4 +139,12 @@ fn rollback(text: &str) -> Result<String, &'static str> {
         return Err("must be a step, or a step and a label, as in 500:again");
     }
     Ok(text.into())
+}
+
+fn hang_time(text: &str) -> Result<Duration, String> {
+    let time = super::time(text).map_err(|why| why.to_string())?;
+    if time < Duration::from_secs(1) {
+        return Err("it must be at least 1s. Leave the flag out to turn the check off".into());
+    }
+    Ok(time)
 }

@@ -16,6 +16,7 @@ use tierkeep::{
     Config, Fallback,
     agent::client::{Agent, agent_of, ask_for_peers},
     checkpointer::folder,
+    config::job::{agent_dir, needs_job_agents},
 };
 
 use super::{
@@ -52,11 +53,12 @@ impl Planner {
         python: Option<&Path>,
         (group, coordinator): (&Group, &str),
         config: &mut Config,
-        wants_replicas: bool,
     ) -> Result<Option<Self>> {
         let needs_agents = variable(&["TIERKEEP_AGENT"]).is_some_and(|agent| agent == "job")
-            || config.home().join("_job_agents").exists();
-        if group.nodes == 1 && !needs_agents {
+            || needs_job_agents(&config.home());
+        // An earlier start's agent may still own this node's rank.
+        let has_old_agent = agent_dir(&config.ram_dir()).is_dir();
+        if group.nodes == 1 && !needs_agents && !has_old_agent {
             return Ok(None);
         }
         let has_python = !group.gather(python.is_some())?.contains(&false);
@@ -71,7 +73,6 @@ impl Planner {
         planner.send(json!({
             "path": config.destination.to_string_lossy(),
             "coordinator": coordinator,
-            "wants_replicas": wants_replicas,
             "rank": config.rank,
             "world_size": config.world,
             "savers": config.savers,

@@ -7,6 +7,8 @@
 //! - The exit code is 0 only if a trainer has finished with the callback, none has trained without, and
 //!   the copy of the results has not failed.
 //! - This process is no rank, and knows no other node.
+//! - However the command has ended, this process exits only after the newest step is stored. A restart never
+//!   waits for that.
 
 use std::{
     collections::BTreeMap,
@@ -31,6 +33,8 @@ use tierkeep::{
 
 use super::{
     child::{self, Child, Orphans},
+    hang::{HUNG, HangWatch},
+    last_copies::LastCopies,
     last_model::Export,
     messages::{At, Result, error, warn},
     rank,
@@ -59,13 +63,16 @@ pub(crate) fn run_attached(cli: &Cli, args: &Run, export: Export) -> Result<i32>
     let why = "run without --folder needs the `tierkeep` command of the Python package";
     let startup = job.startup.as_ref().ok_or_else(|| Failure::own(USAGE, why, hint))?;
     child::handle_signals();
-    child::with_restarts(args.restarts, |restarts| {
+    let mut last_copies = LastCopies::default();
+    let ended = child::with_restarts(args.restarts, |restarts| {
         let tag = Id::random()?.to_string();
         let reports = Reports::create(&tag)?;
         let mut results = Results::new(&config, export);
-        let variables = variables(cli, args, &config, startup, &reports.dir);
+        let variables =
+            variables(cli, args, &config, (startup, &reports.dir), args.restarts - restarts);
         let child = Child::start(&args.command, &variables, &tag, Orphans::AfterFailureOrStop)?;
-        let code = watch(args, &child, &reports, &mut results);
+        let code = watch(args, (&child, &tag), &reports, &mut results);
+        last_copies.read(&reports.dir);
         let is_finished = code == OK && reports.has("finished");
         let is_stored = results.close(is_finished).is_ok();
         if let Some(signal) = child::stop_signal().filter(|_| !is_finished) {
@@ -80,7 +87,18 @@ pub(crate) fn run_attached(cli: &Cli, args: &Run, export: Export) -> Result<i32>
             return Ok(ControlFlow::Break(FAILED));
         }
         Ok(ControlFlow::Break(code))
-    })
+    });
+    if child::is_stopping() || !is_restarted_by_torchrun() {
+        last_copies.store(&config);
+    }
+    ended
+}
+
+/// Whether torchrun has started this process, and will start it again after a failure.
+fn is_restarted_by_torchrun() -> bool {
+    let number = |name: &str| std::env::var(name).ok()?.parse::<u32>().ok();
+    let counts = number("TORCHELASTIC_RESTART_COUNT").zip(number("TORCHELASTIC_MAX_RESTARTS"));
+    counts.is_some_and(|(restarts, limit)| restarts < limit)
 }
 
 /// The variables that attach the callback. The tool may change its directory, so paths are absolute.
@@ -88,8 +106,8 @@ fn variables(
     cli: &Cli,
     args: &Run,
     config: &Config,
-    startup: &Path,
-    reports: &Path,
+    (startup, reports): (&Path, &Path),
+    restarts_left: u32,
 ) -> Vec<(&'static str, OsString)> {
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let url = config.bucket.as_ref().map(|bucket| bucket.url.clone());
@@ -104,8 +122,13 @@ fn variables(
     if cli.ram_dir.is_some() {
         options["ram_dir"] = text(&config.ram_root).into();
     }
-    let plan =
-        json!({"options": options, "reports": text(reports), "rollback_to": args.rollback_to});
+    let plan = json!({
+        "options": options,
+        "reports": text(reports),
+        "rollback_to": args.rollback_to,
+        "restarts_left": restarts_left,
+        "hang_after_s": args.hang_after.map(|time| time.as_secs_f64()),
+    });
     let mut path = OsString::from(startup);
     if let Some(rest) = std::env::var_os("PYTHONPATH").filter(|rest| !rest.is_empty()) {
         path.push(":");
@@ -119,12 +142,24 @@ fn variables(
 }
 
 /// Answers the trainer until the command has ended. Returns its exit code.
-fn watch(args: &Run, child: &Child, reports: &Reports, results: &mut Results) -> i32 {
+fn watch(
+    args: &Run,
+    (child, tag): (&Child, &str),
+    reports: &Reports,
+    results: &mut Results,
+) -> i32 {
     let started = SystemClock.monotonic();
     let mut is_loading = true;
+    let mut hang_watch = args.hang_after.map(|limit| HangWatch::new(&reports.dir, limit));
+    let mut has_hung = false;
     loop {
         if let Some(code) = child.wait(PAUSE) {
-            return code;
+            return if has_hung { HUNG } else { code };
+        }
+        if let Some(watch) = hang_watch.take_if(HangWatch::has_hung) {
+            watch.report();
+            has_hung = true;
+            child::kill_remains(tag);
         }
         // The trainer waits until its connection is closed.
         if let Ok((connection, _)) = reports.listener.accept()

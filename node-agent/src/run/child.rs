@@ -115,7 +115,7 @@ pub(super) fn signal(number: c_int) {
     }
 }
 
-fn send(pid: i32, number: c_int) {
+pub(super) fn send(pid: i32, number: c_int) {
     // SAFETY: `kill` accesses no memory.
     unsafe { libc::kill(pid, number) };
 }
@@ -142,7 +142,7 @@ pub(super) fn world_size(tag: &str) -> u64 {
 
 /// Kills the processes that the command with `tag` has left behind, such as the workers of a killed
 /// launcher. Returns their pids.
-fn kill_remains(tag: &str) -> Vec<i32> {
+pub(super) fn kill_remains(tag: &str) -> Vec<i32> {
     let pids = Vec::from_iter(processes(tag).map(|(pid, _)| pid));
     for pid in &pids {
         send(*pid, libc::SIGKILL);

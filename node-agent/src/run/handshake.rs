@@ -52,8 +52,15 @@ pub(super) fn begin(folder: &Path, position: &Position) -> Result<()> {
     Ok(write_note(&folder.join(INIT_INFO), text.as_bytes())?)
 }
 
-/// Answers the request, if there is one, and returns its interval.
-pub(super) fn answer(folder: &Path, position: &Position) -> Result<Option<Interval>> {
+/// What the job has written.
+pub(super) struct Request {
+    pub(super) interval: Interval,
+    /// The number of this node's slice, if the job has several.
+    pub(super) slice: Option<usize>,
+}
+
+/// Answers the request, if there is one.
+pub(super) fn answer(folder: &Path, position: &Position) -> Result<Option<Request>> {
     let path = folder.join(REQUEST);
     let bytes = match fs::read(&path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -67,7 +74,15 @@ pub(super) fn answer(folder: &Path, position: &Position) -> Result<Option<Interv
         write_note(&folder.join(READY), b"")?;
     }
     remove(&path)?;
-    Ok(Some(interval(&request)))
+    Ok(Some(Request { interval: interval(&request), slice: slice(&request, position.rank) }))
+}
+
+/// `peer-ranks` lists the node that has this node's place in each of the other slices.
+fn slice(request: &str, rank: u32) -> Option<usize> {
+    let list = field(request, "peer-ranks")?.trim_matches(['[', ']']);
+    let peers: Vec<u32> =
+        list.split(',').map(|it| it.trim().parse().ok()).collect::<Option<_>>()?;
+    Some(peers.into_iter().filter(|peer| *peer < rank).count())
 }
 
 /// A process that has another rank than its node could get another process's arrays at the next start.
@@ -112,5 +127,23 @@ fn remove(path: &Path) -> Result<()> {
     match fs::remove_file(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other.at("delete", path),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_get_the_same_slice_exactly_if_orbax_has_them_in_one() {
+        for (slices, hosts) in [(2, 4), (3, 1), (4, 16)] {
+            for rank in 0..slices * hosts {
+                let peers = (0..slices).map(|slice| slice * hosts + rank % hosts);
+                let peers = Vec::from_iter(peers.filter(|peer| *peer != rank));
+                let request = format!("node-rank: {rank}\npeer-ranks: {peers:?}\n");
+                assert_eq!(slice(&request, rank), Some((rank / hosts) as usize));
+            }
+        }
+        assert_eq!(slice("peer-ranks: []", 3), None);
     }
 }

@@ -49,8 +49,7 @@ pub(crate) fn put(cli: &Cli, args: &Put, out: &mut dyn Write) -> Result<i32> {
              has a folder of its own, run this on each with --nodes"
         ));
     }
-    let mut rank =
-        Rank::open((&args.job, config), &position, dir, &format!("{step} {name:?}"), false)?;
+    let mut rank = Rank::open((&args.job, config), &position, dir, &format!("{step} {name:?}"))?;
     let mut save = || {
         let index = rank.group.all_succeed(finished(&mut folder, name))?;
         let own = rank.owns_folder().then(|| rank_files(dir, &index.entries, false));

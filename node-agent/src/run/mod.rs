@@ -20,6 +20,8 @@
 
 mod supervise;
 mod attach;
+mod hang;
+mod last_copies;
 mod results;
 mod last_model;
 mod manual;

@@ -10,11 +10,13 @@ use std::{
 
 use tierkeep::{
     Checkpointer, Config, Fallback, Hint, Level, Save, StartOptions,
+    config::job::agent_dir,
     config::{bucket::Bucket, extra::ExtraConfig},
     error::advice,
     ids::Step,
     restore::{fill::ShardRestore, shard::ShardReader},
     tier::object::address::parse_local,
+    util::files::write_note,
     util::{
         clock::{Clock, SystemClock},
         events::Severity,
@@ -36,6 +38,7 @@ use crate::{
     cli::{Cli, FolderJob},
     exit::{FAILED, Failure, USAGE},
     progress::Bar,
+    service::job::RACK,
     text,
 };
 
@@ -110,14 +113,22 @@ pub(super) struct Rank {
 }
 
 impl Rank {
-    /// Waits for the other nodes, which must have the same `settings`. `wants_replicas`: even if they share
-    /// the run's directory, because most steps will not go there.
+    /// Tells the job's own agent, if there is one, which nodes fail together with this one.
+    pub(super) fn set_slice(&self, slice: usize) {
+        let dir = agent_dir(&self.handle.config().ram_dir());
+        if dir.is_dir()
+            && let Err(e) = write_note(&dir.join(RACK), format!("slice-{slice}").as_bytes())
+        {
+            warn(format_args!("replicas may stay within this node's slice: {}", e.chain()));
+        }
+    }
+
+    /// Waits for the other nodes, which must have the same `settings`.
     pub(super) fn open(
         (job, mut config): (&FolderJob, Config),
         position: &Position,
         folder: &Path,
         settings: &str,
-        wants_replicas: bool,
     ) -> Result<Self> {
         for name in IGNORED.split(' ').map(|name| format!("TIERKEEP_{name}")) {
             if std::env::var_os(&name).is_some_and(|value| !value.is_empty()) {
@@ -132,12 +143,8 @@ impl Rank {
         config.attempt_id = (group.nodes > 1).then(|| group.new_id()).transpose()?;
         let fallback = if job.accept_older { Fallback::AnyStep } else { Fallback::of(None)? };
         choose_folder(&group, &mut config, fallback)?;
-        let mut planner = Planner::start(
-            job.python.as_deref(),
-            (&group, &position.coordinator),
-            &mut config,
-            wants_replicas,
-        )?;
+        let mut planner =
+            Planner::start(job.python.as_deref(), (&group, &position.coordinator), &mut config)?;
         let mut extra = ExtraConfig::from_env()?;
         extra.is_folder_chosen = true;
         extra.further_slots = false; // The trainer does not wait for these saves.

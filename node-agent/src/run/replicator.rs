@@ -65,14 +65,12 @@ impl Replicator {
     }
 
     /// Reads what the job asks for after the step `saved`. All nodes call this together, after a scan.
-    pub(super) fn poll(
-        &mut self,
-        folder: &Folder,
-        group: &Group,
-        saved: Option<u64>,
-    ) -> Result<()> {
-        if let Some(interval) = handshake::answer(&folder.path, &self.position)? {
-            self.interval = interval;
+    pub(super) fn poll(&mut self, folder: &Folder, rank: &Rank, saved: Option<u64>) -> Result<()> {
+        if let Some(request) = handshake::answer(&folder.path, &self.position)? {
+            self.interval = request.interval;
+            if let Some(slice) = request.slice {
+                rank.set_slice(slice);
+            }
         }
         let mut own = Vec::new();
         for (name, is_step) in folder.names() {
@@ -80,7 +78,7 @@ impl Replicator {
                 own.extend(folder.number_in(name).filter(|step| Some(*step) > saved));
             }
         }
-        self.requested.extend(group.gather(own)?.into_iter().flatten());
+        self.requested.extend(rank.group.gather(own)?.into_iter().flatten());
         Ok(())
     }
 

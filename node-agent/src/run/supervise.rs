@@ -60,8 +60,7 @@ pub(crate) fn run_with_folder(cli: &Cli, args: &Run, folder: &Path) -> Result<i3
     if let Some(request) = &args.rollback_to {
         settings.extend([", --rollback-to ", request]);
     }
-    let rank =
-        Rank::open((&args.job, config), &position, &folder.path, &settings, args.replicator)?;
+    let rank = Rank::open((&args.job, config), &position, &folder.path, &settings)?;
     folder.is_only_one = rank.has_one_folder();
     let mut watcher = Watcher::new(args, folder, rank);
     watcher.replicator = args.replicator.then(|| Replicator::new(position));

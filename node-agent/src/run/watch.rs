@@ -243,7 +243,7 @@ impl<'a> Watcher<'a> {
         let mut steps = self.survey(first)?;
         if let Some(replicator) = &mut self.replicator {
             let saved = self.newest.as_ref().map(|newest| newest.number);
-            replicator.poll(&self.folder, &self.rank.group, saved)?;
+            replicator.poll(&self.folder, &self.rank, saved)?;
         }
         if self.newest.is_none() && self.world_size.is_none() && !steps.is_empty() {
             self.record_world_size(child::world_size(&self.tag));

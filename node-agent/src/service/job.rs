@@ -9,6 +9,9 @@
 //! | `lease` | locked by a trainer that uses the agent or is about to |
 //! | `closed` | that trainer has closed cleanly, so no restart is expected |
 //! | `ending` | no node expects a restart any more |
+//! | `store` | somebody waits until the newest step is in all its tiers. The agent deletes it then |
+//! | `unstored` | the step that had not arrived when the agent gave that up |
+//! | `rack` | the node's failure domain, if the job has learnt it after the agent's start |
 //!
 //! # Invariants
 //!
@@ -22,6 +25,7 @@ use std::{
     fs::{self, File},
     path::{Path, PathBuf},
     sync::Arc,
+    thread::JoinHandle,
     time::Duration,
 };
 
@@ -30,6 +34,7 @@ use tierkeep::{
     agent::server::{AgentServer, JobWork},
     util::{
         clock::{Clock, SystemClock},
+        files::write_note,
         lock::{Ownership, is_held},
     },
 };
@@ -42,6 +47,11 @@ const ROUND: Duration = Duration::from_millis(100);
 
 /// The label by which the other agents know this one's [`Phase`].
 const PHASE: &str = "job";
+
+/// See the module's documentation.
+pub(crate) const STORE: &str = "store";
+pub(crate) const UNSTORED: &str = "unstored";
+pub(crate) const RACK: &str = "rack";
 
 /// Steps that are neither copied nor freed for this long are last copies, and stay in RAM.
 const FREED_WITHIN: Duration = Duration::from_secs(15);
@@ -60,6 +70,9 @@ pub(super) struct Job {
     pub(super) destination: PathBuf,
     pub(super) nodes: Vec<String>,
     is_shared: bool,
+    /// Nobody has asked for the agents, so their replicas take only spare memory.
+    #[serde(default)]
+    pub(super) is_optional: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,8 +128,15 @@ impl Job {
         let (mut trained, mut belonged, mut worked, mut undone) = (start, start, start, start);
         let (mut phase, mut announced) = (Phase::Training, None);
         let (mut is_terminated, mut is_over) = (false, false);
+        let mut storing = None;
         loop {
             is_terminated |= timeout(ROUND, terminated.recv()).await.is_ok();
+            // Another job needs the memory more than a restart that may never come.
+            is_terminated |= host.review_spare_memory().unwrap_or_else(|e| {
+                tracing::debug!("could not review the spare memory: {}", e.chain());
+                false
+            });
+            self.store_on_request(host, &mut storing);
             let (now, members) = (SystemClock.monotonic(), cluster.members());
             let others = || members.iter().filter(|member| member.name != cluster.own());
             let count = |phase: Phase| {
@@ -154,10 +174,13 @@ impl Job {
                 false if is_over => Phase::Finishing,
                 false => Phase::Waiting,
             };
-            if announced.replace((phase, has_left)) != Some((phase, has_left)) {
+            let news = (phase, has_left, fs::read_to_string(self.dir.join(RACK)).ok());
+            if announced.as_ref() != Some(&news) {
                 // The launcher may kill this agent at any moment now, and give the next start other nodes.
                 host.leave((!is_training && !is_closed).then_some("the job's trainers have ended"));
-                let labels = BTreeMap::from([(PHASE.to_owned(), phase.label())]);
+                let mut labels = BTreeMap::from([(PHASE.to_owned(), phase.label())]);
+                labels.extend(news.2.clone().map(|rack| (RACK.to_owned(), rack)));
+                announced = Some(news);
                 cluster.announce(has_left.then_some("the job has left it"), Some(&labels)).await;
                 if is_over {
                     let _ = File::create(self.dir.join("ending")); // Else `close` does not wait.
@@ -172,6 +195,25 @@ impl Job {
                 return lease;
             }
         }
+    }
+
+    /// Answers the file `store` on a thread, because that waits for the tiers and for other nodes.
+    fn store_on_request(&self, host: &Arc<AgentServer>, storing: &mut Option<JoinHandle<()>>) {
+        storing.take_if(|thread| thread.is_finished());
+        if storing.is_some() || !self.dir.join(STORE).exists() {
+            return;
+        }
+        let host = host.clone();
+        let dir = self.dir.clone();
+        let store = move || {
+            let _ = fs::remove_file(dir.join(UNSTORED));
+            if let Some(step) = host.store_newest_step() {
+                let _ = write_note(&dir.join(UNSTORED), step.to_string().as_bytes());
+            }
+            let _ = fs::remove_file(dir.join(STORE));
+        };
+        // After a failure, the next round tries again.
+        *storing = std::thread::Builder::new().name("tierkeep-store".into()).spawn(store).ok();
     }
 
     /// Deletes the agent's files after its end. The log stays if steps stay in RAM.

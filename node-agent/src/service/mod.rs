@@ -83,6 +83,9 @@ fn serve(settings: &Settings, job: Option<&Job>) -> Result<i32, Failure> {
         None => AgentServer::open(settings.host())?,
     };
     host.limit(settings.shares);
+    if job.is_some_and(|job| job.is_optional) {
+        host.make_replicas_optional();
+    }
     let (used, limit) = host.memory()?;
     tracing::info!(
         "tierkeep {} serves client processes at {}; {used} of {limit} bytes of RAM are in use",

@@ -120,13 +120,15 @@ impl Settings {
         Self::of(&all)
     }
 
-    /// The settings of a job's own agent. The environment is the trainer's, so only its limits count.
+    /// The settings of a job's own agent. The environment is the trainer's, so only its limits and its
+    /// labels count.
     pub(super) fn of_job(path: &Path) -> Result<Self, Failure> {
         let mut all = file(path, "written by the job")?;
         for &(key, variable) in KEYS {
             let counts = matches!(
                 key,
                 "idle"
+                    | "labels"
                     | "peer_rate"
                     | "peer_connections"
                     | "peer_addresses"
