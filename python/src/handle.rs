@@ -316,6 +316,16 @@ impl Handle {
         wait::apart(py, move || Ok(core.refusal()))
     }
 
+    /// Records for the other ranks that this rank's script has failed.
+    fn report_failure(&self, py: Python<'_>) {
+        py.detach(|| self.core.report_failure());
+    }
+
+    /// The rank or node that the job is known to have lost. `suspects` are ranks whose locks reach this node.
+    fn find_loss(&self, py: Python<'_>, suspects: Vec<u32>) -> Option<String> {
+        py.detach(|| self.core.find_loss(suspects))
+    }
+
     /// Reports as an event which checkpoint the state was initialised from.
     fn report_init(&self, py: Python<'_>, text: String) -> PyResult<()> {
         self.check_pid(py)?;
@@ -372,7 +382,7 @@ impl Handle {
             interrupted: Some(Box::new({
                 let raised = raised.clone();
                 move || {
-                    Python::attach(|py| match py.check_signals() {
+                    Python::attach(|py| match wait::keep_waiting(py) {
                         Ok(()) => false,
                         Err(e) => {
                             *raised.lock().unwrap_or_else(PoisonError::into_inner) = Some(e);
@@ -441,6 +451,11 @@ impl Handle {
     /// `stop_requested` for a caller that can save any step.
     fn stop_requested_soon(&self, py: Python<'_>, step: u64, every: u64, asked: bool) -> bool {
         py.detach(|| self.core.stop_requested_soon(step, every, asked))
+    }
+
+    /// Whether one of these three makes a plan at `step`.
+    fn plans_at(&self, py: Python<'_>, step: u64) -> bool {
+        py.detach(|| self.core.plans_at(step))
     }
 
     /// Whether the last answer of one of these three may differ from that of other ranks.

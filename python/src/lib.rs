@@ -55,13 +55,16 @@ mod _tierkeep {
         log::flush_log,
         nodes::{
             agent_peers, check_bucket, is_local_folder, job_certificate, memory_left, node_facts,
-            ram_limit,
+            ram_limit, ram_room,
         },
         places::{
             folder_of, is_supported, is_url, parse_address, parse_boolean, parse_local, parse_path,
             remove_rehearsal, size_in_bytes, size_in_words,
         },
-        process::{force_kernel, ignore_signal_unless_from, replace_exit_code},
+        process::{
+            end_by_signal, force_kernel, ignore_signal_unless_from, replace_exit_code,
+            report_sigterm,
+        },
         reader::Reader,
         resumed_slot::ResumedSlot,
         save::{Progress, Save},
@@ -69,6 +72,7 @@ mod _tierkeep {
         tree::{describe, encode_tree, join_path, path_matches, split_path},
         types::{ml_dtypes, numpy_dtypes, torch_dtypes},
         untree::decode_tree,
+        wait::slices_waited,
     };
 
     #[pymodule_init]

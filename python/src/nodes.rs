@@ -85,3 +85,11 @@ pub(crate) fn ram_limit(py: Python<'_>, root: PathBuf, bytes_max: Option<u64>) -
         Ok(budget.limit(budget.used()?)?.0)
     })
 }
+
+/// The part of that budget that other runs have left for the run in `ram_dir`.
+#[pyfunction]
+pub(crate) fn ram_room(py: Python<'_>, ram_dir: PathBuf, bytes_max: Option<u64>) -> PyResult<u64> {
+    wait::apart(py, move || {
+        Budget::open(ram_dir.parent().unwrap_or(&ram_dir), bytes_max)?.room_for(&ram_dir)
+    })
+}

@@ -4,7 +4,10 @@
 //! Ctrl-C has to wait. So no call runs longer than [`SLICE`] without a check.
 
 use std::{
-    sync::mpsc::{self, RecvTimeoutError},
+    sync::{
+        atomic::{AtomicU64, Ordering},
+        mpsc::{self, RecvTimeoutError},
+    },
     thread,
     time::Duration,
 };
@@ -24,6 +27,20 @@ use crate::{
 /// for delays of the machine.
 const SLICE: Duration = Duration::from_millis(100);
 
+static SLICES: AtomicU64 = AtomicU64::new(0);
+
+/// Called after each slice of a wait. Runs Python's signal handlers, which may raise.
+pub(crate) fn keep_waiting(py: Python<'_>) -> PyResult<()> {
+    SLICES.fetch_add(1, Ordering::Relaxed);
+    py.check_signals()
+}
+
+/// A number that grows several times a second while some thread waits for tierkeep.
+#[pyfunction]
+pub(crate) fn slices_waited() -> u64 {
+    SLICES.load(Ordering::Relaxed)
+}
+
 /// Calls `poll` until it returns true, or until `timeout` has passed; then returns false. `poll` may wait
 /// for the time that it is given.
 pub(crate) fn poll(
@@ -41,7 +58,7 @@ pub(crate) fn poll(
         if left.is_none() {
             return Ok(false);
         }
-        py.check_signals()?;
+        keep_waiting(py)?;
     }
 }
 
@@ -66,7 +83,7 @@ pub(crate) fn apart<T: Send + 'static>(
         flush_log(py)?;
         match received {
             Ok(result) => return result.raise(py),
-            Err(RecvTimeoutError::Timeout) => py.check_signals()?,
+            Err(RecvTimeoutError::Timeout) => keep_waiting(py)?,
             Err(RecvTimeoutError::Disconnected) => {
                 return Err(exception(py, &Error::Bug("a thread panicked".into())));
             }

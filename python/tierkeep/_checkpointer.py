@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 from tierkeep._advice import WayIn
 from tierkeep._facts import Restored, StepInfo
+from tierkeep._job import launcher
 from tierkeep._loop.loop import Loop
 from tierkeep._loop.options import check_options
 from tierkeep._notes import add_note
@@ -125,8 +126,8 @@ class Checkpointer:
             that does not save logs a warning if its own state differs from the one that it would
             restore.
         replicated: Declares which CPU tensors are identical on several ranks, so that tierkeep
-            stores each of them only once. You do not need it under DDP if you build the state with
-            `tierkeep.torch.training_state`: tierkeep then finds the identical tensors itself, on
+            stores each of them only once. You do not need it if the state holds a DDP model, or
+            comes from `tierkeep.torch.training_state`: tierkeep then finds those tensors itself, on
             any device, unless you pass False. To declare them yourself, pass the same value on all
             ranks, in one of four forms. True declares all tensors identical on all saving ranks. A
             list of path patterns, such as `["model/*"]`, declares only those tensors identical. A
@@ -147,8 +148,8 @@ class Checkpointer:
         agent: The agent to use. An agent manages the node's checkpoints in RAM, and outlives this
             process. Pass the path of an agent's socket, `"job"` to make the job start agents of its
             own, or False to use no agent. By default, tierkeep uses the agent that listens on this
-            node. If there is none, a job on several nodes starts its own agents if the nodes share
-            no folder, or if you have asked for `replicas`.
+            node. If there is none, a job on several nodes starts its own agents. On a shared
+            folder, it does without them if they do not fit or cannot reach each other.
         ram_dir: The directory for the checkpoints in RAM, which should be on a tmpfs. Several jobs
             may share it. The default is `/dev/shm/tierkeep-<uid>`. If the job uses an agent, the
             agent's settings determine the directory.
@@ -156,7 +157,8 @@ class Checkpointer:
             The default is a share of the free memory.
         replicas: How many other nodes keep a copy of each rank's shard in their RAM. A checkpoint
             survives the loss of this many nodes at once. The maximum is 16. The default is 1 if the
-            nodes have agents that are connected to each other, and 0 otherwise.
+            nodes have agents that are connected to each other, and 0 otherwise. On a shared folder,
+            the job's own agents keep this default replica only while memory is spare.
         redundancy: How other nodes protect a shard. With `"copies"`, the default, they keep full
             copies. With `"xor:8"`, groups of 8 nodes keep the XOR of their shards (parity) instead,
             and each group can lose one node. A node then needs RAM for 2.3 times the size of its
@@ -353,6 +355,7 @@ class Checkpointer:
     @every.setter
     def every(self, every: int) -> None:
         self._policy.every, self._policy.auto = every, None
+        self._policy.is_default = False
 
     @property
     def last_error(self) -> TierkeepError | None:
@@ -567,6 +570,9 @@ class Checkpointer:
         rollback, read_only, accept_older = map(flag, (rollback, read_only, accept_older))
         request = Request(read_only, flag(strict), include, exclude, rename, flag(cast), grow)
         self._restorer.check(state, request)
+        if not read_only and self._is_left_to_launcher():
+            launcher.begin()
+            rollback_to = launcher.rollback_to() or rollback_to
         if rollback_to is not None and not has_room_for_record(state):
             raise InvalidError(
                 f"the state is a {type(state).__name__}, which has no place to record rollback_to: "
@@ -810,7 +816,10 @@ class Checkpointer:
             TierkeepError: The newest save failed, or was skipped because a node or a tier did not
                 answer.
         """
+        was_training = self._session.is_usable and self._restorer.has_begun
         self._saver.close(None if timeout_s is None else seconds("timeout_s", timeout_s))
+        if was_training and not self._saver.has_stopped and self._is_left_to_launcher():
+            launcher.finish_own_loop()
 
     def __enter__(self) -> Self:
         return self
@@ -827,6 +836,11 @@ class Checkpointer:
             self.close()
             return
         self._saver.abort()
+
+    def _is_left_to_launcher(self) -> bool:
+        """Whether a script with a loop of its own saves to the run of `tierkeep run`."""
+        has_no_job = self._session.status.is_automatic
+        return has_no_job and launcher.is_launched() and launcher.is_run(self._session.name)
 
     def at_exit(self) -> None:
         """Closes this Checkpointer at the end of the process, if your script has not closed it.

@@ -458,6 +458,14 @@ def processes() -> tuple[int, int] | None:
     return jax.process_index(), jax.process_count()
 
 
+def slice_index() -> int | None:
+    """The slice of this process's devices, if jax.distributed is initialised and they have one."""
+    if processes() is None:
+        return None
+    index: int | None = getattr(if_imported().local_devices()[0], "slice_index", None)
+    return index
+
+
 # -- differences between releases ------------------------------------------------------------
 
 

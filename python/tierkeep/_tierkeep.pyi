@@ -393,6 +393,11 @@ class Handle:
     def fence_host(self, timeout_s: float) -> bool: ...
     def stop_requested(self, step: int, every: int, asked: bool) -> bool: ...
     def stop_requested_soon(self, step: int, every: int, asked: bool) -> bool: ...
+    def plans_at(self, step: int) -> bool: ...
+    def report_failure(self) -> None: ...
+    def find_loss(self, suspects: list[int]) -> str | None:
+        """The rank or node that the job is known to have lost."""
+
     def misses_plans(self) -> bool: ...
     def may_miss_stop(self) -> bool: ...
     def attempt_name(self) -> str | None: ...
@@ -549,6 +554,18 @@ def ignore_signal_unless_from(number: int, sender: int) -> None:
     """Ignores a signal, unless the process `sender` sends it: then exits with 0."""
 
 def _force_kernel(name: str) -> bool: ...
+def ram_room(ram_dir: str | os.PathLike[str], bytes_max: int | None) -> int:
+    """The part of the RAM tier's budget that other runs have left for the run in `ram_dir`."""
+
+def slices_waited() -> int:
+    """A number that grows several times a second while some thread waits for tierkeep."""
+
+def report_sigterm(pipe: int) -> None:
+    """From now on, each SIGTERM also writes a byte to `pipe`."""
+
+def end_by_signal(number: int) -> None:
+    """Ends this process as the signal would without any handler."""
+
 def replace_exit_code(code: int) -> None:
     """Makes this process exit with `code` in place of 0. 0 undoes that."""
 

@@ -6,7 +6,7 @@
 #+                 lock the newest versions of the Python packages in python/requirements/locked/*.txt
 #+
 
-.PHONY: can-build can-demo can-test setup torch constraints is-root system-tools lab-tools faketime slurm \
+.PHONY: can-build can-demo can-test setup torch nvrx constraints is-root system-tools lab-tools faketime slurm \
 	browser prometheus kube-tools chart-tools machine-tools
 
 can-build can-demo can-test: can-%:
@@ -52,6 +52,13 @@ $(ZOO): $(SETUP) python/requirements/zoo.txt
 	@rm -rf $(VENV)/zoo
 	@$(INSTALL_CPU_BUILD) --target $(VENV)/zoo $$(grep ^torchvision== python/requirements/zoo.txt)
 	@$(INSTALL) --no-deps --target $(VENV)/zoo --requirement python/requirements/zoo.txt
+	@touch $@
+
+nvrx: $(NVRX)
+
+$(NVRX): $(SETUP) python/requirements/nvrx.txt
+	@rm -rf $(VENV)/nvrx
+	@$(INSTALL) --no-deps --target $(VENV)/nvrx --requirement python/requirements/nvrx.txt
 	@touch $@
 
 constraints: $(TOOLS)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 import venv
@@ -90,3 +91,78 @@ def test_folder_command_that_exits_by_itself_keeps_its_background_process(run: P
     with subprocess.Popen(command, stdin=pipe, stderr=pipe, text=True) as process:
         assert process.wait() == 3
         assert "uploaded" in process.communicate("uploaded\n")[1]
+
+
+LOOP = """
+import os, signal, sys, time, numpy, tierkeep
+run, ending = sys.argv[1:]
+state = {"w": numpy.zeros(8)}
+last_tier = "object_every" if "://" in run else "disk_every"
+with tierkeep.Checkpointer(run, **{last_tier: 100}) as ckpt:
+    loop = ckpt.loop(state, 9)
+    for step in loop:
+        state["w"] += 1
+        if step == 1:
+            time.sleep(float(os.environ.get("START_UP", 0)))
+        if step == 8 and loop.start == 0:
+            exec(ending)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.sample(2)
+@pytest.mark.parametrize(
+    ("scheme", "agent", "ending"),
+    [
+        ("file://", "off", "os.kill(os.getpid(), 9)"),
+        ("", "job", "raise MemoryError"),
+        ("", "off", "os.kill(os.getpid(), 9)"),
+        ("", "off", "raise MemoryError"),
+        ("file://", "job", "os.kill(os.getpid(), 9)"),
+    ],
+)
+def test_newest_step_is_stored_however_the_command_ends(
+    run: Path, ram: Path, scheme: str, agent: str, ending: str
+) -> None:
+    path = f"{scheme}{run}"
+    process = start(path, "--", *PYTHON, LOOP, path, ending, TIERKEEP_AGENT=agent)
+    code, _, log = processes.ended(process)
+    for lock in ram.glob(".job-*/run.lock"):  # The pod ends with the command.
+        os.kill(int(lock.read_text()), signal.SIGKILL)
+    assert code in (1, 137) and "warning" not in log, log
+    assert [int(seal.parts[-3]) for seal in run.glob("0*/*/CHECKPOINT.json")] == [7]
+
+
+@pytest.mark.slow
+def test_hung_command_shows_its_stack_and_is_restarted(run: Path) -> None:
+    command = ("--", *PYTHON, LOOP, run, "(lambda hung: time.sleep(600))(1)")
+    code, _, log = processes.ended(start(run, "--hang-after=2s", "--restarts=1", *command))
+    assert code == 0 and "ended with code 124" in log, log
+    assert "rank 0 (process" in log and "in <lambda>" in log and "from step 7" in log, log
+
+
+@pytest.mark.long
+def test_start_up_and_our_own_waits_are_no_hang(run: Path) -> None:
+    waits = "ckpt.save(100, {'w': numpy.zeros(600_000)}).wait('object'); sys.exit(3)"
+    path = f"file://{run}"
+    variables = {"START_UP": "4", "TIERKEEP_OBJECT_BYTES_PER_SECOND_MAX": "1000000"}
+    process = start(path, "--hang-after=2s", "--", *PYTHON, LOOP, path, waits, **variables)
+    code, _, log = processes.ended(process)
+    assert code == 3 and "no training step" not in log, log
+
+
+@pytest.mark.slow
+def test_script_with_a_loop_of_its_own_succeeds_and_goes_back(run: Path) -> None:
+    script = """if True:
+        import sys, tierkeep
+        state = {"w": 0}
+        with tierkeep.Checkpointer(sys.argv[1], keep_every=1) as ckpt:
+            ckpt.restore(state)
+            print(state["w"])
+            for step in range(state["w"] + 1, 4):
+                state["w"] = step
+                ckpt.step(step, state)
+    """
+    for flags, resumed in (((), 0), ((), 3), (("--rollback-to=1",), 1)):
+        code, out, log = processes.ended(start(run, *flags, "--", *PYTHON, script, run))
+        assert (code, int(out)) == (0, resumed), log

@@ -6,6 +6,7 @@ import contextlib
 import ctypes
 import os
 import threading
+import time
 import types
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,6 +21,7 @@ from same import fingerprint
 
 import tierkeep
 import tierkeep.torch
+from tierkeep._checkpointer import driver
 from tierkeep._device import _copy_check, _cuda, _pinning
 from tierkeep._restore import _direct, _upload
 from tierkeep._restore._builder import collector_paused
@@ -492,3 +494,33 @@ def test_second_save_reports_changes_that_torch_does_not_count(run, caplog, chan
             model.weight.data.add_(1)
         ckpt.save(1, state, metrics={"loss": 0.1})
     assert ("saved already" in caplog.text) == (change != "nothing")
+
+
+def test_preparations_for_a_save_begin_after_the_queued_training(run: Path, cuda: FakeCuda) -> None:
+    state = {"w": ramp(8)}
+    done = []
+    with tierkeep.Checkpointer(run, every="auto") as ckpt:
+        ckpt.restore(state)
+        cuda.current_stream().launch(lambda: done.append(time.sleep(0.1)))
+        driver(ckpt).begin_stall()
+        assert done
+
+
+def test_host_waits_for_its_device_only_where_the_ranks_plan(run: Path, cuda: FakeCuda) -> None:
+    state = {"w": ramp(8)}
+    with tierkeep.Checkpointer(run, every="auto") as ckpt:
+        ckpt.restore(state)
+        ckpt.save(1, state)
+    done = []
+    with tierkeep.Checkpointer(run, every="auto") as ckpt:
+        ckpt.restore(state)
+        cuda.current_stream().launch(lambda: done.append(time.sleep(0.1)))
+        assert ckpt.step(2, state) is None and done
+        step = 3
+        while ckpt._session.handle.plans_at(step):
+            ckpt.step(step, state)
+            step += 1
+        is_released = threading.Event()
+        cuda.current_stream().launch(is_released.wait)
+        assert ckpt.step(step, state) is None
+        is_released.set()

@@ -37,18 +37,19 @@ def mount(lab, options):
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("ranks", [None, [0]])
-def test_job_saves_stops_and_resumes_on_a_caching_network_file_system(lab, ranks):
+@pytest.mark.parametrize("agent", [False, None])
+def test_job_saves_stops_and_resumes_on_a_caching_network_file_system(lab, ranks, agent):
     mount(lab, "attr_timeout=60,entry_timeout=60,negative_timeout=1")
     a, b = lab.nodes
     job = Job([a, a, b, b])
-    assert job.restore(lab.run, ranks=ranks, disk_every=2) == 0
-    assert job.each("ckpt.settings['agent']") == [None] * 4
+    assert job.restore(lab.run, ranks=ranks, disk_every=2, agent=agent) == 0
+    assert [socket is None for socket in job.each("ckpt.settings['agent']")] == [agent is False] * 4
     for step in range(1, 10):
         job.save(step, "ram" if step % 2 else "disk")
     job.kill()  # Or retention may delete a directory during the search.
     assert not list((lab.root / "server").rglob("free-*")), "no file is kept for reuse"
     job = Job([b, a, b, a])
-    assert job.restore(lab.run, ranks=ranks) == 9
+    assert job.restore(lab.run, ranks=ranks, agent=agent) == 9
     assert job.each("ckpt.stop_requested()") == [False] * 4
     job.each("rank or os.kill(os.getpid(), 15)")
     for step in (10, 11, 12):

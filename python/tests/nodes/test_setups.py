@@ -46,6 +46,6 @@ def test_each_set_up_resumes_after_a_power_cut_or_is_refused(lab_and_store, kind
             before = len(agents(lab.nodes[1]))
             assert job.restore(run.format(**roots), **options) == step
             job.save(step + 1, "object" if "://" in run else "disk")
-            needs_agents = kind == "nothing" and (not is_shared or name == "file-url")
+            needs_agents = kind == "nothing"
             assert len(agents(lab.nodes[1])) == before + needs_agents
         job.kill()

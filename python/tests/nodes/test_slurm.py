@@ -85,6 +85,7 @@ def slurm(request: pytest.FixtureRequest) -> Iterator[Slurm]:
 def script(place: Path, text: str, run: Path) -> Path:
     (place / "train.py").write_text(TRAIN)
     text = text.replace("python ", f"{sys.executable} ")
+    text = text.replace("/scratch/gpt", str(run))
     (place / "job.sh").write_text(text.replace("train.py", f"{place}/train.py {run}"))
     return place / "job.sh"
 
@@ -103,7 +104,8 @@ def preempt(slurm: Slurm) -> None:
 
 
 def documented_with(command: str) -> str:
-    return re.sub(r"(?s)torchrun.*train.py", command, documented())
+    first_word = "torchrun" if "train.py" in command else "tierkeep run"
+    return re.sub(rf"(?s){first_word}.*train.py", command, documented())
 
 
 @pytest.mark.parametrize("is_released", [False, True])

@@ -269,3 +269,33 @@ def test_checksum_changes_with_any_bit_and_with_the_order(size):
         variants[-1][index] ^= 1 << random.randrange(8)
     assert len({checksums({"x": variant})["x"] for variant in variants}) == len(variants)
     assert checksums({"x": data}) == checksums({"x": data.clone()})
+
+
+@pytest.mark.slow
+def test_plain_dict_is_stored_once_and_read_as_if_each_rank_had_stored_it(run):
+    script = """
+        import subprocess
+        places = {None: run / "once", False: run / "each"}
+        for replicated, path in places.items():
+            job = Job(["plain", "buffers"])
+            with tierkeep.Checkpointer(path, replicated=replicated) as ckpt:
+                for step in ckpt.loop(job.state, 2):
+                    job.train(step)
+            dist.barrier()
+            restored = Job(["plain", "buffers"])
+            with tierkeep.Checkpointer(path) as ckpt:
+                ckpt.restore(restored.state)
+            assert fingerprint(restored.state) == fingerprint(job.state)
+        trees = [tierkeep.load(path, rank=rank) for path in places.values()]
+        for name in ("model", "optim"):
+            assert fingerprint(trees[0][name]) == fingerprint(trees[1][name])
+        if rank == 0:
+            command = pathlib.Path(sys.executable).with_name("tierkeep")
+            for path in places.values():
+                subprocess.run([command, "export", path, "--to", f"{path}.pt"], check=True)
+            once, each = (fingerprint(torch.load(f"{path}.pt")) for path in places.values())
+            assert once == each
+    """
+    on_ranks(2, script, run)
+    name = "model/1.weight"
+    assert [copies(run / path, 2, name) for path in ("once", "each")] == [1, 2]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -110,6 +111,20 @@ def test_frozen_job_is_replaced_and_destroys_nothing_when_it_wakes_up(
     new.kill()
     new.wait()
     assert third.ask("restore()") == "3"
+
+
+@pytest.mark.slow
+def test_silence_before_the_restart_counts_towards_the_lease(
+    run: Path, start: Callable[..., Trainer]
+) -> None:
+    old, new = start("a"), start("b")
+    assert old.ask("restore(), save(2, 'disk')") == "(0, 2)"
+    old.freeze()
+    set_lease(run, 8)
+    lock = run / "_locks/rank-000000"
+    os.utime(lock, (0, lock.stat().st_mtime - 60))
+    assert new.ask("restore()") == "2"
+    assert re.search("waiting up to [012] s for its lease", new.log)
 
 
 @pytest.mark.slow

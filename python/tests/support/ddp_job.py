@@ -19,7 +19,7 @@ import tierkeep.torch
 
 TRAITS = (
     "buffers", "rates", "no_sync", "local_sgd", "experts", "frozen", "trainable_only", "subgroup",
-    "zero", "one_bit", "ema", "aliases", "tuple", "nested", "transposed", "bfloat16",
+    "zero", "one_bit", "ema", "aliases", "tuple", "nested", "transposed", "bfloat16", "plain",
 )  # fmt: skip
 STEPS = 4
 
@@ -59,9 +59,12 @@ class Job:
             more |= {"head": net[2], "weight": net[1].weight}
         if "tuple" in traits:
             more["pair"] = (net[2], net[1].weight)
-        state = tierkeep.torch.training_state(
-            self.model, saved, trainable_only="trainable_only" in traits, **more
-        )
+        if "plain" in traits:
+            state = {"model": self.model, "optim": saved, "rng": tierkeep.Rng(), **more}
+        else:
+            state = tierkeep.torch.training_state(
+                self.model, saved, trainable_only="trainable_only" in traits, **more
+            )
         self.state = {"train": [state]} if "nested" in traits else {**state}
         torch.manual_seed(rank + 1)
 

@@ -143,14 +143,32 @@ class Stager:
 
     # -- one save ----------------------------------------------------------------------------
 
+    def note_devices(self, state: Any) -> None:
+        """Remembers the GPUs of the first state that is on any."""
+        if self._devices is None:
+            self._devices = _numa.gpus_of(state) or None
+
+    @property
+    def knows_devices(self) -> bool:
+        """False without CUDA, and before the first state."""
+        return bool(self._devices)
+
+    def wait_for_queue(self) -> None:
+        """Waits for the kernels that training has queued on those GPUs."""
+        for device in self._devices or ():
+            _wait(device, _event(sys.modules["torch"].cuda.current_stream(device)))
+
     def wait_for_training(self, state: Any, *, may_overlap: bool) -> None:
         """Waits for the queued kernels if the save would, so that they do not count as stall."""
         self._may_overlap = may_overlap
         if self._devices is None:
             self._devices = _numa.gpus_of(state)
+        self.wait_if_save_would()
+
+    def wait_if_save_would(self) -> None:
+        """The same before the state is known."""
         if self._checks.left > 0 or not self._has_overlapped:
-            for device in self._devices:
-                _wait(device, _event(sys.modules["torch"].cuda.current_stream(device)))
+            self.wait_for_queue()
 
     def raise_wrong_copy(self) -> None:
         """The core only logs a failed save, but a job must not continue on such a device."""

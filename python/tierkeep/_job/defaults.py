@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 
 class Defaults(NamedTuple):
-    """How one way in protects and stops its job."""
+    """How one way in stops its job."""
 
     #: Whether the stop signals make the job save its current step and stop.
     stops_at_signals: bool = True
@@ -20,8 +20,6 @@ class Defaults(NamedTuple):
     exit_names_signal: bool = False
     #: Whether a job that stops in another thread makes the main thread exit too.
     ends_main_thread: bool = False
-    #: The replicas of a job with several ranks, if the user has chosen no protection.
-    replicas: int | None = None
 
 
 #: `Checkpointer.loop`.
@@ -31,7 +29,7 @@ TRAINER = Defaults()
 #: Lightning's callback without that argument leaves all signals to Lightning.
 LIGHTNING = Defaults(stops_at_signals=False)
 #: `tierkeep.attach`, for the managers of Orbax and torchtitan.
-MANAGER = Defaults(replicas=1)
+MANAGER = Defaults()
 
 
 def of(own: Defaults, *, is_launched: bool) -> Defaults:

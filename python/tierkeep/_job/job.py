@@ -170,6 +170,7 @@ class Job:
         """Replaces the framework's handler, which would exit without a save."""
         if self._sigterm is not None:
             signal.signal(signal.SIGTERM, self._sigterm)
+            self._driver.watch_for_dead_ranks()
 
     def release_ctrl_c(self) -> None:
         """Lets Ctrl-C interrupt the script again."""

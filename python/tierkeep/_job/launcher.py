@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import json
 import os
 import sys
 import weakref
@@ -22,7 +21,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from tierkeep._run import _status, _stop
+from tierkeep._run import _status, _stop, _supervisor
 from tierkeep._settings._address import run_key
 from tierkeep._settings._checks import setting
 from tierkeep.errors import InvalidError
@@ -47,18 +46,14 @@ def has_trainer() -> bool:
     return _owner is not None
 
 
-def _plan() -> Any:
-    return json.loads(os.environ["_TIERKEEP_ATTACH"])
-
-
 def reports() -> Path:
     """The folder for reports. It also has the socket for `results`."""
-    return Path(_plan()["reports"])
+    return Path(_supervisor.plan()["reports"])
 
 
 def run() -> str:
     """The run that the command line names."""
-    return str(_plan()["options"]["destination"])
+    return str(_supervisor.plan()["options"]["destination"])
 
 
 def is_run(destination: str | os.PathLike[str]) -> bool:
@@ -68,12 +63,13 @@ def is_run(destination: str | os.PathLike[str]) -> bool:
 
 def places() -> dict[str, Any]:
     """The arguments of a Checkpointer that the command line gives."""
-    return dict(_plan()["options"])
+    return dict(_supervisor.plan()["options"])
 
 
 def rollback_to() -> str | None:
     """The value of `--rollback-to`."""
-    return _plan().get("rollback_to") if is_launched() else None
+    step: str | None = _supervisor.plan().get("rollback_to")
+    return step
 
 
 def refuse_rollback(why: str) -> None:
@@ -136,6 +132,12 @@ def finish_reading() -> None:
     if is_launched():
         _create(_report("finished", "reading"))
         _status.show(f"this process has only loaded checkpoints, and has saved nothing to {run()}")
+
+
+def finish_own_loop() -> None:
+    """Reports a script that has closed its own Checkpointer. A trainer may still follow."""
+    begin()
+    _create(_report("finished", "reading"))
 
 
 def has_finished() -> bool:

@@ -2,13 +2,15 @@
 
     Checkpointer()      the ranks report their places (`place`), probe the folders (`probe`), and
                         rank 0 makes a plan (`plan`)
-    restore, or a save  the plan is carried out: most often nothing, else agents start (`mesh`)
+    restore, or a save  the plan is carried out: on one node nothing, else most often agents start
+                        (`mesh`). On a shared folder, that depends on what fits (`protection`)
     close               those agents end (`job_agent`)
 
 # Invariants
 
 - A Checkpointer that only reads starts no agent, is never refused, and leaves no file.
 - If the plan is to do nothing, no rank waits for another one in `restore`.
+- If the agents are optional, all ranks get them or none does, and no error of theirs is raised.
 """
 
 from __future__ import annotations
@@ -18,20 +20,24 @@ import dataclasses
 import logging
 import os
 import time
+from collections.abc import Sequence
 from typing import Any
 
-from tierkeep._nodes import last_nodes, memory, plan
+from tierkeep._nodes import last_nodes, memory, plan, protection
 from tierkeep._nodes.folder import Folder
 from tierkeep._nodes.job_agent import JobAgent
 from tierkeep._nodes.mesh import Mesh
 from tierkeep._nodes.place import Place
 from tierkeep._nodes.plan import Node, Plan
 from tierkeep._nodes.probe import Beacon, Probe
+from tierkeep._nodes.protection import Choice, NodeMemory, Protection
 from tierkeep._ranks import identity
 from tierkeep._ranks.group import RANKS_MAX, Group
+from tierkeep._run import _status
 from tierkeep._settings import _launchers
-from tierkeep._tierkeep import check_bucket, is_local_folder, settings_for
-from tierkeep.errors import InvalidError, TierkeepError
+from tierkeep._settings._checks import setting
+from tierkeep._tierkeep import check_bucket, is_local_folder, memory_left, ram_room, settings_for
+from tierkeep.errors import InvalidError, TierkeepError, UnavailableError
 
 logger = logging.getLogger("tierkeep")
 
@@ -62,6 +68,9 @@ class Nodes:
         self._mesh: Mesh | None = None
         self._beacon: Beacon | None = None
         self._has_saved = self._has_room = False
+        self._set_ups = 0
+        #: A lower bound for the size of this rank's shard, if `wants_state_bytes`.
+        self.state_bytes = 0
 
     @property
     def _path(self) -> str:
@@ -92,7 +101,25 @@ class Nodes:
     def may_refuse(self) -> bool:
         if self._plan is None:
             return _launchers.has_other_nodes(os.environ, self._given["world_size"])
-        return self._plan.action != "as_given"
+        return self._plan.action != "as_given" and not self._plan.is_optional
+
+    @property
+    def agent_dir(self) -> str | None:
+        """The folder of the job's own agent on this node."""
+        return None if self._mesh is None else self._mesh.agent_dir
+
+    @property
+    def wants_state_bytes(self) -> bool:
+        """Whether the size of the state may decide how the job is protected."""
+        return self.may_refuse if self._plan is None else self._plan.is_optional
+
+    def ranks_with_visible_locks(self) -> Sequence[int]:
+        """The ranks whose file locks are known to reach this node, which may include this one."""
+        # Without a common id, the ranks have found each other by their locks.
+        are_shared = self._plan is not None and self._plan.are_locks_shared
+        if are_shared or self._given["attempt_id"] is None:
+            return range(self._given["world_size"])
+        return self.neighbours
 
     def _survey(self, group: Group, seconds: float, waited: float = 0) -> Plan:
         place, nodes = self._look(), dict[int, Node]()
@@ -111,12 +138,13 @@ class Nodes:
                 return {"leads": lead_of, "up": {key: it.put() for key, it in probes.items()}}
             return {"leads": lead_of, "plan": choose([{}] * group.size)}
 
-        def look() -> dict[str, str]:
+        def look() -> dict[str, Any]:
             if not self._leads:
                 return {}
-            seen: dict[str, str] = {
+            seen: dict[str, Any] = {
                 key: it.look(decision["up"].get(key)) for key, it in probes.items()
             }
+            seen["sees_locks"] = probes["home"].sees_lock(decision["up"].get("home"))
             try:
                 if place.bucket and place.agent != "lone":  # An agent has its own credentials.
                     check_bucket(self._path, self._given)
@@ -132,7 +160,11 @@ class Nodes:
                 is_shared = plan.needs_probe(seen) and all(node.home == "shared" for node in seen)
                 refusal = last_nodes.refusal([node.place for node in seen], is_shared=is_shared)
                 chosen = Plan("refuse", refusal) if refusal else chosen
-            return {**dataclasses.asdict(chosen), "patience_s": chosen.patience_s - waited}
+            return {
+                **dataclasses.asdict(chosen),
+                "patience_s": chosen.patience_s - waited,
+                "are_locks_shared": all(node.sees_locks for node in seen),
+            }
 
         try:
             decision = group.decide(lambda: dataclasses.asdict(place), gather, seconds)
@@ -165,7 +197,10 @@ class Nodes:
         self._plan = chosen
         if chosen.action == "refuse":
             raise InvalidError(chosen.text)
-        if group and chosen.action == "own_agents":
+        if group and chosen.is_optional:
+            if (given := self._with_best_protection(group, chosen, place)) is not None:
+                return self._path, given
+        elif group and chosen.action == "own_agents":
             return self._path, self._with_own_agents(group, chosen)
         if place.agent == "mesh" and place.folder_id:
             place.mark(None)
@@ -186,7 +221,11 @@ class Nodes:
             raise InvalidError(chosen.text)
         if chosen.action == "own_agents":
             why = "the steps to load are spread over its nodes"
-            self._with_own_agents(group, dataclasses.replace(chosen, text=why))
+            # The first save keeps these agents only if it wants the same kind.
+            is_optional = chosen.is_shared and not self._look().wants_replicas
+            self._with_own_agents(
+                group, dataclasses.replace(chosen, text=why, is_optional=is_optional)
+            )
             if not chosen.is_shared:
                 # The agents copy the run's records to a new node. Without the mark, the next start
                 # would take them for those of installed agents.
@@ -207,7 +246,8 @@ class Nodes:
 
     def _has_nothing_to_do(self) -> bool:
         """True for most jobs. Asks no agent."""
-        if self.may_refuse or self._requested_agent == "job" or (self._plan and self._plan.text):
+        has_work = self._plan is not None and (self._plan.text or self._plan.is_optional)
+        if self.may_refuse or self._requested_agent == "job" or has_work:
             return False
         place = Place.look(self._path, {**self._given, "agent": "off"}, None)
         if place.needs_bucket:
@@ -215,15 +255,81 @@ class Nodes:
         had_agents = place.folder_id or os.path.isdir(place.agent_dir)
         return not (had_agents or last_nodes.exists(place.path) or _is_staged(place))
 
+    def _with_best_protection(
+        self, group: Group, chosen: Plan, place: Place
+    ) -> dict[str, Any] | None:
+        """The settings with optional agents, or None if the job goes on without them."""
+        try:
+            choice = self._choose_protection(group, place)
+            given = None
+            if choice.protection is not Protection.FOLDER:
+                given = self._with_own_agents(group, chosen)
+        except (UnavailableError, InvalidError) as error:
+            if self._rank == 0:
+                without = Choice(Protection.FOLDER, "its agents did not start")
+                logger.warning("%s. The cause: %s", protection.describe(without, ""), error)
+            return None
+        if self._rank == 0:
+            _status.report(
+                protection.describe(choice, self._mesh.addresses() if self._mesh else "")
+            )
+        if given is not None and choice.protection is Protection.AGENTS:
+            given["replicas"] = 0
+        return given
+
+    def _choose_protection(self, group: Group, place: Place) -> Choice:
+        settings = settings_for(self._path, self._given)
+        report: dict[str, Any] = {"node": place.node, "host": place.host, "bytes": 0}
+        if place.saves:
+            report["bytes"] = self.state_bytes
+        if self._leads:
+            with contextlib.suppress(TierkeepError):  # Opening the rank says what is wrong.
+                report["room"] = ram_room(settings["ram_dir"], settings["ram_bytes_max"])
+            report["left"] = memory_left()
+
+        def judge(reports: list[dict[str, Any]]) -> tuple[str, str]:
+            nodes: dict[str, NodeMemory] = {}
+            for it in reports:
+                first = NodeMemory(it["host"], 0, it.get("room", 0), it.get("left"))
+                node = nodes.get(it["node"], first)
+                nodes[it["node"]] = node._replace(state_bytes=node.state_bytes + it["bytes"])
+            is_fixed = setting("slots", self._given.get("slots"), "") != ""
+            choice = protection.choose(
+                [*nodes.values()], settings["slots"], are_slots_fixed=is_fixed
+            )
+            return choice.protection.name, choice.why
+
+        # A script may let its ranks restore in turns. Other ranks wait for the leader anyway, and
+        # ranks that have met in an earlier start will come.
+        follows_rank_0 = self._rank != 0 and min(settings["savers"]) == 0
+        waits_long = follows_rank_0 or place.folder_id is not None
+        seconds = place.wait_s if waits_long else place.wait_s / 12
+        self._set_ups += 1
+        answer = group.try_decide(f"room-{self._set_ups}", report, judge, seconds, lambda: False)
+        if answer is None:
+            raise UnavailableError(
+                f"the ranks did not all open the run within {seconds:g} s. Call restore or loop on "
+                "all ranks, with no barrier in between, or set TIERKEEP_AGENT=off"
+            )
+        return Choice(Protection[answer[0]], answer[1])
+
     def _with_own_agents(self, group: Group, chosen: Plan) -> dict[str, Any]:
         if self._look().has_disk:
             # Until this exists, links in the path are not resolved for the run's name in RAM.
             with contextlib.suppress(OSError):
                 os.makedirs(os.path.dirname(self._path), exist_ok=True)
         place, settings = self._look(), settings_for(self._path, self._given)
-        mesh = Mesh(group, place, self._leads, settings["ram_bytes_max"])
-        mesh.start(chosen)
+        mesh = Mesh(group, place, chosen, self._leads, settings["ram_bytes_max"])
+        mesh.start()
         self._mesh, others = mesh, len(mesh.nodes) - 1
+        if self._rank == 0 and chosen.text:
+            kept = sum(node["is_kept"] for node in mesh.nodes)
+            logger.warning(
+                "tierkeep runs an agent on each node of this job, because %s: %s (%d started, %d "
+                "kept from the last start). They use TLS, and end with the job. "
+                "TIERKEEP_AGENT=off turns this off",
+                *(chosen.text, mesh.addresses(), len(mesh.nodes) - kept, kept),
+            )
         given = {**self._given, "agent": os.path.join(place.agent_dir, "agent.sock")}
         if others < (settings["replicas"] or 1):
             if self._rank == 0 and place.wants_replicas:
@@ -291,6 +397,8 @@ class Nodes:
 
     def check_memory(self, settings: dict[str, Any], state_bytes: int) -> None:
         """All ranks call this before they begin."""
+        if self._plan is not None and self._plan.is_optional:
+            return
         if self._mesh is not None and self._group is not None and not self._has_room:
             memory.check(self._group, self._look(), settings, state_bytes)
             self._has_room = True

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import signal
 import sys
 from collections.abc import Callable
@@ -41,6 +40,11 @@ class _CommandGroup(Group):
         _send(gather=None if self.rank else _verdict(judge, reports))
         return _value(_receive()[0])
 
+    def try_decide(
+        self, name: str, report: Any, judge: Judge, seconds: float, is_in_vain: Callable[[], bool]
+    ) -> Any:
+        return self.decide(lambda: report, judge, seconds)  # No command is late.
+
 
 class _CommandNodes(Nodes):
     host: str | None = None
@@ -58,8 +62,6 @@ def main() -> None:
     logging.basicConfig(format="tierkeep: %(message)s")
     given = _receive()
     path, coordinator = given.pop("path"), given.pop("coordinator")
-    if given.pop("wants_replicas", False) and given["world_size"] > 1:
-        os.environ.setdefault("TIERKEEP_REPLICAS", "1")
     given["agent"] = _agent.requested(None, None, None, (path, given["object"]))
     nodes = _CommandNodes(path, given, _agent.explicit_setting(None), fresh=False)
     nodes.folder.is_final = True  # The command has chosen it.

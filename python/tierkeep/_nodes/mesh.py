@@ -8,6 +8,9 @@ The lowest rank of each node works, in five rounds of the group:
 3. Keep the earlier agent if it fits. Otherwise stop it, and choose a port.
 4. Start the agent, with all nodes as its seeds.
 5. Connect to other nodes (TCP), and wait until the agent knows them all (UDP).
+
+On a shared folder, rank 0 creates a `FolderKey` in a round before those. The public keys and the
+secrets then come with proofs that their senders have read it.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import json
-import logging
+import os
 import re
 import secrets
 import socket
@@ -23,16 +26,16 @@ import uuid
 from collections.abc import Callable
 from typing import Any
 
-from tierkeep._nodes import interfaces
+from tierkeep import _jax
+from tierkeep._nodes import domains, interfaces
+from tierkeep._nodes.folder_key import FolderKey
 from tierkeep._nodes.job_agent import JobAgent, fingerprint
-from tierkeep._nodes.place import Place
+from tierkeep._nodes.place import SHARED, Place
 from tierkeep._nodes.plan import Plan
 from tierkeep._ranks.group import Group, listed
 from tierkeep._ranks.store import until
 from tierkeep._tierkeep import KeyPair, encrypt, job_certificate
 from tierkeep.errors import UnavailableError
-
-logger = logging.getLogger("tierkeep")
 
 #: Each node tries so many of the nodes after it.
 _TRIED_MAX = 32
@@ -41,42 +44,56 @@ _TRIED_MAX = 32
 class Mesh:
     """One rank's part in that. `leads`: it is the lowest rank of its node."""
 
-    def __init__(self, group: Group, place: Place, leads: bool, ram_bytes_max: int | None) -> None:
+    def __init__(
+        self, group: Group, place: Place, plan: Plan, leads: bool, ram_bytes_max: int | None
+    ) -> None:
         self._group, self._place, self._leads = group, place, leads
+        self._plan = plan
+        self._folder_key = FolderKey(place.home) if plan.is_shared else None
         self._ram_bytes_max = ram_bytes_max
         self._identity: dict[str, Any] = {}
         self._secrets: dict[str, str] = {}
         self._key_pair = KeyPair()
         self._ports = contextlib.ExitStack()
         self.agent: JobAgent | None = None
-        self.folder_id = place.folder_id or uuid.uuid4().hex
+        self.agent_dir = place.agent_dir
+        self.folder_id = _folder_id(place, plan, group.size)
         #: The name, host, address, port and folder id of each node.
         self.nodes: list[dict[str, Any]] = []
 
-    def start(self, plan: Plan) -> None:
+    def start(self) -> None:
         """Raises the same error on all ranks."""
         try:
             with self._ports:
-                job = self._round(self._take_lease, _choose)
+                key_name = self._create_folder_key()
+                job = self._round(lambda: self._take_lease(key_name), _choose)
                 [envelope] = self._round(lambda: self._encrypt_secrets(job))
                 self.nodes = self._round(lambda: self._choose_port(job, envelope))
-                self._round(lambda: self._start_agent(plan))
+                self._round(self._start_agent)
             self._round(self._check)
         except BaseException:
             if self.agent is not None:
                 self.agent.abandon()
             raise
-        if self._group.rank == 0:
-            kept = sum(node["is_kept"] for node in self.nodes)
-            logger.warning(
-                "tierkeep runs an agent on each node of this job, because %s: %s (%d started, %d "
-                "kept from the last start). They use TLS, and end with the job. "
-                "TIERKEEP_AGENT=off turns this off",
-                plan.text,
-                listed([f"{node['name']} at {_endpoint(node)}" for node in self.nodes]),
-                len(self.nodes) - kept,
-                kept,
-            )
+
+    def addresses(self) -> str:
+        """For messages."""
+        return listed([f"{node['name']} at {_endpoint(node)}" for node in self.nodes])
+
+    def _create_folder_key(self) -> str:
+        key = self._folder_key
+        if key is None:
+            return ""
+        self._ports.callback(key.remove)
+        name: str = self._group.decide(None, lambda _: key.create(), self._place.wait_s)
+        return name
+
+    def _proof(self, text: str) -> str:
+        return "" if self._folder_key is None else self._folder_key.proof(text)
+
+    def _check_proof(self, text: str, proof: str) -> None:
+        if self._folder_key is not None:
+            self._folder_key.check(text, proof)
 
     def _round(self, work: Callable[[], Any], judge: Callable[[list[Any]], Any] = list) -> Any:
         return self._group.decide(
@@ -85,21 +102,29 @@ class Mesh:
             self._place.wait_s,
         )
 
-    def _take_lease(self) -> dict[str, Any]:
+    def _take_lease(self, key_name: str) -> dict[str, Any]:
+        if self._folder_key is not None:
+            self._folder_key.read(key_name)
         self.agent = JobAgent(self._place)
         self._secrets = (self.agent.started_with() or {}).get("secrets", {})
         own = {"rank": self._group.rank, "host": self._place.host, "address": self._address(None)}
         public = self._key_pair.public.hex()
-        return {**own, "certificate": self._secrets.get("tls_cert"), "public_key": public}
+        public_key = [public, self._proof(f"recipient {public}")]
+        return {**own, "certificate": self._secrets.get("tls_cert"), "public_key": public_key}
 
     def _encrypt_secrets(self, job: dict[str, Any]) -> dict[str, str] | None:
         """On the sender: the body, and the header for each recipient's rank."""
         if job["sender"] != self._group.rank:
             return None
         self._secrets = self._secrets or _new_secrets()
-        keys = [bytes.fromhex(key) for key in job["recipients"].values()]
-        headers, body = encrypt(json.dumps(self._secrets).encode(), keys)
-        return dict(zip(job["recipients"], map(bytes.hex, headers), strict=True), body=body.hex())
+        keys = []
+        for public, proof in job["recipients"].values():
+            self._check_proof(f"recipient {public}", proof)
+            keys.append(bytes.fromhex(public))
+        text = json.dumps(self._secrets)
+        headers, body = encrypt(text.encode(), keys)
+        envelope = dict(zip(job["recipients"], map(bytes.hex, headers), strict=True))
+        return {**envelope, "body": body.hex(), "proof": self._proof(f"secrets {text}")}
 
     def _address(self, other: str | None) -> str:
         """`other` is some node's address. The store's own node may know it only as loopback."""
@@ -116,9 +141,15 @@ class Mesh:
         assert self.agent is not None
         if header := envelope.get(str(self._group.rank)):
             text = self._key_pair.decrypt(bytes.fromhex(header), bytes.fromhex(envelope["body"]))
+            self._check_proof(f"secrets {text.decode(errors='replace')}", envelope["proof"])
             self._secrets = json.loads(text)
         own = {"name": job["names"][str(self._group.rank)], "address": self._address(job["other"])}
-        private = {"secrets": self._secrets, "fingerprint": fingerprint(self._ram_bytes_max)}
+        private = {
+            "secrets": self._secrets,
+            "fingerprint": fingerprint(self._ram_bytes_max),
+            "is_optional": self._plan.is_optional,
+            "rack": domains.rack(os.environ, _jax.slice_index()),
+        }
         earlier = self.agent.started_with() or {}
         port = earlier.pop("port", None)
         if not (is_kept := earlier == own | private):
@@ -129,16 +160,23 @@ class Mesh:
         folder = {"host": self._place.host, "folder_id": self.folder_id}
         return {**own, **folder, "port": port, "is_kept": is_kept}
 
-    def _start_agent(self, plan: Plan) -> None:
+    def _start_agent(self) -> None:
         assert self.agent is not None
+        rack = self._identity["rack"]
         settings = {
             "gossip": _endpoint(self._identity),
             "seeds": [_endpoint(node) for node in self._others()],
             "ram_bytes_max": self._ram_bytes_max,
             "connections_max": 1024 + 8 * len(self.nodes),
+            "labels": rack and f"rack={rack}",
         }
         names = [node["name"] for node in self.nodes]
-        job = {"destination": self._place.path, "nodes": names, "is_shared": plan.is_shared}
+        job = {
+            "destination": self._place.path,
+            "nodes": names,
+            "is_shared": self._plan.is_shared,
+            "is_optional": self._plan.is_optional,
+        }
         self.agent.configure(self._identity, settings, job)
         self.agent.keep_running()
 
@@ -163,13 +201,25 @@ class Mesh:
             raise self._unreachable(nodes[0], "UDP")
 
     def _unreachable(self, node: dict[str, Any], how: str) -> UnavailableError:
+        if self._plan.is_optional:
+            otherwise = "To do without agents and this warning, set TIERKEEP_AGENT=off"
+        elif self._plan.is_shared:
+            otherwise = "Or do not ask for agents or replicas, because the nodes share the folder"
+        else:
+            otherwise = "Or save to a folder that all nodes share"
         return UnavailableError(
             f"{self._identity['name']} ({self._identity['address']}) cannot reach the job's agent "
             f"on {node['name']} at {_endpoint(node)} by {how}. If a firewall is between them, open "
             "some ports for TCP and UDP and name them, as in TIERKEEP_JOB_PORTS=9180-9189. If that "
-            "is the wrong network, set TIERKEEP_SOCKET_IFNAME. Or save to a folder that all nodes "
-            "share"
+            f"is the wrong network, set TIERKEEP_SOCKET_IFNAME. {otherwise}"
         )
+
+
+def _folder_id(place: Place, plan: Plan, ranks: int) -> str:
+    is_outdated = place.is_marked_as_shared and not plan.is_shared and ranks > 1
+    if place.folder_id and not is_outdated:
+        return place.folder_id
+    return (SHARED if plan.is_shared else "") + uuid.uuid4().hex
 
 
 def _endpoint(node: dict[str, Any]) -> str:

@@ -20,6 +20,8 @@ AgentKind = Literal["off", "none", "lone", "mesh", "unknown", "job"]
 
 #: A file in the run's folder if its jobs start their own agents. It has a random id of the folder.
 _MARKER = "_job_agents"
+#: How that id begins if all nodes share the folder. The core knows this too (`config/job.rs`).
+SHARED = "shared-"
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +41,8 @@ class Place:
     #: The disk is read-only or failing, and the bucket can take its place.
     needs_bucket: bool
     wants_replicas: bool
+    #: The user has set `replicas=0`.
+    declines_replicas: bool
     agent: AgentKind
     #: The name of an agent that gossips and, on rank 0, those of all that it knows.
     agent_names: list[str]
@@ -76,6 +80,7 @@ class Place:
             and not is_url(path)
             and _is_broken(Path(facts["home"])),
             wants_replicas=bool(settings["replicas"]) or settings["redundancy"] != "copies",
+            declines_replicas=settings["replicas"] == 0,
             agent=kind,
             agent_names=names or [],
             folder_id=read(Path(facts["home"], _MARKER)),
@@ -85,6 +90,11 @@ class Place:
     @property
     def has_disk(self) -> bool:
         return not is_url(self.path)
+
+    @property
+    def is_marked_as_shared(self) -> bool:
+        """The run has had agents of its own, but can be resumed without them."""
+        return (self.folder_id or "").startswith(SHARED)
 
     @property
     def bucket_folder(self) -> str | None:
@@ -97,7 +107,9 @@ class Place:
         with contextlib.suppress(OSError):  # The job goes on without a broken disk.
             if folder_id is None:
                 marker.unlink(missing_ok=True)
-            elif not read(marker):
+                return
+            is_outdated = self.is_marked_as_shared and not folder_id.startswith(SHARED)
+            if is_outdated or not read(marker):
                 replace(marker, folder_id)
 
 

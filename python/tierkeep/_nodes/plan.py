@@ -2,8 +2,9 @@
 
 # Invariants
 
-- A set-up that works without the job's own agents gets none, unless `replicas` asks for them.
-- A run that has had them keeps them, because only they can read its replicas.
+- In a set-up that works without the job's own agents they are optional (`protection`), unless the
+  user asks for them. An optional plan refuses nothing.
+- A run on the nodes' own disks that has had them keeps them, because only they can read its copies.
 - A run that has had installed agents never changes by itself, because nodes outside the job may
   have its newest step.
 """
@@ -28,6 +29,10 @@ class Plan:
     #: How long a refusal waits, because installed agents may be about to start.
     patience_s: float = 0.0
     is_shared: bool = False
+    #: If the agents do not fit or cannot start, the job goes on as given.
+    is_optional: bool = False
+    #: Each rank can tell from the others' file locks whether they are alive.
+    are_locks_shared: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +44,7 @@ class Node:
     home: Sight = "shared"
     bucket: Sight = "shared"
     bucket_error: str = ""
+    sees_locks: bool = True
 
 
 def _hosts(nodes: Iterable[Node]) -> str:
@@ -62,7 +68,7 @@ def choose(nodes: list[Node], is_staged: bool) -> Plan:
         return Plan("refuse", refusal)
     if is_staged:
         return Plan("staged")
-    apart = [node for node in nodes if node.home == "separate"]
+    apart = [node for node in nodes if _is_apart(node, first)]
     wants_replicas = first.wants_replicas and len(nodes) > 1
     if apart:
         others = [node for node in apart if node is not nodes[0]] or nodes[1:]
@@ -71,10 +77,12 @@ def choose(nodes: list[Node], is_staged: bool) -> Plan:
         why = "the job wants replicas"
     elif "job" in kinds:
         why = 'agent="job" asks for them'
-    elif any(node.place.folder_id for node in nodes):
-        why = "the run's last start had them"
     elif broken := [node for node in nodes if node.place.needs_bucket]:
         why = f"the disk of {_hosts(broken)} has failed"
+    elif len(nodes) > 1 and all(_may_get_agents(node.place, first) for node in nodes):
+        return Plan("own_agents", is_shared=True, is_optional=True)
+    elif any(node.place.folder_id and not node.place.is_marked_as_shared for node in nodes):
+        why = "the run's last start had them"
     else:
         return Plan("as_given")
     if kinds <= {"none", "job"} and not had_installed:
@@ -99,6 +107,18 @@ def choose(nodes: list[Node], is_staged: bool) -> Plan:
         return Plan("staged")
     lone = [node for node in nodes if node.place.agent == "lone"]
     return Plan("refuse", f"{why}, and {without_agents(_hosts(lone))}")
+
+
+def _is_apart(node: Node, first: Place) -> bool:
+    """Without a disk, the run's folder is in the RAM tier. Two tiers may share a parent."""
+    has_other_ram = not first.has_disk and node.place.home != first.home
+    return node.home == "separate" or has_other_ram
+
+
+def _may_get_agents(place: Place, first: Place) -> bool:
+    is_left_open = place.agent == "none" and not place.declines_replicas
+    has_installed = place.had_installed or place.has_token
+    return is_left_open and not has_installed and place.path == first.path
 
 
 def not_shared(place: Place, nodes: str) -> str:

@@ -12,7 +12,7 @@ import os
 import zlib
 from collections.abc import Callable
 from pathlib import Path
-from typing import Literal
+from typing import IO, Literal
 
 from tierkeep._nodes.place import nearest
 from tierkeep._ranks.store import until
@@ -35,6 +35,7 @@ class Probe:
         self._folders = [Path(folder), *Path(folder).parents]
         self._asked, self._unasked = (f".tierkeep-{name}-{end}" for end in "ab")
         self._made: list[Path] = []
+        self._locked: IO[bytes] | None = None
         # From here on, this node may remember that the name is missing.
         os.path.lexists(nearest(Path(folder)) / self._asked)
 
@@ -47,7 +48,21 @@ class Probe:
                 file.touch()
         except OSError:
             return None
+        with contextlib.suppress(OSError):
+            self._locked = (folder / self._asked).open("r+b")
+            fcntl.lockf(self._locked, fcntl.LOCK_EX | fcntl.LOCK_NB)
         return self._folders.index(folder)
+
+    def sees_lock(self, up: int | None) -> bool:
+        """After `look`: whether rank 0's lock on the file reaches this node."""
+        if self._made or up is None or up >= len(self._folders):
+            return bool(self._made)
+        with contextlib.suppress(OSError), (self._folders[up] / self._asked).open("rb") as file:
+            try:
+                os.lockf(file.fileno(), os.F_TEST, 0)
+            except (BlockingIOError, PermissionError):
+                return True
+        return False
 
     def look(self, up: int | None) -> Sight:
         is_local = is_local_folder(self._folders[0])
@@ -65,6 +80,9 @@ class Probe:
         return "cached" if sees(self._unasked) else "separate"
 
     def remove(self) -> None:
+        if self._locked is not None:
+            with contextlib.suppress(OSError):
+                self._locked.close()
         for file in self._made:
             with contextlib.suppress(OSError):
                 file.unlink()

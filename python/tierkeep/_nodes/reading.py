@@ -38,6 +38,9 @@ logger = logging.getLogger("tierkeep")
 #: How far apart the ranks may be. If only one rank reads, the others wait so long in a collective.
 _WAIT_SECONDS = 30.0
 
+#: The folder of a run that lists the nodes of its last start (core/FORMAT.md).
+_ROSTER = "_roster"
+
 _LOOPBACK = re.compile(r"localhost|127\.[0-9.]+|::1")
 
 #: The runs for which this process waits no more.
@@ -122,7 +125,7 @@ class _View:
     def _has_own_disk(self) -> bool:
         """Whether other nodes may have another folder under the run's path."""
         place = self.place
-        if not place.has_disk:
+        if not place.has_disk or place.is_marked_as_shared:
             return False
         if place.folder_id is not None:
             return True
@@ -147,7 +150,11 @@ class _View:
 
     def may_miss_steps(self) -> bool:
         """A shared folder without agents has no replicas, so a step needs this node's shard."""
-        return bool(self.place.bucket) or self._has_own_disk() or self.has_private_shards()
+        # Agents delete the list of their nodes when they have stored the job's last step.
+        has_roster = any(Path(self.place.home).glob(f"{_ROSTER}/*"))
+        may_have_replicas = self.place.is_marked_as_shared and has_roster
+        is_spread = bool(self.place.bucket) or self._has_own_disk() or may_have_replicas
+        return is_spread or self.has_private_shards()
 
 
 def _is_locked(path: Path) -> bool:

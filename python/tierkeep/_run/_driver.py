@@ -72,6 +72,8 @@ class Driver:
         self.expect_unsaved_steps = saver.expect_unsaved_steps
         #: Installs the handlers of the stop signals before the first `stops_soon`.
         self.listen = saver.listener.start
+        #: After a framework has replaced our handler of SIGTERM, and the adapter has put it back.
+        self.watch_for_dead_ranks = saver.listener.watch_for_dead_ranks
         #: A block in which the first Ctrl-C is a stop signal too.
         self.stopping_at_ctrl_c = saver.listener.with_ctrl_c
         #: In place of a save that `wants` has not asked for.

@@ -154,6 +154,11 @@ class Restorer:
         self.missing = MissingState()
         self.rank_check = RankCheck(session, self.script)
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether a restore has begun and not succeeded, so that this rank cannot save."""
+        return self.failed_step is not None or self._lacks_source
+
     # -- filling a state ---------------------------------------------------------------------
 
     @_advising
@@ -203,7 +208,7 @@ class Restorer:
         try:
             restored = self._restore(found, state, request, shared)
         except Exception as error:
-            if self.failed_step is not None or self._lacks_source:  # This rank cannot save now.
+            if self.has_failed:
                 why = f"rank {session.rank} could not restore ({type(error).__name__}): {error}"
                 handle.set_refusal(why.encode(errors="replace").decode())
             raise

@@ -15,6 +15,7 @@ from tierkeep._run import _abort, _stop
 from tierkeep._run._after_stop import stop_tag
 from tierkeep._run._agreement import Agreement
 from tierkeep._run._best import BestSteps
+from tierkeep._run._cost import DefaultCost
 from tierkeep._run._keeping import RetentionCheck
 from tierkeep._run._optimizer_guard import Guarded
 from tierkeep._run._restorer import Restorer
@@ -71,6 +72,8 @@ class Policy:
     max_failures: int
     stop_signals: frozenset[int] | None
     check_state: bool
+    #: Nobody has chosen when to save.
+    is_default: bool
 
     @classmethod
     def of(cls, arguments: Mapping[str, Any]) -> Policy:
@@ -91,6 +94,7 @@ class Policy:
             switch("TIERKEEP_CHECK_STATE", default=True)
             if arguments["check_state"] is None
             else bool(arguments["check_state"]),
+            all(setting(name, arguments[name], "") == "" for name in ("every", "every_minutes")),
         )
 
 
@@ -117,6 +121,8 @@ class Saver:
         self._keeping = RetentionCheck(session.settings, policy.every)
         self.best = BestSteps(session.settings, saves)
         self._has_stall_begun = False
+        is_first = session.rank == min(session.settings["savers"])
+        self._default_cost = DefaultCost() if is_first else None
         self.listener = _stop.Listener(session, policy.stop_signals)
         self._last_step = _stop.LastStep(self.listener)
         _stop.protect_workers(session.changes, policy.stop_signals)
@@ -128,8 +134,8 @@ class Saver:
         # Whether `step` was called with a smaller number than before. The warning comes only once.
         self._went_back = False
         self._warns_of_unsaved = True
-        # Whether `stop_requested` has ended the script's loop.
-        self._has_stopped = False
+        #: Whether `stop_requested` has ended the script's loop.
+        self.has_stopped = False
         #: How the script can keep its last step.
         self.advice = "call save(step, state) after the loop"
         self._is_asked = False  # `step` has asked for the next save.
@@ -182,6 +188,7 @@ class Saver:
             return step // self._policy.every > before // self._policy.every and self._is_due(step)
         self._restorer.begin_if_new()
         handle = self._session.handle
+        self._wait_before_plan(step)
         own = handle.auto_is_due(step, self._policy.auto)
         if self._session.world_size == 1:
             return own
@@ -197,9 +204,20 @@ class Saver:
         self._is_asked = True
 
     def begin_stall(self) -> None:
-        """The time from now on counts towards the stall of the next save."""
+        """The time from now on counts towards the stall of the next save. Training that is still
+        queued on a GPU does not.
+        """
+        self._session.stager.wait_if_save_would()
         self._session.handle.will_save()
         self._has_stall_begun = True
+
+    def _wait_before_plan(self, step: int) -> None:
+        """A plan depends on the speed of the steps, and a stop waits for all that are queued. So
+        the host must not run ahead of its GPU by more than the few seconds between two plans.
+        """
+        stager = self._session.stager
+        if stager.knows_devices and self._session.handle.plans_at(step):
+            stager.wait_for_queue()
 
     def skip(self, state: Any) -> None:
         """Called in place of `save` for a step that is not due."""
@@ -218,22 +236,31 @@ class Saver:
         self._restorer.begin_if_new()
         self._skips.before_save(number)
         handle, stager = self._session.handle, self._session.stager
+        knew_devices = stager.knows_devices
         if handle.shard_rank == self._session.rank:
             stager.wait_for_training(state, may_overlap=self._policy.capture == "overlap")
-        if not self._has_stall_begun:
+        # `begin_stall` could not wait for GPUs that only this state has revealed.
+        if not self._has_stall_begun or stager.knows_devices != knew_devices:
             handle.will_save()
         self._has_stall_begun = False
         metadata = (numbers(metrics), [*words("tags", tags), *own_tags])
         self.best.was_saved(number, metadata[0])
         may_skip = self._policy.busy == "skip" if self._policy.busy else self._is_asked
-        self._is_asked = False
+        is_scheduled, self._is_asked = self._is_asked, False
         guarded = self.guarded.live() if self._policy.capture == "overlap" else None
         self._restorer.left_out.report(number, state)
         beside = self._restorer.script.beside(state)
         beside = self._session.store_once.for_save(handle.attempt or 0, number, beside)
         self._session.nodes.will_save()
-        with _jax.after_training(handle.will_save):
-            save = handle.save(number, beside, metadata, may_skip, guarded)
+        self._session.is_saving = True
+        try:
+            with _jax.after_training(handle.will_save):
+                save = handle.save(number, beside, metadata, may_skip, guarded)
+        finally:
+            self._session.is_saving = False
+        self._session.note_progress()
+        if is_scheduled:
+            self._check_cost()
         self.saves.add(save, self._skips.after_save(save, may_skip=may_skip))
         stager.raise_wrong_copy()
         self._restorer.missing.check(number, state)
@@ -241,6 +268,11 @@ class Saver:
         if self._publisher is not None:
             self._publisher.look_at(state)
         return save
+
+    def _check_cost(self) -> None:
+        cost = self._default_cost
+        if cost is not None and self._policy.is_default and cost.wants_look():
+            cost.look(time.monotonic(), self._session.counters()["stall_seconds"])
 
     def _note_save(self, step: int) -> tuple[int, list[str]]:
         """`note_step` for a save. Also returns the tag of a step that may not have been trained."""
@@ -274,7 +306,7 @@ class Saver:
     def stop_requested(self) -> bool:
         """See `Checkpointer.stop_requested`."""
         stops = self._ranks_stop()
-        self._has_stopped |= stops
+        self.has_stopped |= stops
         self._restorer.after_stop.note_check(stops, calls_step=self._steps > 0)
         return stops
 
@@ -290,6 +322,8 @@ class Saver:
         if self._policy.auto:
             own = handle.auto_stop_requested(step, asked)
         else:
+            if self._session.world_size > 1:
+                self._wait_before_plan(step)
             own = handle.stop_requested_soon(step, self._policy.every, asked)
         return self._agreement.stops(step, own, is_unsure=handle.misses_plans())
 
@@ -323,6 +357,7 @@ class Saver:
         """See `Checkpointer.close`."""
         if not self._session.is_usable:
             return
+        self._session.begin_closing()
         try:
             self._close_and_publish(timeout_s)
         finally:
@@ -366,7 +401,7 @@ class Saver:
     def _report_stop(self) -> None:
         stop = self._restorer.after_stop.step
         saved = self.saves.saved_step() if stop is None else min(stop, self.saves.saved_step())
-        if self._has_stopped and saved and self._session.status.is_automatic:
+        if self.has_stopped and saved and self._session.status.is_automatic:
             self._session.status.stopped(saved)
 
     def _send_to_all_tiers(self, last: Save) -> None:
@@ -422,22 +457,33 @@ class Saver:
         """Closes within seconds, unless the newest step would end with the job. Raises nothing,
         because there is an exception already.
         """
-        _abort.note_error(self._session)
+        session = self._session
+        session.begin_closing()
+        _abort.note_error(session)
         self._restorer.missing.close()
         if self._publisher is not None:
             self._publisher.close(0)
         try:
-            left = self._session.countdown(_ABORT_SECONDS)
+            left = session.countdown(_ABORT_SECONDS)
+            if session.opened is not None:
+                session.opened.report_failure()
             self._restorer.rank_check.close()
-            self._session.fence(_ABORT_SECONDS)
-            if self._session.nodes.has_own_agents and self.saves.newest is not None:
+            session.fence(_ABORT_SECONDS)
+            # A failed restore is reported to the other ranks by the usual close.
+            if session.may_leave_copies and not self._restorer.has_failed:
+                session.close(None, _ABORT_SECONDS, failed=True)
+            elif session.nodes.has_own_agents and self._has_step_to_store():
                 self._store_and_close(self.saves.saved_step())
             else:
-                self._session.close(left, _ABORT_SECONDS, failed=True)
+                session.close(left, _ABORT_SECONDS, failed=True)
         except TierkeepError as trouble:
             logger.error("closing the Checkpointer failed: %s", trouble)
         finally:
-            self._session.changes.undo()
+            session.changes.undo()
+
+    def _has_step_to_store(self) -> bool:
+        """The resumed step counts too, because an earlier start may have left it in RAM."""
+        return self.saves.newest is not None or self.saves.resumed_step > 0
 
     def _store_and_close(self, step: int) -> None:
         """A scheduler kills the job's agents when its trainers exit, and may delete their RAM."""
@@ -448,7 +494,8 @@ class Saver:
         )
         logger.info("storing step %d before the job ends, for up to %d s", step, _STORE_SECONDS)
         try:
-            session.handle.promote(step)
+            if self.saves.newest is not None:  # Each start sends its resumed step to all tiers.
+                session.handle.promote(step)
         except FencedError:
             pass  # The newer start stores its own steps.
         finally:
@@ -477,6 +524,7 @@ class Saver:
             self._restorer.after_stop.note_trained()
             if (handle := self._session.opened) is not None and number < 2**64:
                 handle.note_step(number)
+            self._session.note_progress()
         return number
 
     def _checked(self, step: int) -> int:

@@ -34,6 +34,7 @@ from tierkeep._device._cuda import Stager
 from tierkeep._facts import StepInfo
 from tierkeep._nodes import Nodes
 from tierkeep._ranks.group import Group, Judge
+from tierkeep._run import _heartbeat, _supervisor
 from tierkeep._run._changes import Changes
 from tierkeep._run._events import Callback, EventDispatcher
 from tierkeep._run._status import Status
@@ -41,6 +42,7 @@ from tierkeep._run._store_once import StoreOnce
 from tierkeep._settings import _numa
 from tierkeep._settings._address import is_url
 from tierkeep._settings._job_name import derived
+from tierkeep._state._size import bytes_at_least
 from tierkeep._tierkeep import Found, Handle, Reader, no_counters, reader_for, settings_for
 from tierkeep.errors import DeadlineError, FencedError, InvalidError, UnavailableError
 
@@ -99,7 +101,12 @@ class Session:
         self.opened: Handle | None = None
         #: The size of the state that `restore` was given.
         self.state_bytes = 0
+        self.is_saving = False
+        self.is_closing = False
         self.closed = False
+        self._open_rank = _supervisor.OpenRank()
+        self._wants_heartbeat = _heartbeat.is_wanted()
+        self._heartbeat: _heartbeat.Heartbeat | None = None
         self._has_begun = False
         self._begun_with: tuple[Any, ...] = ("newest",)
         self._numa_node: int | None = None
@@ -115,6 +122,14 @@ class Session:
     def is_usable(self) -> bool:
         """False after `close`, and in a forked child."""
         return self.is_ours and not self.closed
+
+    @property
+    def may_leave_copies(self) -> bool:
+        """Whether a rank that fails may exit at once. A restart on this node takes over its RAM, or
+        `tierkeep run` waits for the job's agent.
+        """
+        is_awaited = self.nodes.has_own_agents and self._open_rank.is_reported
+        return is_awaited or _supervisor.will_restart(os.environ)
 
     @property
     def run(self) -> str:
@@ -196,9 +211,39 @@ class Session:
             self._expected = settings_for(path, self._given)
 
     def place_near(self, state: Any) -> None:
-        """Chooses the NUMA node of the slots, unless the rank is taken already."""
-        if self.opened is None:
-            self._numa_node = _numa.node_for(state)
+        """Before the rank is taken: notes where `state` is, and how large it is."""
+        if self.opened is not None:
+            return
+        self._numa_node = _numa.node_for(state)
+        self.stager.note_devices(state)
+        if self.nodes.wants_state_bytes:
+            self.nodes.state_bytes = bytes_at_least(state, self.world_size) // self._sharers(state)
+
+    def _sharers(self, state: Any) -> int:
+        """Among how many ranks one copy of `state` may be divided."""
+        if self._expected["replicated"]:
+            return len(self._expected["savers"])
+        return len(self.nodes.neighbours) if self.store_once.applies_to(state) else 1
+
+    def note_progress(self) -> None:
+        """A step or a save has ended."""
+        if self._wants_heartbeat and self._heartbeat is None and self.opened is not None:
+            self._wants_heartbeat = False
+            try:
+                attempt = self.opened.attempt_name()
+                self._heartbeat = _heartbeat.join(self.rank, self.world_size, attempt)
+            except OSError as error:
+                logger.warning("--hang-after does not watch rank %d: %s", self.rank, error)
+        if self._heartbeat is not None:
+            self._heartbeat.beat()
+
+    def begin_closing(self) -> None:
+        """From now on no step is expected, and no SIGTERM ends the process early."""
+        self.is_closing = True
+        self._wants_heartbeat = False
+        heartbeat, self._heartbeat = self._heartbeat, None
+        if heartbeat is not None:
+            heartbeat.leave()
 
     def _open(self) -> Handle:
         agent = self._expected["agent"]
@@ -211,6 +256,7 @@ class Session:
         self._dispatcher = EventDispatcher(
             handle.events(), rank, world, self.callbacks, self.advisor
         )
+        self._open_rank.report(handle.settings, self.storage_options, self.nodes.agent_dir)
         return handle
 
     def begin(
@@ -371,9 +417,10 @@ class Session:
 
         return left
 
-    def close(self, left: Callable[[], float], abort_s: float, *, failed: bool) -> bool:
+    def close(self, left: Callable[[], float] | None, abort_s: float, *, failed: bool) -> bool:
         """Releases the rank after all saves have arrived in their tiers, or when no time is
-        `left`. Returns False if a save had not arrived.
+        `left`. With None, it does so at once and keeps the RAM. Returns False if a save had not
+        arrived.
         """
         done = False
         if self.opened is None:
@@ -382,7 +429,7 @@ class Session:
             return True
         try:
             is_logged = failed or "object" not in self.settings
-            while True:
+            while left is not None:
                 seconds = left() if is_logged else min(left(), _QUIET_SECONDS)
                 if (done := self.opened.close(seconds, False, failed)) or not left():
                     break
@@ -400,7 +447,9 @@ class Session:
             self.closed = True
             if self._dispatcher is not None:
                 self._dispatcher.join(abort_s)
-            self.nodes.close(left(), is_final=done and not failed)
+            self.nodes.close(left() if left else 0, is_final=done and not failed)
+        if done and not failed:
+            self._open_rank.withdraw()
         if done and not failed and self.has_slots_on_disk:
             # Everything is in checkpoints on disk, so the next start can choose a
             # place for its slots again.

@@ -28,7 +28,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
 
-from tierkeep._run import _pool
+from tierkeep._run import _pool, _stuck
 from tierkeep._run._changes import Changes, Undo
 from tierkeep._run._session import Session
 from tierkeep._state._types import torch_if_imported
@@ -193,6 +193,7 @@ class Listener:
             except ValueError:  # This is not the main thread.
                 unseen.append(signal.Signals(number).name)
         self._has_started = not unseen
+        self.watch_for_dead_ranks()
         if unseen and not _stop.has_warned:
             _stop.has_warned = True
             logger.warning(
@@ -213,6 +214,13 @@ class Listener:
         handler.is_listening = True
         handler.has_other_ranks = self._has_other_ranks
         return functools.partial(self._uninstall, number, handler)
+
+    def watch_for_dead_ranks(self) -> None:
+        """Call this again if our handler of SIGTERM was replaced and put back."""
+        session = self._session()
+        is_ours = isinstance(signal.getsignal(signal.SIGTERM), _Handler)
+        if session is not None and self._has_other_ranks and is_ours and is_free(signal.SIGTERM):
+            _stuck.watch(session)
 
     def _uninstall(self, number: int, handler: _Handler) -> None:
         handler.is_listening = False

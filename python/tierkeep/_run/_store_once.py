@@ -59,7 +59,7 @@ class StoreOnce:
 
     def expected(self, state: Any) -> Any:
         """Only for reserving memory: assumes that tensors are identical until they differ."""
-        if not self._applies_to(state):
+        if not self.applies_to(state):
             return state
         expanded = Expanded(state, self._allow_pickle)
         return expanded.marked(expanded.tensors.keys() - self._differing, self._nodes.neighbours)
@@ -70,7 +70,7 @@ class StoreOnce:
             return self.as_last_saved(state)
         if attempt != self._compared_at[0]:
             self._late_saves = 0
-        if not self._applies_to(state):
+        if not self.applies_to(state):
             self._common = set()
             return state
         expanded = Expanded(state, self._allow_pickle)
@@ -95,7 +95,8 @@ class StoreOnce:
         unchanged = [name for name, checksum in own.items() if checksum in self._common]
         return expanded.marked(unchanged, self._nodes.neighbours)
 
-    def _applies_to(self, state: Any) -> bool:
+    def applies_to(self, state: Any) -> bool:
+        """Whether the ranks compare such a state."""
         size = self._settings["world_size"]
         return (
             self.is_allowed

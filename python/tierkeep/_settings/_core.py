@@ -57,6 +57,7 @@ def place_settings(
         "agent": _agent.requested(options.get("agent"), ram_dir, limit, place),
         "ram_dir": None if ram_dir is None else absolute(os.fsdecode(ram_dir)),
         "ram_bytes_max": limit,
+        "replicas": options.get("replicas"),
         "object": place[1],
         "storage_options": dict(options.get("storage_options") or {}) or None,
         **(options.get("timeouts_s") or {}),

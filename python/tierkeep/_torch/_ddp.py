@@ -1,4 +1,4 @@
-"""Remembers which models were given in DistributedDataParallel, because states have the inner one.
+"""Finds DistributedDataParallel in a state. Most states have the inner model, so it is remembered.
 
 This is only a reason to compare the ranks' tensors (`_run/_store_once.py`). It proves no equality.
 """
@@ -17,17 +17,28 @@ _models: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
 
 def note(wrapper: Any, inner: Any) -> None:
-    """Remembers `inner` if `wrapper`, which may be compiled, is a DDP over all ranks."""
-    wrapper = getattr(wrapper, "_orig_mod", wrapper)
-    dist = distributed()
-    is_ddp = isinstance(wrapper, sys.modules["torch"].nn.parallel.DistributedDataParallel)
-    if is_ddp and dist is not None and wrapper.process_group.size() == dist.get_world_size():
+    """Remembers `inner` if `wrapper` is a DDP over all ranks."""
+    if _spans_all_ranks(wrapper):
         _models[id(inner)] = inner
 
 
 def is_in(state: Any) -> bool:
-    """Whether `state` has such a model."""
-    if not _models:
+    """Whether `state` has such a model, or such a wrapper."""
+    if distributed() is None:
         return False
-    leaves = (live for _, live in _tree.leaves(state, tensors=False))
-    return any(id(live.model if isinstance(live, Trained) else live) in _models for live in leaves)
+    for _, live in _tree.leaves(state, tensors=False):
+        model = live.model if isinstance(live, Trained) else live
+        if id(model) in _models or _spans_all_ranks(model):
+            return True
+    return False
+
+
+def _spans_all_ranks(wrapper: Any) -> bool:
+    """The wrapper may be compiled."""
+    dist = distributed()
+    nn = sys.modules["torch"].nn
+    if dist is None or not isinstance(wrapper, nn.Module):
+        return False
+    wrapper = getattr(wrapper, "_orig_mod", wrapper)
+    is_ddp = isinstance(wrapper, nn.parallel.DistributedDataParallel)
+    return is_ddp and bool(wrapper.process_group.size() == dist.get_world_size())

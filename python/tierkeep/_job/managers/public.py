@@ -37,8 +37,8 @@ def attach(
             manager's own folder.
         folder: If the script has several managers, pass the folder of the one that saves the full
             training state.
-        options: Other keyword arguments are passed to `Checkpointer`. Here, the defaults are
-            `every="auto"` and `replicas=1`.
+        options: Other keyword arguments are passed to `Checkpointer`. Here, `every` is `"auto"`
+            by default.
 
     Raises:
         InvalidError: Neither torchtitan nor Orbax has been imported, or tierkeep does not support

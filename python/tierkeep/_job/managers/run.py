@@ -34,10 +34,8 @@ from tierkeep._job.managers import choice, plan, rollback
 from tierkeep._job.managers.base import Manager
 from tierkeep._job.managers.choice import Offer
 from tierkeep._job.native import NativeRecord
-from tierkeep._ranks.identity import detect
 from tierkeep._run import _rollback
 from tierkeep._settings._address import is_url
-from tierkeep._settings._checks import setting
 from tierkeep._state import _markers, _non_finite
 from tierkeep._tierkeep import Found
 from tierkeep.errors import InvalidError
@@ -506,8 +504,4 @@ def _options(asked: plan.Plan, manager: Manager) -> dict[str, Any]:
         "stop_signals": job.default_signals(with_sigterm=not manager.handles_sigterm()),
         "check_state": False,  # The framework decides what belongs to the state.
     }
-    names = ("replicas", "redundancy", "agent")
-    has_chosen = any(setting(name, asked.options.get(name), "") != "" for name in names)
-    if detect(None, None).world_size > 1 and not has_chosen:
-        return {**usual, "replicas": defaults.MANAGER.replicas, **asked.options}
     return {**usual, **asked.options}

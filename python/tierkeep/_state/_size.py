@@ -1,0 +1,44 @@
+"""Estimates the size of a state before its rank is open. It calls no `state_dict`."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any
+
+from tierkeep import _jax
+from tierkeep._state import _tree, _types
+from tierkeep.errors import InvalidError
+
+
+def bytes_at_least(state: Any, world_size: int) -> int:
+    """A lower bound for this rank's shard. A sharded tensor counts as evenly divided."""
+    sizes: dict[int, int] = {}
+    with contextlib.suppress(InvalidError):  # The save reports an invalid state.
+        for _, leaf in _tree.leaves(state):
+            for tensor in _tensors_in(leaf):
+                sizes[id(tensor)] = _size(tensor, world_size)
+    return sum(sizes.values())
+
+
+def _tensors_in(leaf: Any) -> Iterator[Any]:
+    torch = _types.torch_if_imported()
+    if torch is not None and isinstance(leaf, torch.nn.Module):
+        yield from leaf.parameters()
+    elif torch is not None and isinstance(leaf, torch.optim.Optimizer):
+        yield from (value for _, value in _tree.leaves(list(getattr(leaf, "state", {}).values())))
+    else:
+        yield leaf
+
+
+def _size(tensor: Any, world_size: int) -> int:
+    if not _tree.is_tensor(tensor):
+        return 0
+    try:
+        size = int(tensor.nbytes)
+    except (AttributeError, NotImplementedError, RuntimeError, TypeError, ValueError):
+        return 0  # It is sparse, lazy, or only a shape.
+    is_sharded = hasattr(tensor, "placements") or (
+        _jax.is_array(tensor) and not getattr(tensor, "is_fully_addressable", False)
+    )
+    return size // world_size if is_sharded else size
