@@ -85,7 +85,7 @@ def create_network(root: Path) -> None:
 def mount_storage(root: Path, mb_s: int) -> Path:
     """All nodes share the rate. FUSE drops the cached pages of a file whenever it is opened."""
     server, shared, rate = root / "server", root / "shared", mb_s * 10**6
-    server.mkdir()
+    server.mkdir(exist_ok=True)
     shared.mkdir()
     limits = f"--read-rate={rate} --write-rate={rate}"
     shell(f"bindfs --multithreaded -o big_writes {limits} '{server}' '{shared}'")

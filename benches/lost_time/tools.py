@@ -32,8 +32,7 @@ KEEP_LAST = 2
 OUR_OPTIONS: dict[str, dict[str, Any]] = {
     "tierkeep, defaults": {},
     'tierkeep, every="auto"': {"every": "auto"},
-    "tierkeep, replicas=1": {"replicas": 1},
-    'tierkeep, every="auto", replicas=1': {"every": "auto", "replicas": 1},
+    "tierkeep, agent=False": {"agent": False},
 }
 
 

@@ -7,6 +7,8 @@
 #+   make bench-lost-time
 #+                 the time that a job loses to crashes and lost nodes, beside other tools; 11 minutes after
 #+                 the build, wants root and a quiet machine; takes BENCH_WHEEL and BENCH_ARGS
+#+   make bench-failures
+#+                 what each kind of failure costs under torchrun; 10 minutes after the build, wants root
 #+   make bench-managers
 #+                 saves and resumes beside those of Orbax and torchtitan; wants root and 16 GB of free memory
 #+   make bench-nodes
@@ -21,7 +23,7 @@
 #+                 minutes; prints JSON
 #+
 
-.PHONY: bench-package bench-lost-time bench-managers bench-nodes bench-object bench-compress
+.PHONY: bench-package bench-lost-time bench-failures bench-managers bench-nodes bench-object bench-compress
 
 $(BENCH): $(SYSTEM) benches/results/requirements.txt
 	@rm -rf $(VENV)/bench
@@ -44,6 +46,9 @@ BENCH_PYTHON := PYTHONPATH=$(abspath build/bench/package):$(abspath $(VENV)/benc
 
 bench-lost-time: lab-tools bench-package
 	$(BENCH_PYTHON) benches/lost_time/run.py $(BENCH_ARGS)
+
+bench-failures: lab-tools bench-package
+	$(BENCH_PYTHON) benches/lost_time/failures.py $(BENCH_ARGS)
 
 bench-managers: lab-tools bench-package
 	@$(INSTALL_TOOLS) torchtitan
