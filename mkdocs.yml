@@ -60,6 +60,7 @@ nav:
       - Existing weights: docs/guides/weights.md
       - Migration: docs/guides/migrate.md
       - Preemption: docs/guides/preemption.md
+      - Crashes and hangs: docs/guides/failures.md
       - Test a resume: docs/guides/rehearse.md
   - Work with a run:
       - Work with a run: docs/start/runs.md
