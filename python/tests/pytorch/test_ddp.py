@@ -297,5 +297,5 @@ def test_plain_dict_is_stored_once_and_read_as_if_each_rank_had_stored_it(run):
             assert once == each
     """
     on_ranks(2, script, run)
-    name = "model/1.weight"
+    name = "model/module.1.weight"
     assert [copies(run / path, 2, name) for path in ("once", "each")] == [1, 2]
