@@ -5,10 +5,9 @@
 With FAIL_AT=N, rank 1 raises an exception once, in step N.
 """
 
-from __future__ import annotations
-
 import os
 import sys
+from datetime import timedelta
 
 import torch
 import torch.distributed as dist
@@ -18,13 +17,16 @@ from torch.nn.parallel import DistributedDataParallel
 import tierkeep
 
 
-# torchrun's store has MASTER_PORT, so the wrapper needs another port.
+# torchrun's store has MASTER_PORT, so the wrapper needs another port. It finds the parameter
+# `call_wrapper` by its type, so this file must not use `from __future__ import annotations`.
 @inprocess.Wrapper(store_kwargs={"port": int(os.environ["MASTER_PORT"]) + 1})
-def train(run: str, call_wrapper: inprocess.CallWrapper) -> None:
+def train(run: str, call_wrapper: inprocess.CallWrapper = None) -> None:
     # Each restart needs a new process group, a new state and a new Checkpointer.
     store = dist.PrefixStore(f"start-{call_wrapper.iteration}", call_wrapper.base_store)
     rank, world_size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-    dist.init_process_group("gloo", store=store, rank=rank, world_size=world_size)
+    # NVRx can interrupt only NCCL's collectives. Those of gloo have to time out.
+    timeout = timedelta(seconds=15)
+    dist.init_process_group("gloo", store=store, rank=rank, world_size=world_size, timeout=timeout)
     torch.manual_seed(rank)
     model = DistributedDataParallel(torch.nn.Linear(64, 64))
     optimizer = torch.optim.AdamW(model.parameters())
