@@ -15,6 +15,7 @@ mod checksum;
 mod choose;
 mod elsewhere;
 mod failed;
+mod lost_ranks;
 mod protected;
 mod replica;
 mod rescued;
@@ -29,6 +30,7 @@ use std::{
     time::Duration,
 };
 
+pub(crate) use self::lost_ranks::RescueStage;
 use self::{checksum::ChunkCheck, replica::DiskReplica};
 use super::{
     activity,
@@ -84,6 +86,7 @@ struct DiskState {
     now: Option<DiskTransfer>,
     /// The last step that the agents have sealed without a lost rank.
     rescued: Option<u64>,
+    rescue: RescueStage,
     /// This start has recorded that it has a complete checkpoint (`attempt::join`).
     joined: bool,
     /// Its record and claim are durable.

@@ -64,6 +64,7 @@ mod waits;
 
 use std::sync::{Arc, Mutex};
 
+pub(crate) use self::disk::RescueStage;
 use self::{
     bucket::{BucketLane, BucketTarget},
     context::{PersistContext, Turn},
@@ -339,6 +340,7 @@ impl Persister {
             self.watch_promoted(),
             Ok(self.disk.keep_protected()),
             Ok(self.write_only_slot()),
+            Ok(self.disk.write_for_lost_ranks()),
             self.disk.watch_rescue(),
             Ok(self.disk.retry()),
             self.disk.join(),

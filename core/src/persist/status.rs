@@ -7,7 +7,10 @@ use crate::{
     error::Error,
     format::paths::CheckpointKey,
     ids::AttemptRef,
-    persist::save::{Level, Save},
+    persist::{
+        RescueStage,
+        save::{Level, Save},
+    },
 };
 
 impl Persister {
@@ -98,6 +101,11 @@ impl Persister {
     /// The newest step in RAM, if the agents have sealed it on their disks without the ranks of a lost node.
     pub(crate) fn rescued(&self) -> Option<u64> {
         self.newest().map(|key| key.step.0).filter(|step| self.disk.rescued() == Some(*step))
+    }
+
+    /// How far this rank is with the last step of a lost node, on a shared folder.
+    pub(crate) fn rescue_stage(&self) -> RescueStage {
+        self.disk.rescue_stage()
     }
 
     /// A node of the job whose agent is gone.

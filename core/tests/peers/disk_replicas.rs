@@ -526,6 +526,37 @@ fn nodes_that_share_the_folder_make_no_disk_replicas() {
 }
 
 #[test]
+fn last_step_with_replicas_reaches_a_shared_folder_after_any_node_is_lost() {
+    let Some(_time) = simulated_time() else { return };
+    for (lost, is_deleted) in [("a", false), ("b", false), ("c", false), ("c", true)] {
+        let world = World::new(&NODES);
+        let shared = tempfile::tempdir().unwrap();
+        for node in NODES {
+            std::os::unix::fs::symlink(shared.path(), world.machine(node).destination()).unwrap();
+        }
+        let job = start(&world, &NODES, 0, |config| config.disk_every = 10);
+        train(&job, [10], Level::Disk);
+        train(&job, [11], Level::Peer);
+        settle();
+        world.lose(lost);
+        if is_deleted {
+            for entry in std::fs::read_dir(shared.path()).unwrap() {
+                let path = entry.unwrap().path();
+                std::fs::remove_dir_all(&path).or_else(|_| std::fs::remove_file(&path)).unwrap();
+            }
+        }
+        std::thread::sleep(REPAIRED_WITHIN);
+        if is_deleted {
+            assert_eq!(steps_on(&world, "a", 2), BTreeSet::new());
+            continue;
+        }
+        cut_power(&world, Some(job), &[]);
+        let left = alive(&world);
+        start(&world, &[&left[0], &left[1], &left[1]], 11, |_| ());
+    }
+}
+
+#[test]
 fn survivors_of_a_run_with_a_bucket_store_the_newest_step_and_drain_reports_that() {
     let Some(_time) = simulated_time() else { return };
     for (lost, has_bucket) in [("a", false), ("c", true)] {

@@ -163,7 +163,7 @@ impl Job {
             // A copy never ends if it needs the shard of a lost node.
             let has_all = |job: Self| job.nodes.iter().all(|node| cluster.member(node).is_some());
             let is_copying = is_over && is_copying && Self::read(&self.dir).is_ok_and(has_all);
-            let is_copying = is_copying || is_rescuing;
+            let is_copying = is_copying || is_rescuing || storing.is_some();
             if !is_over || is_copying {
                 worked = now;
             }

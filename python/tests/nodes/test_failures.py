@@ -1,9 +1,10 @@
 """Failures of accelerators under the real torchrun, with no option but the schedule."""
 
+import signal
 import time
 
 import pytest
-from failing_job import FailingJob
+from failing_job import FailingJob, send_to_all
 from lab import COMMAND
 from nodes_job import cluster
 
@@ -71,3 +72,14 @@ def test_hung_rank_is_shown_and_restarted_on_all_nodes(lab):
     assert job.wait_for("started", after=failed["at"])["step"] == failed["step"] - 1
     assert job.log.count("no training step has ended for 5 s") == 2
     assert "in fail_if_asked" in job.log and "in all_reduce" in job.log
+
+
+def test_command_stores_the_last_step_of_a_lost_node_in_the_shared_folder(lab):
+    job = training(lab, prefix=[COMMAND, "run", lab.run, "--"])
+    job.lose(lab.nodes[1])
+    newest = job.events("trained")[-1]["step"]
+    send_to_all([job.launchers[0].pid], signal.SIGTERM)
+    assert job.launchers[0].wait(150)
+    job.replace_pods()
+    assert tierkeep.latest_step(lab.run) >= newest - 5, job.log
+    assert "only in RAM" not in job.log

@@ -207,7 +207,8 @@ impl AgentServer {
         JobWork {
             has_trainer: ranks.iter().any(|rank| rank.trainer().is_some()),
             is_copying: ranks.iter().any(|rank| rank.is_busy() || rank.is_sending()),
-            is_rescuing: self.node.disk_replicas.is_rescuing(),
+            is_rescuing: self.node.disk_replicas.is_rescuing()
+                || ranks.iter().any(|rank| rank.is_rescuing()),
             holds_steps: !is_over || job.holds_steps().unwrap_or(true),
         }
     }

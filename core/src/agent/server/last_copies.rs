@@ -9,7 +9,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use super::{AgentServer, drain::flush, rank::HostedRank};
-use crate::util::clock::Clock;
+use crate::{persist::RescueStage, util::clock::Clock};
 
 const LOOK: Duration = Duration::from_millis(50);
 /// The report of a rank that has saved just before the failure arrives within this time.
@@ -37,11 +37,16 @@ fn last_step(hosted: &HostedRank) -> Option<LastStep> {
     let step = persister.newest()?.step.0;
     let is_copying = persister.is_carrying() || persister.is_sending();
     let is_in_bucket = config.bucket.is_none() || persister.in_bucket() >= Some(step);
-    let is_rescued = persister.is_stored_without_lost_node();
+    // A step without replicas has gone with the lost node, so nobody waits for one that is newer than this.
+    let rescue = persister.rescue_stage();
+    let is_rescued = persister.is_stored_without_lost_node()
+        || (matches!(rescue, RescueStage::Sealed(_)) && config.bucket.is_none());
+    let is_rescuing = matches!(rescue, RescueStage::Due(_) | RescueStage::Written { .. });
+    let may_succeed = persister.lost_node().is_none() && persister.trouble().is_none();
     Some(LastStep {
         step,
         is_stored: is_rescued || (hosted.is_stored() && is_in_bucket),
-        is_copying: is_copying && persister.lost_node().is_none() && persister.trouble().is_none(),
+        is_copying: is_rescuing || (is_copying && may_succeed),
         is_busy: persister.is_busy(),
     })
 }

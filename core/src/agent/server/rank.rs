@@ -22,7 +22,7 @@ use crate::{
     error::{Error, Result},
     format::paths::CheckpointKey,
     ids::Step,
-    persist::{Persister, save::Save},
+    persist::{Persister, RescueStage, save::Save},
     restore::shard::ShardReader,
     session::{
         CloseMode,
@@ -391,6 +391,12 @@ impl HostedRank {
     /// True while a checkpoint is being written to disk, or is about to be.
     pub(super) fn is_busy(&self) -> bool {
         self.session.running().is_some_and(|(_, persister)| persister.is_carrying())
+    }
+
+    /// True until it has tried once to write its share of a lost node's last step to a shared folder.
+    pub(super) fn is_rescuing(&self) -> bool {
+        let stage = self.session.running().map(|(_, persister)| persister.rescue_stage());
+        matches!(stage, Some(RescueStage::Due(_)))
     }
 
     /// True while a checkpoint is being uploaded to the bucket.

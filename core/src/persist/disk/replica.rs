@@ -112,6 +112,11 @@ impl DiskReplica {
         }
     }
 
+    /// Whether a step has shown that the nodes share the run's folder.
+    pub(super) fn was_found_shared(&self) -> bool {
+        locked(&self.state).is_shared
+    }
+
     fn log_off(&self, why: &str) {
         if self.context.config.leads() {
             let text = format!(

@@ -152,6 +152,15 @@ impl PersistContext {
 
     fn store(&self, shard: &ShardReader, tier: &dyn Tier) -> Result<()> {
         drop_shard(tier, &shard.key, shard.rank)?;
+        self.write_shard(shard, tier)
+    }
+
+    /// Leaves the files alone that another writer of this shard may have begun.
+    pub(in crate::persist) fn write_shard(
+        &self,
+        shard: &ShardReader,
+        tier: &dyn Tier,
+    ) -> Result<()> {
         let giving_way = RESTORES.giving_way(self.config.disk_wait);
         let moved = activity::meter(
             self,
