@@ -1,5 +1,7 @@
 """A job on a shared folder that has asked for no protection gets the best one that fits."""
 
+import shutil
+
 import pytest
 from nodes_job import Job, agents, assert_nothing_is_left, cluster
 from polling import until
@@ -220,4 +222,26 @@ def test_start_names_the_step_that_it_has_lost_with_both_copies_of_a_shard(lab):
     job = started(nodes, 100)
     [warning] = until(lambda: warnings(job), "the warning")
     assert "step 101" in warning
+    job.kill()
+
+
+@pytest.mark.long
+def test_start_in_new_pods_names_a_step_of_which_the_folder_has_a_part(lab):
+    a, b = lab.nodes[:2]
+    job = started([a, b])
+    job.save(100, "disk")
+    job.save(101, "peer")
+    job.each("ckpt.wait_all('peer')")
+    lose(job, [b])
+    until(lambda: list(lab.run.glob("*101/*/CHECKPOINT.json")), "the survivor has stored the step")
+    a.kill_all()
+    for name in ("CHECKPOINT.json", "rank-000001*"):
+        for file in lab.run.glob(f"*101/*/{name}"):
+            file.unlink()
+    shutil.rmtree(lab.run / "_decisions")  # They may not have been written yet.
+    a.reboot()
+    b.reboot()
+    job = started([a, b], 100)
+    [warning] = until(lambda: warnings(job), "the warning")
+    assert "step 101" in warning and "before the folder had all its shards" in warning
     job.kill()

@@ -445,8 +445,21 @@ impl<'a> Decision<'a> {
 
     /// Without the RAM of the last start, only shards on some disks show how far it has got.
     fn unfinished_step(&mut self) -> Result<(), Stop> {
-        let (Facts { attempts, evidence, job, has_node_disks, .. }, plan) =
-            (self.facts, &mut self.plan);
+        if self.facts.has_node_disks {
+            self.name_step_begun_on_disks("did not reach the disks of all nodes");
+        }
+        self.name_step_lost_in_ram();
+        if self.facts.needs_no_nodes {
+            self.name_step_begun_on_disks(
+                "was lost with the RAM before the folder had all its shards",
+            );
+        }
+        Ok(())
+    }
+
+    fn name_step_begun_on_disks(&mut self, why: &str) {
+        let Facts { attempts, evidence, job, .. } = self.facts;
+        let plan = &mut self.plan;
         let is_lost = |key: &&CheckpointKey| {
             attempts.newest().is_some_and(|last| key.attempt.is(&last.attempt))
                 && plan.found.parent.is_some_and(|parent| parent.step < key.step.0)
@@ -454,16 +467,12 @@ impl<'a> Decision<'a> {
         let had_agents = self.facts.nodes.has_agents() || self.facts.last_start.is_some();
         if job.is_some()
             && had_agents
-            && *has_node_disks
             && plan.takes_newest
             && plan.skipped.is_empty()
             && let Some(key) = evidence.begun_on_disks.iter().rfind(is_lost)
         {
-            plan.skipped
-                .push(Skipped::Other(format!("{key}, which did not reach the disks of all nodes")));
+            plan.skipped.push(Skipped::Other(format!("{key}, which {why}")));
         }
-        self.name_step_lost_in_ram();
-        Ok(())
     }
 
     /// A step that was complete in RAM is never left behind in silence, even if all nodes answer.
