@@ -1,6 +1,7 @@
 """The pure functions behind the defaults of a job on several nodes."""
 
 import pytest
+import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -8,6 +9,7 @@ from tierkeep._nodes import domains
 from tierkeep._nodes.protection import NodeMemory, Protection, choose
 from tierkeep._run import _supervisor
 from tierkeep._run._cost import DefaultCost
+from tierkeep._state._size import bytes_at_least
 
 GB = 1 << 30
 NODES = st.lists(
@@ -75,3 +77,14 @@ def test_default_schedule_gets_one_warning_above_five_percent(caplog, stall, war
         if cost.wants_look():
             cost.look(step + stalled, stalled)
     assert len(caplog.records) == warnings
+
+
+@pytest.mark.parametrize("kind", ["Adam", "AdamW", "SGD"])
+def test_size_before_the_first_step_is_that_after_it(kind):
+    model = torch.nn.Sequential(torch.nn.Linear(100, 100), torch.nn.Linear(100, 100))
+    model[0].requires_grad_(False)
+    state = {"model": model, "optimizer": getattr(torch.optim, kind)(model.parameters())}
+    before = bytes_at_least(state, 1)
+    model(torch.ones(100)).sum().backward()
+    state["optimizer"].step()
+    assert before == pytest.approx(bytes_at_least(state, 1), abs=16)  # Adam's step counters

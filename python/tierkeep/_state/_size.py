@@ -12,13 +12,26 @@ from tierkeep.errors import InvalidError
 
 
 def bytes_at_least(state: Any, world_size: int) -> int:
-    """A lower bound for this rank's shard. A sharded tensor counts as evenly divided."""
+    """A lower bound for this rank's shard, once it trains. A sharded tensor counts as evenly
+    divided.
+    """
     sizes: dict[int, int] = {}
+    moments = 0
     with contextlib.suppress(InvalidError):  # The save reports an invalid state.
         for _, leaf in _tree.leaves(state):
             for tensor in _tensors_in(leaf):
                 sizes[id(tensor)] = _size(tensor, world_size)
-    return sum(sizes.values())
+            moments += _future_moments(leaf, world_size)
+    return sum(sizes.values()) + moments
+
+
+def _future_moments(leaf: Any, world_size: int) -> int:
+    """Adam allocates two tensors for each trained parameter, but only in its first step."""
+    torch = _types.torch_if_imported()
+    if torch is None or type(leaf) not in (torch.optim.Adam, torch.optim.AdamW) or leaf.state:
+        return 0
+    parameters = [it for group in leaf.param_groups for it in group["params"]]
+    return 2 * sum(_size(it, world_size) for it in parameters if it.requires_grad)
 
 
 def _tensors_in(leaf: Any) -> Iterator[Any]:
