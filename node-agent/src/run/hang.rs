@@ -87,7 +87,8 @@ impl HangWatch {
             let stacks = read_when_written(&path, &deadline);
             let stacks = stacks.as_deref().unwrap_or("It does not answer: it may be stopped.");
             print_line(&format!("tierkeep: {rank} (process {pid}):"));
-            stacks.lines().for_each(print_line);
+            // Python lists the main thread last, and that one is most often in the user's code.
+            stacks.rsplit("\n\n").flat_map(str::lines).for_each(print_line);
         }
     }
 }
