@@ -9,9 +9,9 @@
 //!
 //! # Invariants
 //!
-//! - In small clusters gossip alone decides who is alive. In large ones an agent is alive if either protocol
-//!   says so. Between the two, agents may differ in whether they run gossip, so the rule for large ones holds
-//!   from half of [`GOSSIP_MAX`] on.
+//! - In small clusters gossip alone decides who is alive, except for an agent that SWIM has only just found.
+//!   In large ones an agent is alive if either protocol says so. Between the two, agents may differ in
+//!   whether they run gossip, so the rule for large ones holds from half of [`GOSSIP_MAX`] on.
 //! - Each time that gossip starts, this agent counts as a new one with the same keys, so the others accept it
 //!   at once.
 //! - After [`Running::leave`] only this agent is known, and nothing starts again.
@@ -55,6 +55,9 @@ const ANSWER: Duration = Duration::from_secs(1);
 
 /// Gossip knows the whole cluster this long after its start.
 const GOSSIP_KNOWS: Duration = Duration::from_secs(2);
+
+/// Gossip knows a new agent this long after SWIM has found it.
+const NEW_FOR: Duration = Duration::from_secs(2);
 
 /// An agent that sends gossip for this long without appearing in SWIM is of an earlier release.
 const OLDER_AFTER: Duration = Duration::from_secs(10);
@@ -101,6 +104,8 @@ struct MembershipState {
     left: bool,
     swim: Swim,
     gossip: Option<Gossip>,
+    /// In a small cluster: since when SWIM knows each agent.
+    found_at: BTreeMap<(String, u64), Duration>,
     /// Until when agents of earlier releases count as present.
     older_until: Duration,
     /// When all agents were told of them last.
@@ -135,6 +140,7 @@ impl Running {
             left: false,
             swim,
             gossip: None,
+            found_at: BTreeMap::new(),
             older_until: Duration::ZERO,
             older_announced: Duration::ZERO,
             is_refusal_logged: false,
@@ -442,7 +448,7 @@ impl Running {
                 let before = by_swim;
                 by_swim = (now.gossip.is_none() && !now.left).then_some(now.own.life);
                 let all_members =
-                    (by_swim.is_none() || by_swim != before).then(|| self.combined(&now));
+                    (by_swim.is_none() || by_swim != before).then(|| self.combined(&mut now));
                 (Arc::new(now.own.clone()), now.swim.changes(), all_members, now.left)
             };
             let (life, mut difference) = (own.life, Difference::default());
@@ -476,7 +482,7 @@ impl Running {
         }
     }
 
-    fn combined(&self, now: &MembershipState) -> Live {
+    fn combined(&self, now: &mut MembershipState) -> Live {
         let own = (key(&now.own), Arc::new(now.own.clone()));
         if now.left {
             return Live::from([own]);
@@ -485,9 +491,18 @@ impl Running {
         let at = SystemClock.monotonic();
         let knows = |gossip: &Gossip| at.saturating_sub(gossip.since) > GOSSIP_KNOWS;
         let is_small = now.swim.count() <= self.gossip_max / 2;
-        if !(is_small && now.gossip.as_ref().is_some_and(knows)) {
-            let agents = now.swim.members().cloned();
-            live.extend(agents.map(|agent| (key(&agent), agent)));
+        let gossip_decides = is_small && now.gossip.as_ref().is_some_and(knows);
+        let found_before = std::mem::take(&mut now.found_at);
+        for agent in now.swim.members() {
+            let found_at = found_before.get(&key(agent)).copied().unwrap_or(at);
+            if is_small {
+                now.found_at.insert(key(agent), found_at);
+            }
+            // Gossip needs several rounds to accept a new agent, and a restarted job waits for that.
+            let is_new = at.saturating_sub(found_at) < NEW_FOR;
+            if !gossip_decides || is_new {
+                live.insert(key(agent), agent.clone());
+            }
         }
         let by_gossip = now.gossip.iter().flat_map(|gossip| gossip.live.clone());
         live.extend(by_gossip.chain([own]));
