@@ -15,6 +15,7 @@ use super::DiskLane;
 use crate::{
     catalog::disk_replicas::{Best, Rules},
     cluster::decisions::RankProgress,
+    config::job::is_marked_as_shared,
     error::{Error, Result},
     persist::activity::{meter, time_left},
     persist::{
@@ -108,7 +109,9 @@ impl DiskReplica {
             None if self.peers.replicas() == 0 => {
                 Some("replicas is 0 (disk_replicas=True turns them on)")
             }
-            Some(true) | None => is_shared().then_some(SHARED),
+            Some(true) | None => {
+                (is_marked_as_shared(&config.home()) || is_shared()).then_some(SHARED)
+            }
         }
     }
 
