@@ -13,6 +13,8 @@ import traceback
 from collections.abc import Callable
 from pathlib import Path
 
+from scenario import Scenario
+
 LIBC = ctypes.CDLL(None, use_errno=True)
 NEW_MOUNTS, NEW_HOST_NAME, NEW_PIDS, NEW_NETWORK = 0x20000, 0x4000000, 0x20000000, 0x40000000
 PR_SET_PDEATHSIG = 1
@@ -105,7 +107,7 @@ def mount_storage(root: Path, mb_s: int) -> Path:
 class Node:
     """Has its own processes, address, host name, /dev/shm, /run and local disk."""
 
-    def __init__(self, root: Path, number: int) -> None:
+    def __init__(self, root: Path, number: int, scenario: Scenario) -> None:
         self.name, self.address, self.disk = f"node{number}", address_of(number), root / "disk"
         self.children: list[int] = []
         self.disk.mkdir(exist_ok=True)
@@ -113,7 +115,10 @@ class Node:
 
         def boot() -> None:
             socket.sethostname(self.name)
-            for folder in ("/dev/shm", "/run", self.disk):
+            shell(f"mount -t tmpfs -o size={scenario.shm_mb}m tmpfs /dev/shm")
+            if scenario.block_udp:
+                shell("ip rule add ipproto udp prohibit")
+            for folder in ("/run", self.disk):
                 shell(f"mount -t tmpfs tmpfs '{folder}'")
             signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # Reaps orphans.
             booted.touch()

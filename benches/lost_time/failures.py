@@ -24,6 +24,7 @@ from lab import Lab, Node  # noqa: E402
 
 #: torchrun restarts the ranks after the first three. After the others, the scheduler does.
 KINDS = ("kill", "exception", "abort", "lost node", "frozen node", "new pods")
+#: New pods have no target, because they must read the slow folder.
 RATIO_TARGET = 1.2
 #: Llama 3 had 419 unexpected interruptions in 54 days on 16,384 GPUs (arXiv:2407.21783, 3.3.4).
 LLAMA_3_BETWEEN_S = 54 * 86_400 / 419
@@ -94,7 +95,8 @@ def table(ours: dict[str, list[tuple[float, float]]], bare: dict[str, list[float
         relaunch = median(bare[kind])
         first, back = map(median, zip(*ours[kind], strict=True))
         ratio = f"{first / relaunch:.2f}"
-        ratio = ratio if first <= RATIO_TARGET * relaunch else f"**{ratio}**"
+        if kind != "new pods" and first > RATIO_TARGET * relaunch:
+            ratio = f"**{ratio}**"
         loss = 100 * max(back - relaunch, 0) / LLAMA_3_BETWEEN_S
         lines.append(
             f"| {kind} | {relaunch:.2f} | {first:.2f} | {ratio} | {back:.2f} | {loss:.3f} % |"

@@ -24,7 +24,7 @@ class Job:
         create_network(root)
         self.folder = mount_storage(root, scenario.storage_mb_s) / "run"
         self.node_numbers = itertools.count()
-        self.nodes = [Node(root, next(self.node_numbers)) for _ in range(scenario.nodes)]
+        self.nodes = [Node(root, next(self.node_numbers), scenario) for _ in range(scenario.nodes)]
         self.savers: dict[Node, int] = {}
         self.trainers: dict[Node, int] = {}
         self.starts = 0
@@ -76,6 +76,6 @@ class Job:
         if lost_rank is not None:
             self.nodes[lost_rank].destroy()
             del self.trainers[self.nodes[lost_rank]]
-            self.nodes[lost_rank] = Node(self.root, next(self.node_numbers))
+            self.nodes[lost_rank] = Node(self.root, next(self.node_numbers), self.scenario)
         for node, pid in self.trainers.items():
             node.reap(pid)

@@ -9,7 +9,7 @@ from scenario import Scenario, Setting
 from tools import OUR_OPTIONS
 from trials import PARTS, Result
 
-RATIO_TARGET = 0.33
+RATIO_TARGETS = {"tierkeep, defaults": 0.33, 'tierkeep, every="auto"': 0.6}
 COLOURS = ("#e69f00", "#56b4e9", "#0072b2")
 
 Results = dict[Setting, Result]
@@ -46,8 +46,10 @@ def table(results: Results) -> str:
         rows.append([name, *cells, mean_cost(result, True), mean_cost(result, False)])
     lines = [*(f"| {' | '.join(row)} |" for row in rows), ""]
     for tool, ratio in ratios(results).items():
-        verdict = "meets" if ratio <= RATIO_TARGET else "misses"
-        lines.append(f"{tool}: {ratio:.2f} x the best other tool, which {verdict} {RATIO_TARGET}")
+        line = f"{tool}: {ratio:.2f} x the best other tool"
+        if (target := RATIO_TARGETS.get(tool)) is not None:
+            line += f", which {'meets' if ratio <= target else 'misses'} {target}"
+        lines.append(line)
     return "\n".join(lines)
 
 

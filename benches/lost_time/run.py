@@ -51,6 +51,8 @@ def parse_arguments() -> argparse.Namespace:
     add("--between-s", type=float, default=20, help="the mean training time between failures")
     add("--restart-s", type=float, default=4, help="the pause before a restart; not counted")
     add("--seed", type=int, default=1, help="of the failures")
+    add("--shm-mb", type=int, default=4096, help="the size of each node's /dev/shm")
+    add("--block-udp", action="store_true", help="a firewall keeps tierkeep's agents apart")
     add("--factors", type=float, nargs="+", default=[0.7, 1, 1.4], help="of the estimated interval")
     add("--only", default="", help="a regular expression for the names of tools")
     add("--jobs", type=int, default=6, help="how many run side by side")

@@ -25,6 +25,8 @@ class Scenario:
     between_s: float
     restart_s: float
     seed: int
+    shm_mb: int
+    block_udp: bool
 
     @property
     def write_s(self) -> float:
