@@ -53,6 +53,7 @@ def test_newest_step_survives_the_loss_of_a_node(lab, capfd):
     job.save(2, "peer")
     job.close()
     assert_nothing_is_left([a, spare])
+    assert list(lab.run.glob("0*2/*/CHECKPOINT.json"))
     alone = started([spare], 2, {"ranks": [0]})
     assert not agents(spare)
     alone.close()

@@ -12,8 +12,12 @@ use std::time::Duration;
 
 use super::DiskLane;
 use crate::{
-    catalog::nodes::mark_on_disks,
+    catalog::{
+        commit::{Gathered, gather},
+        nodes::mark_on_disks,
+    },
     cluster::decisions::RankProgress,
+    config::job::is_marked_as_shared,
     error::Result,
     format::paths::{CheckpointKey, ranks},
     persist::activity::time_left,
@@ -103,9 +107,26 @@ impl DiskLane {
         peers.repair_pointer();
     }
 
+    /// A shared folder gets the same seal with agents as without them, because users' programs look for it.
+    fn seal_in_shared_folder(&self, key: &CheckpointKey) -> Result<()> {
+        let (disk, config) = (&*self.context.disk, &self.context.config);
+        if !is_marked_as_shared(&config.home()) {
+            return Ok(());
+        }
+        let others = self.context.other_savers(key.step.0)?;
+        let savers = others.as_deref().unwrap_or(&config.savers);
+        if let Gathered::Complete(complete) = gather(disk, key, savers)? {
+            complete.seal(disk)?;
+        }
+        Ok(())
+    }
+
     /// Leaves the evidence that all shards of `key` are on disk: on this node, and on nodes outside the job.
     pub(super) fn record_complete(&self, key: &CheckpointKey) -> Result<()> {
         if self.context.decisions.is_spread() {
+            if let Err(e) = self.seal_in_shared_folder(key) {
+                tracing::debug!("{key} gets only a mark, and no seal: {}", e.chain());
+            }
             self.mark_complete(key)?;
         } else {
             self.mark_on_other_disk(key);
