@@ -234,16 +234,19 @@ def test_training_continues_while_the_file_server_is_down(
         long({"every": "auto"}, 1, [0, 1]),
         long({"every_minutes": 0.01}, 1, [0, 1]),
         long({"every": 5}, 0, [0, 1]),
+        long({"every": "auto", "agent": None}, 0, [1, 0]),
     ],
     ids=str,
 )
 def test_ranks_save_and_stop_together_while_one_node_lacks_the_file_server(
     lab: Lab, options: dict[str, object], cut_off: int, order: list[int]
 ) -> None:
-    """Otherwise a save with a collective in it would hang."""
+    """Otherwise a save with a collective in it would hang. Without agents, the ranks agree
+    through the file server.
+    """
     mount(lab, "attr_timeout=0,entry_timeout=0")
     job = Job(lab.nodes)
-    assert job.restore(lab.run, **options) == 0
+    assert job.restore(lab.run, **{"agent": False, **options}) == 0
     steps = itertools.count(1)
 
     def train() -> tuple[int, bool, bool]:
@@ -275,10 +278,13 @@ def test_ranks_save_and_stop_together_while_one_node_lacks_the_file_server(
     assert list(lab.root.glob(f"server/gpt/{step:020}/*/CHECKPOINT.json"))
 
 
-def test_wait_ends_if_a_node_without_the_file_server_skips_the_step(lab: Lab) -> None:
+@pytest.mark.parametrize("agent", [False, long(None)])
+def test_wait_ends_if_a_node_without_the_file_server_skips_the_step(
+    lab: Lab, agent: bool | None
+) -> None:
     mount(lab, "attr_timeout=0,entry_timeout=0")
     job = Job(lab.nodes)
-    assert job.restore(lab.run, slots=2) == 0
+    assert job.restore(lab.run, slots=2, agent=agent) == 0
     job.save(1, "disk")
     job.save(2, "disk")
     with outage(lab, 1, seconds_max=120):
