@@ -40,6 +40,9 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// An agent counts as dead after this many of its usual intervals without news.
 const PHI: f64 = 10.0;
 
+/// A call to an agent that counts as dead ends after so much silence. A busy link may only have lost gossip.
+pub(crate) const GONE_AFTER: Duration = Duration::from_secs(2);
+
 /// An agent knows its peers this long after its start, if none has come or gone for [`QUIET_FOR`] (in a large
 /// cluster: hardly any). An agent that has seeds but sees no peer waits [`ALONE_AFTER`] before it decides
 /// that it is alone.
@@ -175,14 +178,26 @@ impl Cluster {
         text.into_iter().flat_map(|text| text.split(',')).map_while(|ip| ip.parse().ok()).collect()
     }
 
-    /// Completes when a newer start of the member is known, perhaps at another address.
-    pub(crate) async fn moved(&self, member: &Member) {
+    /// Completes when a newer start of the member is known, perhaps at another address, or when it has been
+    /// missing for [`GONE_AFTER`].
+    pub(crate) async fn moved_or_gone(&self, member: &Member) {
         let mut live = self.live.clone();
-        let is_newer =
-            |live: &Live| newest(live, &member.name).is_some_and(|agent| agent.life > member.life);
-        // An error means that this agent is stopping. No restart will be seen any more.
-        if live.wait_for(is_newer).await.is_err() {
-            std::future::pending::<()>().await;
+        loop {
+            let life = newest(&live.borrow_and_update(), &member.name).map(|agent| agent.life);
+            let changed = match life {
+                Some(life) if life > member.life => return,
+                Some(_) => live.changed().await,
+                None => {
+                    let is_back = |live: &Live| newest(live, &member.name).is_some();
+                    match tokio::time::timeout(GONE_AFTER, live.wait_for(is_back)).await {
+                        Ok(back) => back.map(drop),
+                        Err(_) => return,
+                    }
+                }
+            };
+            if changed.is_err() {
+                std::future::pending::<()>().await; // This agent is stopping, and gets no more news.
+            }
         }
     }
 
@@ -389,6 +404,23 @@ mod tests {
         assert_eq!(a.members()[1].leaving.as_deref(), Some("it is cordoned"));
         c.leave();
         until("c is missed", || names(&a) == ["a", "b"] && names(&b) == ["a", "b"]).await;
+    }
+
+    /// A job that resumes on it would wait for an answer from the lost one.
+    #[tokio::test]
+    async fn new_agent_is_not_told_of_one_that_gossip_has_missed() {
+        let first = settings("a", &[]);
+        let a = Cluster::join(first.clone(), BTreeMap::new()).await.unwrap();
+        let lost = tokio::runtime::Runtime::new().unwrap();
+        let b = lost.spawn(Cluster::join(settings("b", &[&first]), BTreeMap::new())).await;
+        until("they meet", || names(&a) == ["a", "b"]).await;
+        lost.shutdown_background(); // It sends no farewell.
+        until("b is missed", || names(&a) == ["a"]).await;
+        let c = Cluster::join(settings("c", &[&first]), BTreeMap::new()).await.unwrap();
+        let mut live = c.live.clone();
+        drop(live.wait_for(|live| newest(live, "a").is_some()).await);
+        assert_eq!(names(&c), ["a", "c"]);
+        drop(b);
     }
 
     #[tokio::test]

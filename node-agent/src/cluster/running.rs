@@ -506,6 +506,8 @@ impl Running {
         }
         let by_gossip = now.gossip.iter().flat_map(|gossip| gossip.live.clone());
         live.extend(by_gossip.chain([own]));
+        let members = now.swim.members().map(|agent| key(agent));
+        now.swim.missed = members.filter(|member| !live.contains_key(member)).collect();
         live
     }
 

@@ -16,11 +16,11 @@
 //! - One answer has a bounded size, however large the cluster is.
 //! - An agent asks again at once only after an answer that taught it much, and soon after a full one
 //!   that taught it anything.
-//! - Answers do not bring back dead agents that this one has forgotten.
+//! - Answers do not bring back dead agents that this one has forgotten, or that gossip has missed.
 
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, BinaryHeap, HashMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque},
     net::SocketAddr,
     num::{NonZeroU8, NonZeroU32, NonZeroUsize},
     sync::{
@@ -39,7 +39,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tierkeep::util::backoff::Backoff;
 
-use super::FORGET;
+use super::{FORGET, live::key};
 
 /// How long a probe may take before other agents are asked to probe the same one.
 const PROBE_RTT: Duration = Duration::from_millis(400);
@@ -237,6 +237,8 @@ pub(crate) struct Swim {
     compare_pause: Duration,
     /// A notice about an agent of an earlier release has come.
     older: Arc<AtomicBool>,
+    /// The names and lives of members that gossip has missed, which it does much sooner than the probes.
+    pub(super) missed: BTreeSet<(String, u64)>,
 }
 
 impl Swim {
@@ -260,6 +262,7 @@ impl Swim {
             next_compare: Duration::ZERO,
             compare_pause: COMPARE.min,
             older,
+            missed: BTreeSet::new(),
         }
     }
 
@@ -344,6 +347,10 @@ impl Swim {
         // Also those that are dead, because the other agent may have missed that.
         let known = self.foca.iter_membership_state();
         let mut members: Vec<&SwimMember> = known.filter(differs).collect();
+        if !self.missed.is_empty() {
+            let is_missed = |known: &SwimMember| self.missed.contains(&key(&known.id().agent));
+            members.retain(|known| known.state() == State::Down || !is_missed(known));
+        }
         if members.len() > ANSWER_MAX {
             // Whole parts, from any one on: a part is asked for until none of its members is missing.
             let (turn, salt) =

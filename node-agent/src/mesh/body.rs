@@ -105,10 +105,10 @@ impl ChunkClient {
         let work = |turn: usize| {
             let (mut route, mut line) = (self.balancer.choose(routes, turn), None);
             while let Some(chunk) = chunks.next() {
-                let result = match self.carry_one(route, &mut line, chunk, carry) {
+                let result = match self.carry_one(routes, route, &mut line, chunk, carry) {
                     Err(e) if route != routes.main && !matches!(e, Failed::Own(_)) => {
                         // If the main route fails too, the cause is the agent and not the link.
-                        self.fall_back(routes.main, chunk, carry).map(|()| {
+                        self.fall_back(routes, chunk, carry).map(|()| {
                             self.balancer.avoid(node, route, &e.words());
                             route = self.balancer.choose(routes, turn);
                         })
@@ -147,13 +147,13 @@ impl ChunkClient {
     /// Repeats a chunk on the main route.
     fn fall_back(
         &self,
-        main: Route,
+        routes: &Routes,
         chunk: usize,
         carry: &(dyn Fn(&mut Line, usize) -> std::result::Result<(), Failed> + Sync),
     ) -> std::result::Result<(), Failed> {
         let deadline = Deadline::after(&SystemClock, CHUNK_WITHIN / 3);
         loop {
-            match self.carry_one(main, &mut None, chunk, carry) {
+            match self.carry_one(routes, routes.main, &mut None, chunk, carry) {
                 // The peer refuses the chunk until it has noticed the dead link too.
                 Err(Failed::Answer(409)) if deadline.left(&SystemClock).is_some() => {
                     SystemClock.pause(Duration::from_millis(500))
@@ -167,6 +167,7 @@ impl ChunkClient {
     /// tried.
     fn carry_one(
         &self,
+        routes: &Routes,
         route: Route,
         line: &mut Option<Line>,
         chunk: usize,
@@ -174,16 +175,19 @@ impl ChunkClient {
     ) -> std::result::Result<(), Failed> {
         let kept = line.take().or_else(|| self.kept(route));
         if let Some(mut old) = kept {
+            old.socket().is_lost = Some(routes.is_lost.clone());
             match carry(&mut old, chunk) {
                 Ok(()) => {
                     *line = Some(old);
                     return Ok(());
                 }
-                Err(Failed::Connection(e)) => tracing::debug!("{}: {e}; retrying once", route.to),
+                Err(Failed::Connection(e)) if !(routes.is_lost)() => {
+                    tracing::debug!("{}: {e}; retrying once", route.to);
+                }
                 Err(other) => return Err(other),
             }
         }
-        let mut fresh = self.connect(route).map_err(Failed::of)?;
+        let mut fresh = self.connect(routes, route).map_err(Failed::of)?;
         carry(&mut fresh, chunk)?;
         *line = Some(fresh);
         Ok(())
@@ -201,8 +205,9 @@ impl ChunkClient {
         }
     }
 
-    fn connect(&self, route: Route) -> io::Result<Line> {
+    fn connect(&self, routes: &Routes, route: Route) -> io::Result<Line> {
         let mut socket = Socket::new(route.connect()?, None)?;
+        socket.is_lost = Some(routes.is_lost.clone());
         let Some(tls) = &self.tls else { return Ok(Line::Plain(socket)) };
         socket.within(CHUNK_WITHIN);
         let mut config = (*tls.client()).clone();

@@ -30,12 +30,22 @@ use tierkeep::{
     },
 };
 
+use crate::cluster::GONE_AFTER;
+
 /// Size limit for the headers of a request or an answer.
 const HEAD_BYTES_MAX: usize = 4096;
 
 /// Size of the buffer for bodies that need one. A few of these fit into a core's second cache, and the kernel
 /// copies from there two to three times as fast.
 const BLOCK_BYTES: usize = 64 << 10;
+
+/// Whether the agent at the other end counts as dead.
+pub(super) type IsLost = Arc<dyn Fn() -> bool + Send + Sync>;
+
+pub(super) fn not_a_member() -> io::Error {
+    let why = "the node's agent is not a live member of the cluster";
+    io::Error::new(io::ErrorKind::HostUnreachable, why)
+}
 
 /// A socket whose calls have a time limit.
 pub(super) struct Socket {
@@ -44,6 +54,8 @@ pub(super) struct Socket {
     given: Duration,
     /// The read end of a pipe. The write end is closed when the agent stops, and that ends every wait.
     over: Option<Arc<OwnedFd>>,
+    /// Only the side that has connected knows the other one's name.
+    pub(super) is_lost: Option<IsLost>,
 }
 
 impl Socket {
@@ -51,7 +63,7 @@ impl Socket {
         stream.set_nodelay(true)?;
         stream.set_nonblocking(true)?;
         let given = Duration::ZERO;
-        Ok(Self { stream, until: Deadline::after(&SystemClock, given), given, over })
+        Ok(Self { stream, until: Deadline::after(&SystemClock, given), given, over, is_lost: None })
     }
 
     /// All later calls together must end within `time` from now.
@@ -65,14 +77,19 @@ impl Socket {
             let why = format!("the transfer did not finish within {} s", self.given.as_secs());
             io::Error::new(io::ErrorKind::TimedOut, why)
         };
-        let left = self.until.left(&SystemClock).ok_or_else(late)?;
-        let left = Timespec::try_from(left).map_err(io::Error::other)?;
         let mut all = vec![PollFd::new(&self.stream, what)];
         all.extend(self.over.iter().map(|over| PollFd::new(over, PollFlags::empty())));
-        match poll(&mut all, Some(&left)) {
-            Ok(0) => return Err(late()),
-            Err(rustix::io::Errno::INTR) | Ok(_) => {}
-            Err(e) => return Err(e.into()),
+        loop {
+            let left = self.until.left(&SystemClock).ok_or_else(late)?;
+            let slice = if self.is_lost.is_some() { left.min(GONE_AFTER) } else { left };
+            match poll(&mut all, Some(&Timespec::try_from(slice).map_err(io::Error::other)?)) {
+                Ok(0) if self.is_lost.as_ref().is_some_and(|is_lost| is_lost()) => {
+                    return Err(not_a_member());
+                }
+                Ok(0) => {}
+                Err(rustix::io::Errno::INTR) | Ok(_) => break,
+                Err(e) => return Err(e.into()),
+            }
         }
         match all.get(1).is_some_and(|over| !over.revents().is_empty()) {
             true => Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the agent is stopping")),
@@ -141,7 +158,7 @@ pub(super) enum Line {
 }
 
 impl Line {
-    fn socket(&mut self) -> &mut Socket {
+    pub(super) fn socket(&mut self) -> &mut Socket {
         match self {
             Self::Plain(socket) => socket,
             Self::Client(stream) => &mut stream.sock,

@@ -42,7 +42,7 @@ impl Control {
     }
 
     /// Sends `request` and blocks until the answer arrives or `within` is over. Returns `None` if `moved`
-    /// completes first: the agent has then restarted, perhaps at another address.
+    /// completes first: the agent is then lost, or has restarted, perhaps at another address.
     pub(super) fn ask(
         &self,
         member: &Member,

@@ -12,6 +12,7 @@
 //! # Invariants
 //!
 //! - Every call ends, because connecting, answering and each chunk have a time limit.
+//! - A call to a lost agent ends long before that limit, because a restart of the job waits for it.
 //! - Under TLS, only agents with a certificate of the cluster's authority get an answer.
 
 mod body;
@@ -40,7 +41,7 @@ use tierkeep::{
 use tierkeep_proto::peer as wire;
 
 pub(crate) use self::serve::serve_on_all;
-use self::{body::ChunkClient, control::Control, routes::Routes};
+use self::{body::ChunkClient, connection::not_a_member, control::Control, routes::Routes};
 pub use self::{
     serve::{CONNECTIONS_MAX, serve, serve_at_most},
     tls::{Files as TlsFiles, Tls},
@@ -98,17 +99,17 @@ impl Mesh {
     fn member(&self, node: &str) -> Result<Member> {
         self.cluster.member(node).ok_or_else(|| Error::Io {
             what: format!("reach {node}"),
-            source: std::io::Error::new(
-                std::io::ErrorKind::HostUnreachable,
-                "the node's agent is not a live member of the cluster",
-            ),
+            source: not_a_member(),
         })
     }
 
     fn routes(&self, node: &str) -> Result<Routes> {
         let [ours, theirs] =
             [self.cluster.own(), node].map(|name| self.cluster.peer_addresses(name));
-        Ok(Routes::new(self.member(node)?.address, &ours, &theirs))
+        let cluster = self.cluster.clone();
+        let name = node.to_owned();
+        let is_lost = Arc::new(move || cluster.member(&name).is_none());
+        Ok(Routes::new(self.member(node)?.address, &ours, &theirs, is_lost))
     }
 
     fn see(&self, members: &[Member]) -> std::sync::MutexGuard<'_, BTreeSet<String>> {
@@ -157,7 +158,7 @@ impl Network for Mesh {
         loop {
             let member = self.member(node)?;
             let left = deadline.left(&clock).unwrap_or_default();
-            let moved = self.cluster.moved(&member);
+            let moved = self.cluster.moved_or_gone(&member);
             if let Some(answer) = self.control.ask(&member, request.clone(), left, moved) {
                 return answer;
             }

@@ -19,6 +19,8 @@ use std::{
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 use tierkeep::util::clock::{Deadline, SystemClock};
 
+use super::connection::IsLost;
+
 /// Time limit for a connection to another host.
 const CONNECT_WITHIN: Duration = Duration::from_secs(3);
 
@@ -67,10 +69,11 @@ pub(super) fn detect_dead_link(socket: &impl AsFd) -> io::Result<()> {
 pub(super) struct Routes {
     pub(super) main: Route,
     pub(super) others: Vec<Route>,
+    pub(super) is_lost: IsLost,
 }
 
 impl Routes {
-    pub(super) fn new(main: SocketAddr, ours: &[IpAddr], theirs: &[IpAddr]) -> Self {
+    pub(super) fn new(main: SocketAddr, ours: &[IpAddr], theirs: &[IpAddr], is_lost: IsLost) -> Self {
         let route = |(from, to): (&IpAddr, &IpAddr)| Route {
             from: Some(*from),
             to: SocketAddr::new(*to, main.port()),
@@ -78,6 +81,7 @@ impl Routes {
         Self {
             main: Route { from: None, to: main },
             others: ours.iter().zip(theirs).map(route).collect(),
+            is_lost,
         }
     }
 }
