@@ -39,6 +39,9 @@ from tierkeep.errors import UnavailableError
 
 #: Each node tries so many of the nodes after it.
 _TRIED_MAX = 32
+#: A firewall adds this to each start. All agents run already, and TCP and gossip repeat a lost
+#: packet within a second.
+_ANSWER_SECONDS = 1.5
 
 
 class Mesh:
@@ -185,8 +188,11 @@ class Mesh:
         return (self.nodes[own + 1 :] + self.nodes[:own])[:_TRIED_MAX]
 
     def _check(self) -> None:
-        agent, seconds = self.agent, max(self._place.wait_s / 24, len(self.nodes) / 8, 5)
+        agent = self.agent
         assert agent is not None
+        seconds = max(len(self.nodes) / 8, _ANSWER_SECONDS)
+        if not self._plan.is_optional:  # A refusal costs more than a wait.
+            seconds = max(seconds, self._place.wait_s / 24, 5)
         for node in self._others():
             try:
                 socket.create_connection((node["address"], node["port"]), seconds).close()
