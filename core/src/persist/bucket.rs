@@ -346,8 +346,8 @@ impl BucketLane {
         let is_late =
             activity::time_left(&self.context, step, RankProgress::InBucket, deadline).is_none();
         let done = match missing.is_empty() {
-            true => self.context.other_savers(step).and_then(|others| {
-                self.seal(&self.context.key_of(step), others.as_deref().unwrap_or(savers))?;
+            true => self.context.savers_of(step).and_then(|savers| {
+                self.seal(&self.context.key_of(step), &savers)?;
                 Ok(Some(StepOutcome::Whole))
             }),
             false if is_late => {

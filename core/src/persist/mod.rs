@@ -298,7 +298,7 @@ impl Persister {
         let Some(bucket) = &self.bucket else { return };
         bucket.run(|| {
             if let Some(peers) = &self.peers {
-                bucket.rescue(peers.complete(), || peers.surviving_ranks());
+                bucket.rescue(peers.surviving_step(), || peers.surviving_ranks());
             }
         });
     }

@@ -557,6 +557,36 @@ fn last_step_with_replicas_reaches_a_shared_folder_after_any_node_is_lost() {
 }
 
 #[test]
+fn resumed_step_reaches_a_shared_folder_after_a_second_node_is_lost() {
+    let Some(_time) = simulated_time() else { return };
+    for nodes in [&["a", "b", "d"][..], &["d", "a", "b"], &["a", "d"]] {
+        let world = World::new(&["a", "b", "c", "d"]);
+        let shared = tempfile::tempdir().unwrap();
+        for node in alive(&world) {
+            std::os::unix::fs::symlink(shared.path(), world.machine(&node).destination()).unwrap();
+        }
+        let job = start(&world, &NODES, 0, |config| config.disk_every = 10);
+        train(&job, [10], Level::Disk);
+        train(&job, [11], Level::Peer);
+        settle();
+        world.lose("c");
+        drop(job);
+        let job = open(&world, nodes, None, |_| ());
+        let mut found = job.each(|ckpt| ckpt.begin(&Default::default()).unwrap().unwrap());
+        assert!(found.iter().all(|it| it.step().0 == 11));
+        // A rank copies nothing while its trainer reads.
+        let reading = found.remove(nodes.iter().position(|node| *node == "d").unwrap());
+        drop(found);
+        settle();
+        world.lose("d");
+        drop(reading);
+        std::thread::sleep(REPAIRED_WITHIN);
+        cut_power(&world, Some(job), &[]);
+        start(&world, &["a", "b", "b"], 11, |_| ());
+    }
+}
+
+#[test]
 fn survivors_of_a_run_with_a_bucket_store_the_newest_step_and_drain_reports_that() {
     let Some(_time) = simulated_time() else { return };
     for (lost, has_bucket) in [("a", false), ("c", true)] {

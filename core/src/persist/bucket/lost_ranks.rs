@@ -1,4 +1,4 @@
-//! Uploads the last step with replicas after a node of the job was lost. The lane cannot do that any more,
+//! Uploads the step that has survived after a node of the job was lost. The lane cannot do that any more,
 //! because it needs the leader and a report of every rank.
 //!
 //! # Invariants
@@ -26,15 +26,15 @@ impl BucketLane {
         locked(&self.state).rescue.sealed
     }
 
-    /// Takes this rank's part, if a node is lost and the step `with_replicas` or a later one is due.
+    /// Takes this rank's part, if a node is lost and the step `surviving` or a later one is due.
     /// `survivors` returns the saving ranks on live nodes, or `None` if no node is lost.
     pub(in crate::persist) fn rescue(
         &self,
-        with_replicas: Option<CheckpointKey>,
+        surviving: Option<CheckpointKey>,
         survivors: impl FnOnce() -> Option<Vec<u32>>,
     ) {
         let context = &self.context;
-        let Some(key) = with_replicas.filter(|key| context.is_own(key)) else { return };
+        let Some(key) = surviving else { return };
         let (step, not_before) = (key.step.0, locked(&self.state).rescue.not_before);
         if self.sealed() >= Some(step)
             || context.clock.monotonic() < not_before
@@ -43,7 +43,9 @@ impl BucketLane {
             return;
         }
         let later = Vec::from_iter(self.shards.lock().shards.range(step..).map(|it| *it.0));
-        let is_due = later.into_iter().any(|step| context.plan().is_due_for_bucket(step));
+        // A new rank has no slot with the step that it resumed from.
+        let mut steps = later.into_iter().chain(context.is_parent(step).then_some(step));
+        let is_due = steps.any(|step| context.plan().is_due_for_bucket(step));
         let Some(survivors) = is_due.then(survivors).flatten() else { return };
         let sent = self.send_with(&key, &survivors);
         let mut state = locked(&self.state);
@@ -63,11 +65,12 @@ impl BucketLane {
     /// Fails until `key` is sealed.
     fn send_with(&self, key: &CheckpointKey, survivors: &[u32]) -> Result<()> {
         let config = &self.context.config;
-        for rank in assign(&config.savers, survivors, &[config.rank]) {
+        let savers = self.context.savers_of(key.step.0)?;
+        for rank in assign(&savers, survivors, &[config.rank]) {
             self.send_shard(key, Rank(rank))?;
         }
         match survivors.first() == Some(&config.rank) {
-            true => self.seal(key, &config.savers),
+            true => self.seal(key, &savers),
             false => self.tier.open(&key.file(SEAL)).map(drop),
         }
     }

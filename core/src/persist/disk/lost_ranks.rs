@@ -1,4 +1,4 @@
-//! Writes the last step with replicas to a shared folder after a node of the job was lost. The lane cannot do
+//! Writes the step that has survived to a shared folder after a node of the job was lost. The lane cannot do
 //! that any more, because it needs the leader and a report of every rank. Nodes with disks of their own use
 //! `persist::disk_replicas::rescue` instead.
 //!
@@ -17,7 +17,7 @@ use crate::{
         commit::{Gathered, TierListing, gather},
     },
     config::job::is_marked_as_shared,
-    error::{Error, Result},
+    error::{Error, ErrorKind, Result},
     format::paths::{CheckpointKey, SEAL},
     ids::Rank,
     persist::earlier::in_charge::assign,
@@ -57,7 +57,16 @@ impl DiskLane {
         let now = self.context.clock.monotonic();
         let before = self.rescue_stage();
         let after = self.next_stage(before, now).unwrap_or_else(|e| {
-            tracing::debug!("could not store the last step of a lost node: {}", e.chain());
+            let is_news = !matches!(before, RescueStage::Failed(_));
+            if is_news && e.kind() != ErrorKind::Fenced {
+                let text = format!(
+                    "a node of the job is gone, and the others could not write its last step to {}: {}. \
+                     They keep trying. Restart the job on them, so that it can resume from their RAM",
+                    self.context.config.home().display(),
+                    e.chain()
+                );
+                self.context.event_log.warn("disk_failed", None, text);
+            }
             RescueStage::Failed(self.context.clock.monotonic() + PAUSE)
         });
         locked(&self.state).rescue = after;
@@ -68,14 +77,14 @@ impl DiskLane {
         let Some(peers) = self.peers.as_ref().filter(|peers| peers.replicas() > 0) else {
             return Ok(RescueStage::NotNeeded);
         };
-        let key = peers.complete().filter(|key| self.context.is_own(key));
-        let Some((key, survivors)) = key.zip(peers.surviving_ranks()) else {
+        let Some((key, survivors)) = peers.surviving_step().zip(peers.surviving_ranks()) else {
             return Ok(RescueStage::NotNeeded);
         };
         let step = key.step.0;
         match stage {
             RescueStage::NotNeeded if !self.is_folder_shared() => Ok(stage),
             _ if self.sealed() >= Some(step) => Ok(RescueStage::Sealed(step)),
+            RescueStage::NotNeeded if self.has_seal(&key)? => Ok(RescueStage::Sealed(step)),
             RescueStage::NotNeeded => Ok(RescueStage::Due(now + PAUSE)),
             RescueStage::Due(at) | RescueStage::Failed(at) if now < at => Ok(stage),
             RescueStage::Sealed(sealed) if sealed == step => Ok(stage),
@@ -120,7 +129,7 @@ impl DiskLane {
 
     fn write_share_of(&self, key: &CheckpointKey, survivors: &[u32]) -> Result<()> {
         let context = &self.context;
-        for rank in assign(&context.config.savers, survivors, &[context.config.rank]) {
+        for rank in assign(&context.savers_of(key.step.0)?, survivors, &[context.config.rank]) {
             self.check_folder()?;
             let listing = TierListing::of(&*context.disk, key)?;
             if listing.deleted {
@@ -135,7 +144,8 @@ impl DiskLane {
 
     fn seal_if_complete(&self, key: &CheckpointKey) -> Result<()> {
         let disk = &*self.context.disk;
-        if let Gathered::Complete(complete) = gather(disk, key, &self.context.config.savers)? {
+        let savers = self.context.savers_of(key.step.0)?;
+        if let Gathered::Complete(complete) = gather(disk, key, &savers)? {
             self.check_folder()?;
             complete.seal(disk)?;
             tracing::info!("a node of the job is gone; {key} is on disk now");

@@ -48,6 +48,11 @@ impl PersistContext {
         Ok(Some(savers).filter(|savers| **savers != *self.config.savers))
     }
 
+    /// The ranks that saved `step`.
+    pub(in crate::persist) fn savers_of(&self, step: u64) -> Result<Arc<[u32]>> {
+        Ok(self.other_savers(step)?.unwrap_or_else(|| self.config.savers.as_slice().into()))
+    }
+
     /// The shards of `step` that `ranks`, which save now, are in charge of.
     pub(in crate::persist) fn shards_of(&self, step: u64, ranks: &[u32]) -> Result<Vec<u32>> {
         Ok(match self.other_savers(step)? {

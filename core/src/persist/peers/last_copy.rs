@@ -39,6 +39,13 @@ impl PeerLane {
         self.node.nodes.get()?.keys().find(|node| !members.alive.contains(*node)).cloned()
     }
 
+    /// The step that the other nodes store if one is lost: the newest with replicas, or else the one that
+    /// this start resumed from, which may still have those of an earlier start.
+    pub(in crate::persist) fn surviving_step(&self) -> Option<CheckpointKey> {
+        let parent = self.context.record.parent.filter(|_| self.replicas > 0);
+        self.complete().or(parent.map(|parent| parent.key()))
+    }
+
     /// The saving ranks on live nodes, if a node of the job is gone.
     pub(in crate::persist) fn surviving_ranks(&self) -> Option<Vec<u32>> {
         self.lost_node()?;
