@@ -12,6 +12,7 @@ from typing import Any
 
 import jax
 import numpy as np
+import nvrx_on_cpu
 import orbax.checkpoint as ocp
 import torch
 import torch._dynamo  # Each rank would import it otherwise.
@@ -22,6 +23,8 @@ from dlrover.python.common.storage import KeepLatestStepStrategy, get_checkpoint
 from dlrover.python.elastic_agent.torch.ckpt_saver import AsyncCheckpointSaver
 from dlrover.trainer.torch.flash_checkpoint.deepspeed_engine import DeepSpeedCheckpointEngine
 from jax.experimental import multihost_utils
+from nvidia_resiliency_ext.checkpointing.local.ckpt_managers import local_manager
+from nvidia_resiliency_ext.checkpointing.local.replication import strategies
 from scenario import Scenario, Setting
 from state import State, as_dtensors, copy_into
 from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
@@ -237,10 +240,44 @@ class Dlrover(Tool):
         save(step, {"model_states": self.state}, {"model_states": self.path(step)})
 
 
+class Nvrx(Tool):
+    """Local checkpoints in /dev/shm, with one replica. It writes nothing to the storage."""
+
+    def start_framework(self) -> None:
+        nvrx_on_cpu.install()
+        self.replication = strategies.CliqueReplicationStrategy.from_replication_params(1, 2)
+        self.pending: tuple[threading.Thread, Any] | None = None
+
+    def restore(self) -> tuple[int, str]:
+        self.manager = local_manager.LocalCheckpointManager("/dev/shm/nvrx", "", self.replication)
+        for unfinished in self.manager.local_ckpt_dir.glob("*.dirty.pt"):
+            unfinished.unlink()  # A save of the same step would fail.
+        if (step := self.manager.find_latest()) < 0:
+            return 0, "nothing"
+        copy_into(self.state, self.manager.load()[0].state_dict)
+        return step, "ram"
+
+    def save(self, step: int) -> None:
+        self.wait()
+        request = self.manager.save(nvrx_on_cpu.CpuState(self.state), step, is_async=True)
+        writer = threading.Thread(target=request.async_fn, args=request.async_fn_args)
+        writer.start()
+        self.pending = (writer, request)
+
+    def wait(self) -> None:
+        if self.pending:
+            writer, request = self.pending
+            self.pending = None
+            writer.join()
+            for finalize in request.finalize_fns:
+                finalize()
+
+
 TOOLS: dict[str, type[Tool]] = {
     **dict.fromkeys(OUR_OPTIONS, Tierkeep),
     "torch.save": TorchSave,
     "dcp.async_save": DcpAsync,
     "Orbax": Orbax,
     "DLRover": Dlrover,
+    "NVRx, RAM only": Nvrx,
 }

@@ -30,7 +30,8 @@ $(BENCH): $(SYSTEM) benches/results/requirements.txt
 	@$(INSTALL) --no-deps --target $(VENV)/bench --requirement benches/results/requirements.txt
 	@touch $@
 
-# The wheel is unpacked into a folder of its own, so the tests keep their build.
+# The wheel is unpacked into a folder of its own, so the tests keep their build. It gets bytecode as from pip,
+# because the time of its import counts.
 bench-package: $(BENCH)
 	@rm -rf build/bench/package
 ifeq ($(BENCH_WHEEL),)
@@ -39,13 +40,13 @@ ifeq ($(BENCH_WHEEL),)
 		--interpreter $(BIN)/python --auditwheel skip --out build/bench/wheel
 endif
 ifneq ($(BENCH_WHEEL),installed)
-	@$(INSTALL) --no-cache --no-deps --target build/bench/package $(or $(BENCH_WHEEL),build/bench/wheel/*.whl)
+	@$(INSTALL) --no-cache --no-deps --compile-bytecode --target build/bench/package $(or $(BENCH_WHEEL),build/bench/wheel/*.whl)
 endif
 
 BENCH_PYTHON := PYTHONPATH=$(abspath build/bench/package):$(abspath $(VENV)/bench) $(BIN)/python
 
-bench-lost-time: lab-tools bench-package
-	$(BENCH_PYTHON) benches/lost_time/run.py $(BENCH_ARGS)
+bench-lost-time: lab-tools bench-package nvrx
+	$(subst PYTHONPATH=,PYTHONPATH=$(abspath $(VENV)/nvrx):,$(BENCH_PYTHON)) benches/lost_time/run.py $(BENCH_ARGS)
 
 bench-failures: lab-tools bench-package
 	$(BENCH_PYTHON) benches/lost_time/failures.py $(BENCH_ARGS)
