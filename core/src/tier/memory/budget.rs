@@ -360,10 +360,11 @@ impl Budget {
         if used.saturating_add(more) > limit {
             return Err(Error::Budget {
                 sum: format!(
-                    "{what} + {} in use under {} = {}, but the limit is {} ({from}); free memory \
-                     (`tierkeep ls` lists the runs that hold some: close their Checkpointers, or \
+                    "{what}: {} more + {} in use under {} = {}, but the limit is {} ({from}); free \
+                     memory (`tierkeep ls` lists the runs that hold some: close their Checkpointers, or \
                      `tierkeep gc RUN`), or give the ram tier more (TIERKEEP_RAM_BYTES_MAX, a larger \
                      /dev/shm, or TIERKEEP_RAM_DIR on a larger tmpfs)",
+                    human(more),
                     human(used),
                     self.root.display(),
                     human(used.saturating_add(more)),
