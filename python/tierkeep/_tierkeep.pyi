@@ -170,6 +170,9 @@ class Save:
         """Waits until the checkpoint has reached the tier `level`.
 
         The tiers are `"ram"`, `"peer"` (another node's RAM), `"disk"` and `"object"` (the bucket).
+        `"staged"` comes before all of them: this rank has copied its state, so training may
+        change it again.
+
         By default, the method waits for the shards of all ranks. With `scope="shard"`, it waits
         only for this rank's shard. A rank that does not save has no shard, so it always waits for
         the complete checkpoint.

@@ -63,9 +63,9 @@ class Keeper:
     saves its own part.
 
     With `capture="overlap"`, the state is copied in the background, and the prepared optimizers
-    wait for that copy before they step. If your script itself writes to parameters in place after a
-    save, call `keeper.ckpt.fence()` first. A script does that, for example, to evaluate an average
-    of the weights, or to load the best weights at the end.
+    wait for that copy before they step. Your script may also write to the parameters itself, for
+    example to evaluate an average of the weights, or to load the best weights at the end. Before
+    such a write, call `keeper.ckpt.fence()`, which waits for the copy.
 
     Args:
         accelerator: Your `Accelerator`. Call its `prepare` and `register_for_checkpointing` before

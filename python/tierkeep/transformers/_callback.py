@@ -202,10 +202,13 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         `resume_from_checkpoint`. That is a path, or None if there is nothing to resume from. Call
         this method on all ranks, before `train`.
 
-        Besides tierkeep's checkpoints, it considers the Trainer's own checkpoints in `output_dir`,
-        if they are complete and continue this run. The keyword arguments mean the same as in
-        `Checkpointer.restore`, and apply only to tierkeep's checkpoints. The exception is
-        `rollback_to`, which also accepts a step that only the Trainer has kept.
+        If the Trainer has written a complete checkpoint to `output_dir` that is newer than
+        tierkeep's newest, that one wins. It must come from the same training: it is ignored if
+        another run has written it, or if its logged losses differ from those of this run.
+
+        The keyword arguments mean the same as in `Checkpointer.restore`, and apply only to
+        tierkeep's checkpoints. The exception is `rollback_to`, which also accepts a step that only
+        the Trainer has kept.
 
         Raises:
             InvalidError: The Trainer uses FSDP1 or `auto_find_batch_size`. tierkeep supports
