@@ -20,6 +20,8 @@
 //! - Schedulers signal all processes of a job. SIGTERM only means that no restart will come, and the
 //!   trainers can still save. SIGINT stops the agent at once, and leaves its memory to the next one.
 
+mod phase;
+
 use std::{
     collections::BTreeMap,
     fs::{self, File},
@@ -31,7 +33,7 @@ use std::{
 
 use tierkeep::{
     Error,
-    agent::server::{AgentServer, JobWork},
+    agent::server::AgentServer,
     util::{
         clock::{Clock, SystemClock},
         files::write_note,
@@ -40,6 +42,7 @@ use tierkeep::{
 };
 use tokio::{signal::unix::Signal, time::timeout};
 
+use self::phase::{Facts, Life, Phase};
 use super::settings::Settings;
 use crate::{cluster::Cluster, exit::Failure};
 
@@ -53,15 +56,6 @@ pub(crate) const STORE: &str = "store";
 pub(crate) const UNSTORED: &str = "unstored";
 pub(crate) const RACK: &str = "rack";
 
-/// Steps that are neither copied nor freed for this long are last copies, and stay in RAM.
-const FREED_WITHIN: Duration = Duration::from_secs(15);
-
-/// A node has left the job if others have trained without it for this long.
-const LEFT_AFTER: Duration = Duration::from_secs(30);
-
-/// A label reaches the other agents within this time.
-const GOSSIP: Duration = Duration::from_millis(500);
-
 /// The content of `job.json`.
 #[derive(Debug, serde::Deserialize)]
 pub(super) struct Job {
@@ -73,22 +67,6 @@ pub(super) struct Job {
     /// Nobody has asked for the agents, so their replicas take only spare memory.
     #[serde(default)]
     pub(super) is_optional: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
-    Training,
-    /// This node has no trainers, but other nodes do, or the job may be restarted.
-    Waiting,
-    /// The job is over.
-    Finishing,
-    Done,
-}
-
-impl Phase {
-    fn label(self) -> String {
-        format!("{self:?}").to_lowercase()
-    }
 }
 
 /// Runs the agent.
@@ -108,6 +86,11 @@ pub fn certificate() -> tierkeep::Result<(String, String)> {
     Ok((made.cert.pem(), made.signing_key.serialize_pem()))
 }
 
+fn phases_of_others(cluster: &Cluster) -> Vec<Option<Phase>> {
+    let others = cluster.members().into_iter().filter(|member| member.name != cluster.own());
+    others.map(|member| Phase::of_label(member.labels.get(PHASE)?)).collect()
+}
+
 impl Job {
     fn read(dir: &Path) -> tierkeep::Result<Self> {
         let path = dir.join("job.json");
@@ -123,77 +106,63 @@ impl Job {
         idle: Duration,
         terminated: &mut Signal,
     ) -> Ownership {
-        let (lease, start) = (self.dir.join("lease"), SystemClock.monotonic());
-        // When this node last trained, last was part of the job, last had work, and last was not done.
-        let (mut trained, mut belonged, mut worked, mut undone) = (start, start, start, start);
-        let (mut phase, mut announced) = (Phase::Training, None);
-        let (mut is_terminated, mut is_over) = (false, false);
+        let lease = self.dir.join("lease");
+        let mut life = Life::begin(SystemClock.monotonic());
+        let mut announced = None;
         let mut storing = None;
         loop {
-            is_terminated |= timeout(ROUND, terminated.recv()).await.is_ok();
+            let is_signalled = timeout(ROUND, terminated.recv()).await.is_ok();
             // Another job needs the memory more than a restart that may never come.
-            is_terminated |= host.review_spare_memory().unwrap_or_else(|e| {
+            let is_displaced = host.review_spare_memory().unwrap_or_else(|e| {
                 tracing::debug!("could not review the spare memory: {}", e.chain());
                 false
             });
             self.store_on_request(host, &mut storing);
-            let (now, members) = (SystemClock.monotonic(), cluster.members());
-            let others = || members.iter().filter(|member| member.name != cluster.own());
-            let count = |phase: Phase| {
-                others().filter(|member| member.labels.get(PHASE) == Some(&phase.label())).count()
-            };
-            let JobWork { has_trainer, is_copying, is_rescuing, holds_steps, .. } =
-                host.job_work(is_over);
-            let is_training = has_trainer || is_held(&lease).unwrap_or(false);
-            let is_closed = self.dir.join("closed").exists();
-            if is_training {
-                trained = now;
-                is_terminated &= phase == Phase::Training;
-            }
-            if is_training || count(Phase::Training) == 0 {
-                belonged = now;
-            }
-            let has_waited = now.saturating_sub(trained) >= idle;
-            let has_left = now.saturating_sub(belonged) >= LEFT_AFTER;
-            // A node that has left the job waits for no restart after the others have finished.
-            let has_finished = count(Phase::Finishing) + count(Phase::Done) > 0;
-            let is_final = has_waited || is_closed || is_terminated || has_finished;
-            let is_alone = has_left && has_waited;
-            is_over = !is_training && is_final && (count(Phase::Training) == 0 || is_alone);
+            let now = SystemClock.monotonic();
+            let others = phases_of_others(cluster);
+            let work = host.job_work(life.phase.is_over());
+            let is_training = work.has_trainer || is_held(&lease).unwrap_or(false);
             // A copy never ends if it needs the shard of a lost node.
-            let has_all = |job: Self| job.nodes.iter().all(|node| cluster.member(node).is_some());
-            let is_copying = is_over && is_copying && Self::read(&self.dir).is_ok_and(has_all);
-            let is_copying = is_copying || is_rescuing || storing.is_some();
-            if !is_over || is_copying {
-                worked = now;
-            }
-            let is_stuck = now.saturating_sub(worked) >= FREED_WITHIN;
-            phase = match is_over && !is_copying && (!holds_steps || is_stuck) {
-                true => Phase::Done,
-                false if is_training => Phase::Training,
-                false if is_over => Phase::Finishing,
-                false => Phase::Waiting,
+            let may_finish_copy = work.is_copying && !is_training && self.has_all_nodes(cluster);
+            let facts = Facts {
+                now,
+                is_training,
+                is_closed: self.dir.join("closed").exists(),
+                is_terminated: is_signalled || is_displaced,
+                is_copying: may_finish_copy || work.is_rescuing || storing.is_some(),
+                holds_steps: work.holds_steps,
+                others,
             };
-            let news = (phase, has_left, fs::read_to_string(self.dir.join(RACK)).ok());
+            life = life.next(&facts, idle);
+            let rack = fs::read_to_string(self.dir.join(RACK)).ok();
+            let news = (life.phase, life.has_left, rack.clone());
             if announced.as_ref() != Some(&news) {
-                // The launcher may kill this agent at any moment now, and give the next start other nodes.
-                host.leave((!is_training && !is_closed).then_some("the job's trainers have ended"));
-                let mut labels = BTreeMap::from([(PHASE.to_owned(), phase.label())]);
-                labels.extend(news.2.clone().map(|rack| (RACK.to_owned(), rack)));
                 announced = Some(news);
-                cluster.announce(has_left.then_some("the job has left it"), Some(&labels)).await;
-                if is_over {
-                    let _ = File::create(self.dir.join("ending")); // Else `close` does not wait.
-                }
+                // The launcher may kill this agent at any moment now, and give the next start other nodes.
+                let has_failed = !facts.is_training && !facts.is_closed;
+                host.leave(has_failed.then_some("the job's trainers have ended"));
+                self.announce(cluster, life, rack).await;
             }
-            if phase != Phase::Done {
-                undone = now;
-            } else if now.saturating_sub(undone) >= GOSSIP
-                && (is_alone || count(Phase::Done) == others().count())
+            if life.may_end
                 && let Ok(lease) = Ownership::take(&lease, "it", Duration::ZERO, &SystemClock)
             {
                 return lease;
             }
+        }
+    }
+
+    fn has_all_nodes(&self, cluster: &Cluster) -> bool {
+        let is_alive = |node: &String| cluster.member(node).is_some();
+        Self::read(&self.dir).is_ok_and(|job| job.nodes.iter().all(is_alive))
+    }
+
+    /// Lets the other agents and this node's trainer know how far this agent is.
+    async fn announce(&self, cluster: &Cluster, life: Life, rack: Option<String>) {
+        let mut labels = BTreeMap::from([(PHASE.to_owned(), life.phase.label())]);
+        labels.extend(rack.map(|rack| (RACK.to_owned(), rack)));
+        cluster.announce(life.has_left.then_some("the job has left it"), Some(&labels)).await;
+        if life.phase.is_over() {
+            let _ = File::create(self.dir.join("ending")); // Else `close` does not wait.
         }
     }
 
