@@ -167,6 +167,24 @@ fn replicas_of_a_removed_rank_are_freed_once_a_newer_step_is_replicated() {
 }
 
 #[test]
+fn no_copy_of_an_old_step_stays_in_ram_after_a_restart_in_any_order_of_nodes() {
+    let Some(_time) = simulated_time() else { return };
+    for order in [["b", "a", "c"], ["a", "c", "b"], ["c", "b", "a"], ["b", "c", "a"]] {
+        let world = World::new(&["a", "b", "c"]);
+        let job = start(&world, &["a", "b", "c"], "copies");
+        assert_eq!(resume(&job), 0);
+        train(&job, 1..=2, Level::Peer);
+        drop(job);
+        let job = start(&world, &order, "copies");
+        assert_eq!(resume(&job), 2);
+        settle();
+        train(&job, 3..=6, Level::Peer);
+        settle();
+        assert_eq!([world.holders(1), world.holders(2)].concat(), [""; 0], "{order:?}");
+    }
+}
+
+#[test]
 fn step_is_replicated_after_a_resume_on_more_ranks_or_on_one_rank() {
     let Some(_time) = simulated_time() else { return };
     for (redundancy, nodes) in [

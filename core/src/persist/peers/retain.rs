@@ -98,12 +98,11 @@ impl PeerLane {
                 keep: vec![wire_key(key)],
                 attempt: self.context.record.attempt.number,
             };
-            // A node that does not answer keeps its replicas until it is asked again.
-            if self
-                .peers
-                .ask_batched(&node, "release".into(), BatchWait::NONE, Ask::Release(release))
-                .is_ok()
-            {
+            let ask = Ask::Release(release);
+            let answer = self.peers.ask_batched(&node, "release".into(), BatchWait::NONE, ask);
+            // A node frees nothing if it does not answer, or if it has the resumed step from an earlier start.
+            // It is asked again after the next step.
+            if answer.is_ok() && self.context.is_own(key) {
                 locked(&self.state).holders.remove(&node);
             }
         }

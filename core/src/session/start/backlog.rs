@@ -242,7 +242,8 @@ impl Search<'_> {
                 availability(&self.tiers, found, Some(&self.record.run_id))?.0,
                 Availability::Whole(_)
             );
-        if !is_complete {
+        // A node may have kept a stale shard of a step that only the bucket had to keep.
+        if !is_complete && !self.is_uploaded(step.key.clone()) {
             let (number, why) = (step.key.step.0, step.reason.in_words());
             let tier = if step.for_disk { "disk" } else { "bucket" };
             let text = format!(

@@ -128,11 +128,28 @@ fn known_replicas(Choice { round, facts, plan, .. }: &mut Choice<'_>) -> Result<
     let places = plan.parent().map(|parent| places(storage, inventory, &parent.key()));
     Ok(KnownReplicas {
         fallback: before,
-        holders: inventory.ram_holders(),
+        holders: ram_holders(storage, inventory)?,
         places: places.transpose()?.unwrap_or_default(),
         inventory: Some(inventory.clone()),
         ..KnownReplicas::default()
     })
+}
+
+/// For each rank, the nodes that have a shard of it in RAM. The inventory has only the other nodes.
+fn ram_holders(storage: &RankStorage, inventory: &Inventory) -> Result<BTreeMap<u32, Vec<String>>> {
+    let mut holders = inventory.ram_holders();
+    let Some(me) = storage.peers.as_ref().map(|peers| peers.network.me()) else {
+        return Ok(holders);
+    };
+    for found in survey(&[&*storage.ram])? {
+        for rank in &found.listings[0].manifests {
+            let nodes = holders.entry(rank.0).or_default();
+            if !nodes.contains(&me) {
+                nodes.push(me.clone());
+            }
+        }
+    }
+    Ok(holders)
 }
 
 fn create_record(
