@@ -31,6 +31,11 @@ impl Schedule {
         step >= self.last.load(Ordering::Acquire)
     }
 
+    /// The step that the job stops after.
+    pub(super) fn last(&self) -> Option<u64> {
+        Some(self.last.load(Ordering::Acquire)).filter(|step| *step != u64::MAX)
+    }
+
     /// `step` goes ahead of the schedule, and no other one does. False if that was known.
     pub(super) fn expedite(&self, step: u64) -> bool {
         self.expedited.swap(step, Ordering::AcqRel) != step

@@ -85,6 +85,11 @@ impl Persister {
         self.context.notifier.notify();
     }
 
+    /// Whether the job was asked to stop.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.context.schedule.last().is_some()
+    }
+
     pub(crate) fn is_fenced_by_us(&self) -> bool {
         self.context.lifecycle.is_fenced_by_us()
     }

@@ -220,6 +220,27 @@ fn check_after_a_violation_reports_whether_data_is_lost() {
     });
 }
 
+/// The disks take eight times as long as a step of training.
+#[test]
+fn drain_beside_a_running_job_ends_when_the_step_of_its_call_is_on_disk() {
+    seeds::check(1, 1, |cluster, seed| {
+        let mut trial = start(cluster, seed, plain_setup(2))?;
+        disk::set_payload_time(Duration::from_secs(2), None);
+        trial.run.save(Level::Ram)?;
+        let step = trial.run.oracle.head();
+        let drain = cluster.agent(1).call(|agent| agent.drain_beside_jobs(Duration::from_secs(30)));
+        let drained = loop {
+            if let Some(mut ranks) = drain.until(os::now() + Duration::from_millis(250)) {
+                break ranks.remove(0);
+            }
+            trial.run.save(Level::Ram)?;
+        };
+        assert!(drained.durable && drained.on_disk >= Some(step), "{drained:?}");
+        assert_eq!(drained.in_ram, drained.on_disk);
+        Ok(())
+    });
+}
+
 /// These tests assert a wrong outcome. docs/contributing/simulation.md describes each bug.
 mod known_bugs {
     use super::*;

@@ -210,8 +210,9 @@ impl Agent for Service {
             return Err(Status::invalid_argument(why));
         }
         tracing::info!("writing all steps that are only in RAM to disk, within {within:?}");
-        let asked =
-            self.drains.ask(within.saturating_add(ANSWER_WITHIN), move |host| host.drain(within));
+        let asked = self
+            .drains
+            .ask(within.saturating_add(ANSWER_WITHIN), move |host| host.drain_beside_jobs(within));
         let ranks = asked.await.map_err(|e| refused(&e))?.into_iter().map(drained).collect();
         Ok(Response::new(wire::DrainReply { ranks }))
     }

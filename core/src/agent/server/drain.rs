@@ -6,6 +6,7 @@
 //! - Runs without any checkpoint on disk go first, because they have the most to lose.
 //! - A run whose disk hangs does not keep the others waiting. Each run has its share of the time.
 //! - A checkpoint is reported as durable only if it is sealed.
+//! - A drain beside a job that trains on waits for the step that was newest at the call, and for no later one.
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
@@ -13,7 +14,7 @@ use super::{AgentServer, rank::HostedRank};
 use crate::{
     cluster::extension::Extension,
     util::{
-        clock::{Clock, Deadline},
+        clock::{Clock, Deadline, SystemClock},
         failed_saves::Stage,
         notify::locked,
     },
@@ -26,7 +27,7 @@ pub struct Drained {
     pub destination: PathBuf,
     /// The rank.
     pub rank: u32,
-    /// The newest step that is complete in RAM.
+    /// The newest step that is complete in RAM. If the job trains on, the step that the drain has stored.
     pub in_ram: Option<u64>,
     /// The newest step that is sealed on disk.
     pub on_disk: Option<u64>,
@@ -34,6 +35,41 @@ pub struct Drained {
     pub durable: bool,
     /// Why `durable` is false, if that is known.
     pub trouble: Option<String>,
+}
+
+/// A rank, and how long a drain waits for it.
+struct Goal {
+    hosted: Arc<HostedRank>,
+    /// This step or a newer one is enough while the job trains on. `None`: only its newest step is.
+    step: Option<u64>,
+}
+
+impl Goal {
+    /// The stored step, if it is enough although a newer one is only in RAM.
+    fn stored_step(&self) -> Option<u64> {
+        let (_, persister) = self.hosted.session.running()?;
+        let trains_on = self.hosted.gone_for(&SystemClock).is_none() && !persister.is_stopping();
+        let stored = persister.sealed().max(persister.in_bucket());
+        stored.filter(|_| trains_on && self.step.is_some() && stored >= self.step)
+    }
+
+    fn is_reached(&self) -> bool {
+        self.hosted.is_drained() || self.stored_step().is_some()
+    }
+
+    fn result(&self) -> Drained {
+        let drained = self.hosted.drained();
+        match self.stored_step().filter(|_| !drained.durable) {
+            Some(step) => Drained { in_ram: Some(step), durable: true, ..drained },
+            None => drained,
+        }
+    }
+}
+
+fn flush_unless_reached(run: &[Goal]) {
+    if !run.iter().all(|goal| goal.stored_step().is_some()) {
+        flush(&Vec::from_iter(run.iter().map(|goal| goal.hosted.clone())));
+    }
 }
 
 /// How often a drain checks its progress.
@@ -65,40 +101,47 @@ impl AgentServer {
     /// on disk after `within`. Trainers keep running. Their ranks on other nodes write the step too.
     #[must_use]
     pub fn drain(&self, within: Duration) -> Vec<Drained> {
+        self.drain_to(within, |_| None)
+    }
+
+    /// The same, but steps that a job saves after the call need not arrive, unless it stops meanwhile. A job
+    /// that saves faster than its disk writes would otherwise never let a drain succeed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn drain_beside_jobs(&self, within: Duration) -> Vec<Drained> {
+        self.drain_to(within, |hosted| hosted.drained().in_ram)
+    }
+
+    fn drain_to(&self, within: Duration, step: fn(&HostedRank) -> Option<u64>) -> Vec<Drained> {
         let deadline = Deadline::after(&self.clock, within);
-        let mut runs: BTreeMap<PathBuf, Vec<Arc<HostedRank>>> = BTreeMap::new();
+        let mut runs: BTreeMap<PathBuf, Vec<Goal>> = BTreeMap::new();
         let (hosted_ranks, unseen) =
             self.ranks_by(&Deadline::after(&self.clock, within.min(BUSY_WAIT)));
         for hosted in hosted_ranks {
-            runs.entry(hosted.session.storage.config.destination.clone()).or_default().push(hosted);
+            let run = runs.entry(hosted.session.storage.config.destination.clone()).or_default();
+            run.push(Goal { step: step(&hosted), hosted });
         }
-        let mut runs: Vec<Vec<Arc<HostedRank>>> = runs.into_values().collect();
-        runs.sort_by_key(|hosted_ranks| {
-            hosted_ranks.iter().map(|hosted| hosted.drained().on_disk).min()
-        });
+        let mut runs: Vec<Vec<Goal>> = runs.into_values().collect();
+        runs.sort_by_key(|run| run.iter().map(|goal| goal.hosted.drained().on_disk).min());
         let mut left = runs.len();
-        for hosted_ranks in &runs {
-            flush(hosted_ranks);
+        for run in &runs {
+            flush_unless_reached(run);
             let share =
                 deadline.left(&self.clock).unwrap_or_default() / u32::try_from(left).unwrap_or(1);
             let turn = Deadline::after(&self.clock, share);
             left -= 1;
-            while !hosted_ranks.iter().all(|hosted| hosted.is_drained())
-                && turn.left(&self.clock).is_some()
-            {
+            while !run.iter().all(Goal::is_reached) && turn.left(&self.clock).is_some() {
                 self.clock.pause(LOOK);
                 // A disk that refused the step before may have room now.
-                flush(hosted_ranks);
+                flush_unless_reached(run);
             }
         }
         // Use the rest of the time for runs that were not finished in their own share.
-        while !runs.iter().flatten().all(|hosted| hosted.is_drained())
-            && deadline.left(&self.clock).is_some()
-        {
+        while !runs.iter().flatten().all(Goal::is_reached) && deadline.left(&self.clock).is_some() {
             self.clock.pause(LOOK);
-            runs.iter().for_each(|hosted_ranks| flush(hosted_ranks));
+            runs.iter().for_each(|run| flush_unless_reached(run));
         }
-        runs.iter().flatten().map(|hosted| hosted.drained()).chain(unseen).collect()
+        runs.iter().flatten().map(Goal::result).chain(unseen).collect()
     }
 
     /// Sets why this node is about to go away, or `None` if it stays after all. As long as it is about
