@@ -1,11 +1,10 @@
 //! Uploads this rank's shards to the bucket, in the background: one step at a time, the same step on every
 //! rank. It has its own thread.
 //!
-//! The leader records which step goes next: one that is sealed on disk (`persist::plan`), or has failed
-//! there (`bucket::without_disk`). Every rank uploads its shard of that step and reports it.
-//! After all ranks have reported, the leader seals the
-//! checkpoint in the bucket. While the bucket does not answer, only the upload waits, until its
-//! deadline; saves and copies to disk go on.
+//! The leader records which step goes next: one that is sealed on disk (`persist::plan`), has failed there
+//! (`bucket::without_disk`), or is in RAM when the job stops. Every rank uploads its shard of that step and
+//! reports it. After all ranks have reported, the leader seals the checkpoint in the bucket. While the bucket
+//! does not answer, only the upload waits, until its deadline; saves and copies to disk go on.
 //!
 //! Owns the step that is being uploaded. Does not own the files in the bucket that are not shards
 //! (`persist::bucket::commit`) or how bytes are sent (`tier::object`).
@@ -286,7 +285,7 @@ impl BucketLane {
             ledger.uploads.saves.remove(&step);
             ledger.uploads.doubtful.remove(&step);
             match outcome {
-                Outcome::Reached => ledger.bucket.arrive(step),
+                Outcome::Reached => ledger.arrive_in_bucket(step),
                 Outcome::Failed(_) => add(&self.context.event_log.counters.object_failed, 1),
                 _ => {}
             }
@@ -386,7 +385,7 @@ impl BucketLane {
             let mut ledger = self.context.ledger();
             ledger.uploads.collect_after = self.context.config.leads().then_some(step);
             if *outcome == StepOutcome::Whole {
-                ledger.bucket.arrive(step);
+                ledger.arrive_in_bucket(step);
                 state.trouble = None;
             } else {
                 ledger.bucket.fail(step);

@@ -24,6 +24,22 @@ pub(crate) struct Ledger {
     pub(super) uploads: Uploads,
 }
 
+impl Ledger {
+    /// `step` is sealed in the bucket.
+    pub(super) fn arrive_in_bucket(&mut self, step: u64) {
+        self.bucket.arrive(step);
+        if Some(step) > self.disk.sealed {
+            self.uploads.ahead_of_disk.insert(step);
+        }
+        while self.uploads.ahead_of_disk.len() > AHEAD_MAX {
+            self.uploads.ahead_of_disk.pop_first();
+        }
+    }
+}
+
+/// More steps than a rank has slots. A disk that seals nothing would let the list grow for ever.
+const AHEAD_MAX: usize = 64;
+
 /// What only the bucket needs, because its copies outlast the steps' slots.
 #[derive(Debug, Default)]
 pub(super) struct Uploads {
@@ -35,6 +51,10 @@ pub(super) struct Uploads {
     pub(super) saves: BTreeMap<u64, Save>,
     /// Their rounds may have ended unseen. If no decision has the outcome, the bucket is asked.
     pub(super) doubtful: BTreeSet<u64>,
+    /// They have arrived before the disk had sealed them, so that seal owes the bucket nothing.
+    pub(super) ahead_of_disk: BTreeSet<u64>,
+    /// The steps in the slots were made readable, because the job stops.
+    pub(super) reads_slots: bool,
     /// The newest round that has ended, until the leader has caught up and deleted old checkpoints after it.
     pub(super) collect_after: Option<u64>,
 }
@@ -64,8 +84,12 @@ pub(super) enum Source {
     /// This node's disk or, in a run without a disk, the slot.
     #[default]
     Usual,
+    /// The slot, until the disk has sealed it.
+    Slot,
     /// This node's disk has refused it, so the slot or another node's disk.
     Substitute,
+    /// This node's disk has deleted it for lack of space, so another node's disk.
+    OtherDisk,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -141,6 +165,10 @@ impl Column {
 
     pub(super) fn row(&mut self, step: u64) -> Option<&mut Row> {
         self.rows.get_mut(&step)
+    }
+
+    pub(super) fn source(&self, step: u64) -> Source {
+        self.rows.get(&step).map(|row| row.source).unwrap_or_default()
     }
 
     pub(super) fn stage(&self, step: u64) -> Option<Stage> {

@@ -62,7 +62,10 @@ pub(crate) mod timeline;
 mod turns;
 mod waits;
 
-use std::sync::{Arc, Mutex};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+};
 
 pub(crate) use self::disk::RescueStage;
 use self::{
@@ -317,7 +320,15 @@ impl Persister {
             return Ok(Turn::after(has_moved, self.is_busy()));
         }
         let has_moved = self.watch_ram()?;
-        let mut shards = self.shards.lock();
+        let mut shards = self.shards.lock(); // No step is sealed on disk while this is held.
+        let steps = BTreeSet::from_iter(shards.complete_steps().chain(self.disk.now()));
+        if self
+            .context
+            .plan()
+            .read_slots_at_stop(&mut self.context.ledger(), &Vec::from_iter(steps))
+        {
+            self.context.notifier.notify();
+        }
         if !shards.judged {
             shards.judged = true;
             self.context.notifier.notify();

@@ -190,13 +190,33 @@ impl Planner<'_> {
     pub(super) fn note_readable(self, ledger: &mut Ledger, step: u64, source: Source) -> bool {
         let is_due =
             self.is_due_for_bucket(step) || (source == Source::Usual && self.is_disk_leaving());
-        if is_due {
+        if is_due && !ledger.uploads.ahead_of_disk.contains(&step) {
             self.owe(ledger, step);
         }
-        if let (Source::Substitute, Some(row)) = (source, ledger.bucket.row(step)) {
+        // A seal on the other nodes' disks does not bring the step to this one.
+        let is_news = |known: Source| source != Source::Usual || known == Source::Slot;
+        if let Some(row) = ledger.bucket.row(step).filter(|row| is_news(row.source)) {
             row.source = source;
         }
         is_due
+    }
+
+    /// Once the step that the job stops after is complete in RAM, no save needs a slot any more. So the bucket
+    /// takes the steps `on_way_to_disk` without waiting for the disk, which may outlast the grace period.
+    /// Returns whether that has happened now.
+    pub(super) fn read_slots_at_stop(self, ledger: &mut Ledger, on_way_to_disk: &[u64]) -> bool {
+        let is_stopping = self.schedule.last().is_some_and(|last| ledger.in_ram >= Some(last));
+        let has_both = self.config.bucket.is_some() && !self.config.is_bucket_only();
+        if !is_stopping || !has_both || std::mem::replace(&mut ledger.uploads.reads_slots, true) {
+            return false;
+        }
+        for &step in on_way_to_disk {
+            let is_new = Some(step) > self.parent.max(ledger.disk.sealed);
+            if is_new && ledger.bucket.stage(step).is_none() {
+                self.note_readable(ledger, step, Source::Slot);
+            }
+        }
+        true
     }
 
     /// A node that is being drained takes its disk with it, so the bucket has to take its place.

@@ -377,6 +377,10 @@ impl ShardReader {
         }
         let find = || {
             let mut further = self.clone();
+            // The shard may have moved from its slot to the disk since it was found.
+            if let Err(e) = further.add_new_copies() {
+                tracing::debug!("could not look for new copies of {}: {}", self.key, e.chain());
+            }
             further.add_further_copies().ok()?;
             further.copies.drain(..self.copies.len());
             Some(Box::new((further, Opened::default())))

@@ -241,6 +241,14 @@ fn drain_beside_a_running_job_ends_when_the_step_of_its_call_is_on_disk() {
     });
 }
 
+#[test]
+fn kept_step_is_uploaded_from_other_disks_after_a_full_one_has_deleted_it() {
+    seeds::check(3, 3, |cluster, seed| {
+        assert_eq!(requeue::retention::fill_a_disk_during_an_outage(cluster, seed)?, []);
+        Ok(())
+    });
+}
+
 /// These tests assert a wrong outcome. docs/contributing/simulation.md describes each bug.
 mod known_bugs {
     use super::*;
@@ -261,14 +269,6 @@ mod known_bugs {
         seeds::check(1, 1, |cluster, seed| {
             let found = retention::restart_after_a_missed_deletion(cluster, seed)?;
             expect_bug(&found, KnownBug::LeftoverShards(10))
-        });
-    }
-
-    #[test]
-    fn one_full_disk_cancels_the_upload_of_a_kept_step_that_other_disks_have() {
-        seeds::check(1, 1, |cluster, seed| {
-            let found = retention::fill_a_disk_during_an_outage(cluster, seed)?;
-            expect_bug(&found, KnownBug::CancelledUpload(14))
         });
     }
 }

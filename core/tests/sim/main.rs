@@ -92,6 +92,11 @@ mod slow {
     }
 
     #[test]
+    fn last_step_before_a_stop_waits_for_no_slower_tier() {
+        seeds::check_from(FIRST, 6, usize::MAX, requeue::speeds::run_stop);
+    }
+
+    #[test]
     fn step_that_status_shows_as_recoverable_can_really_be_resumed() {
         seeds::check_from(FIRST, 3, usize::MAX, claims::run);
     }

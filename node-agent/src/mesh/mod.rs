@@ -97,10 +97,9 @@ impl Mesh {
     }
 
     fn member(&self, node: &str) -> Result<Member> {
-        self.cluster.member(node).ok_or_else(|| Error::Io {
-            what: format!("reach {node}"),
-            source: not_a_member(),
-        })
+        self.cluster
+            .member(node)
+            .ok_or_else(|| Error::Io { what: format!("reach {node}"), source: not_a_member() })
     }
 
     fn routes(&self, node: &str) -> Result<Routes> {

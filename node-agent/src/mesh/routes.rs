@@ -73,7 +73,12 @@ pub(super) struct Routes {
 }
 
 impl Routes {
-    pub(super) fn new(main: SocketAddr, ours: &[IpAddr], theirs: &[IpAddr], is_lost: IsLost) -> Self {
+    pub(super) fn new(
+        main: SocketAddr,
+        ours: &[IpAddr],
+        theirs: &[IpAddr],
+        is_lost: IsLost,
+    ) -> Self {
         let route = |(from, to): (&IpAddr, &IpAddr)| Route {
             from: Some(*from),
             to: SocketAddr::new(*to, main.port()),

@@ -12,7 +12,11 @@ use crate::{
     error::{Error, Result},
     format::paths::{CheckpointKey, SEAL},
     ids::Rank,
-    persist::{kept::pin_follows_schedule, ledger::Stage, plan::Claim},
+    persist::{
+        kept::pin_follows_schedule,
+        ledger::{Source, Stage},
+        plan::Claim,
+    },
     util::notify::locked,
 };
 
@@ -77,13 +81,15 @@ impl BucketLane {
     fn catch_up_on(&self, key: &CheckpointKey) -> Result<()> {
         let step = key.step.0;
         let stage = self.context.ledger().bucket.stage(step);
-        if stage == Some(Stage::Postponed) {
+        let source = self.source(step);
+        // The seal on disk brings another try, and the leader cannot read other nodes' slots without agents.
+        if stage == Some(Stage::Postponed) || source == Source::Slot {
             return Ok(());
         }
         let here = TierListing::of(&*self.context.disk, key)?;
         // An earlier start may have run on other nodes.
         let may_be_elsewhere = !self.context.is_own(key) && stage == Some(Stage::Passed);
-        if !here.deleted && (here.sealed || may_be_elsewhere) {
+        if source == Source::OtherDisk || (!here.deleted && (here.sealed || may_be_elsewhere)) {
             match self.send_all(key) {
                 Ok(()) => {
                     self.context.ledger().bucket.forget(step);

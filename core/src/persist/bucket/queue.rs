@@ -4,7 +4,12 @@ use super::BucketLane;
 use crate::{
     cluster::decisions::Lane,
     error::Result,
-    persist::{kept::Reason, ledger::Stage, plan::Urgency, save::Level},
+    persist::{
+        kept::Reason,
+        ledger::{Source, Stage},
+        plan::Urgency,
+        save::Level,
+    },
     util::notify::locked,
 };
 
@@ -71,9 +76,14 @@ impl BucketLane {
         let mut ledger = self.context.ledger();
         if let Some(row) = ledger.bucket.row(step).filter(|row| !row.is_reported) {
             row.is_reported = true;
+            let what = if row.source == Source::OtherDisk {
+                "it was deleted before its upload, because the disks had no room for new steps: free \
+                 some space, and check the bucket with `tierkeep doctor`"
+            } else {
+                "the bucket skips it, because uploads are too far behind: check the bucket with \
+                 `tierkeep doctor`, or keep fewer steps"
+            };
             drop(ledger);
-            let what = "the bucket skips it, because uploads are too far behind: check the bucket \
-                        with `tierkeep doctor`, or keep fewer steps";
             self.context.warn_not_kept(step, reason, what);
         }
     }

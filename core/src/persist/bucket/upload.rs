@@ -16,7 +16,7 @@ use crate::{
     format::paths::CheckpointKey,
     ids::Rank,
     persist::activity,
-    persist::{kept::Reason, outcome::Outcome, save::Level},
+    persist::{kept::Reason, ledger::Source, outcome::Outcome, save::Level},
     restore::{
         priority::{RESTORES, wait_within},
         reader::Reader,
@@ -120,11 +120,9 @@ impl BucketLane {
         let begun = self.context.clock.monotonic();
         let reader = Reader::of(vec![self.context.ram.clone(), self.context.disk.clone()]);
         let is_own = self.context.is_own(key) && rank.0 == self.context.config.rank;
-        // Another node's disk may have what this one has refused.
-        let shard = match is_own && !self.is_not_on_disk(key.step.0) {
-            true => reader.shard(key, rank)?,
-            false => self.context.find_shard(key, rank)?,
-        };
+        let is_here = is_own && matches!(self.source(key.step.0), Source::Usual | Source::Slot);
+        let shard =
+            if is_here { reader.shard(key, rank)? } else { self.context.find_shard(key, rank)? };
         let identity = &shard.manifest().identity;
         let save = self.context.ledger().uploads.saves.get(&key.step.0).cloned();
         let full_payload = shard.payload();

@@ -11,7 +11,11 @@ use crate::{config::SLOTS_TO_BUCKET, error::Error, persist::ledger::Source};
 
 impl BucketLane {
     pub(super) fn is_not_on_disk(&self, step: u64) -> bool {
-        self.context.ledger().bucket.row(step).is_some_and(|row| row.source == Source::Substitute)
+        self.source(step) == Source::Substitute
+    }
+
+    pub(super) fn source(&self, step: u64) -> Source {
+        self.context.ledger().bucket.source(step)
     }
 
     /// Whether the upload of `step` keeps its slot.

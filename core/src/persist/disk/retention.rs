@@ -203,20 +203,30 @@ impl DiskLane {
         }
     }
 
-    /// Gives up the uploads of `count` of the `candidates`, and returns those.
+    /// Gives up this disk's copies of `count` of the `candidates`, and returns those. Their uploads read the
+    /// disk replicas then, or fail if the run has none.
     fn drop_owed(&self, candidates: &[CheckpointKey], count: usize) -> Vec<CheckpointKey> {
         let context = &self.context;
         let plan = context.plan();
+        let has_other_copy = self.has_disk_replicas();
         let mut ledger = context.ledger();
         let mut steps = plan.droppable(&ledger);
         steps.retain(|(_, step)| candidates.contains(&context.key_of(*step)));
         steps.truncate(count);
         for &(_, step) in &steps {
-            ledger.bucket.lose(step);
+            match ledger.bucket.row(step) {
+                Some(row) if has_other_copy => row.source = Source::OtherDisk,
+                _ => ledger.bucket.lose(step),
+            }
         }
         drop(ledger);
         for &(claim, step) in &steps {
-            if let (Claim::UntilUploaded, Some(reason)) = (claim, plan.why_kept(Lane::Bucket, step))
+            if has_other_copy {
+                tracing::warn!(
+                    "this disk is full, so step {step} waits for the bucket on other disks"
+                );
+            } else if let (Claim::UntilUploaded, Some(reason)) =
+                (claim, plan.why_kept(Lane::Bucket, step))
             {
                 let text = format!(
                     "step {step} {}, but it is deleted before the bucket has confirmed it, because {} has \

@@ -61,7 +61,6 @@ fn kept_at_any_age(saves: &[Saved], keep_every: u64, keep_best: usize) -> BTreeS
 #[derive(Debug, PartialEq, Eq)]
 pub enum KnownBug {
     LeftoverShards(u64),
-    CancelledUpload(u64),
 }
 
 /// A save that the disk of one node has refused.
@@ -79,7 +78,7 @@ struct Run {
     /// So many of the saves were on disks that are lost.
     lost_on_disk: usize,
     refusals: Vec<Refusal>,
-    /// The steps that a node has deleted before their upload, with a warning that its disk has no room.
+    /// The steps that have lost a shard before their upload, with a warning that the disks have no room.
     dropped: BTreeSet<u64>,
 }
 
@@ -125,10 +124,18 @@ pub fn fill_a_disk_during_an_outage(
         run.save(step, None, Level::Disk)?;
     }
     os::sleep(4 * UPLOAD_WAIT); // The first uploads fail.
-    run.save_with_full_disk(0)?;
+    run.save_with_full_disk(seed as usize % 3)?;
     os::sleep(RETRIED_FOR);
     run.trial.bucket.set_health(Health::default());
     os::sleep(RETRIED_FOR); // The requests of the outage end.
+    run.save_to_all_tiers()?;
+    // The other ranks delete a step only after a round that ends later than the leader's catch-up.
+    let limit = os::now() + SAVE_WITHIN;
+    let is_there =
+        || stored_steps(&[&*run.trial.bucket], 3).contains(&(2 * OBJECT_KEEP_EVERY, true));
+    while !is_there() && os::now() < limit {
+        os::sleep(Duration::from_millis(10));
+    }
     run.close_and_check(None)
 }
 
@@ -185,7 +192,8 @@ impl Run {
 
         self.note_events();
 
-        let mut bugs = self.check_bucket(read_only)?;
+        self.check_bucket(read_only)?;
+        let mut bugs = Vec::new();
         if self.trial.setup.disks != Disks::None {
             os::sleep(Duration::from_millis(200)); // Agents delete after the trainer has closed.
             self.check_disks(&mut bugs)?;
@@ -193,18 +201,11 @@ impl Run {
         Ok(bugs)
     }
 
-    fn check_bucket(&self, read_only: Option<u64>) -> Outcome<Vec<KnownBug>> {
+    fn check_bucket(&self, read_only: Option<u64>) -> Outcome<()> {
         let found = stored_steps(&[&*self.trial.bucket], self.trial.nodes.len());
         let mut expected = kept(&self.saves, OBJECT_KEEP_EVERY, self.keep_best);
         expected.extend(read_only);
-        let mut bugs = Vec::new();
-        for &step in &self.dropped {
-            if !found.contains(&(step, true)) && expected.remove(&step) {
-                bugs.push(KnownBug::CancelledUpload(step));
-            }
-        }
-        compare("the bucket", &found, &expected)?;
-        Ok(bugs)
+        compare("the bucket", &found, &(&expected - &self.dropped))
     }
 
     fn check_disks(&self, bugs: &mut Vec<KnownBug>) -> Outcome<()> {
@@ -214,7 +215,7 @@ impl Run {
         let mut found = Vec::new();
         for (step, is_complete) in stored_steps(&disks, self.trial.nodes.len()) {
             let is_extra = !expected.contains(&step);
-            if is_extra && bugs.contains(&KnownBug::CancelledUpload(step)) {
+            if is_extra && self.dropped.contains(&step) {
                 continue; // The other nodes still keep it for the upload.
             }
             if is_extra && !is_complete && self.has_missed_deletion(step) {
@@ -251,7 +252,8 @@ impl Run {
             note!("  {}: {}", event.kind, event.text);
             let is_dropped =
                 event.kind == "not_kept" && event.text.contains("no room for new steps");
-            if is_dropped && !self.refusals.is_empty() {
+            let full_disks = BTreeSet::from_iter(self.refusals.iter().map(|it| it.node));
+            if is_dropped && full_disks.len() > self.trial.setup.disk_replicas() {
                 self.dropped.extend(event.step);
             }
         }

@@ -5,6 +5,7 @@
 //! 2. The age of a tier's newest step depends only on the tiers that the step has to pass.
 //! 3. Every kept step arrives, and no warning says otherwise.
 //! 4. After a clean end, each tier has exactly the steps that the policy keeps.
+//! 5. After a stop, the bucket has the last step as soon as it would without a disk and without replicas.
 
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
@@ -76,6 +77,28 @@ struct Run {
     acknowledged: u64,
 }
 
+/// The trial of property 5. Other nodes then resume from that step, with nothing but the bucket.
+pub fn run_stop(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
+    let mut dice = Dice::new(seed);
+    let bucket_latency = Duration::from_millis(1);
+    let mut setup = Setup { has_bucket: true, bucket_latency, ..Setup::choose(&mut dice) };
+    if setup.disks == Disks::None {
+        setup.disks = Disks::Local;
+    }
+    let speeds = Speeds {
+        disk: *dice.pick(&[30, 100]),
+        bucket: *dice.pick(&[0, 1, 3]),
+        ..Speeds::choose(&mut dice, &setup)
+    };
+    let last = 2 + dice.below(12) as u64;
+    let keep_every = *dice.pick(&[7, 1000]);
+    note!("{speeds:?}, keep_every {keep_every}, last step {last}");
+    let trial = Trial::new(cluster, dice, setup);
+    let mut run = Run { trial, speeds, keep_every, saves: Vec::new(), step: 0, acknowledged: 0 };
+    run.stop_after(last)?;
+    run.check_warnings()
+}
+
 /// Runs the trial of a seed.
 pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     let mut dice = Dice::new(seed);
@@ -96,7 +119,7 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
 }
 
 impl Run {
-    fn train(&mut self, outage: &Range<u64>) -> Outcome<()> {
+    fn begin(&mut self) -> Outcome<()> {
         for _ in 0..self.trial.setup.job_size {
             self.trial.add_node();
         }
@@ -105,6 +128,53 @@ impl Run {
         self.start()?;
         self.save(Level::Object)?;
         self.set_speeds(self.speeds);
+        Ok(())
+    }
+
+    fn stop_after(&mut self, last: u64) -> Outcome<()> {
+        self.begin()?;
+        while self.step + 1 < last {
+            os::sleep(INTERVAL);
+            self.save(Level::Ram)?;
+        }
+        all(self.trial.job.each(move |ckpt| {
+            ckpt.end_with(last);
+            Ok(true)
+        }))?;
+        let begun = os::now();
+        self.save(Level::Object)?;
+        // An upload may be running, and a kept step goes first.
+        let limit = INTERVAL * (3 * self.speeds.bucket + SLACK) as u32;
+        let took = os::now() - begun;
+        if took > limit {
+            return Err(format!("property 5, the last step took {took:?}: {:?}", self.speeds));
+        }
+        if self.trial.dice.once_in(2) {
+            self.set_speeds(Speeds::default());
+            all(self.trial.job.close(500 * INTERVAL))?;
+            let kept = (1..=last).filter(|step| step % self.keep_every == 0);
+            let stored = stored_steps(&[&*self.trial.bucket], self.trial.nodes.len());
+            let missing = Vec::from_iter(kept.filter(|step| !stored.contains(&(*step, true))));
+            if !missing.is_empty() {
+                return Err(format!("property 3, the bucket lacks {missing:?}"));
+            }
+            return Ok(());
+        }
+        for node in std::mem::take(&mut self.trial.up) {
+            self.trial.cluster.power_off(node);
+        }
+        self.set_speeds(Speeds::default());
+        for _ in 0..self.trial.setup.job_size {
+            self.trial.add_node();
+        }
+        self.trial.nodes = self.trial.up.iter().copied().collect();
+        self.trial.wait_for_gossip();
+        self.trial.start_own_agents();
+        self.start()
+    }
+
+    fn train(&mut self, outage: &Range<u64>) -> Outcome<()> {
+        self.begin()?;
         while self.step < SAVES {
             let is_down = outage.contains(&self.step);
             let down_until = if is_down { NEVER } else { Duration::ZERO };
