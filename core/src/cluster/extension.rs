@@ -8,6 +8,7 @@
 //! | [`trainer_request`] | a `List` of tier 1000 | refuses the tier |
 //! | [`probe_leader`] | a `Join` of rank `u32::MAX` | answers like a newer one |
 //! | [`one_slot_mark`] | step `u64::MAX` among the steps that an offer keeps | ignores the step |
+//! | [`spare_mark`] | a step with its highest bit set, among the same | ignores the step |
 //! | [`Sign`] | the name of a file that does not exist | ignores the name |
 //!
 //! # Invariants
@@ -165,6 +166,11 @@ pub(crate) fn probe_leader(peers: &Peers, node: &str, attempt: &AttemptRef) -> b
 /// In the `keep` list of an offer of `key`, this asks the holder to use as few slots as the list allows.
 pub(crate) fn one_slot_mark(key: &CheckpointKey) -> CheckpointKey {
     CheckpointKey { step: Step(u64::MAX), ..key.clone() }
+}
+
+/// In the `keep` list of an offer, this asks the holder to keep `key` if it has memory to spare.
+pub(crate) fn spare_mark(key: &CheckpointKey) -> CheckpointKey {
+    CheckpointKey { step: Step(key.step.0 | 1 << 63), ..key.clone() }
 }
 
 /// A fact about a run that an agent lists among the files of its inventory.

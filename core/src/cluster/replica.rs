@@ -1,5 +1,6 @@
 //! The replicas that this node holds for ranks of other nodes. Each such rank has two slots here: one with
-//! the replica that was acknowledged last, and one for the next. A rank with `slots = 1` has one.
+//! the replica that was acknowledged last, and one for the next. A rank with `slots = 1` has one. A kept
+//! step that waits for a slow tier gets an extra slot, if memory is plentiful.
 //!
 //! They lie in the run's ram tier like the slots of any rank. If the rank itself moves to this node, it
 //! finds its shard there. A note beside the slots names their owner (`cluster::replica_owner`).
@@ -31,7 +32,7 @@ use crate::{
             MemoryTier,
             budget::Budget,
             slot::SlotPayload,
-            slots::{Memory, SlotPool},
+            slots::{Memory, SlotGuard, SlotPool},
         },
         read_manifest,
     },
@@ -40,6 +41,9 @@ use crate::{
 
 /// One slot has the acknowledged replica, and the other takes the next one.
 const SLOTS: usize = 2;
+
+/// So many kept steps may have an extra slot. A rank's own pool has as many for a slow tier.
+const SPARE_MAX: usize = 2;
 
 /// The file with the random id of this memory. It is lost together with the memory.
 const STORE: &str = "_store";
@@ -63,6 +67,8 @@ pub(crate) struct ReplicaStore {
     noted: Mutex<Option<ReplicaOwner>>,
     /// The node from which a shard was prefetched.
     fetched_from: Mutex<Option<String>>,
+    /// The replicas that stay only while memory is plentiful.
+    spare: Mutex<Vec<CheckpointKey>>,
 }
 
 /// The answer to an offer.
@@ -87,8 +93,20 @@ impl ReplicaStore {
         let pool = SlotPool::new(ram.clone(), ram_dir, rank, SLOTS, budget, notifier, false);
         pool.adopt()?;
         let (over, owner, noted) = (Mutex::default(), Mutex::default(), Mutex::default());
-        let (arriving, fetched_from) = Default::default();
-        Ok(Self { pool, ram, destination, rank, store, over, owner, noted, arriving, fetched_from })
+        let (arriving, fetched_from, spare) = Default::default();
+        Ok(Self {
+            pool,
+            ram,
+            destination,
+            rank,
+            store,
+            over,
+            owner,
+            noted,
+            arriving,
+            fetched_from,
+            spare,
+        })
     }
 
     /// Called when the rank itself starts on this node. From then on, nothing here touches its slots.
@@ -178,13 +196,14 @@ impl ReplicaStore {
 
     /// Makes room for a shard. `owner` says for whom, if that is known. Other replicas of the rank stay if
     /// `keep` names them, or if they are newer and of the same start. Without `keep`, or if a later start
-    /// has sent a shard, all of them stay.
+    /// has sent a shard, all of them stay. An extra slot leaves room for `promised` bytes.
     pub(crate) fn offer(
         &self,
         key: &CheckpointKey,
         manifest: Vec<u8>,
         owner: Option<ReplicaOwner>,
         keep: Option<&[CheckpointKey]>,
+        promised: u64,
     ) -> Result<OfferResult> {
         let _changing = self.changing()?;
         let attempt = owner.as_ref().map_or(0, |owner| owner.attempt);
@@ -218,8 +237,13 @@ impl ReplicaStore {
         if keep.is_some_and(|keep| keep.contains(&extension::one_slot_mark(key))) {
             self.pool.keep_one_free(&may_go)?;
         }
-        let filling = self.pool.acquire(described.payload.length, Memory::AsWritten, &may_go)?;
-        let Some(filling) = filling else {
+        let len = described.payload.length;
+        let mut spare = self.pool.holds();
+        spare.retain(|old| {
+            may_go(old) && keep.is_some_and(|it| it.contains(&extension::spare_mark(old)))
+        });
+        spare.sort();
+        let Some(filling) = self.acquire(len, &may_go, spare, promised)? else {
             let why = format!("both RAM buffers for the replicas of {} are in use", self.rank);
             return Err(Error::unavailable(why));
         };
@@ -229,6 +253,46 @@ impl ReplicaStore {
         arriving.push(Arc::downgrade(&incoming));
         drop(arriving);
         Ok(OfferResult::Wanted(incoming))
+    }
+
+    /// Takes a slot of a replica that `may_go`. It spares the oldest ones of `spare` if extra slots fit.
+    fn acquire(
+        &self,
+        len: u64,
+        may_go: &dyn Fn(&CheckpointKey) -> bool,
+        mut spare: Vec<CheckpointKey>,
+        promised: u64,
+    ) -> Result<Option<SlotGuard>> {
+        locked(&self.spare).clone_from(&spare);
+        spare.truncate(SPARE_MAX);
+        if spare.is_empty() && self.pool.count() > SLOTS {
+            self.pool.forbid_further();
+            self.pool.trim_if(may_go)?;
+        }
+        let is_unwanted = |old: &CheckpointKey| may_go(old) && !spare.contains(old);
+        let filling = self.pool.acquire(len, Memory::AsWritten, &is_unwanted)?;
+        if filling.is_some() || spare.is_empty() {
+            return Ok(filling);
+        }
+        if self.pool.count() < SLOTS + spare.len() {
+            self.pool.add_further(len, promised, Memory::AsWritten);
+        }
+        self.pool.acquire(len, Memory::AsWritten, may_go) // It prefers a free slot.
+    }
+
+    pub(crate) fn has_extra_slots(&self) -> bool {
+        self.pool.has_further()
+    }
+
+    /// Frees the extra slots if their memory is wanted. While there are any, call this twice a second.
+    pub(crate) fn review_extra_slots(&self, is_owner_alive: bool) -> Result<()> {
+        let Some(_changing) = self.try_changing() else { return Ok(()) };
+        if !is_owner_alive {
+            self.pool.forbid_further(); // They may have last copies now, so only an eviction frees them.
+            return Ok(());
+        }
+        let spare = locked(&self.spare).clone();
+        self.pool.review_further(&|key| spare.contains(key))
     }
 
     /// Called after all chunks of a shard have arrived: from now on it is held. Returns how many bytes

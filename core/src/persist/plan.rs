@@ -147,6 +147,20 @@ impl Planner<'_> {
         self.kept.reason(step).filter(|reason| !(follows_clock && *reason == Reason::LastFinite))
     }
 
+    /// The kept steps of this start that the first durable tier has yet to seal, oldest first. The step that
+    /// it is copying may have left its slot.
+    pub(super) fn kept_only_in_ram(self, ledger: &Ledger, in_slots: &[u64]) -> Vec<u64> {
+        let (lane, column) = if self.config.is_bucket_only() {
+            (Lane::Bucket, &ledger.bucket)
+        } else {
+            (Lane::Disk, &ledger.disk)
+        };
+        let mut steps = BTreeSet::from_iter(in_slots.iter().copied().chain(column.chosen));
+        steps.retain(|step| Some(*step) > self.parent.max(column.sealed));
+        steps.retain(|step| !matches!(column.stage(*step), Some(Stage::Failed | Stage::Lost)));
+        steps.into_iter().filter(|step| self.why_kept(lane, *step).is_some()).collect()
+    }
+
     fn stays_on_disk(self, step: u64) -> bool {
         self.config.keep_every.is_some_and(|every| step.is_multiple_of(every))
     }

@@ -97,6 +97,11 @@ mod slow {
     }
 
     #[test]
+    fn kept_step_that_waits_for_a_slow_disk_survives_a_lost_node() {
+        seeds::check_from(FIRST, 4, usize::MAX, requeue::speeds::run_loss);
+    }
+
+    #[test]
     fn step_that_status_shows_as_recoverable_can_really_be_resumed() {
         seeds::check_from(FIRST, 3, usize::MAX, claims::run);
     }

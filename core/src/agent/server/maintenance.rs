@@ -44,6 +44,7 @@ impl AgentServer {
             self.later_attempts.ask_new_nodes();
             self.node.check_disk_replicas();
             self.take_leave();
+            self.replicas.review_extra_slots();
             self.node.hosted_ranks().iter().for_each(|hosted| self.node.health.known.note(hosted));
             self.node.health.known.sync();
             // Sealing reads the manifests of all ranks. Return the memory for that to the system.

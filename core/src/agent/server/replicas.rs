@@ -161,6 +161,28 @@ impl Replicas {
         Ok(of_run.map(|(place, (_, store))| (place.1, store.clone())).collect())
     }
 
+    /// Frees the extra slots of replicas if their memory is wanted.
+    pub(super) fn review_extra_slots(&self) {
+        let mut stores = Vec::from_iter(locked(&self.stores).values().cloned());
+        stores.retain(|(_, store)| store.has_extra_slots());
+        let Some(network) = self.node.network.get().filter(|_| !stores.is_empty()) else { return };
+        let members = self.node.cluster.members(&**network);
+        for (location, store) in stores {
+            let is_alive = store.owner().is_some_and(|owner| members.alive.contains(&owner.node));
+            let review = || {
+                let reviewed =
+                    self.node.act_as(&location).and_then(|()| store.review_extra_slots(is_alive));
+                if let Err(e) = reviewed {
+                    tracing::debug!("could not review the extra slots of replicas: {}", e.chain());
+                }
+            };
+            // A thread cannot stop acting as a user. If there is none now, the next round tries again.
+            std::thread::scope(|scope| {
+                drop(std::thread::Builder::new().spawn_scoped(scope, review))
+            });
+        }
+    }
+
     /// Forgets the stores that have no memory, unless a request is using them.
     pub(super) fn drop_empty_stores(&self) {
         let is_used = |store: &Arc<ReplicaStore>| Arc::strong_count(store) > 1 || store.bytes() > 0;

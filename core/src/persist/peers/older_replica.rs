@@ -12,7 +12,12 @@ use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 use super::{OwnShard, PeerLane};
 use crate::{
     catalog::{commit::TierListing, copies::has_good_copy, survey::survey},
-    cluster::{convert, extension::one_slot_mark, remote_tier::PeerTier, unexpected_answer},
+    cluster::{
+        convert,
+        extension::{one_slot_mark, spare_mark},
+        remote_tier::PeerTier,
+        unexpected_answer,
+    },
     error::Result,
     format::paths::{CheckpointKey, TOMBSTONE},
     ids::Rank,
@@ -28,8 +33,9 @@ impl PeerLane {
         shard: &OwnShard<'_>,
         on_progress: &dyn Fn(),
     ) -> Result<Vec<CheckpointKey>> {
-        let needed = self.needed_by(node);
+        let mut needed = self.needed_by(node);
         if self.context.config.slots > 1 {
+            needed.extend(self.kept_until_stored().iter().map(spare_mark));
             return Ok(needed);
         }
         let store = |key: &CheckpointKey| {

@@ -10,6 +10,7 @@
 //!   next step makes up for the loss.
 //! - A rank's former node may have the only copy of a kept step that waits for the disk or the bucket.
 //!   Holders keep such a step for as long as the rank's own slot would.
+//! - A kept step of this start stays on its holders until a durable tier has it, if they have spare memory.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -127,6 +128,13 @@ impl PeerLane {
             !context.is_parent(*kept) && (context.is_parent(step) || context.holds_slot(*kept))
         };
         self.backlog_in_ram().into_iter().filter(stays).map(|kept| context.key_of(kept)).collect()
+    }
+
+    /// The kept steps of this start that no durable tier has yet, oldest first.
+    pub(super) fn kept_until_stored(&self) -> Vec<CheckpointKey> {
+        let in_slots = Vec::from_iter(self.shards.lock().complete_steps());
+        let steps = self.context.plan().kept_only_in_ram(&self.context.ledger(), &in_slots);
+        steps.into_iter().map(|step| self.context.key_of(step)).collect()
     }
 
     /// The step that holders must keep: the newest one of which all ranks have their replicas. If this start

@@ -171,7 +171,7 @@ impl LocalSession {
             }
             if is_short {
                 let promised = persister.promised_bytes(len);
-                self.prepare_in_background(move || pool.add_further(len, promised))
+                self.prepare_in_background(move || pool.add_further(len, promised, Memory::InPlace))
             } else {
                 Ok(())
             }

@@ -6,6 +6,7 @@
 //! 3. Every kept step arrives, and no warning says otherwise.
 //! 4. After a clean end, each tier has exactly the steps that the policy keeps.
 //! 5. After a stop, the bucket has the last step as soon as it would without a disk and without replicas.
+//! 6. A kept step that has had its replicas survives the loss of a node, however long it waits for the disk.
 
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
@@ -99,6 +100,24 @@ pub fn run_stop(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     run.check_warnings()
 }
 
+/// The trial of property 6.
+pub fn run_loss(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
+    let mut dice = Dice::new(seed);
+    let setup = Setup {
+        agents: *dice.pick(&[Agents::Installed, Agents::OfJob(RUN)]),
+        ..Setup::on_local_disks(2 + dice.below(2))
+    };
+    let speeds = Speeds { disk: *dice.pick(&[10, 30]), ..Speeds::default() };
+    let keep_every = *dice.pick(&[8, 13]);
+    let last = keep_every + 1 + dice.below(7) as u64;
+    note!("{speeds:?}, keep_every {keep_every}, last step {last}");
+    let trial = Trial::new(cluster, dice, setup);
+    let mut run = Run { trial, speeds, keep_every, saves: Vec::new(), step: 0, acknowledged: 0 };
+    run.lose_node_after(last)?;
+    run.trial.check_steps_are_stored(&[keep_every].into())?;
+    run.check_warnings()
+}
+
 /// Runs the trial of a seed.
 pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     let mut dice = Dice::new(seed);
@@ -129,6 +148,29 @@ impl Run {
         self.save(Level::Object)?;
         self.set_speeds(self.speeds);
         Ok(())
+    }
+
+    fn lose_node_after(&mut self, last: u64) -> Outcome<()> {
+        self.begin()?;
+        while self.step < last {
+            os::sleep(INTERVAL);
+            self.save(Level::Peer)?;
+        }
+        let trial = &mut self.trial;
+        let rank = trial.dice.below(trial.nodes.len());
+        trial.up.remove(&trial.nodes[rank]);
+        trial.cluster.power_off(trial.nodes[rank]);
+        trial.job.kill();
+        trial.add_node();
+        trial.nodes[rank] = *trial.up.last().unwrap();
+        if trial.setup.has_own_agents() {
+            trial.cluster.state().machines[trial.nodes[rank]].job = Some(trial.starts);
+            trial.cluster.start_agent(trial.nodes[rank]);
+        }
+        trial.wait_for_gossip();
+        self.set_speeds(Speeds::default());
+        self.start()?;
+        self.save(Level::Object)
     }
 
     fn stop_after(&mut self, last: u64) -> Outcome<()> {

@@ -195,7 +195,7 @@ impl Prefetcher {
         let (_, replica_store) = self.replicas.store(&peers.location, rank)?;
         // This replica has no owner yet. If the rank does not come to this node, its owner releases the
         // replica later.
-        let offered = replica_store.offer(key, first.bytes.to_vec(), None, None)?;
+        let offered = replica_store.offer(key, first.bytes.to_vec(), None, None, 0)?;
         let OfferResult::Wanted(incoming) = offered else { return Ok(0) };
         let fetched = fetch(peers, key, &holders, &incoming, &|_| {})?;
         for why in &fetched.trouble {

@@ -85,7 +85,9 @@ fn take_offer(
         drop(incoming.take());
     }
     let bytes_before = replica_store.bytes();
-    let ticket = match replica_store.offer(&key, offer.manifest, Some(owner), keep)? {
+    // This node's own ranks may need as many slots again for the same slow tier, and come first.
+    let promised = run.node.hosted_ranks().iter().map(|it| it.session.storage.pool.bytes()).sum();
+    let ticket = match replica_store.offer(&key, offer.manifest, Some(owner), keep, promised)? {
         OfferResult::Held => Vec::new(),
         OfferResult::Wanted(incoming) => {
             if replica_store.bytes() > bytes_before

@@ -81,6 +81,11 @@ impl SlotPool {
         }
     }
 
+    /// From now on, further slots are ordinary ones that the pool has too many of.
+    pub(crate) fn forbid_further(&self) {
+        *locked(&self.further) = Further::Never;
+    }
+
     /// Memory has been freed, so a pool that has found no room may look again at once.
     pub(crate) fn retry_further(&self) {
         let mut further = locked(&self.further);
@@ -103,14 +108,14 @@ impl SlotPool {
     }
 
     /// Creates an extra slot of `len` bytes that leaves room for `promised` bytes, or notes why it cannot.
-    pub(crate) fn add_further(&self, len: u64, promised: u64) {
+    pub(crate) fn add_further(&self, len: u64, promised: u64, memory: Memory) {
         let since = SystemClock.monotonic();
         if self.budget.wants_spare_back(self.bytes_in_memory(), self.count()) {
             *locked(&self.further) = Further::Returning { since };
             return;
         }
         *locked(&self.further) = Further::Allowed;
-        let why = match self.create_further(len, promised) {
+        let why = match self.create_further(len, promised, memory) {
             Ok(()) => return,
             Err(Error::Budget { sum }) => sum,
             Err(e) => e.chain(),
@@ -118,11 +123,11 @@ impl SlotPool {
         *locked(&self.further) = Further::NoRoom { since, why };
     }
 
-    fn create_further(&self, len: u64, promised: u64) -> Result<()> {
+    fn create_further(&self, len: u64, promised: u64, memory: Memory) -> Result<()> {
         // Check first, because the entry and the signal make other requests wait instead of evicting.
         self.budget.check_spare(len, promised)?;
         let index = self.add_busy_entry();
-        let create = |()| self.create(index, len, Memory::InPlace, &self.budget.optional(promised));
+        let create = |()| self.create(index, len, memory, &self.budget.optional(promised));
         let created = self.budget.spare.raise(Signal::InUse).and_then(create).map(drop);
         self.set(index, if created.is_ok() { SlotState::Free } else { SlotState::Deleted });
         created
