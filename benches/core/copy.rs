@@ -113,14 +113,17 @@ impl State {
         let half = self.plan.len() / 2;
         std::thread::scope(|scope| {
             for range in [0..half, half..self.plan.len()] {
-                let (sources, slot) = (self.addresses(), self.slot as usize);
+                let sources = self.addresses();
+                let slot = self.slot as usize;
                 scope.spawn(move || {
                     for (start, at, len) in sources {
-                        let (from, to) = (range.start.max(at), range.end.min(at + len));
+                        let from = range.start.max(at);
+                        let to = range.end.min(at + len);
                         if from < to {
                             // SAFETY: inside the source and the slot; each thread has its half.
                             unsafe {
-                                let (slot, start) = (slot as *mut u8, start as *const u8);
+                                let slot = slot as *mut u8;
+                                let start = start as *const u8;
                                 libc::memcpy(
                                     slot.add(from).cast(),
                                     start.add(from - at).cast(),

@@ -82,7 +82,8 @@ fn cpu() -> Duration {
 
 /// (wall seconds, CPU seconds)
 fn timed(work: impl FnOnce()) -> (f64, f64) {
-    let (wall, before) = (Instant::now(), cpu());
+    let wall = Instant::now();
+    let before = cpu();
     work();
     (wall.elapsed().as_secs_f64(), (cpu() - before).as_secs_f64())
 }
@@ -118,7 +119,8 @@ fn name(n: usize) -> String {
 
 /// A run with one checkpoint of `bytes` on disk and nothing in RAM.
 fn saved_run(dir: &Path, bytes: usize) -> (PathBuf, PathBuf) {
-    let (destination, ram) = (dir.join("run"), PathBuf::from("/dev/shm/tierkeep-bench-run"));
+    let destination = dir.join("run");
+    let ram = PathBuf::from("/dev/shm/tierkeep-bench-run");
     let mut config = Config::new(&destination).unwrap();
     config.ram_root = ram.clone();
     let ckpt = Checkpointer::open(config).unwrap();

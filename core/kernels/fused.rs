@@ -89,7 +89,8 @@ unsafe fn copy_with(
     let head = to.align_offset(64).min(n);
     let len = (n - head) / STEP_BYTES * STEP_BYTES;
     let Some(kernel) = kernel.filter(|_| len > 0) else { return through_cache(0, n, crc) };
-    let (mut seen, float) = (through_cache(0, head, crc), check.map(|(float, _)| float));
+    let mut seen = through_cache(0, head, crc);
+    let float = check.map(|(float, _)| float);
     // SAFETY: [head, head + len) is inside [0, n), and begins at a cache line of the target.
     let (folded, body) = unsafe { kernel(from.add(head), to.add(head), len, *crc, float) };
     // The folded bytes include the register, so this begins with an empty one.
@@ -122,10 +123,11 @@ mod tests {
                 floats.map(|(it, size)| (Some(it), size)).into_iter().chain([(None, 1)])
             {
                 for (n, start) in (0..700 / size).chain([8192, 9001]).zip((0..67).cycle()) {
-                    let (bytes, start) = (&source[3..3 + n * size], start * size);
+                    let bytes = &source[3..3 + n * size];
+                    let start = start * size;
                     let mut target = vec![0; start + bytes.len() + 64];
-                    let (to, mut crc) =
-                        (target[start..].as_mut_ptr(), crc32fast::hash(&source[..3]));
+                    let to = target[start..].as_mut_ptr();
+                    let mut crc = crc32fast::hash(&source[..3]);
                     let check = float.map(|float| (float, start));
                     // SAFETY: both vectors have that many bytes from there on.
                     let seen = unsafe {

@@ -359,12 +359,11 @@ pub(crate) fn real(destination: &Path) -> PathBuf {
 
 /// The directory of a run's records on this node ([`Config::home`]).
 pub(crate) fn home(ram_root: &Path, destination: &Path) -> PathBuf {
-    match destination.to_str().is_some_and(is_url) {
-        true => {
-            let run = destination.file_name().unwrap_or_default();
-            ram_dir(ram_root, destination).join(HOME).join(run)
-        }
-        false => destination.into(),
+    if destination.to_str().is_some_and(is_url) {
+        let run = destination.file_name().unwrap_or_default();
+        ram_dir(ram_root, destination).join(HOME).join(run)
+    } else {
+        destination.into()
     }
 }
 

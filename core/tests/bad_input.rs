@@ -122,7 +122,8 @@ fn rechunk(places: &Places, chunk_bytes: usize) {
     let text = std::fs::read_to_string(file_of(places, 2, "rank-000000.json")).unwrap();
     let json: serde_json::Value = serde_json::from_str(&text).unwrap();
     let crcs = payload.chunks(chunk_bytes).map(|c| format!("{:08x}", crc32fast::hash(c)));
-    let (old, new) = (json["payload"]["chunks"].to_string(), crcs.collect::<String>());
+    let old = json["payload"]["chunks"].to_string();
+    let new = crcs.collect::<String>();
     let from = format!("\"chunk_bytes\":{}", tierkeep::format::chunk::CHUNK_BYTES);
     let between = r#","algorithm":"crc32","codec":"none","crc":"#;
     let crc = &json["payload"]["crc"];
@@ -218,7 +219,8 @@ fn newer_format_is_an_error_instead_of_being_skipped() {
 
 #[test]
 fn manifest_copied_from_another_run_makes_resume_fall_back_to_an_older_step() {
-    let (places, other) = (two_steps(), two_steps());
+    let places = two_steps();
+    let other = two_steps();
     let theirs = file_of(&other, 2, "rank-000000.json");
     let ours = file_of(&places, 2, "rank-000000.json");
     write(&ours, &std::fs::read(theirs).unwrap());

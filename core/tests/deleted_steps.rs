@@ -83,7 +83,8 @@ fn job_resumes_from_the_newest_step_if_its_folder_was_replaced_by_an_older_backu
         let places = Places::new();
         killed(config(&places));
         delete(&places, &[3]);
-        let (run, old) = (places.destination(), places.destination().with_file_name("old"));
+        let run = places.destination();
+        let old = places.destination().with_file_name("old");
         if is_snapshot {
             fs::File::open(&run).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
         } else {

@@ -396,7 +396,8 @@ fn failed_save_on_one_rank_does_not_make_other_ranks_skip_later_saves() {
         // SAFETY: nobody writes to it before this returns.
         unsafe { c.save(SaveRequest { skip_if_busy: true, ..model.request(step) }) }.unwrap()
     };
-    let (mine, theirs) = (save(&well, 0, 1), save(&ill, 1, 1));
+    let mine = save(&well, 0, 1);
+    let theirs = save(&ill, 1, 1);
     for saved in [mine, theirs] {
         assert!(saved.poll(Level::Ram, false, Duration::from_secs(10)).unwrap());
     }
@@ -525,7 +526,8 @@ fn step_that_one_rank_never_saved_does_not_block_later_saves_with_a_short_timeou
 fn leader_that_was_frozen_during_retention_deletes_nothing_after_a_newer_start() {
     use tierkeep::catalog::attempt::{Attempts, create};
     let p = Places::new();
-    let (disk, mut config) = (Arc::new(DiskTier::open(&p.destination()).unwrap()), p.config());
+    let disk = Arc::new(DiskTier::open(&p.destination()).unwrap());
+    let mut config = p.config();
     config.keep_last = 1;
     let around = |tier| -> Arc<dyn Tier> {
         let disk = disk.clone();

@@ -472,7 +472,8 @@ fn sixteen_jobs_share_one_ram_directory() {
     let places = Places::new();
     std::thread::scope(|scope| {
         for job in 0..16_u32 {
-            let (places, ram) = (&places, places.ram());
+            let ram = places.ram();
+            let places = &places;
             scope.spawn(move || {
                 let destination = places.destination().join(format!("job-{job}"));
                 let mut config = common::config(&destination, ram, 0, 1);
@@ -507,9 +508,11 @@ fn background_writes_pause_while_their_process_is_restoring() {
         resume(&writer, &SIZES).unwrap();
 
         // The restore hangs where it opens the payload, between two meetings at the barrier.
-        let (hangs, barrier) = (Arc::new(AtomicBool::new(false)), Arc::new(Barrier::new(2)));
+        let hangs = Arc::new(AtomicBool::new(false));
+        let barrier = Arc::new(Barrier::new(2));
         let hanging = |tier| -> Arc<dyn Tier> {
-            let (hangs, barrier) = (hangs.clone(), barrier.clone());
+            let hangs = hangs.clone();
+            let barrier = barrier.clone();
             Arc::new(Hooked::before(tier, move |call| {
                 let is_payload = call.op == Op::Open && call.name.ends_with(".safetensors");
                 if is_payload && hangs.swap(false, Ordering::SeqCst) {

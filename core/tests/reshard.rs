@@ -45,7 +45,8 @@ fn parts(cut: Cut, world: u32) -> Vec<(Region, Vec<u32>)> {
     };
     let part = |rank: u32| {
         let mut region = Region::full(&SHAPE);
-        let (ranks, at) = (u64::from(world), u64::from(rank));
+        let ranks = u64::from(world);
+        let at = u64::from(rank);
         let mut cut_in = |dim: usize, index, of| {
             (region.offset[dim], region.shape[dim]) = slab(dim, index, of);
         };
@@ -198,7 +199,8 @@ fn tensors_restore_with_a_different_sharding() {
         ckpts.iter().for_each(close);
         drop(ckpts);
         places.settle();
-        let (mut step, mut before) = (1, (first, world));
+        let mut step = 1;
+        let mut before = (first, world);
         // Later steps do not depend on the first cut, so one round of them is enough.
         for (cut, world) in CUTS.into_iter().take(if index == 0 { CUTS.len() } else { 2 }) {
             // Sometimes from disk alone.
@@ -241,7 +243,8 @@ fn resharding_reads_only_the_chunks_it_needs() {
     places.wipe_ram();
     // Every chunk but the first of rank 1's shard is spoilt: rows that lie in the first come all the same.
     let payload = payload_of(&places, 1);
-    let (length, chunk) = (payload.metadata().unwrap().len(), 4 << 20);
+    let length = payload.metadata().unwrap().len();
+    let chunk = 4 << 20;
     assert!(length > chunk);
     for at in (chunk..length).step_by(chunk as usize) {
         flip(&payload, at * 8);

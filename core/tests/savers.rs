@@ -150,7 +150,8 @@ fn skipped_or_failed_save_gives_the_same_error_on_non_saving_ranks() {
     for ckpt in [&lead, &other] {
         resume(ckpt, &SMALL).unwrap();
     }
-    let (mine, theirs) = (Model::at(0, &SMALL, 1).save(&lead, 1).unwrap(), follow(&other, 1));
+    let mine = Model::at(0, &SMALL, 1).save(&lead, 1).unwrap();
+    let theirs = follow(&other, 1);
     wait(&theirs, Level::Ram);
     let why = [failure(&mine, Level::Disk), failure(&theirs, Level::Disk)];
     assert!(why.iter().all(|w| w.contains("did not reach the disk: rank 0")), "{why:?}");
@@ -160,7 +161,8 @@ fn skipped_or_failed_save_gives_the_same_error_on_non_saving_ranks() {
     let skipped = loop {
         step += 1;
         assert!(step < 1000, "the disk does not stand still");
-        let (model, followed) = (Model::at(0, &SMALL, step), follow(&other, step));
+        let model = Model::at(0, &SMALL, step);
+        let followed = follow(&other, step);
         let request = SaveRequest {
             step,
             state: model.state(step),
@@ -204,7 +206,8 @@ fn non_saving_rank_does_not_repair_or_invalidate_a_corrupt_shard_of_another_rank
         };
         root.join(files(root).into_iter().find(is_it).unwrap())
     };
-    let (in_ram, on_disk) = (payload(&ram), payload(&places.destination()));
+    let in_ram = payload(&ram);
+    let on_disk = payload(&places.destination());
     flip(&in_ram, 8 * 20_000);
     let damaged = std::fs::read(&in_ram).unwrap();
 

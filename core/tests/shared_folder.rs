@@ -211,7 +211,8 @@ fn after_a_node_lost_its_ram_all_ranks_resume_from_disk_with_a_warning() {
 
 #[test]
 fn interrupted_disk_write_is_finished_after_the_ranks_swap_nodes() {
-    let (cluster, gate) = (Cluster::new(), Gate::default());
+    let cluster = Cluster::new();
+    let gate = Gate::default();
     let open = |config: Config| {
         let is_slow = config.rank == 1;
         Checkpointer::open_wrapped(config, &|tier| if is_slow { gate.around(tier) } else { tier })

@@ -25,7 +25,8 @@ const BYTES_PER_SECOND: u64 = 4 << 20;
 #[test]
 fn a_restart_waits_for_a_slow_copy_from_ram_to_the_shared_disk() {
     let Some(_time) = simulated_time() else { return };
-    let (folder, rams) = (tempfile::tempdir().unwrap(), [(); 3].map(|()| common::ram()));
+    let folder = tempfile::tempdir().unwrap();
+    let rams = [(); 3].map(|()| common::ram());
     for step in [0, 1] {
         let run = |rank: u32| {
             let config =
@@ -61,7 +62,8 @@ fn a_restart_waits_for_a_slow_copy_from_ram_to_the_shared_disk() {
 fn slow_upload_is_retried_while_it_makes_progress() {
     let Some(_time) = simulated_time() else { return };
     for (failures, succeeds) in [(1, true), (usize::MAX, false)] {
-        let (places, folder) = (Places::new(), tempfile::tempdir().unwrap());
+        let places = Places::new();
+        let folder = tempfile::tempdir().unwrap();
         let bucket = Bucket::new(&format!("file://{}/run", folder.path().display()), 1).unwrap();
         let bucket =
             Some(Bucket { wait: DEADLINE, bytes_per_second_max: Some(BYTES_PER_SECOND), ..bucket });

@@ -29,7 +29,8 @@ impl Files {
 
     pub(crate) fn first_manifest(&self) -> Option<(ShardManifest, Vec<u8>)> {
         let mut parts = self.0.keys().next()?.split('/');
-        let (step, attempt) = (parse_step_dir(parts.next()?)?, AttemptDir::parse(parts.next()?)?);
+        let step = parse_step_dir(parts.next()?)?;
+        let attempt = AttemptDir::parse(parts.next()?)?;
         let rank = parse_manifest_name(parts.next()?)?;
         read_manifest(self, &CheckpointKey { step, attempt }, rank, None).ok()
     }

@@ -297,7 +297,8 @@ fn ranks(text: &str) -> Result<RangeInclusive<u32>, String> {
         text.parse::<u32>().map_err(|_| "give a rank or a range, as in 3 or 8-15".to_owned())
     };
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last) = (number(first)?, number(last)?);
+    let first = number(first)?;
+    let last = number(last)?;
     if first > last {
         return Err(format!("the range starts at {first}, which is after its end, {last}"));
     }

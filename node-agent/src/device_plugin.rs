@@ -148,7 +148,8 @@ async fn until_forgotten(
     offer: &Offer,
     healthy: &watch::Receiver<bool>,
 ) -> Result<()> {
-    let (kubelet, own) = (args.kubelet_dir.join(KUBELET), args.kubelet_dir.join(&offer.endpoint));
+    let kubelet = args.kubelet_dir.join(KUBELET);
+    let own = args.kubelet_dir.join(&offer.endpoint);
     let there = inode(&kubelet)?;
     match fs::remove_file(&own) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(failed("remove", &own, e)),
@@ -171,7 +172,8 @@ async fn until_forgotten(
     let dropped = Arc::new(Notify::new());
     let plugin =
         Plugin { offer: offer.clone(), healthy: healthy.clone(), dropped: dropped.clone() };
-    let (service, incoming) = (DevicePluginServer::new(plugin), ReceiverStream::new(incoming));
+    let service = DevicePluginServer::new(plugin);
+    let incoming = ReceiverStream::new(incoming);
     let serving = Server::builder().serve_with_incoming(service, incoming);
     let watching = async {
         register(&kubelet, &offer.endpoint, &args.resource).await?;
@@ -251,7 +253,8 @@ impl DevicePlugin for Plugin {
         _: Request<Empty>,
     ) -> std::result::Result<Response<Self::ListAndWatchStream>, Status> {
         let (sender, listings) = mpsc::channel(1);
-        let (mut healthy, places) = (self.healthy.clone(), self.offer.places);
+        let mut healthy = self.healthy.clone();
+        let places = self.offer.places;
         let dropped = self.dropped.clone();
         tokio::spawn(async move {
             loop {

@@ -21,7 +21,8 @@ pub fn http_head(bytes: &[u8]) {
 /// The bytes come from an agent that has the cluster's key: as datagrams, and as a whole message of either
 /// protocol.
 pub fn gossip(bytes: &[u8]) {
-    let (key, address) = (Key::new(b"key"), SocketAddr::from(([127, 0, 0, 1], 1)));
+    let key = Key::new(b"key");
+    let address = SocketAddr::from(([127, 0, 0, 1], 1));
     let mut unpacking = Unpacking::new(key.clone());
     for datagram in bytes.split(|byte| *byte == 0xff) {
         drop(unpacking.take(address, &key.signed(datagram.to_vec())));

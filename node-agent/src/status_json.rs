@@ -28,7 +28,9 @@ pub(crate) fn add_runs(reply: &mut ClusterReply, health: &Health) {
         let newest = run.survives.process.map(|newest| newest.step);
         let mut held = Vec::new();
         for place in &run.shards {
-            let (node, on_disk, step) = (&place.node, place.on_disk, place.step);
+            let node = &place.node;
+            let on_disk = place.on_disk;
+            let step = place.step;
             held.extend(place.ranks.iter().map(|&rank| Holding {
                 rank,
                 node: node.clone(),

@@ -20,7 +20,9 @@ pub(crate) fn time(unix_ms: u64) -> String {
     }
     let seconds = unix_ms / 1000;
     let (year, month, day) = date(seconds / 86_400);
-    let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
+    let hour = seconds / 3600 % 24;
+    let minute = seconds / 60 % 60;
+    let second = seconds % 60;
     format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}")
 }
 
@@ -51,9 +53,12 @@ fn number(x: f64) -> String {
     }
     let scientific = format!("{x:.4e}");
     let Some((digits, exponent)) = scientific.split_once('e') else { return scientific };
-    let cut = |text: &str| match text.contains('.') {
-        true => text.trim_end_matches('0').trim_end_matches('.').to_owned(),
-        false => text.to_owned(),
+    let cut = |text: &str| {
+        if text.contains('.') {
+            text.trim_end_matches('0').trim_end_matches('.').to_owned()
+        } else {
+            text.to_owned()
+        }
     };
     match exponent.parse::<i32>() {
         Ok(exponent @ -4..=4) => {

@@ -157,7 +157,8 @@ impl Agent {
 
     fn start_by(command: &mut Command, name: &str, seed: Option<SocketAddr>) -> Self {
         let dir = tierkeep::testing::folders::ram();
-        let (at, key) = (ports::reserve(), dir.path().join("key"));
+        let at = ports::reserve();
+        let key = dir.path().join("key");
         std::io::Write::write_all(
             &mut std::fs::File::create(&key).unwrap(),
             b"a key for tests, and no secret\n",

@@ -57,7 +57,8 @@ impl Serving {
         let runtime = runtime();
         let (end_control, control_end) = oneshot::channel();
         let (end_http, http_end) = oneshot::channel();
-        let (asked, at) = (host.clone(), socket.clone());
+        let asked = host.clone();
+        let at = socket.clone();
         runtime.spawn(async move {
             control::serve(asked, None, &at, async { drop(control_end.await) }).await.unwrap();
         });

@@ -54,7 +54,8 @@ impl Found {
         if let Some(tree) = self.tree.get() {
             return Ok(tree);
         }
-        let (mut value, mut cut) = (stored_tree(&self.core).raise(py)?, Vec::new());
+        let mut value = stored_tree(&self.core).raise(py)?;
+        let mut cut = Vec::new();
         value.for_each_tensor_mut(|tensor| {
             cut.extend(tensor.whole.is_some().then(|| tensor.clone()))
         });
@@ -115,7 +116,8 @@ impl Found {
 
     /// The shards of the other ranks.
     fn others(&self, py: Python<'_>) -> PyResult<Vec<Self>> {
-        let (core, ranks) = (self.core.clone(), self.other_ranks());
+        let core = self.core.clone();
+        let ranks = self.other_ranks();
         let ranks: Vec<Rank> = ranks.into_iter().map(Rank).collect();
         let found = wait::apart(py, move || core.find_rest(&ranks))?;
         Ok(found.into_iter().map(Self::new).collect())
@@ -202,7 +204,8 @@ impl Found {
         let mut reading = ShardRestore::of(self.core.clone());
         for turn in turns.try_iter()? {
             let targets: Vec<(Key, Bound<'_, PyAny>)> = turn?.extract()?;
-            let (mut restorable, mut parts) = (HashMap::with_capacity(targets.len()), Vec::new());
+            let mut restorable = HashMap::with_capacity(targets.len());
+            let mut parts = Vec::new();
             let mut owners = Vec::with_capacity(targets.len());
             for (key, target) in targets {
                 match key {
@@ -291,6 +294,7 @@ fn wanted(
 ) -> Wanted {
     let start = Address::new(std::ptr::with_exposed_provenance_mut(form.start));
     let region = Region { offset, shape: form.shape };
-    let (dtype, strides) = (form.dtype, form.strides);
+    let dtype = form.dtype;
+    let strides = form.strides;
     Wanted { name, rank: rank.map(Rank), dtype, shape, region, start, strides }
 }

@@ -152,7 +152,8 @@ impl Handle {
         };
         let config = self.core.config();
         let job = Some(Job { rank: config.rank, savers: &config.savers });
-        let (allow_pickle, sizes_only) = (Some(&self.allow_pickle), purpose == Purpose::Measure);
+        let allow_pickle = Some(&self.allow_pickle);
+        let sizes_only = purpose == Purpose::Measure;
         let defers_jax = config.replicated.is_empty() && purpose != Purpose::Compare;
         let options = WalkOptions { allow_pickle, owned, job, sizes_only, defers_jax };
         let walked = walk(state, &mut cache, &options)?;
@@ -258,7 +259,8 @@ impl Handle {
         device: String,
     ) -> PyResult<Option<ResumedSlot>> {
         self.check_pid(py)?;
-        let (core, shard) = (self.core(), found.core.clone());
+        let core = self.core();
+        let shard = found.core.clone();
         let pins = Arc::new(Pins { stager: self.stager.clone_ref(py), device, is_lazy: true });
         // If the shard cannot be read at all, the read through buffers reports why.
         let slot =
@@ -528,9 +530,8 @@ impl Handle {
         let timeout = wait::seconds(py, "timeout_s", timeout_s)?;
         self.closing.store(true, Ordering::Relaxed);
         let core = self.core();
-        wait::poll(py, timeout, |slice| match failed {
-            true => core.close_failed(slice),
-            false => core.close(slice, now),
+        wait::poll(py, timeout, |slice| {
+            if failed { core.close_failed(slice) } else { core.close(slice, now) }
         })
     }
 

@@ -94,7 +94,8 @@ pub(crate) fn replace_exit_code(code: c_int) {
     /// With the process that has asked, because a forked child inherits the handler.
     static WANTED: (AtomicU32, AtomicI32) = (AtomicU32::new(0), AtomicI32::new(0));
     extern "C" fn replace(status: c_int, _: *mut c_void) {
-        let (pid, code) = (WANTED.0.load(Ordering::Relaxed), WANTED.1.load(Ordering::Relaxed));
+        let pid = WANTED.0.load(Ordering::Relaxed);
+        let code = WANTED.1.load(Ordering::Relaxed);
         if status == 0 && code != 0 && pid == std::process::id() {
             // SAFETY: null stands for all streams.
             unsafe { libc::fflush(std::ptr::null_mut()) };

@@ -28,11 +28,13 @@ impl ResumedSlot {
         core: resumed_slot::ResumedSlot,
         manifest: &ShardManifest,
     ) -> PyResult<Self> {
-        let (ranges, tuple) = (PyDict::new(py), |numbers: &[u64]| PyTuple::new(py, numbers));
+        let ranges = PyDict::new(py);
+        let tuple = |numbers: &[u64]| PyTuple::new(py, numbers);
         for tensor in &manifest.tensors {
             let range = (tensor.at[0], tensor.at[1]);
             if let (path, true) = path_of(&tensor.name) {
-                let (offset, size) = (tuple(&tensor.region().offset)?, tuple(&tensor.shape)?);
+                let offset = tuple(&tensor.region().offset)?;
+                let size = tuple(&tensor.shape)?;
                 ranges.set_item(
                     (name_of_all(path), tuple(tensor.global())?, offset, size, py.None()),
                     range,

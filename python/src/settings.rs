@@ -144,7 +144,8 @@ fn configure(
     settings: &Bound<'_, PyDict>,
 ) -> PyResult<Option<OsString>> {
     let py = settings.py();
-    let (mut agent, mut bucket) = (None, ForBucket::default());
+    let mut agent = None;
+    let mut bucket = ForBucket::default();
     let mut set = |name: &str, value: &Bound<'_, PyAny>| -> PyResult<()> {
         let seconds = || wait::seconds(py, name, value.extract()?);
         match name {

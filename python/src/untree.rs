@@ -154,7 +154,8 @@ impl<'a, 'py> Marks<'a, 'py> {
 
     /// Sets the fields of the marker directly, which is faster than its `__init__`.
     fn tensor(&self, tensor: &TensorRef) -> PyResult<Bound<'py, PyAny>> {
-        let (py, class) = (self.py, self.tensor_class.as_type_ptr());
+        let py = self.py;
+        let class = self.tensor_class.as_type_ptr();
         // SAFETY: this is how `object.__new__` creates an instance of a Python class with slots.
         let marker =
             unsafe { Bound::from_owned_ptr_or_err(py, ffi::PyType_GenericAlloc(class, 0)) }?;
@@ -187,7 +188,8 @@ impl<'a, 'py> Marks<'a, 'py> {
         like: &Value,
         mut items: impl Iterator<Item = PyResult<Bound<'py, PyAny>>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (py, list) = (self.py, PyList::empty(self.py));
+        let py = self.py;
+        let list = PyList::empty(self.py);
         let (kind, factory) = match like {
             Value::Dict(_) => (intern!(py, "dict"), None),
             Value::OrderedDict(_) => (intern!(py, "OrderedDict"), None),

@@ -38,7 +38,8 @@ fn modules_import_only_from_lower_layers() {
     let graph = Graph::of(&root().join("core/src"));
     let mut faults = Vec::new();
     for (from, to) in graph.edges() {
-        let (a, b) = (&from[0], &to[0]);
+        let a = &from[0];
+        let b = &to[0];
         if a == b || ABOVE_ALL.contains(&a.as_str()) {
             continue;
         }

@@ -38,6 +38,54 @@ fn source_files_meet_style_limits() {
     assert!(faults.is_empty(), "not tidy:\n{}", faults.join("\n"));
 }
 
+#[test]
+fn rust_has_one_binding_a_line_and_no_match_on_a_boolean() {
+    let mut faults = Vec::new();
+    for path in sources(&root(), &["rs"]) {
+        let text = read(&path);
+        let mut offset = 0;
+        for (at, line) in text.split_inclusive('\n').enumerate() {
+            let place = format!("{}:{}", path.display(), at + 1);
+            if binds_a_written_tuple(text[offset..].trim_start_matches(' ')) {
+                faults.push(format!("{place}: write one `let` for each value"));
+            }
+            let words = Vec::from_iter(line.split_whitespace().take(2));
+            if matches!(words[..], ["true" | "false", "=>" | "if"]) {
+                faults.push(format!("{place}: write `if`, and not `match`"));
+            }
+            offset += line.len();
+        }
+    }
+    assert!(faults.is_empty(), "not tidy:\n{}", faults.join("\n"));
+}
+
+/// Whether `code` begins with a statement like `let (a, b) = (x, y);`.
+fn binds_a_written_tuple(code: &str) -> bool {
+    let value = code.strip_prefix("let ").and_then(after_parentheses);
+    let value = value.and_then(|rest| rest.trim_start().strip_prefix('='));
+    value.and_then(|it| after_parentheses(it.trim_start())).is_some_and(|end| end.starts_with(';'))
+}
+
+/// What follows the parentheses with which `code` begins.
+fn after_parentheses(code: &str) -> Option<&str> {
+    let inside = code.strip_prefix('(')?;
+    let mut depth = 1;
+    for (at, char) in inside.char_indices() {
+        depth += i32::from(char == '(') - i32::from(char == ')');
+        if depth == 0 {
+            return Some(&inside[at + 1..]);
+        }
+    }
+    None
+}
+
+#[test]
+fn tuple_that_a_call_returns_may_be_unpacked() {
+    assert!(binds_a_written_tuple("let (a, mut b) =\n    (f(1), g((2, 3)));"));
+    assert!(!binds_a_written_tuple("let (a, b) = pair(1, 2);"));
+    assert!(!binds_a_written_tuple("let (a, b) = (0..2).partition(is_odd);"));
+}
+
 /// On real time, a timeout between simulated nodes can expire on a busy machine.
 #[test]
 fn tests_of_peers_use_simulated_time_or_give_a_reason() {

@@ -161,7 +161,8 @@ fn has(list: &str, name: &str) -> bool {
 
 /// `SlotPool`, `SLOT_POOL` and `slot pool` all become `_slot_pool_`.
 fn snake_case(text: &str) -> String {
-    let (mut result, mut follows_lowercase) = (String::from("_"), false);
+    let mut result = String::from("_");
+    let mut follows_lowercase = false;
     for char in text.chars() {
         if follows_lowercase && char.is_uppercase() {
             result.push('_');
@@ -175,7 +176,8 @@ fn snake_case(text: &str) -> String {
 /// The identifiers and keywords of Rust or Python source, each with its offset.
 fn identifiers(text: &str, is_rust: bool) -> Vec<(usize, &str)> {
     let is_in_name = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
-    let (mut found, mut at) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut at = 0;
     while at < text.len() {
         let rest = &text.as_bytes()[at..];
         at += match (is_rust, rest) {

@@ -37,7 +37,8 @@ macro_rules! kernel {
             unsafe {
                 let by = FOLD.as_ptr().cast::<Word>().read_unaligned();
                 let mask = splat(float.map_or(0, Float::mask).cast_signed());
-                let (mut greatest, mut total) = (splat(0), splat(0));
+                let mut greatest = splat(0);
+                let mut total = splat(0);
                 // The register of the CRC is added to the first four bytes.
                 let mut register = [0; STEP_BYTES / 4];
                 register[0] = !crc;

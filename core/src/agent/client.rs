@@ -393,8 +393,9 @@ impl AgentSession {
     /// Finds other ranks' shards, which may be on other nodes. The agent copies those that are read to
     /// this node.
     fn rest(&self) -> OtherShards {
-        let (connection, repair_service, event_log) =
-            (self.connection.clone(), self.repair_service(), self.shared.context.event_log.clone());
+        let connection = self.connection.clone();
+        let repair_service = self.repair_service();
+        let event_log = self.shared.context.event_log.clone();
         let mut tiers = self.tiers.clone();
         tiers.push(Arc::new(AgentTier::new(
             connection.clone(),

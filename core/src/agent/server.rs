@@ -356,8 +356,8 @@ impl AgentServer {
         let UserIds { uid, gid, groups } = who.clone();
         let location = RunLocation { destination: config.destination.clone(), uid, gid, groups };
         self.node.ram.touch(&self.node, &location);
-        let (budget, disk_quotas) =
-            (self.node.budget(&location, true)?, self.node.disk_quotas(&location));
+        let budget = self.node.budget(&location, true)?;
+        let disk_quotas = self.node.disk_quotas(&location);
         let disk_replicas = self.node.disk_replicas_of(&location);
         let peers = self.node.network.get().map(|network| Peers {
             network: network.clone(),
@@ -507,7 +507,9 @@ impl NodeState {
     /// From now on, this thread accesses files as the run's user. Fails if the agent does not serve the run.
     fn act_as(&self, location: &RunLocation) -> Result<()> {
         self.job.iter().try_for_each(|job| job.check(&location.destination))?;
-        let (uid, gid, groups) = (location.uid, location.gid, location.groups.clone());
+        let uid = location.uid;
+        let gid = location.gid;
+        let groups = location.groups.clone();
         self.users.act_as(&UserIds { uid, gid, groups })
     }
 

@@ -155,7 +155,8 @@ fn inspect_settled<T>(
         if found.deleted() {
             return Ok((Availability::Deleted, None));
         }
-        let (mut rechecked, mut seals) = (found.clone(), Vec::new());
+        let mut rechecked = found.clone();
+        let mut seals = Vec::new();
         for (index, (tier, listing)) in tiers.iter().zip(&mut rechecked.listings).enumerate() {
             seals.extend(recheck_by_name(*tier, &found.key, listing)?.map(|seal| (index, seal)));
             list_lost_payloads(*tier, &found.key, listing);
@@ -252,7 +253,8 @@ pub(crate) fn check_in(
 ) -> Result<CheckedShards> {
     let listing = TierListing::of(tier, key)?;
     let here: Vec<Rank> = ranks.iter().copied().filter(|rank| listing.has(*rank)).collect();
-    let (tiers, found) = ([tier], CheckpointListing { key: key.clone(), listings: vec![listing] });
+    let tiers = [tier];
+    let found = CheckpointListing { key: key.clone(), listings: vec![listing] };
     let finder = CopyFinder::new(&tiers, &found, None);
     let one = |rank: &Rank| read_all(&finder, 0, &[*rank]).unwrap_or_default();
     Ok(parallel_map(finder.threads(here.len()), &here, one).into_iter().flatten().collect())
@@ -265,7 +267,8 @@ fn decide(
     differences: impl FnOnce() -> Result<Vec<String>>,
 ) -> Result<(Availability, Details)> {
     let mut first: Option<&ShardFacts> = None;
-    let (mut trouble, mut reached) = (Vec::new(), Vec::new());
+    let mut trouble = Vec::new();
+    let mut reached = Vec::new();
     for (rank, shard) in shards {
         match shard {
             Ok(facts) => match facts.fits(first.get_or_insert(facts)) {
@@ -279,9 +282,10 @@ fn decide(
         return Ok((Availability::Broken(trouble), Details::default()));
     }
     let Some(first) = first else {
-        let reach = match found.sealed() {
-            true => Availability::Broken(vec!["no rank's shard is left in any tier".into()]),
-            false => Availability::Unfinished(Vec::new()),
+        let reach = if found.sealed() {
+            Availability::Broken(vec!["no rank's shard is left in any tier".into()])
+        } else {
+            Availability::Unfinished(Vec::new())
         };
         return Ok((reach, Details { run: None, only_lacks_shards: found.sealed() }));
     };
@@ -318,7 +322,8 @@ pub(crate) fn look_across(
     let finder = CopyFinder::new(tiers, found, run_id);
     let mut shards: BTreeMap<Rank, ShardLook> = BTreeMap::new();
     for (index, tier) in tiers.iter().enumerate().filter(|_| !found.deleted()) {
-        let (kind, mut ranks) = (tier.kind(), found.listings[index].manifests.clone());
+        let kind = tier.kind();
+        let mut ranks = found.listings[index].manifests.clone();
         ranks.retain(|rank| shards.get(rank).is_none_or(|shard| !shard.good.contains(&kind)));
         let mut checked = tier.check_shards(&found.key, &ranks)?.unwrap_or_default();
         ranks.retain(|rank| !checked.contains_key(rank));
@@ -364,7 +369,8 @@ pub(crate) fn summarize(
     run_id: Option<&Id>,
     sizes: Option<&BTreeMap<u32, u64>>,
 ) -> Option<CheckpointReport> {
-    let (bucket, (listing, nearer)) = (*tiers.last()?, found.listings.split_last()?);
+    let bucket = *tiers.last()?;
+    let (listing, nearer) = found.listings.split_last()?;
     let is_only_in_bucket =
         bucket.kind() == TierKind::Object && nearer.iter().all(TierListing::is_empty);
     if !is_only_in_bucket || !listing.sealed || listing.deleted {
@@ -375,9 +381,10 @@ pub(crate) fn summarize(
         read_outline(bucket, &found.key, first).ok()?;
     let shard = |&rank: &Rank| {
         listing.payloads.get(&rank).filter(|files| files.len() == 1)?;
-        let bytes = match rank == first && payload.stored.is_some() {
-            true => payload.length,
-            false => *sizes?.get(&rank.0)?,
+        let bytes = if rank == first && payload.stored.is_some() {
+            payload.length
+        } else {
+            *sizes?.get(&rank.0)?
         };
         Some(ShardLook { rank, good: vec![TierKind::Object], bad: Vec::new(), bytes })
     };
@@ -385,7 +392,8 @@ pub(crate) fn summarize(
     let is_sound = shards[0].bytes == payload.length
         && listing.missing(&identity.savers).is_empty()
         && run_id.is_none_or(|id| *id == identity.run_id);
-    let (reach, saved_unix_ms) = (Availability::Whole(identity.savers), meta.saved_unix_ms);
+    let reach = Availability::Whole(identity.savers);
+    let saved_unix_ms = meta.saved_unix_ms;
     is_sound.then_some(CheckpointReport { reach, shards, saved_unix_ms, meta })
 }
 

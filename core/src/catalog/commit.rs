@@ -233,7 +233,8 @@ pub fn gather(tier: &dyn Tier, key: &CheckpointKey, savers: &[u32]) -> Result<Ga
     // too much memory.
     let read = |rank: &u32| -> Result<GatheredShard> {
         let name = key.manifest(Rank(*rank));
-        let (bytes, file) = (read_record(tier, &name)?, label(tier, &name));
+        let bytes = read_record(tier, &name)?;
+        let file = label(tier, &name);
         // The seal covers the manifest as it is stored, which may be the form for a compressed payload.
         let line = SealedShard::of(*rank, &bytes);
         let (manifest, _) = decode_any(outline::decode, bytes, &file, key, Rank(*rank))?;

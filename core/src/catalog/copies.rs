@@ -105,7 +105,8 @@ impl<'a> CopyFinder<'a> {
 
     /// The good copies of one shard, and the bad ones.
     pub(super) fn copies(&self, rank: Rank) -> Result<Copies> {
-        let (mut good, mut bad) = (Vec::new(), Vec::new());
+        let mut good = Vec::new();
+        let mut bad = Vec::new();
         for (index, tier) in self.tiers.iter().enumerate() {
             if !self.found.listings[index].has(rank) {
                 continue;
@@ -176,7 +177,8 @@ impl<'a> CopyFinder<'a> {
         rank: Rank,
         needs_tree: bool,
     ) -> Result<(ShardManifest, Vec<u8>)> {
-        let (tier, key) = (self.tiers[index], &self.found.key);
+        let tier = self.tiers[index];
+        let key = &self.found.key;
         let decode = if needs_tree { decode } else { outline::decode };
         let (manifest, bytes) = read_manifest_with(decode, tier, key, rank, self.seal(index)?)?;
         let file = label(tier, &manifest_label(key, rank));

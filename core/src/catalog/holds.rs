@@ -196,9 +196,10 @@ impl<'a> Facts<'a> {
                 // A new name may be misspelt, and either mode may be the mistake.
                 if let (Some(now), Some(then)) = (&rules.best, self.ranking_of(&of.key))
                     && meta.metrics.contains_key(&then.metric)
-                    && match now.metric == then.metric {
-                        true => now.mode != then.mode && !self.is_gc,
-                        false => !meta.metrics.contains_key(&now.metric),
+                    && if now.metric == then.metric {
+                        now.mode != then.mode && !self.is_gc
+                    } else {
+                        !meta.metrics.contains_key(&now.metric)
                     }
                 {
                     self.hold(Hold::Unknown, [of.key.clone()]);
@@ -259,11 +260,13 @@ pub(crate) fn best_of<'a>(attempts: &'a Attempts, attempt: &AttemptRef) -> Optio
 
 /// The reasons to keep each checkpoint. Reads no tier.
 pub(crate) fn holds(rules: &Rules, facts: &Facts<'_>) -> Holds {
-    let (policy, mut all) = (&rules.policy, facts.given.clone());
+    let policy = &rules.policy;
+    let mut all = facts.given.clone();
     let mut hold = |key: &CheckpointKey, hold| _ = all.entry(key.clone()).or_default().insert(hold);
     let complete = facts.found.iter().filter(|it| it.sealed() && !it.deleted());
     let line = Vec::from_iter(complete.clone().filter(|it| facts.lineage.contains(&it.key)));
-    let (keys, newest) = (line.iter().map(|it| &it.key), line.last().map(|it| &it.key));
+    let keys = line.iter().map(|it| &it.key);
+    let newest = line.last().map(|it| &it.key);
 
     let older = keys.clone().rev().skip(1);
     let scheduled = older.filter(|key| key.step.0.is_multiple_of(policy.every.max(1)));
@@ -380,7 +383,9 @@ pub(super) fn read_metas<'a>(
 ) -> Result<Vec<(&'a CheckpointListing, Option<Meta>)>> {
     let keys = BTreeSet::from_iter(found.iter().map(|it| &it.key));
     cache.retain(|key, _| keys.contains(key));
-    let (notes, mut all, mut failure) = (Notes::of(&[tier])?, Vec::new(), None);
+    let notes = Notes::of(&[tier])?;
+    let mut all = Vec::new();
+    let mut failure = None;
     for found @ CheckpointListing { key, listings } in found {
         let first = listings.iter().flat_map(|it| &it.manifests).min();
         let (Some(&rank), true) = (first, found.sealed() && !found.deleted()) else { continue };

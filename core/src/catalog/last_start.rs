@@ -26,7 +26,8 @@ impl LastStart {
     /// # Errors
     /// The disk did not answer.
     pub(crate) fn on(disk: &dyn Tier) -> Result<Self> {
-        let (roster, replicas) = (Roster::newest(&[disk])?, ReplicaRecord::read(disk)?);
+        let roster = Roster::newest(&[disk])?;
+        let replicas = ReplicaRecord::read(disk)?;
         if roster.is_none() && replicas.is_none() {
             return Ok(Self::WithoutPeers);
         }

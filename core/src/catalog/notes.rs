@@ -77,7 +77,8 @@ impl<'a> Notes<'a> {
     pub(crate) fn add_all(&self, key: &CheckpointKey, rank: Rank, meta: &mut Meta) -> Result<bool> {
         let mut is_intact = true;
         for (number, tier) in self.by_shard.get(&(key.clone(), rank)).into_iter().flatten() {
-            let (tier, name) = (self.tiers[*tier], name(key, rank, *number));
+            let tier = self.tiers[*tier];
+            let name = name(key, rank, *number);
             let Some(bytes) = find_record(tier, &name)? else { continue };
             match record::open::<Note>(&bytes, &label(tier, &name)) {
                 Ok(note) => add(meta, note.meta),
@@ -270,6 +271,7 @@ fn parse(name: &str) -> Option<(CheckpointKey, Rank, u32)> {
     let mut parts = name.split('.');
     let step = parse_step_dir(parts.next()?)?;
     let attempt = AttemptDir::parse(parts.next()?)?;
-    let (rank, number) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+    let rank = parts.next()?.parse().ok()?;
+    let number = parts.next()?.parse().ok()?;
     Some((CheckpointKey { step, attempt }, Rank(rank), number))
 }

@@ -47,7 +47,8 @@ pub(crate) struct Pointer {
 
 impl Pointer {
     pub(crate) fn new(run_id: Id, checkpoint: Parent, nodes: impl Iterator<Item = String>) -> Self {
-        let (format, nodes) = (record::FORMAT, nodes.take(NODES_MAX).collect());
+        let format = record::FORMAT;
+        let nodes = nodes.take(NODES_MAX).collect();
         Self { format, run_id, checkpoint, nodes, is_in_ram: false, has_bucket: false }
     }
 
@@ -82,9 +83,12 @@ impl Pointer {
         let mut others = disk.list(ROSTER)?;
         others.retain(|entry| entry.name != name && key_of(&entry.name).is_some());
         let is_ahead = |key: CheckpointKey| (key.attempt.number, key.step.0) > self.age();
-        others.retain(|entry| match entry.name.starts_with(IN_RAM) {
-            true => self.is_in_ram || !key_of(&entry.name).is_some_and(is_ahead),
-            false => !self.is_in_ram,
+        others.retain(|entry| {
+            if entry.name.starts_with(IN_RAM) {
+                self.is_in_ram || !key_of(&entry.name).is_some_and(is_ahead)
+            } else {
+                !self.is_in_ram
+            }
         });
         others.iter().try_for_each(|entry| disk.delete(&format!("{ROSTER}/{}", entry.name)))
     }

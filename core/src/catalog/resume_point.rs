@@ -90,7 +90,8 @@ pub fn decide(
     attempts: &Attempts,
     request: &ResumeRequest,
 ) -> Result<ResumePoint> {
-    let (mut restorable, mut broken) = (RestorableCache::default(), Vec::new());
+    let mut restorable = RestorableCache::default();
+    let mut broken = Vec::new();
     let mut point = decide_once(tiers, marks, attempts, request, &mut restorable, &mut broken)?;
     point.passed_over.extend(broken.iter().map(ToString::to_string));
     Ok(point)
@@ -156,7 +157,8 @@ pub(crate) fn decide_once(
 ) -> Result<ResumePoint> {
     let mut decision =
         ResumePoint { parent: None, savers: vec![], passed_over: vec![], has_history: false };
-    let (mut survey, mut bad_in_bucket) = (Survey::default(), Vec::new());
+    let mut survey = Survey::default();
+    let mut bad_in_bucket = Vec::new();
     for tier in tiers {
         if let Some(root) = list_or_skip(*tier, "", request, &mut decision.passed_over)? {
             survey.add(*tier, &root, |_| true)?;

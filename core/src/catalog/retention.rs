@@ -274,10 +274,11 @@ fn delete_payloads(
         return Ok(Collected::All);
     }
     let payloads = listing.payloads.values().flatten().map(|file| key.file(file));
-    match tier.kind() == TierKind::Object || tier.is_shared() {
+    if tier.kind() == TierKind::Object || tier.is_shared() {
         // No file is reused there.
-        true => tier.delete_all(&payloads.collect::<Vec<_>>())?,
-        false => payloads.into_iter().try_for_each(|payload| tier.retire(&payload))?,
+        tier.delete_all(&payloads.collect::<Vec<_>>())?
+    } else {
+        payloads.into_iter().try_for_each(|payload| tier.retire(&payload))?
     }
     tier.delete(&key.file(TOMBSTONE))?;
     tier.delete(&key.dir())?;
@@ -426,7 +427,8 @@ mod tests {
             let that = |is: fn(&TestCheckpoint) -> bool| -> BTreeSet<CheckpointKey> {
                 all.iter().filter(|(_, one)| is(one)).map(|(key, _)| key.clone()).collect()
             };
-            let (pins, in_flight) = (that(|o| o.pinned), that(|o| o.in_flight));
+            let pins = that(|o| o.pinned);
+            let in_flight = that(|o| o.in_flight);
             let given_up = that(|o| o.given_up);
             let at = |key: &CheckpointKey| key.step.0 * lapse;
             let saved: Saved = all.iter().map(|(key, _)| (key.clone(), at(key))).collect();

@@ -113,7 +113,8 @@ impl AutoSchedule {
 
     /// For the leader: chooses the intervals. Returns them if the other ranks need an update.
     fn choose(&mut self, context: &SessionContext, now: f64) -> Option<Intervals> {
-        let (config, sums) = (&context.config, &context.event_log.counters);
+        let config = &context.config;
+        let sums = &context.event_log.counters;
         // The answer to the first plan brings the earlier starts.
         if !config.leads() || self.planner.number == 0 {
             return None;
@@ -124,8 +125,8 @@ impl AutoSchedule {
             (&sums.object_bytes, &sums.object_ns, 1),
         ];
         for (tier, (bytes, ns, copies)) in counters.into_iter().enumerate() {
-            let (new, old) =
-                ((bytes.load(Ordering::Relaxed), ns.load(Ordering::Relaxed)), self.counted[tier]);
+            let new = (bytes.load(Ordering::Relaxed), ns.load(Ordering::Relaxed));
+            let old = self.counted[tier];
             if new.0 > old.0 && new.1 > old.1 {
                 let per_byte = (new.1 - old.1) as f64 / 1e9 / (new.0 - old.0) as f64;
                 self.estimates.copies[tier] =
@@ -157,7 +158,8 @@ impl AutoSchedule {
 
     /// Reads or makes the plans up to `step`. Without `may_save`, this rank proposes no save.
     fn advance(&mut self, inner: &Inner, step: u64, may_save: bool) -> Result<()> {
-        let (context, config) = (inner.context(), &inner.context().config);
+        let context = inner.context();
+        let config = &inner.context().config;
         let now = self.now(context);
         let is_after_outage = self.retry_at.is_some();
         while self.planner.needs_plan(config, step, now) && self.retry_at.is_none_or(|at| now >= at)
@@ -355,7 +357,8 @@ impl Checkpointer {
 impl Inner {
     /// Called after each save, which has blocked training since `since`.
     pub(super) fn auto_was_saved(&self, save: &Save, since: Duration) {
-        let (context, step) = (self.context(), save.step());
+        let context = self.context();
+        let step = save.step();
         let bytes = locked(&self.layout).as_ref().map(|layout| layout.len);
         let Some(auto) = &mut *locked(&self.auto) else { return };
         if auto.saved.is_some_and(|it| it.0 >= step) || save.progress().skipped.is_some() {

@@ -256,9 +256,10 @@ impl Checkpointer {
         let clock: SharedClock = Arc::new(SystemClock);
         let mut tiers: Vec<Arc<dyn Tier>> = vec![
             Arc::new(MemoryTier::reader(&config.ram_dir())),
-            match config.bucket.is_some() || config.agent.is_some() {
-                true => optional_disk(&config.home(), &config.ram_dir()),
-                false => Arc::new(DiskTier::reader(&config.home())),
+            if config.bucket.is_some() || config.agent.is_some() {
+                optional_disk(&config.home(), &config.ram_dir())
+            } else {
+                Arc::new(DiskTier::reader(&config.home()))
             },
         ];
         if let Some(bucket) = &config.bucket {
@@ -442,7 +443,8 @@ impl Checkpointer {
         place.check_pid()?;
         let deadline = Deadline::after(&*place.clock, timeout);
         loop {
-            let (seen, since) = (place.notifier.seen(), place.clock.monotonic());
+            let seen = place.notifier.seen();
+            let since = place.clock.monotonic();
             if copying.load(Ordering::Acquire) == 0 {
                 return Ok(true);
             }

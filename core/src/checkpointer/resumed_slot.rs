@@ -62,11 +62,13 @@ impl ResumedSlot {
     pub fn damaged(&self, range: Range<usize>) -> Vec<(usize, usize)> {
         let _restoring = RESTORES.begin();
         let payload = &self.shard.manifest().payload;
-        let (len, size) = (payload.length as usize, payload.chunk_bytes as usize);
+        let len = payload.length as usize;
+        let size = payload.chunk_bytes as usize;
         let chunks: Vec<usize> = (range.start / size..range.end.min(len).div_ceil(size)).collect();
         let threads = self.threads.unwrap_or_else(|| threads_for(range.len()));
         let damaged = parallel_map(threads, &chunks, |&chunk| {
-            let (start, end) = (chunk * size, len.min((chunk + 1) * size));
+            let start = chunk * size;
+            let end = len.min((chunk + 1) * size);
             let crc = crc32fast::hash(&self.map.bytes(len)[start..end]);
             (crc != payload.chunks[chunk]).then_some((start, end))
         });

@@ -42,8 +42,8 @@ impl Checkpointer {
         self.check_open()?;
         let running = self.running_attempt()?;
         let since = locked(&self.inner.blocked_since).take();
-        let (since, step) =
-            (since.unwrap_or_else(|| self.inner.context().clock.monotonic()), request.step);
+        let since = since.unwrap_or_else(|| self.inner.context().clock.monotonic());
+        let step = request.step;
         self.inner.promote(Some(step));
         // SAFETY: the caller's promise.
         let save = unsafe { self.save_in(&*running, request) }?;
@@ -69,7 +69,8 @@ impl Checkpointer {
         }
         // With metrics or tags, or after the step was skipped once, the user wants this very step.
         // Then wait for a slot. During an outage, only the metric of `keep_best` is worth that.
-        let (config, meta) = (self.config(), &request.meta);
+        let config = self.config();
+        let meta = &request.meta;
         let counts = |name| !config.never_skips || config.metric.as_ref() == Some(name);
         let has_metadata = meta.metrics.keys().any(counts) || !meta.tags.is_empty();
         let skip_if_busy = request.skip_if_busy && !has_metadata && !was_skipped;

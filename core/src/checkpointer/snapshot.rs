@@ -106,7 +106,8 @@ impl Snapshot {
             &layout.order[..layout.order.len() - usize::from(packed.is_some())]
         {
             let tensor = &state.tensors[*index];
-            let (offset, len) = (size(*at)?, size(*bytes)?);
+            let offset = size(*at)?;
+            let len = size(*bytes)?;
             let memory = match &tensor.memory {
                 Memory::Contiguous(address) => crate::state::copy::Memory::Bytes(*address),
                 Memory::Strided(strided) => crate::state::copy::Memory::Strided(strided.clone()),
@@ -130,7 +131,8 @@ impl Snapshot {
         }
         let mut floats = layout.floats.clone();
         if let Some((index, at, _)) = packed {
-            let (parts, now) = (&state.tensors[index + 1..], !state.tensors[*index].late);
+            let parts = &state.tensors[index + 1..];
+            let now = !state.tensors[*index].late;
             let more = packed_pieces(parts, size(*at)?, size(layout.len)?, now)?;
             Arc::make_mut(&mut floats).extend(more.iter().skip(1).map(|_| None));
             pieces.extend(more);
@@ -157,7 +159,8 @@ impl Snapshot {
         let tags = state.tensors.iter().zip(&layout.tags);
         let unseen = tags.filter(|(tensor, _)| matches!(tensor.memory, Memory::InSlot));
         let unseen = unseen.filter_map(|(_, tag)| *tag).collect();
-        let (tree, seen) = (state.tree, Vec::new());
+        let tree = state.tree;
+        let seen = Vec::new();
         Ok(Self {
             layout,
             plan,
@@ -393,7 +396,8 @@ impl Snapshot {
 /// The pieces of the tensor with the packed values: its parts from `offset` on, then zeros up to `end`.
 fn packed_pieces(parts: &[Tensor], mut offset: usize, end: usize, now: bool) -> Result<Vec<Piece>> {
     static ZEROS: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; 256 << 10]);
-    let (mut pieces, mut parts) = (Vec::new(), parts.iter());
+    let mut pieces = Vec::new();
+    let mut parts = parts.iter();
     while offset < end {
         let (start, len) = match parts.next() {
             Some(Tensor { spec, memory: Memory::Contiguous(start), .. }) => {

@@ -108,7 +108,8 @@ impl Inner {
     /// Called at the end of a `begin` that was called at `called`.
     pub(super) fn start_stopwatch(&self, called: Duration) {
         self.end_stopwatch(End::Closed);
-        let (context, config) = (self.context(), &self.context().config);
+        let context = self.context();
+        let config = &self.context().config;
         let may_record = config.leads() || config.savers.last() == Some(&config.rank);
         let Some(running) = self.owner.running_attempt().filter(|_| may_record) else { return };
         let reply = running.request(Request::OpenProgress).unwrap_or_else(|e| {
@@ -119,7 +120,8 @@ impl Inner {
             context.event_log.warn("no_progress", running.record().parent.map(|it| it.step), text);
         }
         let Some(file) = reply.file else { return };
-        let (ready, now) = (context.clock.monotonic(), context.clock.unix_ms());
+        let ready = context.clock.monotonic();
+        let now = context.clock.unix_ms();
         let resume_us = micros(ready.saturating_sub(called));
         let mut record = Timeline::new(running.record().run_id);
         record.starts.push(Start {

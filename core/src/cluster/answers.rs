@@ -34,7 +34,8 @@ impl NodeAnswers {
         (inventory, silent): (Arc<Inventory>, Vec<(String, Error)>),
         own: &[&dyn Tier],
     ) -> Result<Self> {
-        let (tiers, me) = (PeersTier::both(&inventory), peers.network.me());
+        let tiers = PeersTier::both(&inventory);
+        let me = peers.network.me();
         let roster = Roster::newest(&[own, &[&tiers[0], &tiers[1]]].concat())?;
         let answering = inventory.nodes().iter().chain([&me]).cloned().collect();
         let nodes = NodeLiveness {

@@ -138,7 +138,8 @@ impl Peers {
                 Ok(_) => {}
                 Err(e) if e.kind() == ErrorKind::Invalid => {}
                 Err(e) => {
-                    let (kind, message) = (e.kind(), e.chain());
+                    let kind = e.kind();
+                    let message = e.chain();
                     let failed = |_| Err(Error::Shared { kind, message: message.clone() });
                     return asks.into_iter().map(failed).collect();
                 }
@@ -172,8 +173,10 @@ mod tests {
 
     #[test]
     fn requests_are_batched_while_another_is_in_flight() {
-        let (batcher, sizes) = (Batcher::default(), Mutex::new(Vec::new()));
-        let (begun, may_end) = (Barrier::new(2), Barrier::new(2));
+        let batcher = Batcher::default();
+        let sizes = Mutex::new(Vec::new());
+        let begun = Barrier::new(2);
+        let may_end = Barrier::new(2);
         let note = |asks: Vec<Ask>| {
             locked(&sizes).push(asks.len());
             echo(&asks)
@@ -189,7 +192,8 @@ mod tests {
             });
             begun.wait();
             for index in 0..7 {
-                let (batcher, note) = (&batcher, &note);
+                let batcher = &batcher;
+                let note = &note;
                 scope.spawn(move || {
                     let name = format!("rank {index}");
                     let answer =

@@ -250,7 +250,8 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn record_digest(&self, step: u64, rank: u32, words: &str) -> Result<()> {
-        let (name, text) = (Topic::Digest.at(step).with(rank), format!("!{words}"));
+        let name = Topic::Digest.at(step).with(rank);
+        let text = format!("!{words}");
         let recorded = self.store.record(&name, &text)?;
         if recorded.is_some_and(|recorded| recorded != text) {
             // An earlier save of this step failed and is tried again. Nobody has relied on the old digest.

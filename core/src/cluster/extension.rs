@@ -158,7 +158,8 @@ pub(crate) fn trainer_request_in(list: &List) -> Option<&str> {
 /// Whether the trainer that leads `attempt` on `node` still runs. Agents of all releases check that first
 /// when a rank asks to join, and only then refuse a rank that no job has.
 pub(crate) fn probe_leader(peers: &Peers, node: &str, attempt: &AttemptRef) -> bool {
-    let (attempt, nonce) = (attempt.dir(), vec![0; 16]);
+    let attempt = attempt.dir();
+    let nonce = vec![0; 16];
     let join = wire::Join { attempt, rank: u32::MAX, nonce, known: String::new() };
     peers.ask(node, Ask::Join(join)).is_err_and(|e| e.kind() == ErrorKind::Invalid)
 }

@@ -59,7 +59,8 @@ pub(crate) fn fetch(
     let name = key.file(&into.manifest.payload.file);
     let chunk_bytes = into.manifest.payload.chunk_bytes;
     let mut holders: Vec<Holder<'_>> = holders.iter().map(|remote| Holder::new(remote)).collect();
-    let (mut fetched, all) = (Fetched::default(), holders.len());
+    let mut fetched = Fetched::default();
+    let all = holders.len();
     // Chunks that came damaged from every holder. That may have happened on the way, so each is
     // requested once more.
     let mut again = BTreeSet::new();
@@ -83,14 +84,13 @@ pub(crate) fn fetch(
                     fetched.trouble.join("; ")
                 );
                 // A holder that stopped answering may have good bytes.
-                match holders.len() == all && holders.iter().all(|holder| holder.failures == 0) {
-                    true => {
-                        Error::Lost { step: key.step, rank: Rank(into.manifest.identity.rank), why }
-                    }
-                    false => Error::Shared {
+                if holders.len() == all && holders.iter().all(|holder| holder.failures == 0) {
+                    Error::Lost { step: key.step, rank: Rank(into.manifest.identity.rank), why }
+                } else {
+                    Error::Shared {
                         kind: ErrorKind::Unavailable,
                         message: format!("{key} on other nodes: {why}"),
-                    },
+                    }
                 }
             })?;
             parts.into_iter().map(|part| Arc::new(Chunks::new(part, chunk_bytes))).collect()
@@ -208,7 +208,8 @@ impl IncomingChunk for TrackedChunk<'_> {
     }
 
     fn take(self: Box<Self>, from: &mut dyn Flow) -> Result<bool, Broken> {
-        let (len, good) = (self.inner.len(), self.inner.take(from)?);
+        let len = self.inner.len();
+        let good = self.inner.take(from)?;
         if good {
             (self.arrived)(len);
         } else {

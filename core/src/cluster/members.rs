@@ -55,11 +55,13 @@ pub(super) struct MembersCache(Mutex<Option<(Arc<Members>, Duration)>>);
 
 impl MembersCache {
     pub(super) fn get(&self, network: &dyn Network) -> Arc<Members> {
-        let (mut last, now) = (locked(&self.0), SystemClock.monotonic());
+        let mut last = locked(&self.0);
+        let now = SystemClock.monotonic();
         if let Some((members, _)) = last.as_ref().filter(|(_, until)| now < *until) {
             return members.clone();
         }
-        let (nodes, leaving) = (network.nodes(), network.leaving());
+        let nodes = network.nodes();
+        let leaving = network.leaving();
         let many = u32::try_from(nodes.len().saturating_sub(FEW)).unwrap_or(u32::MAX);
         let members = match last.take() {
             Some((same, _)) if same.nodes == nodes && same.leaving == leaving => same,

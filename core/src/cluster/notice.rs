@@ -109,7 +109,8 @@ impl Notice {
                         "cannot decode the error that the job's lead rank reported: {e}"
                     ))
                 })?;
-                let (failure, raised_by) = (failure.into(), BTreeSet::new());
+                let failure = failure.into();
+                let raised_by = BTreeSet::new();
                 StartNews::Failed { start, failure, received: now, raised_by }
             }
         };

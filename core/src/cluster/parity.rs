@@ -193,8 +193,8 @@ pub(crate) fn groups<'a>(
 
 /// XORs `bytes` into the beginning of `sum`.
 fn xor(sum: &mut [u8], bytes: &[u8]) {
-    let ((sums, last_sums), (words, last_bytes)) =
-        (sum[..bytes.len()].as_chunks_mut(), bytes.as_chunks());
+    let (sums, last_sums) = sum[..bytes.len()].as_chunks_mut();
+    let (words, last_bytes) = bytes.as_chunks();
     for (sum, word) in sums.iter_mut().zip(words) {
         *sum = (u128::from_ne_bytes(*sum) ^ u128::from_ne_bytes(*word)).to_ne_bytes();
     }

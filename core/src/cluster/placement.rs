@@ -155,7 +155,8 @@ struct Partners<'a> {
 
 impl<'a> Partners<'a> {
     fn new(nodes: &'a [Node]) -> Self {
-        let (shards, loads) = (vec![0; nodes.len()], vec![0; nodes.len()]);
+        let shards = vec![0; nodes.len()];
+        let loads = vec![0; nodes.len()];
         Self { nodes, shards, loads, of: vec![Vec::new(); nodes.len()] }
     }
 
@@ -210,7 +211,8 @@ pub(super) fn groups(nodes: &[Node], size: usize) -> Vec<Vec<usize>> {
         groups.extend(own.into_iter().map(|group| group.into_iter().map(|at| rest[at]).collect()));
         return groups;
     }
-    let (count, of) = (rest.len(), groups.len());
+    let count = rest.len();
+    let of = groups.len();
     rest.into_iter().enumerate().for_each(|(i, node)| groups[i * of / count].push(node));
     groups
 }

@@ -137,9 +137,12 @@ mod tests {
             }
             Ask::Relay(relay) if !number(node).is_multiple_of(3) => {
                 let ask = relay.request.as_ref().and_then(|request| request.ask.as_ref());
-                let reply = |node: &String| match is_lost(node) {
-                    true => failure(&lost()),
-                    false => answer(node, ask.expect("a question")),
+                let reply = |node: &String| {
+                    if is_lost(node) {
+                        failure(&lost())
+                    } else {
+                        answer(node, ask.expect("a question"))
+                    }
                 };
                 Answer::Relayed(Replies { replies: relay.nodes.iter().map(reply).collect() })
             }

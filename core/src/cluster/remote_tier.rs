@@ -72,7 +72,8 @@ impl TierGroup {
         if !fetched.insert(dir.into()) {
             return;
         }
-        let (mut wanted, mut known) = (Vec::new(), BTreeSet::new());
+        let mut wanted = Vec::new();
+        let mut known = BTreeSet::new();
         let prefix = format!("{dir}/");
         for member in self.members.iter().filter_map(Weak::upgrade) {
             let there = member.below(&prefix).filter(|(_, rest, _)| is_manifest(rest));
@@ -203,9 +204,12 @@ impl Tier for PeerTier {
                 format!("it has {} bytes, which is too large for a metadata file", file.length);
             return Err(Error::damaged(format!("{}/{name}", self.address), why));
         }
-        let (peers, node) = (self.peers.clone(), self.node.clone());
-        let (ticket, opened) = (Mutex::new(None), file.length);
-        let (kind, name) = (self.kind, name.to_owned());
+        let peers = self.peers.clone();
+        let node = self.node.clone();
+        let ticket = Mutex::new(None);
+        let opened = file.length;
+        let kind = self.kind;
+        let name = name.to_owned();
         Ok(Box::new(PeerFile { peers, node, kind, name, length: opened, ticket }))
     }
 
@@ -332,7 +336,8 @@ impl Source for PeerFile {
             return Ok(());
         }
         let index = |at: u64| usize::try_from(at / CHUNK_BYTES).unwrap_or(usize::MAX);
-        let (first, last) = (index(offset), index(offset + want as u64 - 1));
+        let first = index(offset);
+        let last = index(offset + want as u64 - 1);
         let landing = Memory {
             length: self.length,
             offset,
@@ -399,10 +404,12 @@ impl Part<'_, '_> {
     fn keep(&self, at: u64, bytes: &[u8]) {
         let mut wanted = locked(&self.memory.bytes);
         let end = self.memory.offset + wanted.len() as u64;
-        let (from, to) = (at.max(self.memory.offset), (at + bytes.len() as u64).min(end));
+        let from = at.max(self.memory.offset);
+        let to = (at + bytes.len() as u64).min(end);
         if from < to {
             let part = |at: u64, zero: u64| usize::try_from(at - zero).unwrap_or(usize::MAX);
-            let (begin, len) = (part(from, self.memory.offset), part(to, from));
+            let begin = part(from, self.memory.offset);
+            let len = part(to, from);
             let source = part(from, at);
             wanted[begin..begin + len].copy_from_slice(&bytes[source..source + len]);
         }
@@ -452,7 +459,9 @@ pub(crate) fn known_file(
     name: String,
     length: u64,
 ) -> Box<dyn Source> {
-    let (peers, node, ticket) = (peers.clone(), node.to_owned(), Mutex::default());
+    let peers = peers.clone();
+    let node = node.to_owned();
+    let ticket = Mutex::default();
     Box::new(PeerFile { peers, node, kind, name, length, ticket })
 }
 
@@ -499,7 +508,8 @@ pub(crate) fn list_places(
     places: &[(String, TierKind)],
     key: Option<&CheckpointKey>,
 ) -> (Vec<Arc<PeerTier>>, Vec<(String, Error)>) {
-    let (mut found, mut silent) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut silent = Vec::new();
     let looked = parallel_map(ASKED_AT_ONCE, places, |(node, kind)| {
         PeerTier::list_files(peers, node, *kind, key)
     });

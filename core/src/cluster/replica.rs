@@ -92,7 +92,9 @@ impl ReplicaStore {
         let notifier = Arc::new(Notifier::default());
         let pool = SlotPool::new(ram.clone(), ram_dir, rank, SLOTS, budget, notifier, false);
         pool.adopt()?;
-        let (over, owner, noted) = (Mutex::default(), Mutex::default(), Mutex::default());
+        let over = Mutex::default();
+        let owner = Mutex::default();
+        let noted = Mutex::default();
         let (arriving, fetched_from, spare) = Default::default();
         Ok(Self {
             pool,

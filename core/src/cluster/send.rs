@@ -80,9 +80,10 @@ pub(crate) fn send(peers: &Peers, node: &str, shard: &Outbound<'_>) -> Result<Pe
         let topic = format!("{what} {} in {}", shard.key, shard.attempt);
         peers.ask_batched(node, topic, BatchWait { count: shard.senders, within }, ask)
     };
-    let offered = match shard.manifest.len() * shard.senders <= BATCH_BYTES_MAX {
-        true => together("offer", TOGETHER_WITHIN, Ask::Offer(offer)),
-        false => peers.ask(node, Ask::Offer(offer)),
+    let offered = if shard.manifest.len() * shard.senders <= BATCH_BYTES_MAX {
+        together("offer", TOGETHER_WITHIN, Ask::Offer(offer))
+    } else {
+        peers.ask(node, Ask::Offer(offer))
     };
     let Answer::Taken(taken) = offered? else {
         return Err(unexpected_answer(node));
@@ -141,7 +142,8 @@ pub(crate) fn inform(peers: &Peers, node: &str, tiers: &[&dyn Tier]) -> Result<(
 
 /// Checks this node's own bytes of a chunk that the holder refused.
 fn check_own(shard: &Outbound<'_>, chunk: usize) -> Result<()> {
-    let (len, at) = (shard.payload.chunk_len(chunk), chunk as u64 * shard.payload.chunk_bytes);
+    let len = shard.payload.chunk_len(chunk);
+    let at = chunk as u64 * shard.payload.chunk_bytes;
     let len = usize::try_from(len).unwrap_or(usize::MAX);
     let mut buffer = AlignedBuf::new(len);
     shard.source.read_at(at, &mut buffer[..len])?;

@@ -99,7 +99,8 @@ fn parent(nodes: &mut Vec<String>, node: &str, holders: &[&str]) -> Option<Strin
         nodes.push(node.into());
         nodes.len() - 1
     });
-    let (mut level_start, mut width) = (0, holders.len().max(1));
+    let mut level_start = 0;
+    let mut width = holders.len().max(1);
     while holders.len() + index >= level_start + width + width * CHILDREN {
         (level_start, width) = (level_start + width, width * CHILDREN);
     }

@@ -235,7 +235,8 @@ impl IncomingShard {
         let chunks = manifest.payload.chunks.iter().map(|_| AtomicU8::new(AWAY)).collect();
         let slot = filling.slot().clone();
         let map = if often { slot.map_for_arrivals().filter(|map| map.can_fill()) } else { None };
-        let (filling, ended) = (Mutex::new(Some(filling)), RwLock::new(false));
+        let filling = Mutex::new(Some(filling));
+        let ended = RwLock::new(false);
         Self { slot, map, filling, ended, turn: Mutex::default(), manifest, bytes, chunks }
     }
 
@@ -315,7 +316,8 @@ const PIECE_BYTES: usize = 128 << 10;
 impl Chunk<'_> {
     /// Receives the chunk straight into the slot. Returns its checksum.
     fn receive_mapped(&self, from: &mut dyn Flow, map: &SlotMap) -> Result<u32, Broken> {
-        let (mut hasher, mut done) = (crc32fast::Hasher::new(), 0);
+        let mut hasher = crc32fast::Hasher::new();
+        let mut done = 0;
         while done < self.len {
             let len = (self.len - done).min(MAPPED_PIECE_BYTES) as usize;
             let receive = |bytes: &mut [u8]| {
@@ -338,7 +340,8 @@ impl Chunk<'_> {
 
     /// The same through a buffer.
     fn receive_buffered(&self, from: &mut dyn Flow) -> Result<u32, Broken> {
-        let (mut hasher, mut buffer) = (crc32fast::Hasher::new(), AlignedBuf::new(PIECE_BYTES));
+        let mut hasher = crc32fast::Hasher::new();
+        let mut buffer = AlignedBuf::new(PIECE_BYTES);
         let slot = &self.incoming.slot;
         for done in (0..self.len).step_by(PIECE_BYTES) {
             let piece = &mut buffer[..(self.len - done).min(PIECE_BYTES as u64) as usize];

@@ -116,7 +116,8 @@ impl Peers {
     /// On a relay: asks the leader's agent for the node `from`, together with the other nodes that ask.
     pub(crate) fn forward(&self, from: &str, forward: wire::Forward) -> Result<wire::Reply> {
         let ask = forward.request.and_then(|request| request.ask).ok_or_else(not_for_a_leader)?;
-        let (leader, now) = (forward.leader.as_str(), SystemClock.monotonic());
+        let leader = forward.leader.as_str();
+        let now = SystemClock.monotonic();
         let tree = self.cluster.tree(&self.location, attempt_of(&ask)?);
         let children = {
             let mut children = locked(&tree.children);
@@ -161,7 +162,8 @@ impl Tree {
     /// The answer to `ask`. Only the first of those who ask calls `send`.
     fn share(&self, ask: &Ask, send: impl FnOnce() -> Result<Answer>) -> wire::Reply {
         let shared = {
-            let (mut replies, now) = (locked(&self.replies), SystemClock.monotonic());
+            let mut replies = locked(&self.replies);
+            let now = SystemClock.monotonic();
             replies.retain(|_, reply| reply.get().is_none_or(|(_, until)| now < *until));
             replies.entry(ask.clone()).clone()
         };

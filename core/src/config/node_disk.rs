@@ -36,8 +36,8 @@ pub(crate) fn bytes_to_leave(root: &Path) -> Result<u64> {
 /// # Errors
 /// A variable is invalid.
 pub(crate) fn writer(root: &Path) -> Result<DiskTier> {
-    let (list, mut extra) =
-        (std::env::var_os("TIERKEEP_EXTRA_DISKS").unwrap_or_default(), Vec::new());
+    let list = std::env::var_os("TIERKEEP_EXTRA_DISKS").unwrap_or_default();
+    let mut extra = Vec::new();
     for disk in std::env::split_paths(&list).flat_map(paths_in) {
         let disk = parse::path(disk)?;
         if !disk.is_absolute() {

@@ -135,9 +135,10 @@ pub fn parts_of(tensors: &[TensorEntry], chunk: Range<u64>) -> Vec<Part> {
         let Some(dtype) = Dtype::parse(&tensor.dtype).filter(|_| at < end) else { continue };
         let element = Part::of(dtype, 0).width as u64;
         // The chunk begins inside this tensor, perhaps inside an element of it.
-        let boundary = match begin < at {
-            true => tensor.at[0] + (at - tensor.at[0]).next_multiple_of(element),
-            false => begin,
+        let boundary = if begin < at {
+            tensor.at[0] + (at - tensor.at[0]).next_multiple_of(element)
+        } else {
+            begin
         };
         let boundary = boundary.min(end);
         parts.push(Part::plain((boundary - at) as usize));

@@ -44,7 +44,8 @@ impl Floats {
                 let specs = floats.layout.with_floats().map(|(_, spec)| spec);
                 specs.map(|spec| (spec.name.clone(), spec.dtype, spec.shape.clone())).collect()
             };
-            let (ours, theirs) = (specs(self), specs(other));
+            let ours = specs(self);
+            let theirs = specs(other);
             if let Some(name) = ours.symmetric_difference(&theirs).map(|(name, ..)| name).min() {
                 return Some(name.clone());
             }

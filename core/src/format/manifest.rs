@@ -359,7 +359,9 @@ fn check_memory(json: &[u8]) -> Result<()> {
     if json.len() <= 4 << 20 {
         return Ok(());
     }
-    let (mut bytes, mut in_string, mut rest) = (json.len(), false, json.iter());
+    let mut bytes = json.len();
+    let mut in_string = false;
+    let mut rest = json.iter();
     while let Some(byte) = rest.next() {
         match byte {
             b'\\' => _ = rest.next(),

@@ -28,10 +28,7 @@ pub(crate) fn needs_ranges(ranks: &[u32]) -> bool {
 }
 
 pub(crate) fn serialize<S: Serializer>(ranks: &[u32], s: S) -> Result<S::Ok, S::Error> {
-    match needs_ranges(ranks) {
-        true => s.serialize_str(&ranges(ranks)),
-        false => s.collect_seq(ranks),
-    }
+    if needs_ranges(ranks) { s.serialize_str(&ranges(ranks)) } else { s.collect_seq(ranks) }
 }
 
 #[derive(Deserialize)]
@@ -88,7 +85,8 @@ pub(crate) mod sets {
         }
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Self::Value, A::Error> {
-            let (mut sets, mut total) = (Vec::new(), 0);
+            let mut sets = Vec::new();
+            let mut total = 0;
             while let Some(written) = seq.next_element::<StoredRanks>()? {
                 let set = written.ranks()?;
                 total += set.len();

@@ -221,15 +221,17 @@ impl BucketLane {
 
     /// The leader chooses the next step for the bucket, and the other ranks read its choice.
     fn choose(&self) -> Result<bool> {
-        let (config, decisions) = (&self.context.config, &self.context.decisions);
+        let config = &self.context.config;
+        let decisions = &self.context.decisions;
         let is_idle = locked(&self.state).now.is_none();
         let before = self.chosen();
         let newer = |step: &u64| before.is_none_or(|before| *step > before);
-        let next = match config.leads() {
-            true => is_idle.then(|| self.next()).flatten(),
+        let next = if config.leads() {
+            is_idle.then(|| self.next()).flatten()
+        } else {
             // A newer choice means that the leader has finished with the older step: it is sealed or has
             // failed.
-            false => decisions.chosen(Lane::Bucket)?,
+            decisions.chosen(Lane::Bucket)?
         };
         let Some(step) = next.filter(newer) else { return Ok(false) };
         if config.leads() {
@@ -314,7 +316,8 @@ impl BucketLane {
             let Some(now) = &state.now else { return Ok(false) };
             (now.step, now.deadline, now.own_done, now.reported)
         };
-        let (decisions, config) = (&self.context.decisions, &self.context.config);
+        let decisions = &self.context.decisions;
+        let config = &self.context.config;
         if done && !reported {
             decisions.progress.report(step, config.rank, RankProgress::InBucket)?;
             if let Some(now) = locked(&self.state).now.as_mut().filter(|now| now.step == step) {
@@ -340,20 +343,21 @@ impl BucketLane {
 
     /// For the leader: seals the checkpoint if every rank has uploaded its shard. `None`: not yet.
     fn seal_if_complete(&self, step: u64, deadline: &Deadline) -> Result<Option<StepOutcome>> {
-        let (decisions, savers) = (&self.context.decisions, &self.context.config.savers);
+        let decisions = &self.context.decisions;
+        let savers = &self.context.config.savers;
         let missing = decisions.progress.ranks_missing(step, RankProgress::InBucket, savers)?;
         let is_late =
             activity::time_left(&self.context, step, RankProgress::InBucket, deadline).is_none();
-        let done = match missing.is_empty() {
-            true => self.context.savers_of(step).and_then(|savers| {
+        let done = if missing.is_empty() {
+            self.context.savers_of(step).and_then(|savers| {
                 self.seal(&self.context.key_of(step), &savers)?;
                 Ok(Some(StepOutcome::Whole))
-            }),
-            false if is_late => {
-                let why = format!("{} did not send its shard in time", ranks(&missing));
-                Ok(Some(StepOutcome::GivenUp(why)))
-            }
-            false => self.send_for_closed(step, &missing).map(|()| None),
+            })
+        } else if is_late {
+            let why = format!("{} did not send its shard in time", ranks(&missing));
+            Ok(Some(StepOutcome::GivenUp(why)))
+        } else {
+            self.send_for_closed(step, &missing).map(|()| None)
         };
         match done {
             Ok(outcome) => Ok(outcome),

@@ -174,7 +174,8 @@ impl PersistContext {
         report: impl Fn(String),
         turn: impl Fn() -> Result<Turn>,
     ) {
-        let (mut reported, mut waited) = (None::<String>, Duration::ZERO);
+        let mut reported = None::<String>;
+        let mut waited = Duration::ZERO;
         loop {
             let seen = self.notifier.seen();
             if self.lifecycle.is_stopped() {
@@ -296,9 +297,10 @@ impl PersistContext {
 
     /// The part of `waited` that counts against `slot_wait`.
     pub(super) fn counted(&self, waited: Duration) -> Duration {
-        match self.config.extends_slot_wait() {
-            true => waited.min(self.event_log.idle_for(&*self.clock)),
-            false => waited,
+        if self.config.extends_slot_wait() {
+            waited.min(self.event_log.idle_for(&*self.clock))
+        } else {
+            waited
         }
     }
 

@@ -146,14 +146,16 @@ impl DiskLane {
 
     /// Continues with the step that the ranks are copying, after this rank's owner died.
     pub(super) fn resume(&self) -> Result<()> {
-        let (decisions, deleted) = (&self.context.decisions, self.deleted_step());
+        let decisions = &self.context.decisions;
+        let deleted = self.deleted_step();
         let Some(step) = decisions.chosen(Lane::Disk)?.or(deleted) else { return Ok(()) };
         let gave_up = decisions.gave_up(step)?.is_some();
         // The checkpoint that was resumed from may be complete on this node's disk alone. So the leader's
         // record decides.
-        let sealed = match decisions.is_spread() {
-            true => decisions.was_sealed(step)?,
-            false => self.is_sealed(&self.context.key_of(step))?,
+        let sealed = if decisions.is_spread() {
+            decisions.was_sealed(step)?
+        } else {
+            self.is_sealed(&self.context.key_of(step))?
         };
         self.mark_sealed_shards(step);
         let mut state = locked(&self.state);
@@ -236,7 +238,8 @@ impl DiskLane {
 
     /// Returns whether this is a change from trouble to none, or back.
     pub(super) fn set_trouble(&self, trouble: Option<String>) -> bool {
-        let (has_trouble, mut state) = (trouble.is_some(), locked(&self.state));
+        let has_trouble = trouble.is_some();
+        let mut state = locked(&self.state);
         state.last_trouble = trouble.clone().or(state.last_trouble.take());
         std::mem::replace(&mut state.trouble, trouble).is_some() != has_trouble
     }
@@ -281,7 +284,8 @@ impl DiskLane {
     /// Writes the shards of `step` that this rank is in charge of.
     fn write_all(&self, step: u64) -> Result<()> {
         self.sync_start()?;
-        let (disk, key) = (&*self.context.disk, self.context.key_of(step));
+        let disk = &*self.context.disk;
+        let key = self.context.key_of(step);
         let is_earlier = self.context.is_earlier(step);
         if is_earlier && self.context.decisions.is_spread() && TierListing::of(disk, &key)?.deleted
         {
@@ -322,7 +326,8 @@ impl DiskLane {
             let begun = self.context.clock.monotonic();
             let name = shard.key.file(&shard.identity.payload_name());
             let chunks = shard.chunks.as_deref().map(|chunks| ChunkCheck::new(&shard.key, chunks));
-            let (step, total) = (shard.key.step.0, shard.payload.len());
+            let step = shard.key.step.0;
+            let total = shard.payload.len();
             let moved = activity::meter(&self.context, step, RankProgress::OnDisk, total);
             let giving_way = RESTORES.giving_way(self.context.config.disk_wait);
             let on_block = |offset, bytes: &[u8]| {
@@ -406,7 +411,8 @@ impl DiskLane {
     /// The same if each node has its own disk. Every rank reports that its shard is written, and the leader
     /// records that the step is sealed when all have.
     fn watch_spread(&self, step: u64, key: &CheckpointKey, deadline: &Deadline) -> Result<bool> {
-        let (decisions, config) = (&self.context.decisions, &self.context.config);
+        let decisions = &self.context.decisions;
+        let config = &self.context.config;
         let reported = locked(&self.state).now.as_ref().is_some_and(|now| now.reported);
         if !reported {
             // Report only once, because this function runs many times a second.
@@ -420,10 +426,8 @@ impl DiskLane {
         // The checkpoint that the leader resumed from may be complete on its own disk, but not on the disk
         // of a node that replaced another one. So the leader relies on the record for all nodes, not on its
         // disk.
-        let sealed = match config.leads() {
-            true => decisions.was_sealed(step)?,
-            false => self.is_sealed(key)?,
-        };
+        let sealed =
+            if config.leads() { decisions.was_sealed(step)? } else { self.is_sealed(key)? };
         if sealed {
             return self.was_sealed(step, key).map(|()| true);
         }
@@ -459,7 +463,8 @@ impl DiskLane {
     /// Whether the checkpoint is sealed on disk, whichever rank sealed it. That rank may not have synced the
     /// directory yet, so it is synced here before anybody learns of the seal.
     pub(super) fn is_sealed(&self, key: &CheckpointKey) -> Result<bool> {
-        let (disk, decisions) = (&*self.context.disk, &self.context.decisions);
+        let disk = &*self.context.disk;
+        let decisions = &self.context.decisions;
         if decisions.topology.spans_nodes()
             && self.context.is_own(key)
             && decisions.was_sealed(key.step.0)?
@@ -477,7 +482,8 @@ impl DiskLane {
 
     /// Ends the copy of a step that is sealed, and deletes what is not needed any more.
     fn was_sealed(&self, step: u64, key: &CheckpointKey) -> Result<()> {
-        let (config, decisions) = (&self.context.config, &self.context.decisions);
+        let config = &self.context.config;
+        let decisions = &self.context.decisions;
         if decisions.is_spread() && config.saves() {
             // Mark it beside this node's shards. Retention needs the mark, because a node does not see other
             // nodes' shards.

@@ -191,13 +191,13 @@ impl RunReplicas {
     }
 
     fn check_running(&self) -> Result<()> {
-        match self.is_ending.load(Ordering::Acquire) {
-            true => Err(Error::Fenced { why: "the agent is stopping".into() }),
-            false if self.is_removed.load(Ordering::Acquire) => {
-                Err(Error::Fenced { why: "the run was removed".into() })
-            }
-            false => Ok(()),
+        if self.is_ending.load(Ordering::Acquire) {
+            return Err(Error::Fenced { why: "the agent is stopping".into() });
         }
+        if self.is_removed.load(Ordering::Acquire) {
+            return Err(Error::Fenced { why: "the run was removed".into() });
+        }
+        Ok(())
     }
 }
 

@@ -67,9 +67,10 @@ impl Persister {
             self.context.notifier.notify();
         }
         let now = self.context.clock.monotonic();
-        let (there, is_busy) = match self.context.is_bucket_only() {
-            true => (self.in_bucket(), self.is_sending()),
-            false => (self.sealed(), self.carrying().is_some()),
+        let (there, is_busy) = if self.context.is_bucket_only() {
+            (self.in_bucket(), self.is_sending())
+        } else {
+            (self.sealed(), self.carrying().is_some())
         };
         let Some(newest) = self.newest().map(|key| key.step.0) else { return };
         let mut pace = locked(&self.pace);

@@ -90,7 +90,8 @@ impl Persister {
         if !save.is_pending(Level::Ram) {
             return Ok(false);
         }
-        let (step, decisions) = (save.step(), &self.context.decisions);
+        let step = save.step();
+        let decisions = &self.context.decisions;
         if !self.context.record.never_skips && decisions.was_saving(step)? == Some(Saving::Skip) {
             let why = "a saving rank had no free RAM buffer (every slot was in use)";
             save.skip(&SkipReason::Agreed(why.into()));

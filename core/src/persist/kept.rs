@@ -249,8 +249,8 @@ mod tests {
     #[test]
     fn step_counts_among_the_n_best_unless_n_others_have_an_equal_or_better_metric() {
         for (mode, sign) in [(Mode::Min, 1.0), (Mode::Max, -1.0)] {
-            let (kept, best) =
-                (KeptSteps::default(), KeepBest { count: 2, metric: "m".into(), mode });
+            let kept = KeptSteps::default();
+            let best = KeepBest { count: 2, metric: "m".into(), mode };
             let rules = Rules { best: Some(best), ..Rules::new(1, 1, None) };
             let values = [5.0, f64::NAN, 7.0, 7.0, 8.0, 6.0, f64::NEG_INFINITY, 1.0, 5.5];
             let good = (1..).zip(values).filter(|(step, v)| {

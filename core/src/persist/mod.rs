@@ -177,9 +177,10 @@ impl Persister {
 
     /// Whether all ranks save or skip `step`. The first rank that asks decides, by its `proposal`.
     pub(crate) fn saving(&self, step: u64, proposal: Saving) -> Result<Saving> {
-        match self.context.record.never_skips {
-            true => Ok(Saving::Save),
-            false => self.or_alone(self.context.decisions.saving(step, proposal), Saving::Save),
+        if self.context.record.never_skips {
+            Ok(Saving::Save)
+        } else {
+            self.or_alone(self.context.decisions.saving(step, proposal), Saving::Save)
         }
     }
 
@@ -391,8 +392,10 @@ impl Persister {
         self.shards.report_shards()?;
         let mut open: Vec<Shard> =
             self.shards.lock().shards.values().filter(|s| !s.complete).rev().cloned().collect();
-        let (mut moved, mut oldest) = (false, None);
-        let (mut incomplete, mut repeated) = (Vec::new(), None);
+        let mut moved = false;
+        let mut oldest = None;
+        let mut incomplete = Vec::new();
+        let mut repeated = None;
         while let Some(shard) = open.pop() {
             let step = shard.key.step;
             let completeness = self.shards.completeness(&shard.key)?;

@@ -49,7 +49,8 @@ impl Persister {
 
     /// [`release`](Self::release) for the newest complete step.
     pub(super) fn release_newest(&self, key: &CheckpointKey) -> bool {
-        let (step, is_own) = (key.step.0, self.context.is_own(key));
+        let step = key.step.0;
+        let is_own = self.context.is_own(key);
         self.was_read(); // The lanes wait for the end of a restore.
         // The step that this start resumed from may never be chosen, and the lanes can read it from disk.
         let is_needed = || {
@@ -71,10 +72,12 @@ impl Persister {
 
     /// Whether the disk or the bucket has this rank's shard. If not, has it written in the background.
     pub(super) fn ensure_stored(&self, key: &CheckpointKey) -> bool {
-        let (step, rank) = (Some(key.step.0), Rank(self.context.config.rank));
+        let step = Some(key.step.0);
+        let rank = Rank(self.context.config.rank);
         let is_sealed = self.context.is_own(key) && self.sealed() == step;
         let is_on_disk = || {
-            let (disk, key) = (self.context.disk.clone(), key.clone());
+            let disk = self.context.disk.clone();
+            let key = key.clone();
             call(&self.context.config.destination, move |_| has_good_copy(&*disk, &key, rank))
                 .unwrap_or(false)
         };

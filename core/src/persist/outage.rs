@@ -62,7 +62,8 @@ impl Persister {
     /// What is away, as far as this rank knows. Never blocks.
     pub(crate) fn outage(&self) -> Option<String> {
         let clock = &*self.context.clock;
-        let (probe, now) = (locked(&self.probe), clock.monotonic());
+        let probe = locked(&self.probe);
+        let now = clock.monotonic();
         // A file server under load may answer late, while it takes this rank's bytes.
         let is_moving = self.context.event_log.idle_for(clock) < AWAY_AFTER;
         let silent = probe.asking.iter().filter(|(_, since)| now >= *since + AWAY_AFTER);
@@ -73,14 +74,17 @@ impl Persister {
 
     /// Skips `save`. Of the saves that an outage skips, only the first is a warning.
     pub(crate) fn skip(&self, save: &Save, why: &SkipReason) {
-        let (log, step) = (&self.context.event_log, save.step());
-        let (text, mut probe) = (format!("step {step}: {why}"), locked(&self.probe));
+        let log = &self.context.event_log;
+        let step = save.step();
+        let text = format!("step {step}: {why}");
+        let mut probe = locked(&self.probe);
         add(&log.counters.saves_skipped, 1);
         save.skip(why);
         probe.skipped += u64::from(save.is_skipped_by_outage());
-        match save.is_skipped_by_outage() && probe.skipped > 1 {
-            true => log.info("skipped", Some(step), text),
-            false => log.warn("skipped", Some(step), text),
+        if save.is_skipped_by_outage() && probe.skipped > 1 {
+            log.info("skipped", Some(step), text)
+        } else {
+            log.warn("skipped", Some(step), text)
         }
     }
 
@@ -98,7 +102,8 @@ impl Persister {
     pub(super) fn probe_if_due(self: &Arc<Self>, waited: Duration) {
         let mut probe = locked(&self.probe);
         if waited >= PAUSE && self.context.clock.monotonic() >= probe.due {
-            let (own, thread) = (self.clone(), std::thread::Builder::new());
+            let own = self.clone();
+            let thread = std::thread::Builder::new();
             if thread.name("tierkeep-probe".into()).spawn(move || own.run_probe(waited)).is_ok() {
                 probe.due = Duration::MAX;
             }
@@ -106,11 +111,13 @@ impl Persister {
     }
 
     fn run_probe(&self, waited: Duration) {
-        let (context, clock) = (&self.context, &*self.context.clock);
+        let context = &self.context;
+        let clock = &*self.context.clock;
         let idle = || context.event_log.idle_for(clock);
         self.ask(DISK, || {
             // An error is an answer too: the lane then fails its step. No client caches `statfs`.
-            let (disk, _scope) = (context.disk.clone(), self.limit_calls(true));
+            let disk = context.disk.clone();
+            let _scope = self.limit_calls(true);
             let ask = move |home: &Path| Ok((filesystem(home), disk.list(ATTEMPTS)));
             call(&context.config.home(), ask).is_ok()
                 && (waited.min(idle()) < STUCK_AFTER || !self.disk.is_writing())
@@ -130,12 +137,14 @@ impl Persister {
 
     /// Returns when `who` has answered, or this rank has stopped.
     fn ask(&self, who: &str, answers: impl Fn() -> bool) {
-        let (clock, since) = (&*self.context.clock, self.context.clock.monotonic());
+        let clock = &*self.context.clock;
+        let since = self.context.clock.monotonic();
         locked(&self.probe).asking = Some((who.into(), since));
         while !self.context.lifecycle.is_stopped() && !answers() {
             clock.pause(PAUSE);
         }
-        let (mut probe, now) = (locked(&self.probe), clock.monotonic());
+        let mut probe = locked(&self.probe);
+        let now = clock.monotonic();
         probe.asking = None;
         if now >= since + AWAY_AFTER {
             probe.recovering =

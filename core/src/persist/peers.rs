@@ -273,7 +273,8 @@ impl PeerLane {
     /// The step that this start resumed from, or a newer one that it has saved. A start that saves a step
     /// again must leave the replicas of the old one in place, so it sends nothing older.
     fn first_to_send(&self) -> Result<Option<u64>> {
-        let (record, recorded) = (&self.context.record, self.context.decisions.copied()?);
+        let record = &self.context.record;
+        let recorded = self.context.decisions.copied()?;
         let shards = self.shards.lock();
         let parent = record.parent.filter(|_| !record.replaces).map(|parent| parent.step);
         let parent = parent.filter(|parent| shards.shards.keys().all(|step| step <= parent));
@@ -283,20 +284,22 @@ impl PeerLane {
 
     /// The leader chooses the next step for other nodes, and the other ranks read its choice.
     fn choose(&self) -> Result<bool> {
-        let (leads, decisions) = (self.context.config.leads(), &self.context.decisions);
+        let leads = self.context.config.leads();
+        let decisions = &self.context.decisions;
         let is_idle = self.now().is_none();
         let before = self.chosen();
         let newer = |step: &u64| before.is_none_or(|before| *step > before);
-        let next = match leads {
-            true if !is_idle => None,
-            true if before.is_none() => self.first_to_send()?,
-            true => {
-                let complete = Vec::from_iter(self.shards.lock().complete_steps());
-                self.context.plan().next(&self.context.ledger(), Level::Peer, &complete)
-            }
+        let next = if !leads {
             // A newer choice means that the leader has finished with the older step: it is complete or has
             // failed.
-            false => decisions.copied()?.filter(newer),
+            decisions.copied()?.filter(newer)
+        } else if !is_idle {
+            None
+        } else if before.is_none() {
+            self.first_to_send()?
+        } else {
+            let complete = Vec::from_iter(self.shards.lock().complete_steps());
+            self.context.plan().next(&self.context.ledger(), Level::Peer, &complete)
         };
         let Some(step) = next else { return Ok(false) };
         // The outcome of the older step may have arrived together with this choice.
@@ -338,7 +341,8 @@ impl PeerLane {
         if self.context.resuming.delays(&*self.context.clock, wait_within(self.time_for(step))) {
             return Ok(false);
         }
-        let (rank, decisions) = (self.context.config.rank, &self.context.decisions);
+        let rank = self.context.config.rank;
+        let decisions = &self.context.decisions;
         let sent = if self.has_given_up() {
             Err(Error::unavailable(NO_ROOM))
         } else {
@@ -376,7 +380,8 @@ impl PeerLane {
 
     /// Sends a shard to the nodes that the placement chooses, until it has all its replicas.
     fn send_shard(&self, shard: &OwnShard<'_>, deadline: &Deadline) -> Result<Vec<PeerReceipt>> {
-        let (key, rank) = (&shard.key, shard.rank);
+        let key = &shard.key;
+        let rank = shard.rank;
         let manifest = decode(&shard.manifest, "a manifest in RAM", key, rank)?;
         let begun = self.context.clock.monotonic();
         let mut receipts: Vec<PeerReceipt> = Vec::new();
@@ -515,12 +520,14 @@ impl PeerLane {
 
     /// Records the outcome of the step if this rank can tell it.
     fn decide(&self, step: u64, deadline: &Deadline) -> Result<Option<StepOutcome>> {
-        let (config, decisions) = (&self.context.config, &self.context.decisions);
+        let config = &self.context.config;
+        let decisions = &self.context.decisions;
         // If the ranks run on several nodes, only the leader sees how far the others are.
         let judges = config.leads() || !decisions.is_spread();
-        let missing = match judges {
-            true => decisions.progress.ranks_missing(step, RankProgress::Held, &config.savers)?,
-            false => self.context.others(),
+        let missing = if judges {
+            decisions.progress.ranks_missing(step, RankProgress::Held, &config.savers)?
+        } else {
+            self.context.others()
         };
         if missing.is_empty() {
             if let Some(why) = self.context.why_incomplete(step, RankProgress::Held)? {
@@ -529,9 +536,10 @@ impl PeerLane {
             let digests = decisions.progress.parity_digests(step)?;
             let why = "the nodes disagree about their parity groups: give all ranks the same \
                        `redundancy`";
-            let outcome = match digests_match(digests.iter().map(String::as_str)) {
-                true => StepOutcome::Whole,
-                false => StepOutcome::GivenUp(why.into()),
+            let outcome = if digests_match(digests.iter().map(String::as_str)) {
+                StepOutcome::Whole
+            } else {
+                StepOutcome::GivenUp(why.into())
             };
             return decisions.on_peers(step, outcome).map(Some);
         }

@@ -87,7 +87,8 @@ impl Persister {
             self.context.note_readable(step, Source::Usual);
         }
         drop(shards);
-        let (context, sealed) = (&self.context, self.disk.sealed());
+        let context = &self.context;
+        let sealed = self.disk.sealed();
         let may_be_sealed = !context.is_bucket_only() && sealed.is_none_or(|newest| newest > step);
         if self.bucket.is_some()
             && (sealed == Some(step)

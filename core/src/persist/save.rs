@@ -345,13 +345,11 @@ impl Save {
                 false
             }
         };
-        let (staged, ram, peer, disk, object) = (
-            reached(Level::Staged),
-            reached(Level::Ram),
-            reached(Level::Peer),
-            reached(Level::Disk),
-            reached(Level::Object),
-        );
+        let staged = reached(Level::Staged);
+        let ram = reached(Level::Ram);
+        let peer = reached(Level::Peer);
+        let disk = reached(Level::Disk);
+        let object = reached(Level::Object);
         Progress {
             bytes: stages.bytes,
             peer_bytes: stages.at(Level::Peer).bytes,

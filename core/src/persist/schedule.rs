@@ -15,7 +15,8 @@ pub(crate) struct Schedule {
 
 impl Default for Schedule {
     fn default() -> Self {
-        let (last, expedited) = (AtomicU64::new(u64::MAX), AtomicU64::new(u64::MAX));
+        let last = AtomicU64::new(u64::MAX);
+        let expedited = AtomicU64::new(u64::MAX);
         Self { last, expedited, is_draining: AtomicBool::new(false) }
     }
 }

@@ -30,8 +30,10 @@ pub(super) struct DecisionUpdate {
 impl Persister {
     /// Notes the progress of other ranks, from time to time while this rank is busy.
     pub(super) fn watch_heartbeats(&self) {
-        let (clock, decisions) = (&*self.context.clock, &self.context.decisions);
-        let (mut received, now) = (locked(&self.received), clock.monotonic());
+        let clock = &*self.context.clock;
+        let decisions = &self.context.decisions;
+        let mut received = locked(&self.received);
+        let now = clock.monotonic();
         if now < *received.at.get_or_insert(now) + SLOT_WAIT / 8 {
             return;
         }
@@ -71,7 +73,8 @@ pub(crate) struct SlotWait<'a> {
 
 impl<'a> SlotWait<'a> {
     pub(crate) fn begin(persister: &'a Arc<Persister>, step: u64, bytes: u64) -> Self {
-        let (config, begun) = (&persister.context.config, persister.context.clock.monotonic());
+        let config = &persister.context.config;
+        let begun = persister.context.clock.monotonic();
         locked(&persister.context.waits).note_save(begun);
         let capture = Duration::from_secs(bytes / CAPTURE_BYTES_PER_SECOND);
         // The next save begins both waits again, so this one must end first. The rest of `slot_wait` is the
@@ -96,7 +99,8 @@ impl<'a> SlotWait<'a> {
 
     /// Why the save stops waiting, if a tier is away and it `may_skip`. Other saves log why they wait.
     pub(crate) fn why_skip(&mut self, may_skip: bool) -> Option<SkipReason> {
-        let (persister, step) = (self.persister, self.step);
+        let persister = self.persister;
+        let step = self.step;
         persister.probe_if_due(self.since(self.begun));
         // With agents, a rank may reach all that it asks, and wait for a node that only others ask.
         let others = Some(persister.decisions()).filter(|all| may_skip && all.is_spread());
@@ -136,14 +140,16 @@ impl<'a> SlotWait<'a> {
 
     /// Whether `slot_wait` has passed.
     pub(crate) fn is_over(&self) -> bool {
-        let (context, waited) = (&self.persister.context, self.since(self.begun));
+        let context = &self.persister.context;
+        let waited = self.since(self.begun);
         let is_failing = self.persister.disk.retries_protected();
         (if is_failing { waited } else { context.counted(waited) }) >= context.config.slot_wait
     }
 
     /// Tells the other ranks that this one is still on its way, if that is due.
     pub(crate) fn beat(&mut self) {
-        let (context, (seen, at)) = (&self.persister.context, self.own);
+        let context = &self.persister.context;
+        let (seen, at) = self.own;
         if self.since(at) >= context.config.stragglers_wait / 4
             && context.event_log.progress_at() > Some(at)
         {

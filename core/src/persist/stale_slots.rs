@@ -50,7 +50,9 @@ pub(super) fn clear_moved(context: &PersistContext) -> bool {
 }
 
 fn try_to_clear_moved(context: &PersistContext) -> Result<bool> {
-    let (ram, config, mut freed) = (&*context.ram, &context.config, false);
+    let ram = &*context.ram;
+    let config = &context.config;
+    let mut freed = false;
     // A rank that has ended may have left the only copy of a step of this start, or of a newer one.
     let is_needed = |rank: Rank| -> Result<bool> {
         let mut found = survey(&[ram])?;

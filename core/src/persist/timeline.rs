@@ -84,7 +84,8 @@ impl Recorder {
     /// `None` on most ranks. The leader records, and with node-local disks one more rank, so that the loss of
     /// one node does not lose the timeline.
     pub(crate) fn start(persister: &Persister, bucket: Option<Arc<dyn Tier>>) -> Option<Arc<Self>> {
-        let (context, config) = (&persister.context, &persister.context.config);
+        let context = &persister.context;
+        let config = &persister.context.config;
         let is_second = context.decisions.is_spread() && config.savers.last() == Some(&config.rank);
         if !config.leads() && !is_second {
             return None;
@@ -103,7 +104,8 @@ impl Recorder {
             changed: Notifier::default(),
         });
         for index in 0..recorder.tiers.len() {
-            let (own, thread) = (recorder.clone(), std::thread::Builder::new());
+            let own = recorder.clone();
+            let thread = std::thread::Builder::new();
             if let Err(e) = thread.name("tierkeep-times".into()).spawn(move || own.run(index)) {
                 tracing::warn!("could not start the thread that records times for the report: {e}");
             }
@@ -121,7 +123,8 @@ impl Recorder {
 
     /// Reads the earlier starts on this node. Returns the trainer's file, and the tiers of the restore.
     pub(crate) fn open_progress(&self) -> Result<(File, BTreeSet<String>)> {
-        let (ram, mut known) = (MemoryTier::reader(&self.ram_dir), self.known());
+        let ram = MemoryTier::reader(&self.ram_dir);
+        let mut known = self.known();
         known.read(&ram)?;
         let _ = known.read(&*self.tiers[DISK]); // Its thread reports a disk that fails.
         let left = files(&ram)?;
@@ -174,7 +177,8 @@ impl Recorder {
     }
 
     fn run(&self, index: usize) {
-        let (begun, (least, most)) = (self.clock.monotonic(), PAUSES[index]);
+        let begun = self.clock.monotonic();
+        let (least, most) = PAUSES[index];
         let mut last = LastWrite::default();
         loop {
             let pause =
@@ -212,8 +216,10 @@ impl Recorder {
     }
 
     fn write(&self, index: usize, last: &mut LastWrite) -> Result<()> {
-        let (tier, ram) = (&*self.tiers[index], MemoryTier::reader(&self.ram_dir));
-        let (mut found, mut in_ram) = (self.known(), files(&ram)?);
+        let tier = &*self.tiers[index];
+        let ram = MemoryTier::reader(&self.ram_dir);
+        let mut found = self.known();
+        let mut in_ram = files(&ram)?;
         found.read(&ram)?;
         let (bytes, Some(own)) = self.learn(found.clone())? else { return Ok(()) };
         if bytes == last.bytes {
@@ -241,8 +247,8 @@ impl Recorder {
             last.replaced.clear();
         }
         if index + 1 == self.tiers.len() {
-            let (current, progress) =
-                (format!("{TIMELINE}/{:08}", self.attempt), self.progress_name());
+            let current = format!("{TIMELINE}/{:08}", self.attempt);
+            let progress = self.progress_name();
             in_ram.retain(|name| *name < current || (own.end.is_some() && *name == progress));
             ram.delete_all(&in_ram)?;
         }

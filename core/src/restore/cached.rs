@@ -57,7 +57,8 @@ impl<'a> CachedFile<'a> {
     /// # Safety
     /// As [`restore_passing`].
     pub(super) unsafe fn restore(&self, chunk: usize, crc: u32, buffer: &mut [u8]) -> Result<bool> {
-        let (number, begun) = (self.begun.fetch_add(1, Relaxed), SystemClock.monotonic());
+        let number = self.begun.fetch_add(1, Relaxed);
+        let begun = SystemClock.monotonic();
         let [read_ns, mapped_ns] = self.best_ns.each_ref().map(|ns| ns.load(Relaxed));
         let maps = if number < TRIALS { number % 2 == 1 } else { mapped_ns < read_ns };
         let read = |at: usize, into: &mut [u8]| self.source.read_at(at as u64, into);
@@ -97,7 +98,8 @@ mod tests {
     #[test]
     fn restore_detects_corruption_and_truncation_with_both_mmap_and_read() {
         let bytes = Vec::from_iter((0..16 * CHUNK).map(|at| (at % 251) as u8));
-        let (file, mut target) = (tempfile::tempfile().unwrap(), vec![0_u8; bytes.len()]);
+        let file = tempfile::tempfile().unwrap();
+        let mut target = vec![0_u8; bytes.len()];
         file.write_all_at(&bytes, 0).unwrap();
         let source =
             crate::tier::directory::source(file.try_clone().unwrap(), "x".into(), false).unwrap();
@@ -111,7 +113,8 @@ mod tests {
         let crc = |chunk| crc32fast::hash(&bytes[plan.chunk(chunk)]);
         for chunk in 0..plan.chunks() {
             let read = |at: usize, into: &mut [u8]| source.read_at(at as u64, into);
-            let (map, buffer) = (Some(bytes.as_ptr()), &mut [0; 4096]);
+            let map = Some(bytes.as_ptr());
+            let buffer = &mut [0; 4096];
             // SAFETY: the plan covers `target`, which nothing else uses.
             let is_good = unsafe { restore_mapped(&plan, chunk, crc(chunk), map, buffer, read) };
             assert!(is_good.unwrap());

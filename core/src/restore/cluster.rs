@@ -242,7 +242,8 @@ impl Reader {
 
     /// The other nodes that the local files name.
     pub(crate) fn recorded_nodes(&self) -> Result<BTreeSet<String>> {
-        let (tiers, mut nodes) = (self.node_local(), BTreeSet::new());
+        let tiers = self.node_local();
+        let mut nodes = BTreeSet::new();
         nodes.extend(Roster::newest(&tiers)?.iter().flat_map(|all| all.missing(&BTreeSet::new())));
         nodes.extend(Pointer::newest(&tiers, |_| true)?.into_iter().flat_map(|at| at.nodes));
         for tier in &tiers {
@@ -337,7 +338,8 @@ impl Reader {
 
     /// The checkpoint that `request` names, without the rules of a start.
     fn by_name(&self, attempts: &Attempts, request: &ResumeRequest) -> Result<ResumePoint> {
-        let (cache, mut broken) = (&mut RestorableCache::default(), Vec::new());
+        let cache = &mut RestorableCache::default();
+        let mut broken = Vec::new();
         let found = decide_once(&self.tiers(), self.home(), attempts, request, cache, &mut broken);
         let mut point = found.map_err(|e| match (&e, broken.as_slice()) {
             (Error::Broken { .. }, [step]) if step.only_lacks_shards => {
@@ -360,7 +362,8 @@ impl Reader {
                 other => other,
             };
         }
-        let (mut reasons, path) = (Vec::new(), self.home().address());
+        let mut reasons = Vec::new();
+        let path = self.home().address();
         let tiers = answering(&self.tiers(), request, &mut reasons)?;
         let (facts, verdict) = self.verdict(attempts.clone(), tiers)?;
         let is_wanted = |plan: &Plan| {
@@ -401,9 +404,11 @@ impl Reader {
     /// Finds each copy that the nodes have of a shard, after the first one has failed.
     pub(super) fn other_holders(&self, key: &CheckpointKey, rank: Rank) -> Option<MoreCopies> {
         self.cluster.as_ref()?;
-        let (reader, key) = (self.clone(), key.clone());
+        let reader = self.clone();
+        let key = key.clone();
         Some(MoreCopies::new(move || {
-            let (mut tiers, mut all) = (Vec::new(), Vec::new());
+            let mut tiers = Vec::new();
+            let mut all = Vec::new();
             for tier in
                 reader.refreshed()?.view.iter().flat_map(|view| view.nodes.holders(&key, rank))
             {

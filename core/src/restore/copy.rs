@@ -280,7 +280,9 @@ pub(crate) fn copy_shard(
     place: &Arc<dyn Tier>,
     progress: &(dyn Fn(u64) + Sync),
 ) -> Result<bool> {
-    let (key, rank, manifest) = (&shard.key, shard.rank, shard.manifest());
+    let key = &shard.key;
+    let rank = shard.rank;
+    let manifest = shard.manifest();
     let payload = key.file(&manifest.payload.file);
     if TierListing::of(&**place, key)?.manifests.contains(&rank) {
         is_there(shard, place)?;

@@ -93,7 +93,8 @@ fn unclear(
     if (&a.dtype, &a.shape, a.global()) != (&b.dtype, &b.shape, b.global()) {
         return None;
     }
-    let ([begin, end], size) = (a.at, ours.chunk_bytes);
+    let [begin, end] = a.at;
+    let size = ours.chunk_bytes;
     if begin == end {
         return Some(Vec::new());
     }
@@ -107,7 +108,8 @@ fn unclear(
         if ours.chunks[index] == theirs.chunks[index] && len.0 == len.1 {
             continue;
         }
-        let (from, to) = (chunk * size, chunk * size + len.0);
+        let from = chunk * size;
+        let to = chunk * size + len.0;
         if begin <= from && to <= end && len.0 == len.1 {
             return None; // The chunk has no bytes of other tensors.
         }

@@ -191,10 +191,12 @@ impl ShardRestore {
         let all: Vec<usize> = (0..plan.chunks()).filter(|c| plan.wants(*c)).collect();
         // SAFETY: the caller upholds the contract of `fill`.
         let mut left = unsafe { self.read_copies(&plan, all, threads) };
-        let is_worth_another_try = match left.retired {
-            _ if left.chunks.is_empty() => false,
-            true => self.add_new_copies()? || self.add_further_copies()?,
-            false => self.fetch() || self.add_further_copies()?,
+        let is_worth_another_try = if left.chunks.is_empty() {
+            false
+        } else if left.retired {
+            self.add_new_copies()? || self.add_further_copies()?
+        } else {
+            self.fetch() || self.add_further_copies()?
         };
         if is_worth_another_try {
             // SAFETY: the caller upholds the contract of `fill`.
@@ -254,7 +256,8 @@ impl ShardRestore {
         threads: Option<usize>,
     ) -> MissingChunks {
         let _restoring = RESTORES.begin();
-        let (mut retired, mut unanswered) = (false, None);
+        let mut retired = false;
+        let mut unanswered = None;
         for index in 0..self.read.len() {
             if left.is_empty() {
                 break;
@@ -349,7 +352,8 @@ impl ShardRestore {
             *at = to;
         };
         for tensor in &manifest.tensors {
-            let (begin, end) = (size(tensor.at[0])?, size(tensor.at[1])?);
+            let begin = size(tensor.at[0])?;
+            let end = size(tensor.at[1])?;
             skip_to(&mut pieces, &mut at, begin);
             let memory = targets.get(&tensor.name).cloned().unwrap_or(Memory::Skip);
             pieces.push(Piece { offset: begin, len: end - begin, memory, now: false, tag: None });

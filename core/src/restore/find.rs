@@ -46,7 +46,9 @@ pub(crate) struct Wanted<'a>(
 impl Wanted<'_> {
     /// Searches `tiers`, nearest first.
     pub(crate) fn find(self, tiers: impl IntoIterator<Item = Arc<dyn Tier>>) -> Result<Found> {
-        let (tiers, mut deleted_in, mut silent) = (Vec::from_iter(tiers), Vec::new(), None);
+        let tiers = Vec::from_iter(tiers);
+        let mut deleted_in = Vec::new();
+        let mut silent = None;
         let mut listings = vec![TierListing::default(); tiers.len()];
         for (tier, known) in tiers.iter().zip(&mut listings) {
             match listing_for(&**tier, self.0, self.1) {
@@ -74,7 +76,8 @@ impl Wanted<'_> {
         let listed = CheckpointListing { key: key.clone(), listings };
         let (good, bad) =
             copies(&Vec::from_iter(tiers.iter().map(|it| &**it)), &listed, rank, run_id)?;
-        let (key, deleted_in) = (listed.key, Vec::new());
+        let key = listed.key;
+        let deleted_in = Vec::new();
         Ok(Found { key, rank, tiers, good, bad, has_checkpoint, deleted_in, silent: None })
     }
 }
@@ -110,7 +113,8 @@ impl ShardReader {
 
     /// This reader with further copies, which are read last. Fails if there are none in that `place`.
     pub(crate) fn with(&self, more: impl IntoIterator<Item = Found>, place: &str) -> Result<Self> {
-        let (mut all, mut silent) = (self.clone(), None);
+        let mut all = self.clone();
+        let mut silent = None;
         for mut found in more {
             found.good.retain(|copy| copy.bytes.as_slice() == self.manifest_bytes());
             all.add_copies(found.tiers, found.good);
@@ -128,7 +132,8 @@ impl ShardReader {
         tier: &dyn Tier,
         on_block: impl Fn(u64, &[u8]) -> Result<()> + Sync,
     ) -> Result<()> {
-        let (identity, payload) = (&self.manifest().identity, self.payload());
+        let identity = &self.manifest().identity;
+        let payload = self.payload();
         let name = self.key.file(&self.manifest().payload.file);
         let receipt = tier.put(&name, &ObservedPayload::new(&payload, on_block))?;
         publish_shard(tier, identity, self.manifest_bytes(), receipt)

@@ -63,7 +63,8 @@ impl Gathered {
     fn merge<'a>(trees: impl Iterator<Item = (&'a ShardManifest, Result<Value>)>) -> Result<Self> {
         let mut gathered: Option<Self> = None;
         for (manifest, tree) in trees {
-            let (rank, tree) = (Rank(manifest.identity.rank), tree?);
+            let rank = Rank(manifest.identity.rank);
+            let tree = tree?;
             let stored = manifest.replicated.iter().flat_map(|r| r.elsewhere(rank.0));
             let stored = stored.map(|tensor| (tensor.name.as_str(), Rank(tensor.saver))).collect();
             match &mut gathered {

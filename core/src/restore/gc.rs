@@ -101,7 +101,8 @@ pub fn plan(reader: &Reader, policy: &Policy) -> Result<Plan> {
 /// # Errors
 /// As [`plan`].
 pub fn plan_beside(reader: &Reader, policy: &Policy, best: Option<&KeepBest>) -> Result<Plan> {
-    let (disk, spread) = (reader.records(), reader.spread());
+    let disk = reader.records();
+    let spread = reader.spread();
     if !matches!(disk.kind(), TierKind::Disk | TierKind::Object) {
         return Err(Error::invalid(format!(
             "{} is a ram tier, which the job itself empties: run gc on the run's destination, or \
@@ -149,7 +150,8 @@ pub fn plan_beside(reader: &Reader, policy: &Policy, best: Option<&KeepBest>) ->
             facts.hold(Hold::Parent, next.parent.map(|it| it.key()));
         }
     }
-    let (mut victims, held) = (Vec::new(), holds(&rules, &facts));
+    let mut victims = Vec::new();
+    let held = holds(&rules, &facts);
     let unheld = retention::victims(&rules, &facts, &held).into_iter();
     let of_job = attempts.with_earlier(Rules::new(1, 1, None), disk.kind());
     for mut victim in unheld.filter(|victim| !held.contains_key(&victim.key)) {

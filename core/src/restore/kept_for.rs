@@ -63,7 +63,8 @@ impl Reader {
         &self,
         steps: &[StepInfo],
     ) -> Option<BTreeMap<CheckpointKey, Vec<&'static str>>> {
-        let (attempts, kind) = (self.attempts().ok()?, self.home().kind());
+        let attempts = self.attempts().ok()?;
+        let kind = self.home().kind();
         let start = attempts.start_info(&attempts.newest()?.attempt)?;
         let is_bucket = kind == TierKind::Object;
         let rules = if is_bucket { &start.bucket_keeps } else { &start.disk_keeps }.clone()?;
@@ -76,7 +77,8 @@ impl Reader {
         facts.hold(Hold::Pinned, steps.iter().filter(|it| it.pinned).map(|it| it.key.clone()));
         for (info, found) in steps.iter().zip(&found).filter(|it| it.1.sealed() && !it.1.deleted())
         {
-            let (metrics, saved_unix_ms) = (info.metrics.clone(), info.saved_unix_ms);
+            let metrics = info.metrics.clone();
+            let saved_unix_ms = info.saved_unix_ms;
             let meta = Meta { metrics, saved_unix_ms, tags: info.tags.clone() };
             facts.add_meta(rules, found, (saved_unix_ms > 0).then_some(&meta));
         }

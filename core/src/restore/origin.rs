@@ -91,7 +91,8 @@ impl Origin {
 
     /// Names the run of `dir` on a node where no rank has started, unless there is a record.
     pub(crate) fn name(dir: &Path, destination: &Path) -> Result<()> {
-        let (mut text, link) = (OsString::from("0:0:"), dir.join(ORIGIN));
+        let mut text = OsString::from("0:0:");
+        let link = dir.join(ORIGIN);
         text.push(destination);
         match symlink(text, &link) {
             Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
@@ -101,7 +102,8 @@ impl Origin {
 
     /// Writes the record. Called when a rank starts.
     pub(crate) fn write(config: &Config) -> Result<()> {
-        let (dir, destination) = (config.ram_dir(), config.destination.clone());
+        let dir = config.ram_dir();
+        let destination = config.destination.clone();
         let parent = match destination.parent().filter(|_| !config.is_bucket_only()) {
             // A disk that cannot be written may lack the directory, which does not mean that it was deleted.
             Some(parent) if destination.exists() => {

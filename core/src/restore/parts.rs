@@ -91,7 +91,8 @@ impl ShardRestore {
     /// Finds the tensors, and their ranks, that contain a part.
     fn find(&mut self, part: &Wanted) -> Result<Vec<(Rank, TensorEntry, Region)>> {
         let refuse = |dtype: &str, shape: &[u64]| {
-            let (name, requested) = (&part.name, (part.dtype, &part.shape));
+            let name = &part.name;
+            let requested = (part.dtype, &part.shape);
             let line = format!(
                 "{name}: saved as {dtype} {shape:?}, wanted as {} {:?}",
                 requested.0, requested.1
@@ -142,7 +143,8 @@ impl ShardRestore {
     }
 
     fn catalog(&mut self) -> &mut Catalog {
-        let (own, others) = (&self.from.copies[0].manifest, &self.others);
+        let own = &self.from.copies[0].manifest;
+        let others = &self.others;
         self.catalog.get_or_insert_with(|| {
             let mut catalog = Catalog::new(own);
             others.iter().for_each(|other| catalog.add(&other.from.copies[0].manifest));

@@ -139,8 +139,10 @@ mod tests {
 
     #[test]
     fn background_copy_waits_for_the_restore_or_a_timeout() {
-        let (clock, limit) = (Paused::default(), Duration::from_secs(1));
-        let (quick, dead) = (Resuming::new(&clock, true), Resuming::new(&clock, true));
+        let clock = Paused::default();
+        let limit = Duration::from_secs(1);
+        let quick = Resuming::new(&clock, true);
+        let dead = Resuming::new(&clock, true);
         assert!(quick.delays(&clock, limit) && quick.end());
         assert!(!quick.delays(&clock, limit) && dead.delays(&clock, limit));
         clock.pause(limit);
@@ -149,8 +151,9 @@ mod tests {
 
     #[test]
     fn background_writer_waits_a_bounded_time_for_restores() {
-        let (restores, clock, limit) =
-            (Restores::default(), Paused::default(), Duration::from_secs(1));
+        let restores = Restores::default();
+        let clock = Paused::default();
+        let limit = Duration::from_secs(1);
         let writer = restores.giving_way(4 * limit);
         drop(restores.begin());
         writer.wait(&clock);

@@ -234,7 +234,8 @@ fn writes_direct(dir: &Path) -> Result<bool> {
 }
 
 fn refuses_to_replace(dir: &Path) -> Result<()> {
-    let (one, other) = (dir.join("one"), dir.join("other"));
+    let one = dir.join("one");
+    let other = dir.join("other");
     drop(create_staged(&one)?);
     drop(create_staged(&other)?);
     match move_file(&one, &other, false) {

@@ -270,7 +270,8 @@ impl Reader {
         let Survey { tiers, found, sizes, .. } = Survey::of(&self.tiers())?;
         let mut view =
             Overview { steps: vec![], resume: None, passed_over: vec![], trouble: vec![] };
-        let (mut run_id, mut lineage) = (None, Lineage::default());
+        let mut run_id = None;
+        let mut lineage = Lineage::default();
         match self.attempts() {
             Ok(attempts) => {
                 run_id = attempts.newest().map(|r| r.run_id);
@@ -418,7 +419,8 @@ impl Reader {
 
     /// A finder for the shards of other ranks of this checkpoint.
     pub(crate) fn rest(&self, key: &CheckpointKey) -> OtherShards {
-        let (reader, key) = (self.clone(), key.clone());
+        let reader = self.clone();
+        let key = key.clone();
         OtherShards::new(move |ranks| reader.shards(&key, ranks))
     }
 
@@ -463,7 +465,8 @@ impl Reader {
                     if why.is_empty() { "no tier has the shard".into() } else { why.join("; ") };
                 return Err(Error::Lost { step: key.step, rank: *rank, why });
             }
-            let (tiers, copies) = (self.tiers.clone(), (good, bad));
+            let tiers = self.tiers.clone();
+            let copies = (good, bad);
             let found = ShardReader::of(key.clone(), *rank, tiers, copies, EventLog::default());
             let more_copies = self.other_holders(key, *rank);
             Ok(ShardReader { other_shards: Some(self.rest(key)), more_copies, ..found })

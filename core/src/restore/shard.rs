@@ -329,7 +329,8 @@ impl ShardReader {
     }
 
     fn report_repair(&self, tier: usize, repaired: Result<()>) {
-        let (step, tier) = (Some(self.key.step.0), &self.tiers[tier]);
+        let step = Some(self.key.step.0);
+        let tier = &self.tiers[tier];
         match repaired {
             Ok(()) => {
                 add(&self.event_log.counters.repairs, 1);
@@ -399,7 +400,8 @@ impl ShardReader {
         chunk: usize,
         buffer: &'a mut AlignedBuf,
     ) -> Result<&'a [u8]> {
-        let (mut len, mut trouble) = (None, None);
+        let mut len = None;
+        let mut trouble = None;
         for index in (0..self.copies.len()).filter(|i| *i != not) {
             let payload = &self.copies[index].manifest.payload;
             let source = match opened.get(self, index) {
@@ -441,7 +443,8 @@ impl ShardReader {
     /// Rebuilds a copy whose manifest is bad, or whose payload is missing or has the wrong length. A payload
     /// of the right length is repaired in place, because it may be a slot that a process has mapped.
     fn replace(&self, tier: &dyn Tier) -> Result<()> {
-        let (manifest, bytes) = (self.manifest(), &self.copies[0].bytes);
+        let manifest = self.manifest();
+        let bytes = &self.copies[0].bytes;
         let name = self.key.file(&manifest.payload.file);
         let there = match tier.open(&name) {
             Ok(source) => Some(source).filter(|s| s.len() == manifest.payload.length),
@@ -451,7 +454,8 @@ impl ShardReader {
         tier.delete(&self.key.manifest(self.rank))?;
         match there {
             Some(source) => {
-                let (mut buffer, opened) = (AlignedBuf::new(1), Opened::default());
+                let mut buffer = AlignedBuf::new(1);
+                let opened = Opened::default();
                 for chunk in 0..manifest.payload.chunks.len() {
                     let read = read_chunk(&*source, &manifest.payload, chunk, &mut buffer);
                     let crc = manifest.payload.chunks[chunk];

@@ -116,8 +116,8 @@ pub fn verify_records(reader: &Reader) -> Result<(Records, Vec<CheckpointListing
         for lone in entries.iter().filter_map(|e| e.name.strip_suffix(".copy")) {
             let name = format!("{lone}.json");
             if !entries.iter().any(|e| e.name == name) {
-                let (name, why) =
-                    (format!("{ATTEMPTS}/{name}"), "it is missing, but its backup copy exists");
+                let name = format!("{ATTEMPTS}/{name}");
+                let why = "it is missing, but its backup copy exists";
                 records.findings.push(damage(*tier, &name, why));
             }
         }

@@ -403,7 +403,8 @@ impl LocalSession {
     /// # Errors
     /// [`Error::Budget`] at once, with the sum for all slots.
     pub(crate) fn prepare(&self, len: u64) -> Result<()> {
-        let (pool, event_log) = (self.storage.pool.clone(), self.storage.event_log.clone());
+        let pool = self.storage.pool.clone();
+        let event_log = self.storage.event_log.clone();
         match self.check_slots(len, true) {
             // The save that needs the slot waits for it.
             Err(Error::BudgetPending { .. }) => return Ok(()),

@@ -176,7 +176,8 @@ fn follow<'a>(
     early: &mut EarlyFetch<'_, 'a>,
 ) -> Result<Started> {
     let begun = storage.clock.monotonic();
-    let (mut refused, mut asking) = (None, LeaderPoll::default());
+    let mut refused = None;
+    let mut asking = LeaderPoll::default();
     let mut responder = Responder::default();
     let mut silence = Some(Deadline::after(&*storage.clock, REPORT_AFTER));
     let mut report =
@@ -229,12 +230,11 @@ fn follow<'a>(
         if silence.take_if(|silence| silence.left(&*storage.clock).is_none()).is_some() {
             report_absent_leader(storage);
         }
-        match storage.is_spread() {
-            true => storage.notifier.wait(seen, POLL_NOTIFIED),
-            false => {
-                let waited = storage.clock.monotonic().saturating_sub(begun);
-                storage.clock.pause((waited / 8).clamp(POLL, 50 * POLL));
-            }
+        if storage.is_spread() {
+            storage.notifier.wait(seen, POLL_NOTIFIED)
+        } else {
+            let waited = storage.clock.monotonic().saturating_sub(begun);
+            storage.clock.pause((waited / 8).clamp(POLL, 50 * POLL));
         }
         // After Ctrl-C, this call may still run on its thread although the handle is closed.
         storage.check_closed()?;
@@ -250,7 +250,8 @@ fn lead(
 ) -> Result<Started> {
     withdraw_dead(storage, request.fallback)?;
     let mut earlier = own_record(storage, decision);
-    let (path, mut tries) = (storage.config.destination.display().to_string(), 0);
+    let path = storage.config.destination.display().to_string();
+    let mut tries = 0;
     // The chosen checkpoint may be deleted in the meantime. Then choose again.
     loop {
         let (record, mut elsewhere) = match earlier.take() {
@@ -317,7 +318,8 @@ const TRIES: usize = 8;
 /// one that trains alone in another directory, so the event names the directory.
 fn report_absent_leader(storage: &RankStorage) {
     let config = &storage.config;
-    let (leader, path) = (config.leader(), config.destination.display());
+    let leader = config.leader();
+    let path = config.destination.display();
     let text = if leader_waits(storage) {
         format!(
             "the restore waits for rank {leader}, which waits for other nodes or for its shard: see its log"
@@ -362,13 +364,12 @@ fn no_record(storage: &RankStorage, deadline: &Deadline) -> Error {
         format!(
             "either rank {} has not started, or {}",
             config.leader(),
-            match storage.is_spread() {
-                true =>
-                    "it waits for missing nodes (see its log), or its agent and this node's agent \
-                     cannot reach each other",
-                false =>
-                    "its node does not share this directory (several nodes need a shared \
-                     directory, connected agents, or a process group before the Checkpointer)",
+            if storage.is_spread() {
+                "it waits for missing nodes (see its log), or its agent and this node's agent \
+                     cannot reach each other"
+            } else {
+                "its node does not share this directory (several nodes need a shared \
+                     directory, connected agents, or a process group before the Checkpointer)"
             }
         ) + &absence_note(storage),
     )
@@ -377,7 +378,8 @@ fn no_record(storage: &RankStorage, deadline: &Deadline) -> Error {
 /// Removes files that only the ranks of earlier attempts needed: decisions, claims, and locks of dead
 /// starts. Nobody reads them any more, so a file that cannot be removed just stays.
 fn clear_old(storage: &RankStorage, record: &AttemptRecord) {
-    let (root, ram) = (&storage.config.home(), &storage.config.ram_dir());
+    let root = &storage.config.home();
+    let ram = &storage.config.ram_dir();
     let own = record.attempt.dir();
     // What the disk has refused is in RAM.
     let roots = [root, ram, &ram.join(FALLBACK)];
@@ -519,9 +521,10 @@ fn check_same(storage: &RankStorage, record: &AttemptRecord) -> Result<()> {
         )));
     }
     if record.replicated == storage.config.replicated.is_empty() {
-        let (who, who_not) = match record.replicated {
-            true => (Rank(storage.config.leader()), rank),
-            false => (rank, Rank(storage.config.leader())),
+        let (who, who_not) = if record.replicated {
+            (Rank(storage.config.leader()), rank)
+        } else {
+            (rank, Rank(storage.config.leader()))
         };
         return Err(Error::invalid(format!(
             "{who} declares replicated tensors and {who_not} does not: give every rank the same \

@@ -365,11 +365,13 @@ struct PassResult {
 /// thread accesses what this writes, or writes to what this reads.
 unsafe fn pass(plan: &Plan, range: Range<usize>, slot: *mut u8, work: Work) -> PassResult {
     let mut checksum = Checksum { is_wanted: work.checksum, crc: 0, before: None, slot, done: 0 };
-    let (mut parts, mut all) = (Vec::new(), Vec::new());
+    let mut parts = Vec::new();
+    let mut all = Vec::new();
     for (index, piece) in plan.pieces_in(&range) {
         let start = piece.offset.max(range.start);
         let n = piece.end().min(range.end) - start;
-        let (within, at) = (start - piece.offset, start - range.start);
+        let within = start - piece.offset;
+        let at = start - range.start;
         let float = plan.float(index).filter(|_| work.to_slot && work.checksum);
         let mut seen = Numbers::default();
         let mut look = |done: usize, bytes: &[u8]| {
@@ -396,9 +398,10 @@ unsafe fn pass(plan: &Plan, range: Range<usize>, slot: *mut u8, work: Work) -> P
                 Memory::Strided(tensor) => {
                     blocks(at, n, BLOCK_BYTES_STRIDED, &mut checksum, |done, m| {
                         let slot = slot.add(at + done);
-                        match work.to_slot {
-                            true => tensor.gather(within + done, slot, m),
-                            false => tensor.scatter(within + done, slot, m),
+                        if work.to_slot {
+                            tensor.gather(within + done, slot, m)
+                        } else {
+                            tensor.scatter(within + done, slot, m)
                         }
                         look(done, flat(done, m));
                     });

@@ -62,7 +62,8 @@ impl Region {
     /// The boxes that remain of this one without `hole`, a box inside it: at most two for each dimension.
     #[must_use]
     pub fn without(&self, hole: &Self) -> Vec<Self> {
-        let (mut left, mut core) = (Vec::new(), self.clone());
+        let mut left = Vec::new();
+        let mut core = self.clone();
         for dim in 0..self.offset.len() {
             let ends = [(core.offset[dim], hole.offset[dim]), (hole.end(dim), core.end(dim))];
             for (begin, end) in ends.into_iter().filter(|(begin, end)| begin < end) {
@@ -176,7 +177,8 @@ impl Runs {
     /// contiguous in both.
     #[must_use]
     pub fn place(&self, at: u64) -> (u64, u64) {
-        let (mut index, within) = (at / self.run, at % self.run);
+        let mut index = at / self.run;
+        let within = at % self.run;
         let mut place = self.start + within;
         for (steps, stride) in self.dims.iter().rev() {
             place += index % steps * stride;
@@ -193,12 +195,14 @@ impl Runs {
             return 0;
         }
         // Later runs lie further back in the whole tensor.
-        let (mut low, mut high) = (0, self.count());
+        let mut low = 0;
+        let mut high = self.count();
         while low < high {
             let middle = low + (high - low) / 2;
-            match self.place(middle * self.run).0 + self.run <= at {
-                true => low = middle + 1,
-                false => high = middle,
+            if self.place(middle * self.run).0 + self.run <= at {
+                low = middle + 1
+            } else {
+                high = middle
             }
         }
         if low == self.count() {
@@ -266,7 +270,8 @@ mod tests {
 
     fn by_counting(bytes: u64, global: &[u64], offset: &[u64], shape: &[u64], at: u64) -> u64 {
         let mut element = at / bytes;
-        let (mut place, mut stride) = (0, 1);
+        let mut place = 0;
+        let mut stride = 1;
         for d in (0..global.len()).rev() {
             place += (offset[d] + element % shape[d]) * stride;
             element /= shape[d];

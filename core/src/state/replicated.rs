@@ -109,7 +109,8 @@ mod tests {
     use crate::state::dtype::Dtype;
 
     fn spec(name: &str, bytes: u64) -> Arc<TensorSpec> {
-        let (name, shape) = (name.into(), vec![bytes]);
+        let name = name.into();
+        let shape = vec![bytes];
         Arc::new(TensorSpec { name, dtype: Dtype::U8, shape, part_of: None, held_by: Vec::new() })
     }
 
@@ -156,7 +157,8 @@ mod tests {
             for (size, spec) in sizes.iter().zip(&specs) {
                 loads[savers[&spec.name] as usize] += size;
             }
-            let (least, most) = (loads.iter().min().unwrap(), loads.iter().max().unwrap());
+            let least = loads.iter().min().unwrap();
+            let most = loads.iter().max().unwrap();
             prop_assert!(most - least <= sizes.iter().copied().max().unwrap_or(0), "{loads:?}");
             let turn = turn % specs.len().max(1);
             specs.rotate_left(turn);

@@ -62,7 +62,8 @@ impl PosixDir {
         bytes: &[u8],
         mut dir: Option<File>,
     ) -> Result<Created> {
-        let (dest, staged) = (self.path(name)?, staging_path(&self.root, "record"));
+        let dest = self.path(name)?;
+        let staged = staging_path(&self.root, "record");
         let file = create_staged(&staged)?;
         let written = file.write_all_at(bytes, 0).at("write", &staged);
         let published =
@@ -93,7 +94,8 @@ impl PosixDir {
 
     pub(crate) fn list(&self, dir: &str) -> Result<Vec<Entry>> {
         let path = if dir.is_empty() { self.root.clone() } else { self.path(dir)? };
-        let (mut entries, mut has_links) = (Vec::new(), false);
+        let mut entries = Vec::new();
+        let mut has_links = false;
         for entry in mount::entries(&path, self.durable).at("list", &path)? {
             // Names that are not UTF-8 are not ours.
             let Ok(name) = entry.file_name().into_string() else { continue };
@@ -181,7 +183,8 @@ pub(crate) fn source(file: File, path: PathBuf, may_direct: bool) -> Result<Box<
 }
 
 pub(super) fn same_bytes(there: &dyn Source, payload: &dyn Payload) -> Result<bool> {
-    let (mut ours, mut theirs) = (AlignedBuf::new(1), AlignedBuf::new(1));
+    let mut ours = AlignedBuf::new(1);
+    let mut theirs = AlignedBuf::new(1);
     let mut offset = 0;
     while offset < payload.len() {
         let len = usize::try_from((payload.len() - offset).min(CHUNK_BYTES)).unwrap_or(0);

@@ -99,7 +99,8 @@ impl DiskTier {
     #[must_use]
     pub fn reader(root: &Path) -> Self {
         let dir = PosixDir { root: root.into(), durable: true };
-        let (kind, leaves) = (TierKind::Disk, 0);
+        let kind = TierKind::Disk;
+        let leaves = 0;
         let (quotas, extra, has_other_hosts, is_local, open_dir) = Default::default();
         Self { dir, kind, leaves, quotas, extra, has_other_hosts, is_local, open_dir }
     }
@@ -354,7 +355,8 @@ impl Tier for DiskTier {
     }
 
     fn create(&self, name: &str, bytes: &[u8]) -> Result<Created> {
-        let (dest, open) = (self.dir.path(name)?, locked(&self.open_dir).take());
+        let dest = self.dir.path(name)?;
+        let open = locked(&self.open_dir).take();
         let created = match open.filter(|(path, _)| dest.parent() == Some(path)) {
             Some((_, dir)) => self.dir.create_new(name, bytes, Some(dir)),
             None => self.dir.create(name, bytes),

@@ -82,7 +82,8 @@ impl Version {
 
     /// Those of them that have a limit.
     fn groups(&self, membership: &str, read: &dyn Fn(&Path) -> Option<String>) -> Vec<Group> {
-        let (mut all, mut children) = (Vec::new(), Vec::<PathBuf>::new());
+        let mut all = Vec::new();
+        let mut children = Vec::<PathBuf>::new();
         for dir in self.dirs(membership) {
             let read_current = |file: &str| {
                 // While a child has changes that nobody has read, the kernel may report statistics that are

@@ -74,7 +74,9 @@ pub(crate) fn call<T: Send + 'static>(
         let mut running = locked(&server.running);
         running.is_none().then(|| *running = Some(call))
     })?;
-    let ((sender, answer), path, shared) = (mpsc::sync_channel(1), path.to_owned(), server.clone());
+    let (sender, answer) = mpsc::sync_channel(1);
+    let path = path.to_owned();
+    let shared = server.clone();
     let task = move || {
         let result = access(&path);
         *locked(&shared.running) = None;

@@ -452,7 +452,8 @@ mod tests {
     #[test]
     fn creating_directories_tolerates_concurrent_removal_of_empty_ones() {
         let dir = tempfile::tempdir().unwrap();
-        let (step, attempt) = (dir.path().join("1"), dir.path().join("1/2"));
+        let step = dir.path().join("1");
+        let attempt = dir.path().join("1/2");
         let done = std::sync::atomic::AtomicBool::new(false);
         std::thread::scope(|scope| {
             scope.spawn(|| {
@@ -462,7 +463,8 @@ mod tests {
                 }
             });
             let made: Result<()> = (0..3000).try_for_each(|_| make_dirs(&attempt, false));
-            let (from, to) = (dir.path().join("slot"), attempt.join("payload"));
+            let from = dir.path().join("slot");
+            let to = attempt.join("payload");
             File::create(&from).unwrap();
             let moved: Result<()> = (0..3000).try_for_each(|_| {
                 move_file(&from, &to, false)?;
@@ -502,7 +504,8 @@ mod tests {
             create_staged(&path).unwrap();
             path
         };
-        let (dead, ours) = (staged("4194305-00000000-0"), staged(&writer_suffix()));
+        let dead = staged("4194305-00000000-0");
+        let ours = staged(&writer_suffix());
         sweep_dead(dir.path(), Duration::from_secs(60)).unwrap();
         assert!(dead.exists() && ours.exists());
         sweep_dead(dir.path(), Duration::ZERO).unwrap();

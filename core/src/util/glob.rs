@@ -12,7 +12,8 @@ pub fn matches(pattern: &str, name: &str) -> bool {
 }
 
 fn matches_with(pattern: &[char], name: &[char], has_sets: bool) -> bool {
-    let (mut p, mut n) = (0, 0);
+    let mut p = 0;
+    let mut n = 0;
     // The last star in the pattern, and the end in `name` of what it matches so far.
     let mut star = None;
     while n < name.len() {
@@ -42,7 +43,8 @@ fn set_at(pattern: &[char], c: char) -> Option<(bool, usize)> {
     let start = 1 + usize::from(is_negated);
     // A `]` in the first place is a member.
     let end = start + 1 + pattern.get(start + 1..)?.iter().position(|c| *c == ']')?;
-    let (mut members, mut is_member) = (&pattern[start..end], false);
+    let mut members = &pattern[start..end];
+    let mut is_member = false;
     loop {
         let (range, rest) = match members {
             [low, '-', high, rest @ ..] => (*low..=*high, rest),

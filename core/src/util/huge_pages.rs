@@ -121,7 +121,8 @@ impl Drop for AlignedMap {
 /// the rest in either case.
 pub(crate) fn allocate(file: &File, range: Range<u64>) -> bool {
     let huge = HUGE_PAGE as u64;
-    let (start, end) = (range.start.next_multiple_of(huge), range.end / huge * huge);
+    let start = range.start.next_multiple_of(huge);
+    let end = range.end / huge * huge;
     let is_new =
         |meta: std::fs::Metadata| meta.len() >= FILE_BYTES_MIN && meta.blocks() * 512 <= start;
     if page_bytes() != 4096
@@ -147,12 +148,14 @@ mod tests {
     #[test]
     fn allocating_huge_pages_for_a_file_keeps_its_length_and_existing_bytes() {
         let _reserved = crate::testing::folders::reserve_shared_memory().unwrap();
-        let (file, len) = (tempfile::tempfile_in("/dev/shm").unwrap(), FILE_BYTES_MIN + 5000);
+        let file = tempfile::tempfile_in("/dev/shm").unwrap();
+        let len = FILE_BYTES_MIN + 5000;
         file.set_len(len).unwrap();
         file.write_all_at(b"kept", 0).unwrap();
         assert!(!allocate(&file, 0..len), "collapsing would copy the pages that exist");
         let is_granted = allocate(&file, 4..len);
-        let (meta, mut first) = (file.metadata().unwrap(), [0; 4]);
+        let meta = file.metadata().unwrap();
+        let mut first = [0; 4];
         file.read_exact_at(&mut first, 0).unwrap();
         assert_eq!((&first, meta.len()), (b"kept", len));
         let least = if is_granted { FILE_BYTES_MIN - HUGE_PAGE as u64 } else { 0 };

@@ -76,7 +76,8 @@ impl Owned {
     fn renew(&self) -> Result<()> {
         let mut lease = locked(&self.lease);
         let Some(lease) = lease.as_mut().filter(|_| self.is_ours()) else { return Ok(()) };
-        let (path, mut file) = (&self.path, locked(&self.file));
+        let path = &self.path;
+        let mut file = locked(&self.file);
         lease.renewals += 1;
         let _ = path.parent().map(std::fs::read_dir); // Makes an NFS client look the name up again.
         let Some(id) = file_id(path)? else { return Ok(()) };
@@ -365,8 +366,8 @@ impl Ownership {
             generation: generation.into(),
         });
         if let Some(interval) = lease.map(Lease::interval) {
-            let (lock, thread) =
-                (lock.clone(), std::thread::Builder::new().name("tierkeep-lease".into()));
+            let lock = lock.clone();
+            let thread = std::thread::Builder::new().name("tierkeep-lease".into());
             thread.spawn(move || lock.keep_renewing(interval)).at("start a thread for", path)?;
         }
         // A fork's child may find its parent's entry here. Closing that descriptor would drop the new lock.
@@ -418,7 +419,8 @@ impl Ownership {
         if lock.pid != std::process::id() {
             return;
         }
-        let (mut lease, mut file) = (locked(&lock.lease), locked(&lock.file));
+        let mut lease = locked(&lock.lease);
+        let mut file = locked(&lock.file);
         let mut table = locked(&TABLE);
         if lock.generation.load(Ordering::Acquire) == self.generation {
             // Close the file while the table is locked. Otherwise a thread that opens it meanwhile would
@@ -545,7 +547,8 @@ mod tests {
     fn two_spellings_of_one_path_are_one_lock() {
         let dir = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink(dir.path(), dir.path().join("link")).unwrap();
-        let (path, again) = (dir.path().join("lock"), dir.path().join("link/lock"));
+        let path = dir.path().join("lock");
+        let again = dir.path().join("link/lock");
         let first = Ownership::take(&path, "it", Duration::ZERO, &SystemClock).unwrap();
         let refused = Ownership::take(&again, "it", Duration::ZERO, &SystemClock).unwrap_err();
         assert!(refused.to_string().contains(&std::process::id().to_string()), "{refused}");

@@ -51,7 +51,8 @@ impl<'a> Meter<'a> {
         total: u64,
         wait: Duration,
     ) -> Self {
-        let (begun, beat_every) = (clock.monotonic(), wait / 4);
+        let begun = clock.monotonic();
+        let beat_every = wait / 4;
         let state = Mutex::new(State { bytes: 0, next_log: LOG_EVERY, next_beat: beat_every });
         Self { clock, log, what, total, begun, beat_every, state }
     }
@@ -64,8 +65,8 @@ impl<'a> Meter<'a> {
 
     /// Counts bytes. Returns whether the caller has to send a heartbeat now.
     pub(crate) fn add(&self, bytes: u64) -> bool {
-        let (mut state, elapsed) =
-            (locked(&self.state), self.clock.monotonic().saturating_sub(self.begun));
+        let mut state = locked(&self.state);
+        let elapsed = self.clock.monotonic().saturating_sub(self.begun);
         state.bytes += bytes;
         self.log.note_progress(self.clock);
         if elapsed >= state.next_log && state.bytes > 0 {
@@ -84,13 +85,10 @@ impl<'a> Meter<'a> {
         let (step, what) = self.what;
         let [done, total] = [bytes, self.total].map(|bytes| bytes as f64 / f64::from(1 << 20));
         let rate = done / elapsed.as_secs_f64();
-        let rest = match total >= done {
-            true => format!(
-                ", {:.0} %, about {:.0} s left",
-                100.0 * done / total,
-                (total - done) / rate
-            ),
-            false => String::new(),
+        let rest = if total >= done {
+            format!(", {:.0} %, about {:.0} s left", 100.0 * done / total, (total - done) / rate)
+        } else {
+            String::new()
         };
         format!("step {step}: {what}: {done:.0} MiB at {rate:.1} MiB/s{rest}")
     }

@@ -42,11 +42,10 @@ pub(crate) fn try_parallel_map<T: Sync, R: Send>(
     };
     let done = run_parallel(most, all, &failed, &run_one);
     let done = done.into_iter().map(|(_, result)| result).collect::<Result<Vec<R>>>()?;
-    match done.len() == all.len() {
-        true => Ok(done),
-        false => {
-            Err(Error::Bug("a parallel operation returned fewer results than it had tasks".into()))
-        }
+    if done.len() == all.len() {
+        Ok(done)
+    } else {
+        Err(Error::Bug("a parallel operation returned fewer results than it had tasks".into()))
     }
 }
 

@@ -38,7 +38,8 @@ pub fn path(path: impl AsRef<Path>) -> Result<PathBuf> {
 
 fn as_written(path: &Path) -> Result<PathBuf> {
     let literal = std::path::absolute(path).at("find", path)?;
-    let (typed, meant) = (path.display(), literal.display());
+    let typed = path.display();
+    let meant = literal.display();
     tracing::warn!("{typed} is interpreted as {meant}, because that directory exists");
     Ok(literal)
 }
@@ -76,7 +77,8 @@ pub fn list(text: &str) -> Vec<&str> {
 pub fn list_of(text: &str, is_item: impl Fn(&str) -> bool) -> Vec<&str> {
     let mut items = Vec::new();
     for part in text.split(',') {
-        let (mut start, mut end) = (0, 0);
+        let mut start = 0;
+        let mut end = 0;
         for word in part.split_inclusive(char::is_whitespace) {
             if is_item(word.trim()) && is_item(part[start..end].trim()) {
                 items.push(part[start..end].trim());

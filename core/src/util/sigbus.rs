@@ -81,7 +81,8 @@ extern "C" fn on_sigbus(_: c_int, info: *mut siginfo_t, _: *mut c_void) {
     // SAFETY: the kernel passes a valid `info`. The flag lives while `GUARDED` is set. The replaced page is
     // part of the guarded map, whose owner unmaps it.
     unsafe {
-        let (address, is_fault) = ((*info).si_addr() as usize, (*info).si_code > 0);
+        let address = (*info).si_addr() as usize;
+        let is_fault = (*info).si_code > 0;
         if let Some((start, end, is_detached)) = GUARDED.get()
             && is_fault
             && (start..end).contains(&address)
@@ -111,7 +112,8 @@ mod tests {
         let accesses: [fn(&mut [u8]); 2] =
             [|bytes| bytes.fill(7), |bytes| _ = std::hint::black_box(crc32fast::hash(bytes))];
         for access in accesses {
-            let (file, is_detached) = (tempfile::tempfile().unwrap(), AtomicBool::new(false));
+            let file = tempfile::tempfile().unwrap();
+            let is_detached = AtomicBool::new(false);
             file.set_len(1 << 18).unwrap();
             // SAFETY: every access is guarded.
             let mut map = unsafe { memmap2::MmapMut::map_mut(&file) }.unwrap();
@@ -128,7 +130,8 @@ mod tests {
         assert!(install());
         let file = tempfile::tempfile().unwrap();
         file.set_len(1).unwrap();
-        let (other, mut status) = (memmap2::MmapRaw::map_raw(&file).unwrap(), 0);
+        let other = memmap2::MmapRaw::map_raw(&file).unwrap();
+        let mut status = 0;
         file.set_len(0).unwrap();
         // SAFETY: the child makes only system calls and one load.
         unsafe {

@@ -20,12 +20,15 @@ pub(crate) fn home_of(user: &[u8]) -> Option<std::path::PathBuf> {
         ffi::{CStr, CString, OsStr},
         os::unix::ffi::OsStrExt,
     };
-    let (user, mut strings) = (CString::new(user).ok()?, vec![0; 1 << 16]);
-    let (mut entry, mut found) = (std::mem::MaybeUninit::uninit(), std::ptr::null_mut());
+    let user = CString::new(user).ok()?;
+    let mut strings = vec![0; 1 << 16];
+    let mut entry = std::mem::MaybeUninit::uninit();
+    let mut found = std::ptr::null_mut();
     // SAFETY: all buffers outlive the call. Afterwards `found` is null or points to the filled `entry`, whose
     // strings are null or end with a NUL in `strings`.
     let home = unsafe {
-        let (buffer, len) = (strings.as_mut_ptr(), strings.len());
+        let buffer = strings.as_mut_ptr();
+        let len = strings.len();
         libc::getpwnam_r(user.as_ptr(), entry.as_mut_ptr(), buffer, len, &raw mut found);
         CStr::from_ptr(found.as_ref().filter(|entry| !entry.pw_dir.is_null())?.pw_dir)
     };
@@ -124,8 +127,10 @@ pub(crate) fn populate_if_new(start: *mut u8, len: usize) {
         // SAFETY: `sysconf` reads no memory of ours.
         usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(4096)
     });
-    let (page, skipped) = (*PAGE, start.align_offset(*PAGE));
-    let (first, len) = (start.wrapping_add(skipped), len.saturating_sub(skipped) / page * page);
+    let page = *PAGE;
+    let skipped = start.align_offset(*PAGE);
+    let first = start.wrapping_add(skipped);
+    let len = len.saturating_sub(skipped) / page * page;
     let mut resident = 1_u8;
     // SAFETY: the kernel checks both ranges. `mincore` writes one byte for one page, and
     // `MADV_POPULATE_WRITE` leaves the content of the pages as it is.

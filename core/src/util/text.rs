@@ -57,7 +57,8 @@ fn lines(bytes: &[u8]) -> Result<String, String> {
 
 /// True if the rest of the line after `before` is a comment.
 fn ends_in_comment(before: &str) -> bool {
-    let (mut quote, mut last) = (None, ' ');
+    let mut quote = None;
+    let mut last = ' ';
     for c in before.chars() {
         match (quote, c) {
             (None, '#' | ';') if last.is_whitespace() => return true,

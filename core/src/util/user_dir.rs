@@ -30,7 +30,8 @@ pub(crate) fn make_root(root: &Path) -> Result<()> {
     if let Ok(there) = fs::metadata(root)
         && there.is_dir()
     {
-        let (owner, us) = (there.uid(), sys::files_uid());
+        let owner = there.uid();
+        let us = sys::files_uid();
         if owner == us || owner == 0 {
             return Ok(());
         }
@@ -50,7 +51,9 @@ pub(crate) fn make_root(root: &Path) -> Result<()> {
 fn outer_uid(map: &str, uid: u32) -> Option<u32> {
     map.lines().find_map(|line| {
         let mut numbers = line.split_whitespace().map(|word| word.parse::<u32>().ok());
-        let (inner, outer, count) = (numbers.next()??, numbers.next()??, numbers.next()??);
+        let inner = numbers.next()??;
+        let outer = numbers.next()??;
+        let count = numbers.next()??;
         outer.checked_add(uid.checked_sub(inner).filter(|offset| *offset < count)?)
     })
 }

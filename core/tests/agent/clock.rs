@@ -37,7 +37,8 @@ const TEN_YEARS: i64 = 10 * 365 * 86_400;
 
 /// The library, and the file that says by how much.
 fn shim(dir: &Path) -> [(&'static str, String); 2] {
-    let (source, library) = (dir.join("clock.c"), dir.join("clock.so"));
+    let source = dir.join("clock.c");
+    let library = dir.join("clock.so");
     std::fs::write(&source, SHIM).unwrap();
     let mut cc = Command::new("cc"); // Whoever built this test has one.
     let made = cc.args(["-shared", "-fPIC", "-o"]).args([&library, &source]).arg("-ldl").status();

@@ -46,7 +46,8 @@ impl Client {
     /// `None`: the agent hung up.
     fn receive(&mut self) -> Option<(Answer, Vec<OwnedFd>)> {
         loop {
-            let (mut fds, mut head) = (Vec::new(), [0; 4]);
+            let mut fds = Vec::new();
+            let mut head = [0; 4];
             self.fill(&mut head, &mut fds)?;
             let mut body = vec![0; u32::from_le_bytes(head) as usize];
             self.fill(&mut body, &mut fds)?;
@@ -350,7 +351,8 @@ fn client_with_too_many_concurrent_requests_gets_an_error() {
     let mut rejected = 0;
     client.socket.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
     loop {
-        let (mut fds, mut head) = (Vec::new(), [0; 4]);
+        let mut fds = Vec::new();
+        let mut head = [0; 4];
         if client.fill(&mut head, &mut fds).is_none() {
             break;
         }

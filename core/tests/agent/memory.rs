@@ -16,9 +16,10 @@ impl Group {
     fn new(name: &str, bytes: u64) -> Self {
         let name = format!("tierkeep-test-{}-{name}", std::process::id());
         let v1 = Path::new("/sys/fs/cgroup/memory");
-        let (dir, limit) = match v1.is_dir() {
-            true => (v1.join(name), "memory.limit_in_bytes"),
-            false => (Path::new("/sys/fs/cgroup").join(name), "memory.max"),
+        let (dir, limit) = if v1.is_dir() {
+            (v1.join(name), "memory.limit_in_bytes")
+        } else {
+            (Path::new("/sys/fs/cgroup").join(name), "memory.max")
         };
         std::fs::create_dir(&dir).expect("making a memory control group needs root");
         let group = Self(dir);

@@ -27,7 +27,8 @@ fn reads(name: &str) -> [Ask; 2] {
 
 #[test]
 fn job_agent_serves_peers_and_readers_only_its_own_run() {
-    let (disk, ram) = (tempfile::tempdir().unwrap(), tierkeep::testing::folders::ram());
+    let disk = tempfile::tempdir().unwrap();
+    let ram = tierkeep::testing::folders::ram();
     let [own, other, nested, link] =
         ["gpt", "other/gpt", "gpt/nested", "link"].map(|name| disk.path().join(name));
     for run in [&own, &other, &nested] {
@@ -38,8 +39,8 @@ fn job_agent_serves_peers_and_readers_only_its_own_run() {
     let (agent, _listener) = AgentServer::open_for_job(settings(ram.path()), &own).unwrap();
     for from in ["n1", "(a reader)"] {
         let answer = |run: &Path, ask: Ask| {
-            let (destination, uid) =
-                (run.as_os_str().as_bytes().into(), rustix::process::geteuid().as_raw());
+            let destination = run.as_os_str().as_bytes().into();
+            let uid = rustix::process::geteuid().as_raw();
             let location = wire::Site { destination, uid, ..Default::default() };
             let request = wire::Request { from: from.into(), site: Some(location), ask: Some(ask) };
             agent.answer(request).answer.unwrap()

@@ -34,7 +34,8 @@ fn memory_of_an_idle_run_is_freed_only_after_its_checkpoint_is_durable() {
     let mut settings = settings(places.ram());
     settings.idle = Duration::from_millis(200);
     let hosted = Hosted::new(settings);
-    let (run, moved) = (places.destination(), places.destination().with_extension("moved"));
+    let run = places.destination();
+    let moved = places.destination().with_extension("moved");
     let first = saved_one_that_is_not_due(&run, &places);
     // The disk is no disk for a while.
     fs::File::create(&moved).unwrap();

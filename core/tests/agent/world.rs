@@ -230,7 +230,8 @@ fn subprocess_entry_point_for_agent_tests() {
 fn train(ram: &Path) {
     let text = |name: &str| std::env::var(name).unwrap();
     let number = |name: &str| text(name).parse::<u32>().unwrap();
-    let (rank, world) = (number("TIERKEEP_TEST_RANK"), number("TIERKEEP_TEST_WORLD"));
+    let rank = number("TIERKEEP_TEST_RANK");
+    let world = number("TIERKEEP_TEST_WORLD");
     let mut config = far(Path::new(&text("TIERKEEP_TEST_DEST")), ram, rank, world);
     if std::env::var_os("TIERKEEP_TEST_DISK_EVERY").is_some() {
         config.disk_every = number("TIERKEEP_TEST_DISK_EVERY").into();

@@ -41,8 +41,10 @@ fn collector_that_wakes_after_a_new_start_or_a_pin_deletes_nothing() {
     for is_replaced in [true, false] {
         let places = Places::new();
         run(places.config(), 1..=2);
-        let (before, config) = (visible(&places.destination()), places.config());
-        let (key, disk) = (before[0].clone(), DiskTier::reader(&places.destination()));
+        let before = visible(&places.destination());
+        let config = places.config();
+        let key = before[0].clone();
+        let disk = DiskTier::reader(&places.destination());
         let frozen = Hooked::before(Arc::new(disk), move |call| {
             match call.op {
                 Op::Create if is_replaced => run(config.clone(), []),
@@ -61,7 +63,8 @@ fn collector_that_wakes_after_a_new_start_or_a_pin_deletes_nothing() {
 fn tombstone_that_a_killed_collector_left_on_a_pinned_step_is_removed() {
     let places = Places::new();
     run(places.config(), 1..=2);
-    let (key, disk) = (&visible(&places.destination())[0], DiskTier::reader(&places.destination()));
+    let key = &visible(&places.destination())[0];
+    let disk = DiskTier::reader(&places.destination());
     pin(&disk, key).unwrap();
     disk.create(&key.file(TOMBSTONE), b"").unwrap();
     run(places.config(), 3..=4);
@@ -97,9 +100,10 @@ fn read_only_step_is_logged_once_and_stops_neither_saves_nor_retention() {
             let is_meant =
                 call.name.starts_with(&step_dir(Step(1))) && call.name.ends_with(TOMBSTONE);
             let source = std::io::ErrorKind::PermissionDenied.into();
-            match is_meant && call.kind == TierKind::Disk {
-                true => Err(Error::Io { what: call.name.into(), source }),
-                false => Ok(()),
+            if is_meant && call.kind == TierKind::Disk {
+                Err(Error::Io { what: call.name.into(), source })
+            } else {
+                Ok(())
             }
         }))
     };
@@ -129,9 +133,10 @@ fn step_with_an_unreadable_metric_stays_and_displaces_no_other() {
         };
         run([1, 2]);
         let root = places.destination();
-        truncate(&match damages_note {
-            true => root.join("_notes").join(files(&root.join("_notes")).iter().min().unwrap()),
-            false => root.join(visible(&root)[0].manifest(Rank(0))),
+        truncate(&if damages_note {
+            root.join("_notes").join(files(&root.join("_notes")).iter().min().unwrap())
+        } else {
+            root.join(visible(&root)[0].manifest(Rank(0)))
         });
         run([3, 4]);
         assert_eq!(sealed(&root, places.ram()), [1, 2, 4]);

@@ -302,7 +302,8 @@ fn tagged_or_repeated_save_waits_for_a_free_buffer_instead_of_skipping() {
     let skipped = fill(1);
     let opened = Arc::new(AtomicBool::new(false));
     let opening = std::thread::spawn({
-        let (gate, opened) = (gate.clone(), opened.clone());
+        let gate = gate.clone();
+        let opened = opened.clone();
         move || {
             std::thread::sleep(Duration::from_millis(200));
             opened.store(true, Ordering::SeqCst);

@@ -43,7 +43,8 @@ fn steps_after_a_kill(
     configure: impl Fn(&Places, &mut Config) + Sync,
     pins: bool,
 ) -> Vec<u64> {
-    let (places, hangs) = (Places::new(), Arc::new(AtomicBool::new(true)));
+    let places = Places::new();
+    let hangs = Arc::new(AtomicBool::new(true));
     let slowed = |tier: Arc<dyn Tier>| -> Arc<dyn Tier> {
         let hangs = hangs.clone();
         Arc::new(Hooked::before(tier, move |call| {
@@ -137,7 +138,8 @@ fn step_in_ram_reaches_its_tier_although_the_next_start_lacks_the_setting() {
 #[test]
 fn resumed_step_to_keep_holds_its_slot_while_older_ones_are_written() {
     let Some(_time) = simulated_time() else { return };
-    let (places, hangs) = (Places::new(), Arc::new(AtomicBool::new(true)));
+    let places = Places::new();
+    let hangs = Arc::new(AtomicBool::new(true));
     let slowed = |tier: Arc<dyn Tier>| -> Arc<dyn Tier> {
         let hangs = hangs.clone();
         Arc::new(Hooked::before(tier, move |call| {
@@ -177,9 +179,11 @@ fn resumed_step_to_keep_holds_its_slot_while_older_ones_are_written() {
 /// The bucket takes nothing until the job stops at step 9, which then goes first. The next start uploads the
 /// rest. Each call to the tier `slow` takes `latency`, and `beside` runs before each seal in the bucket.
 fn steps_after_a_stop(slow: TierKind, latency: Duration, beside: fn(&Path)) -> Vec<u64> {
-    let (places, hangs) = (Places::new(), Arc::new(AtomicBool::new(true)));
+    let places = Places::new();
+    let hangs = Arc::new(AtomicBool::new(true));
     let slowed = |tier: Arc<dyn Tier>| -> Arc<dyn Tier> {
-        let (hangs, dir) = (hangs.clone(), bucket_dir(&places));
+        let hangs = hangs.clone();
+        let dir = bucket_dir(&places);
         Arc::new(Hooked::before(tier, move |call| {
             let in_bucket = call.kind == TierKind::Object;
             while in_bucket && call.op == Op::Put && hangs.load(Ordering::SeqCst) {

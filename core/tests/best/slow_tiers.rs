@@ -92,7 +92,8 @@ impl Job {
             _ => (TierKind::Object, self.bucket()),
         };
         let slowed = |tier: Arc<dyn Tier>| -> Arc<dyn Tier> {
-            let (hangs, has_begun) = (self.hangs.clone(), self.has_begun.clone());
+            let hangs = self.hangs.clone();
+            let has_begun = self.has_begun.clone();
             Arc::new(Hooked::before(tier, move |call| {
                 let mut waits = call.kind == slow && call.op == Op::Put;
                 while waits {

@@ -63,7 +63,8 @@ pub fn simulated_time() -> Option<SimulatedTime> {
 pub fn log_if_asked() {
     let Ok(filter) = EnvFilter::try_from_env("TIERKEEP_LOG") else { return };
     let stamp: fn(&mut Writer<'_>) -> std::fmt::Result = |line| {
-        let (now, node) = (tierkeep_test_os::now(), tierkeep_test_os::machine());
+        let now = tierkeep_test_os::now();
+        let node = tierkeep_test_os::machine();
         write!(line, "{:10.6}     node {}", now.as_secs_f64(), node.unwrap_or(0))
     };
     tracing_subscriber::fmt().with_env_filter(filter).with_timer(stamp).with_target(false).init();

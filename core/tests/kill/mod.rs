@@ -49,7 +49,9 @@ fn sigkill_at_any_moment_loses_no_complete_checkpoint() {
     let trials = number("TIERKEEP_KILL_TRIALS").unwrap_or(10);
     let seed = seed();
     println!("{trials} trials, TIERKEEP_TEST_SEED={seed}");
-    let (mut left, mut runs, mut sum) = (trials, 0, Sum::default());
+    let mut left = trials;
+    let mut runs = 0;
+    let mut sum = Sum::default();
     while left > 0 {
         let seed = seed.wrapping_add(runs);
         let mut random = Random(seed);
@@ -69,7 +71,8 @@ fn sigkill_of_the_agent_loses_no_checkpoint_and_does_not_stop_training() {
     let kills = number("TIERKEEP_AGENT_KILLS").unwrap_or(8);
     let seed = seed();
     println!("{kills} kills of agents, TIERKEEP_TEST_SEED={seed}");
-    let (mut runs, mut sum) = (0, Sum::default());
+    let mut runs = 0;
+    let mut sum = Sum::default();
     while sum.agents_killed < kills {
         let seed = seed.wrapping_add(runs);
         let mut random = Random(seed);
@@ -119,8 +122,11 @@ impl Run {
         let places = Places::new();
         let place = places.destination().parent().expect("parent").to_path_buf();
         let promised = Promised::default();
-        let (trials, trial, settings) = (0, None, Vec::new());
-        let (newest, has_lost_all) = (0, false);
+        let trials = 0;
+        let trial = None;
+        let settings = Vec::new();
+        let newest = 0;
+        let has_lost_all = false;
         Self {
             seed,
             random,
@@ -250,7 +256,8 @@ impl Drop for Run {
         if !std::thread::panicking() {
             return;
         }
-        let (seed, trials) = (self.seed, self.trials);
+        let seed = self.seed;
+        let trials = self.trials;
         eprintln!("--- again: TIERKEEP_TEST_SEED={seed} TIERKEEP_KILL_TRIALS={trials}");
         eprintln!("--- trial {trials} of the run: {:#?}", self.trial);
         eprintln!("--- {:?}, resumed from {}", self.promised, self.newest);

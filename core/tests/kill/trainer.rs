@@ -21,7 +21,8 @@ pub fn live(place: &Path) {
     let flag = |name: &str| number(name) == 1;
     let rank = number("TIERKEEP_TEST_RANK") as u32;
     let late = number("TIERKEEP_TEST_LATE");
-    let (lockstep, skip_if_busy) = (flag("TIERKEEP_TEST_LOCKSTEP"), flag("TIERKEEP_TEST_SKIP"));
+    let lockstep = flag("TIERKEEP_TEST_LOCKSTEP");
+    let skip_if_busy = flag("TIERKEEP_TEST_SKIP");
     let steps = number("TIERKEEP_TEST_STEPS");
     let pause = Duration::from_micros(number("TIERKEEP_TEST_STEP_MICROS"));
     let ram = PathBuf::from(std::env::var_os("TIERKEEP_TEST_RAM").expect("ram"));

@@ -35,7 +35,8 @@ use crate::{common, model::cases};
 
 /// Calls `test` with random schedules, and with those that PCT takes to find bugs of few preemptions.
 fn explore(test: impl Fn() + Clone + Send + Sync + 'static) {
-    let (count, mut config) = (30 * cases() as usize, shuttle::Config::new());
+    let count = 30 * cases() as usize;
+    let mut config = shuttle::Config::new();
     config.stack_size = 1 << 20;
     let seed = common::trials::seed();
     let random = shuttle::scheduler::RandomScheduler::new_from_seed(seed, count);
@@ -110,7 +111,8 @@ fn seal_is_true(tier: &dyn Tier, key: &CheckpointKey) {
 /// A disk that checks the seal before each operation, as if the machine died there.
 fn watched(dir: &std::path::Path, key: &CheckpointKey) -> Arc<dyn Tier> {
     let plain: Arc<dyn Tier> = Arc::new(DiskTier::open(dir).unwrap());
-    let (seen, key) = (plain.clone(), key.clone());
+    let seen = plain.clone();
+    let key = key.clone();
     switching(Arc::new(Hooked::after(plain, move |_| {
         seal_is_true(&*seen, &key);
         Ok(())
@@ -121,10 +123,13 @@ fn watched(dir: &std::path::Path, key: &CheckpointKey) -> Arc<dyn Tier> {
 fn step_is_committed_once_all_shards_exist_in_any_thread_interleaving() {
     let shards = shards();
     explore(move || {
-        let (dir, key) = (common::ram(), shards[0].manifest.identity.key());
+        let dir = common::ram();
+        let key = shards[0].manifest.identity.key();
         let tier = watched(dir.path(), &key);
         let rank = |rank: u32| {
-            let (tier, key, shards) = (tier.clone(), key.clone(), shards.clone());
+            let tier = tier.clone();
+            let key = key.clone();
+            let shards = shards.clone();
             thread::spawn(move || {
                 publish(&*tier, &shards[rank as usize]);
                 seal(&*tier, &key).unwrap()
@@ -138,11 +143,13 @@ fn step_is_committed_once_all_shards_exist_in_any_thread_interleaving() {
 fn late_commit_never_revives_a_deleted_step_in_any_thread_interleaving() {
     let shards = shards();
     explore(move || {
-        let (dir, key) = (common::ram(), shards[0].manifest.identity.key());
+        let dir = common::ram();
+        let key = shards[0].manifest.identity.key();
         let tier = switching(Arc::new(DiskTier::open(dir.path()).unwrap()));
         shards.iter().for_each(|shard| publish(&*tier, shard));
         let sealing = {
-            let (tier, key) = (tier.clone(), key.clone());
+            let tier = tier.clone();
+            let key = key.clone();
             thread::spawn(move || drop(seal(&*tier, &key))) // It may learn of the deletion.
         };
         let victim = Victim { key: key.clone(), why: "a newer step is sealed".into() };
@@ -190,7 +197,8 @@ fn ram_buffer_has_one_writer_and_is_kept_while_needed_in_any_interleaving() {
         save(&pool, NEEDED.0);
         let needed = pool.find(&key(NEEDED)).unwrap().inode();
         let saver = |first: u64| {
-            let (pool, save) = (pool.clone(), save.clone());
+            let pool = pool.clone();
+            let save = save.clone();
             thread::spawn(move || (first..first + 3).for_each(|step| save(&pool, step)))
         };
         join([10, 20, 30].map(saver).into());

@@ -61,7 +61,8 @@ type Routine = extern "C" fn(*mut c_void) -> *mut c_void;
 hooks! {
     // Time and chance.
     fn clock_gettime(clock: c_int, time: *mut timespec) -> c_int {
-        let (now, pid) = (UPTIME + now(), pid());
+        let now = UPTIME + now();
+        let pid = pid();
         *time = timespec { tv_sec: now.as_secs() as i64, tv_nsec: now.subsec_nanos().into() };
         if clock == libc::CLOCK_REALTIME {
             (*time).tv_sec += UNIX_TIME + with(|os| os.processes[pid].skew);

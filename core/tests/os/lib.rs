@@ -268,7 +268,8 @@ impl Os {
 
     /// Chooses the thread that runs after the calling one, which is `last`.
     fn next_after(&mut self, last: Tid) -> &'static AtomicU32 {
-        let (cpu, thread) = (hooks::thread_cpu(), &mut self.threads[last]);
+        let cpu = hooks::thread_cpu();
+        let thread = &mut self.threads[last];
         self.processes[thread.pid].cpu += cpu - std::mem::replace(&mut thread.cpu, cpu);
         loop {
             if self.ready.is_empty() {

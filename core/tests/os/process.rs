@@ -72,10 +72,12 @@ fn serve<S: Send + Sync + 'static>(inbox: &Arc<Inbox<S>>, state: &Arc<S>) {
         queue.1 += 1;
         queue = inbox.filled.wait_while(queue, |queue| queue.0.is_empty()).unwrap();
         queue.1 -= 1;
-        let (call, idle) = (queue.0.pop_front().unwrap(), queue.1);
+        let call = queue.0.pop_front().unwrap();
+        let idle = queue.1;
         drop(queue);
         if idle == 0 {
-            let (inbox, state) = (inbox.clone(), state.clone());
+            let inbox = inbox.clone();
+            let state = state.clone();
             std::thread::spawn(move || serve(&inbox, &state));
         }
         call(state);

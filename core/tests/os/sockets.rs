@@ -61,7 +61,8 @@ pub(super) fn connected(fd: c_int, path: &CStr) {
 }
 
 pub(super) fn accepted(listener: c_int, fd: c_int) {
-    let (pid, listener) = (pid(), number(listener));
+    let pid = pid();
+    let listener = number(listener);
     with(|os| {
         let end = os.sockets.backlogs.get_mut(&listener).and_then(VecDeque::pop_front);
         os.sockets.open.insert((pid, fd), end.expect("a connection"));

@@ -34,7 +34,8 @@ fn step(ckpt: &Checkpointer, step: u64) -> Option<Save> {
 fn train(configs: Vec<Config>, stops: bool, between: impl Fn(u64) + Sync) -> Vec<(u64, usize)> {
     let barrier = Barrier::new(configs.len());
     let run = |config: Config| {
-        let (rank, world) = (u64::from(config.rank), u64::from(config.world));
+        let rank = u64::from(config.rank);
+        let world = u64::from(config.world);
         let ckpt = Checkpointer::open(config).unwrap();
         assert_eq!(common::resume(&ckpt, &SMALL).unwrap(), 0);
         let mut saves = Vec::new();
@@ -89,7 +90,8 @@ fn assert_all_kinds(saved: &[(u64, usize)]) {
 #[test]
 fn ranks_choose_the_same_steps_for_each_tier_while_their_agents_restart() {
     let Some(_time) = simulated_time() else { return };
-    let (nodes, bucket) = (["a", "b", "c"], tempfile::tempdir().unwrap());
+    let nodes = ["a", "b", "c"];
+    let bucket = tempfile::tempdir().unwrap();
     let world = World::new(&nodes);
     let configs = configs(&bucket, |rank| world.config(nodes[rank as usize], rank, 3, 1));
     assert_all_kinds(&train(configs, false, |step| match step {
@@ -103,7 +105,8 @@ fn ranks_choose_the_same_steps_for_each_tier_while_their_agents_restart() {
 fn ranks_on_a_shared_folder_choose_the_same_steps_and_stop_together() {
     let Some(_time) = simulated_time() else { return };
     for stops in [false, true] {
-        let (folder, bucket) = (common::ram(), tempfile::tempdir().unwrap());
+        let folder = common::ram();
+        let bucket = tempfile::tempdir().unwrap();
         let rams = [(); 3].map(|()| common::ram());
         let of =
             |rank| common::config(&folder.path().join("run"), rams[rank as usize].path(), rank, 3);
@@ -114,7 +117,8 @@ fn ranks_on_a_shared_folder_choose_the_same_steps_and_stop_together() {
 #[test]
 fn disk_that_gets_ten_times_slower_gets_fewer_steps_and_blocks_no_more_saves() {
     let Some(_time) = simulated_time() else { return };
-    let (places, seconds) = (Places::without_real_disk(), Arc::new(AtomicU64::new(30)));
+    let places = Places::without_real_disk();
+    let seconds = Arc::new(AtomicU64::new(30));
     let slow = |tier: Arc<dyn Tier>| -> Arc<dyn Tier> {
         let seconds = seconds.clone();
         Arc::new(Hooked::before(tier, move |call| {
@@ -133,7 +137,8 @@ fn disk_that_gets_ten_times_slower_gets_fewer_steps_and_blocks_no_more_saves() {
     // Returns the steps that reached the disk, and the simulated seconds that saves were blocked.
     let train = |steps: std::ops::Range<u64>| {
         let sealed = || ckpt.event_log().counters.disk_sealed.load(Ordering::Relaxed);
-        let (before, mut blocked) = (sealed(), 0);
+        let before = sealed();
+        let mut blocked = 0;
         for number in steps {
             sleep(Duration::from_secs(50));
             let begun = std::time::Instant::now();

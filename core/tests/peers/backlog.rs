@@ -16,7 +16,8 @@ use crate::{
 const SLOW: u64 = 10_000;
 
 fn world() -> (Arc<World>, tempfile::TempDir) {
-    let (world, bucket) = (World::new(&["a", "b", "c"]), tempfile::tempdir().unwrap());
+    let world = World::new(&["a", "b", "c"]);
+    let bucket = tempfile::tempdir().unwrap();
     *world.bucket.lock().unwrap() = Some(format!("file://{}/run", bucket.path().display()));
     *world.bucket_rate.lock().unwrap() = Some(SLOW);
     (world, bucket)

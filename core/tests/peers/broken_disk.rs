@@ -147,7 +147,8 @@ fn recovered_disk_gets_the_run_metadata_before_the_next_checkpoint() {
 #[test]
 fn steps_reach_the_bucket_from_ram_while_a_disk_is_read_only() {
     let Some(_time) = simulated_time() else { return };
-    let (world, bucket) = (World::new(&["a", "b"]), tempfile::tempdir().unwrap());
+    let world = World::new(&["a", "b"]);
+    let bucket = tempfile::tempdir().unwrap();
     *world.bucket.lock().unwrap() = Some(format!("file://{}/run", bucket.path().display()));
     let job = start(&world, &["a", "b"]);
     assert_eq!(job.resume(), 0);
@@ -234,7 +235,8 @@ fn steps_stay_durable_on_other_disks_and_follow_retention() {
         [(2, "a", Health::Failed), (2, "b", Health::Full), (1, "a", Health::Failed)]
     {
         println!("{case:?}");
-        let (world, nodes) = (World::new(&ALL), &NODES[..ranks]);
+        let world = World::new(&ALL);
+        let nodes = &NODES[..ranks];
         let job = start(&world, nodes);
         assert_eq!(job.resume(), 0);
         job.train([1], Level::Disk);

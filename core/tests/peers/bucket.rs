@@ -119,7 +119,8 @@ fn replicated_tensors_resume_from_the_bucket_after_all_nodes_are_lost() {
     // Every rank has the tensors of rank 0, and stores one of them.
     let sizes = [40_000; 3];
     let start = |nodes: &[&str]| {
-        let (start, ranks) = (tierkeep::ids::Id::random().unwrap(), nodes.len() as u32);
+        let start = tierkeep::ids::Id::random().unwrap();
+        let ranks = nodes.len() as u32;
         let open = |(rank, node): (u32, &&str)| {
             let config = Config {
                 replicated: vec![Rule { pattern: "*".into(), ranks: (0..ranks).collect() }],

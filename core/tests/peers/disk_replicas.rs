@@ -30,7 +30,8 @@ const REPAIRED_WITHIN: Duration = Duration::from_secs(15);
 
 /// Starts one rank on each of `nodes`.
 fn open(world: &World, nodes: &[&str], setting: Option<bool>, change: impl Fn(&mut Config)) -> Job {
-    let (start, mut extra) = (Id::random().unwrap(), ExtraConfig::default());
+    let start = Id::random().unwrap();
+    let mut extra = ExtraConfig::default();
     extra.disk_replicas = setting;
     let open = |(rank, node): (u32, &&str)| {
         let mut config = world.config(node, rank, u32::try_from(nodes.len()).unwrap(), 1);
@@ -267,7 +268,8 @@ fn pinning_or_unpinning_a_step_also_applies_on_nodes_that_the_job_has_left() {
 #[test]
 fn each_long_term_checkpoint_lost_to_a_full_disk_is_logged() {
     let Some(_time) = simulated_time() else { return };
-    let (world, mut full) = (World::new(&NODES), Shares::default());
+    let world = World::new(&NODES);
+    let mut full = Shares::default();
     full.run_disk_bytes_max = Some(1);
     NODES.iter().for_each(|node| world.machine(node).host.limit(full));
     let job = start(&world, &NODES, 0, |config| config.keep_every = Some(2));
@@ -405,7 +407,8 @@ fn last_step_reaches_two_disks_after_losing_a_node_that_could_not_use_disk_repli
 #[test]
 fn disk_replica_goes_to_the_only_node_that_has_space_for_it() {
     let Some(_time) = simulated_time() else { return };
-    let (nodes, mut full) = (["a", "b", "c", "d", "e"], Shares::default());
+    let nodes = ["a", "b", "c", "d", "e"];
+    let mut full = Shares::default();
     full.run_disk_bytes_max = Some(1);
     for willing in &nodes[1..] {
         let world = World::new(&nodes);
@@ -499,7 +502,8 @@ fn reason_for_missing_disk_replicas_is_logged_once() {
 #[test]
 fn disk_replicas_leave_space_for_local_checkpoints() {
     let Some(_time) = simulated_time() else { return };
-    let (nodes, mut shares) = (["a", "b"], Shares::default());
+    let nodes = ["a", "b"];
+    let mut shares = Shares::default();
     shares.run_disk_bytes_max = Some(23 << 20); // Five shards.
     let world = World::new(&nodes);
     nodes.iter().for_each(|node| world.machine(node).host.limit(shares));
@@ -590,7 +594,8 @@ fn resumed_step_reaches_a_shared_folder_after_a_second_node_is_lost() {
 fn survivors_of_a_run_with_a_bucket_store_the_newest_step_and_drain_reports_that() {
     let Some(_time) = simulated_time() else { return };
     for (lost, has_bucket) in [("a", false), ("c", true)] {
-        let (world, bucket) = (World::new(&NODES), tempfile::tempdir().unwrap());
+        let world = World::new(&NODES);
+        let bucket = tempfile::tempdir().unwrap();
         *world.bucket.lock().unwrap() =
             has_bucket.then(|| format!("file://{}/run", bucket.path().display()));
         let job = start(&world, &NODES, 0, |config| {

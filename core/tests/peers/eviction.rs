@@ -21,7 +21,8 @@ pub(super) const STATE: [usize; 1] = [SHARD];
 
 /// Agents with room for so many tenths of a shard, and for the small files.
 pub(super) fn cluster(nodes: &[&str], tenths: u64) -> Arc<World> {
-    let (world, bytes) = (World::new(&[]), SHARD as u64 * tenths / 10 + (400 << 10));
+    let world = World::new(&[]);
+    let bytes = SHARD as u64 * tenths / 10 + (400 << 10);
     nodes.iter().for_each(|node| world.begin_with(node, Some(bytes)));
     world
 }
@@ -33,7 +34,8 @@ pub(super) fn start(
     nodes: &[&str],
     change: impl Fn(&mut Config),
 ) -> Job {
-    let (attempt_id, ranks) = (Some(Id::random().unwrap()), u32::try_from(nodes.len()).unwrap());
+    let attempt_id = Some(Id::random().unwrap());
+    let ranks = u32::try_from(nodes.len()).unwrap();
     let open = |(rank, node): (u32, &&str)| {
         let peer_wait = Duration::from_secs(30);
         let config = world.config(node, rank, ranks, 1);

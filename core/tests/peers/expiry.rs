@@ -50,7 +50,8 @@ fn restart_as_idle(world: &Arc<World>, nodes: &[&str]) {
 }
 
 pub(super) fn start(world: &World, nodes: &[&str], change: impl Fn(&mut Config)) -> Job {
-    let (attempt_id, ranks) = (Some(Id::random().unwrap()), u32::try_from(nodes.len()).unwrap());
+    let attempt_id = Some(Id::random().unwrap());
+    let ranks = u32::try_from(nodes.len()).unwrap();
     let open = |(rank, node): (u32, &&str)| {
         let config = world.config(node, rank, ranks, 1);
         let mut config = Config { attempt_id, peer_wait: Duration::from_secs(30), ..config };
@@ -169,7 +170,8 @@ fn a_deleted_run_is_freed_although_an_idle_node_does_not_answer() {
 #[test]
 fn replicas_of_a_run_without_a_disk_are_freed_after_its_upload() {
     let Some(_time) = simulated_time() else { return };
-    let (world, bucket) = (idle_at_once(&TWO), tempfile::tempdir().unwrap());
+    let world = idle_at_once(&TWO);
+    let bucket = tempfile::tempdir().unwrap();
     let url = format!("file://{}/run", bucket.path().display());
     let in_bucket = |config: &mut Config| {
         config.destination = url.clone().into();

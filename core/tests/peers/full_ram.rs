@@ -95,7 +95,8 @@ fn replica_repair_does_not_evict_existing_replicas() {
     for step in 1..=2 {
         wait(&train(&ckpt, &mut model, step), Level::Peer);
     }
-    let (a, b) = (world.machine("a"), world.machine("b"));
+    let a = world.machine("a");
+    let b = world.machine("b");
     world.cut.lock().unwrap().insert(("a".into(), "b".into()));
     wait(&train(&ckpt, &mut model, 3), Level::Ram);
     let (key, manifest) = manifest_of(&a, 3);

@@ -70,7 +70,8 @@ fn draining_a_node_that_does_not_run_rank_0_writes_the_newest_step_to_disk() {
 #[test]
 fn status_of_a_finished_run_still_shows_its_upload_and_a_lost_node_after_a_reboot() {
     let Some(_time) = simulated_time() else { return };
-    let (world, bucket) = (World::new(&NODES), tempfile::tempdir().unwrap());
+    let world = World::new(&NODES);
+    let bucket = tempfile::tempdir().unwrap();
     *world.bucket.lock().unwrap() = Some(format!("file://{}/run", bucket.path().display()));
     let job = start(&world, 0, 1);
     job.train_large([10], Level::Object);

@@ -119,7 +119,8 @@ fn explicit_job_name_must_match_on_any_node() {
 #[test]
 fn run_in_a_bucket_resumes_under_any_auto_detected_job_name() {
     let Some(_time) = simulated_time() else { return };
-    let (world, bucket) = (World::new(&ALL), tempfile::tempdir().unwrap());
+    let world = World::new(&ALL);
+    let bucket = tempfile::tempdir().unwrap();
     *world.bucket.lock().unwrap() = Some(format!("file://{}/run", bucket.path().display()));
     for (node, name, step) in [("a", "slurm:one", 0), ("c", "slurm:two", 1)] {
         let job = open(&world, node, name);
@@ -162,7 +163,8 @@ fn job_whose_path_was_reused_by_another_job_resumes_only_by_an_explicit_rollback
 fn rank_does_not_join_rank_0_of_another_job() {
     let Some(_time) = simulated_time() else { return };
     for (first, second) in [("one", "two"), ("slurm:sweep[1]", "slurm:sweep[2]")] {
-        let (world, options) = (World::new(&ALL), StartOptions::default());
+        let world = World::new(&ALL);
+        let options = StartOptions::default();
         let leader = open_rank(&world, "a", first, (0, 2));
         assert_eq!(begin(&leader, &options).unwrap(), None);
         let error = begin(&open_rank(&world, "c", second, (1, 2)), &options).unwrap_err().chain();

@@ -18,7 +18,8 @@ use crate::{
 fn every_node_writes_the_best_and_the_long_term_checkpoints_to_disk() {
     let Some(_time) = simulated_time() else { return };
     let nodes = ["a", "b", "c"];
-    let (world, start) = (World::new(&nodes), Id::random().unwrap());
+    let world = World::new(&nodes);
+    let start = Id::random().unwrap();
     let open = |(rank, node): (u32, &str)| {
         let mut config = world.config(node, rank, 3, 0);
         (config.attempt_id, config.slots) = (Some(start), 3);

@@ -8,7 +8,8 @@ use crate::{
 #[test]
 fn new_replica_does_not_evict_a_long_term_checkpoint_awaiting_upload() {
     let Some(_time) = simulated_time() else { return };
-    let (world, run) = (World::new(&["a", "b"]), BucketOnly::new());
+    let world = World::new(&["a", "b"]);
+    let run = BucketOnly::new();
     run.crash(&world, &["a"]);
     *world.slow_step.lock().unwrap() = Some(KEPT);
     run.restart(&world, &["b"], 1, KEPT);
@@ -17,7 +18,8 @@ fn new_replica_does_not_evict_a_long_term_checkpoint_awaiting_upload() {
 #[test]
 fn long_term_checkpoint_is_still_uploaded_after_a_restart_on_fewer_ranks() {
     let Some(_time) = simulated_time() else { return };
-    let (world, run) = (World::new(&["a", "b"]), BucketOnly::new());
+    let world = World::new(&["a", "b"]);
+    let run = BucketOnly::new();
     run.crash(&world, &["a", "b"]);
     *world.bucket_rate.lock().unwrap() = Some(200_000);
     run.restart(&world, &["a"], 1, 4);

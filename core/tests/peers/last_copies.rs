@@ -95,7 +95,8 @@ fn restore_fails_rather_than_evict_a_long_term_checkpoint_while_the_disk_is_full
 #[test]
 fn save_waits_for_the_upload_of_a_long_term_checkpoint_before_reusing_its_memory() {
     let Some(_time) = simulated_time() else { return };
-    let (world, run) = (cluster(&["a", "b"], 30), BucketOnly::new());
+    let world = cluster(&["a", "b"], 30);
+    let run = BucketOnly::new();
     run.crash(&world, &["a", "b"]);
     *world.slow_step.lock().unwrap() = Some(KEPT);
     run.restart(&world, &["b", "a"], 0, KEPT);

@@ -132,7 +132,8 @@ fn error_gives_the_same_advice_if_more_nodes_are_missing_than_replicas_exist() {
 #[test]
 fn permission_to_resume_from_an_older_step_in_the_bucket_is_needed_only_once() {
     let Some(_time) = simulated_time() else { return };
-    let (world, bucket) = (World::without_disk_replicas(&ALL), tempfile::tempdir().unwrap());
+    let world = World::without_disk_replicas(&ALL);
+    let bucket = tempfile::tempdir().unwrap();
     let url = Some(format!("file://{}/run", bucket.path().display()));
     for (step, bucket, level) in [(1, url.clone(), Level::Object), (2, None, Level::Disk)] {
         *world.bucket.lock().unwrap() = bucket;

@@ -34,9 +34,11 @@ fn long_poll_returns_the_next_update_without_holding_a_thread() {
     };
     let attempt = job.ckpts[0].1.attempt().unwrap().attempt.dir();
     let listens = |known: &wire::Heard| {
-        let (life, since) = (known.life.clone(), known.upto);
+        let life = known.life.clone();
+        let since = known.upto;
         let news = wire::News { attempt: attempt.clone(), life, since, wait_ms: 60_000 };
-        let (from, ask) = ("c".into(), Some(Ask::News(news)));
+        let from = "c".into();
+        let ask = Some(Ask::News(news));
         a.host.answer_now(wire::Request { from, site: Some(location.clone()), ask })
     };
     let update_of = |reply: wire::Reply| match reply.answer {

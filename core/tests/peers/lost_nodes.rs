@@ -106,7 +106,8 @@ fn step_held_only_in_the_ram_of_lost_nodes_is_abandoned_and_reported() {
 #[test]
 fn resume_does_not_silently_use_an_older_step_if_the_newest_replicas_are_unreachable() {
     let Some(_time) = simulated_time() else { return };
-    let (world, bucket) = (World::new(&NODES), tempfile::tempdir().unwrap());
+    let world = World::new(&NODES);
+    let bucket = tempfile::tempdir().unwrap();
     let url = format!("file://{}/run", bucket.path().display());
     *world.bucket.lock().unwrap() = Some(url.clone());
     let job = Job::start(&world, &NODES, 4, 1);

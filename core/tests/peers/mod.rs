@@ -230,7 +230,8 @@ fn unknown_requests_from_a_newer_agent_are_rejected_and_unknown_fields_ignored()
     let ckpt = world.open("a", 1);
     ckpt.begin(&StartOptions::default()).unwrap();
     wait(&train(&ckpt, &mut model, 1), Level::Peer);
-    let (a, b) = (world.machine("a"), world.machine("b"));
+    let a = world.machine("a");
+    let b = world.machine("b");
     let mut location = wire::Site {
         destination: a.destination().into_os_string().into_encoded_bytes(),
         uid: rustix::process::getuid().as_raw(),
@@ -260,7 +261,8 @@ fn invalid_request_to_store_a_replica_is_rejected() {
     let ckpt = world.open("a", 1);
     ckpt.begin(&StartOptions::default()).unwrap();
     wait(&train(&ckpt, &mut model, 1), Level::Peer);
-    let (a, b) = (world.machine("a"), world.machine("b"));
+    let a = world.machine("a");
+    let b = world.machine("b");
     let file = common::files(a.ram.path());
     let manifest = file.iter().find(|f| f.ends_with("rank-000000.json")).unwrap();
     let attempt = manifest.parent().unwrap().file_name().unwrap().to_str().unwrap().to_owned();
@@ -327,7 +329,8 @@ fn invalid_request_to_store_a_replica_is_rejected() {
     assert!(b.host.outgoing(&ticket).unwrap().chunk(u64::MAX).is_err());
     assert!(b.host.incoming(&ticket).is_err(), "a ticket for reading");
     let decide = |name: &str| {
-        let (attempt, name) = (attempt.clone(), name.into());
+        let attempt = attempt.clone();
+        let name = name.into();
         let text = Some("x".into());
         wire::request::Ask::Decide(wire::Decide { attempt, name, text, remove: false })
     };

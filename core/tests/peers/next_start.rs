@@ -55,7 +55,8 @@ fn saves_continue_after_the_node_of_rank_0_loses_its_ram() {
 #[test]
 fn all_ranks_resume_from_an_older_step_if_the_user_allows_it() {
     let Some(_time) = simulated_time() else { return };
-    let (world, bucket) = (World::new(&NODES), tempfile::tempdir().unwrap());
+    let world = World::new(&NODES);
+    let bucket = tempfile::tempdir().unwrap();
     let url = Some(format!("file://{}/run", bucket.path().display()));
     for (step, bucket, level) in [(2, url.clone(), Level::Object), (3, None, Level::Peer)] {
         *world.bucket.lock().unwrap() = bucket;

@@ -28,7 +28,8 @@ fn moved(nodes: &[&str], replicas: u32) -> (Config, Arc<tempfile::TempDir>) {
 
 /// The node reboots, and its agent does not start.
 fn without_agent(world: &World, node: &str) -> (Config, Arc<tempfile::TempDir>) {
-    let (config, disk) = (world.config(node, 0, 1, 0), world.machine(node).disk.clone());
+    let config = world.config(node, 0, 1, 0);
+    let disk = world.machine(node).disk.clone();
     world.lose(node);
     (Config { agent: None, ram_root: disk.path().join("ram"), ..config }, disk)
 }

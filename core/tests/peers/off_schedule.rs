@@ -40,7 +40,8 @@ fn assert_skipped(save: &Save) {
 #[test]
 fn every_rank_can_wait_for_the_upload_of_a_best_step_outside_the_upload_interval() {
     let Some(_time) = simulated_time() else { return };
-    let (world, bucket) = (World::new(&["a", "b"]), tempfile::tempdir().unwrap());
+    let world = World::new(&["a", "b"]);
+    let bucket = tempfile::tempdir().unwrap();
     start(&world, &["a", "b"], &bucket).each(|ckpt| {
         wait(&save(ckpt, 1, Some(1.0)), Level::Object);
         assert_skipped(&save(ckpt, 2, Some(2.0)));
@@ -50,7 +51,8 @@ fn every_rank_can_wait_for_the_upload_of_a_best_step_outside_the_upload_interval
 #[test]
 fn step_skipped_for_upload_is_uploaded_once_it_becomes_the_best_or_the_final_step() {
     let Some(_time) = simulated_time() else { return };
-    let (world, bucket) = (World::new(&["a", "b"]), tempfile::tempdir().unwrap());
+    let world = World::new(&["a", "b"]);
+    let bucket = tempfile::tempdir().unwrap();
     start(&world, &["a"], &bucket).each(|ckpt| {
         assert_skipped(&save(ckpt, 1, None));
         wait(&save(ckpt, 1, Some(1.0)), Level::Object);

@@ -191,7 +191,8 @@ fn replica_in_ram_is_not_overwritten_if_its_disk_copy_is_truncated() {
 #[test]
 fn only_ram_copy_is_not_overwritten_while_its_disk_write_fails() {
     let Some(_time) = simulated_time() else { return };
-    let (places, is_full) = (Places::new(), Arc::new(AtomicBool::new(true)));
+    let places = Places::new();
+    let is_full = Arc::new(AtomicBool::new(true));
     let start = |step| {
         let attempt_id = Some(tierkeep::ids::Id::random().unwrap());
         [0, 1].map(|rank| {

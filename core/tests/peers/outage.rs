@@ -128,7 +128,9 @@ fn saves_are_skipped_while_the_disk_hangs() {
     let Some(_time) = simulated_time() else { return };
     // A disk that still answers reads may be flushing its cache, and gets more time.
     for (reads_hang, allowed) in [(true, 1..3), (false, 60..63)] {
-        let (disk, ram, gate) = (tempfile::tempdir().unwrap(), common::ram(), Gate::default());
+        let disk = tempfile::tempdir().unwrap();
+        let ram = common::ram();
+        let gate = Gate::default();
         let mut config = common::config(&disk.path().join("run"), ram.path(), 0, 1);
         defaults(&mut config);
         let ckpt = Checkpointer::open_wrapped(config, &|tier| {

@@ -27,7 +27,8 @@ pub(crate) fn start_with(
 ) -> Job {
     let attempt_id = Some(Id::random().unwrap());
     let open = |rank: u32| {
-        let (node, redundancy) = (nodes[rank as usize % nodes.len()], "xor:8".parse().unwrap());
+        let node = nodes[rank as usize % nodes.len()];
+        let redundancy = "xor:8".parse().unwrap();
         let config = world.config(node, rank, ranks, 1);
         let mut config = Config {
             attempt_id,
@@ -55,7 +56,8 @@ fn events(job: &Job) -> String {
 #[test]
 fn each_node_in_turn_is_lost_and_rebuilt_from_parity() {
     let Some(_time) = simulated_time() else { return };
-    let (world, mut nodes) = (World::new(&NODES), NODES);
+    let world = World::new(&NODES);
+    let mut nodes = NODES;
     // Three nodes have two ranks, and one has one.
     let mut job = start(&world, &nodes, 7);
     assert_eq!(job.resume(), 0);

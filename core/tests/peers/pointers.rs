@@ -109,10 +109,12 @@ fn pointer_goes_to_new_nodes_if_its_nodes_are_lost() {
 fn run_without_a_disk_warns_if_its_newest_steps_may_be_on_a_lost_node() {
     let Some(_time) = simulated_time() else { return };
     for uploaded in [None, Some(10)] {
-        let (world, bucket) = (World::new(&ALL), tempfile::tempdir().unwrap());
+        let world = World::new(&ALL);
+        let bucket = tempfile::tempdir().unwrap();
         let url = format!("file://{}/run", bucket.path().display());
         let open = |node: &str| {
-            let (destination, bucket) = (url.clone().into(), Some(Bucket::new(&url, 10).unwrap()));
+            let destination = url.clone().into();
+            let bucket = Some(Bucket::new(&url, 10).unwrap());
             let config = Config { disk_every: 10, slots: 3, ..world.config(node, 0, 1, 0) };
             let ckpt = Checkpointer::open(Config { destination, bucket, ..config }).unwrap();
             Job { ckpts: vec![(node.into(), ckpt)] }
@@ -214,7 +216,8 @@ fn status_reports_a_run_whose_only_node_is_lost() {
 #[test]
 fn status_reports_that_a_run_in_a_shared_folder_would_wait_for_its_lost_nodes() {
     let Some(_time) = simulated_time() else { return };
-    let (world, folder) = (World::new(&ALL), tempfile::tempdir().unwrap());
+    let world = World::new(&ALL);
+    let folder = tempfile::tempdir().unwrap();
     let shared = |config: &mut Config| config.destination = folder.path().join("run");
     // Node b knows the run from an earlier start.
     for (nodes, step) in [(["b", "spare"], 0), (["a", "c"], 2)] {
@@ -263,7 +266,8 @@ fn node_that_was_away_learns_of_a_fresh_start() {
 #[test]
 fn start_without_replicas_warns_of_the_steps_that_a_lost_node_took_along() {
     let Some(_time) = simulated_time() else { return };
-    let (world, folder) = (World::new(&ALL), tempfile::tempdir().unwrap());
+    let world = World::new(&ALL);
+    let folder = tempfile::tempdir().unwrap();
     let settings = |config: &mut Config| {
         config.destination = folder.path().join("run");
         (config.replicas, config.disk_every) = (Some(0), 2);
@@ -320,7 +324,8 @@ fn drain_does_not_wait_for_a_rank_that_has_moved_to_another_node() {
     let job = Job::start(&world, &["b"], 1, 0);
     assert_eq!(job.resume(), 1);
     job.train([2], Level::Disk);
-    let (begun, deadline) = (std::time::Instant::now(), Duration::from_secs(60));
+    let begun = std::time::Instant::now();
+    let deadline = Duration::from_secs(60);
     let drained = world.machine("a").host.drain(deadline);
     assert!(begun.elapsed() < deadline, "{drained:?}");
     assert!(

@@ -36,7 +36,8 @@ pub(super) fn open(world: &World, node: &str) -> Reader {
 #[test]
 fn copying_a_checkpoint_from_older_agents_survives_a_node_loss() {
     let Some(_time) = simulated_time() else { return };
-    let (world, to) = (trained(1), tempfile::tempdir().unwrap());
+    let world = trained(1);
+    let to = tempfile::tempdir().unwrap();
     world.older.lock().unwrap().extend(NODES.map(String::from));
     world.begin("z");
     let (reader, (key, savers, _)) = open(&world, "z").choose_now(&Default::default()).unwrap();
@@ -56,7 +57,8 @@ fn older_step_is_not_deleted_or_read_by_default_while_the_newest_is_unreachable(
         job.train_large([step], Level::Disk);
     }
     disconnect(&world, &["c"]);
-    let (reader, mut request) = (open(&world, "a"), StartOptions::default().wish);
+    let reader = open(&world, "a");
+    let mut request = StartOptions::default().wish;
     let error = reader.choose(&request).unwrap_err().chain();
     assert!(error.contains("no answer from c") && error.contains("--step 1"), "{error}");
     assert_eq!(reader.latest_step().unwrap(), Some(Step(2)));
@@ -71,7 +73,8 @@ fn older_step_is_not_deleted_or_read_by_default_while_the_newest_is_unreachable(
 fn single_node_reader_explains_how_to_get_shards_from_other_nodes() {
     let Some(_time) = simulated_time() else { return };
     let world = trained(1);
-    let (copy, no_ram) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let copy = tempfile::tempdir().unwrap();
+    let no_ram = tempfile::tempdir().unwrap();
     let mut request = StartOptions::default().wish;
     request.step = Some(Step(2));
     let choose = |run: &Path| Reader::open(run, Some(no_ram.path())).unwrap().choose(&request);

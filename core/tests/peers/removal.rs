@@ -60,7 +60,8 @@ fn rm_must_be_forced_if_no_node_of_the_last_job_answers() {
     train(&job, [10], Level::Disk);
     settle();
     disconnect(&world, &["b"]);
-    let (had_run, error) = (has_run(&world), remove(&world).unwrap_err().chain());
+    let had_run = has_run(&world);
+    let error = remove(&world).unwrap_err().chain();
     assert!(error.contains("no answer from b") && has_run(&world) == had_run, "{error}");
     access(&world, "a").remove(&world.machine("a").destination(), false, true).unwrap();
     assert_eq!(has_run(&world), [false, true, false, false]);
@@ -69,7 +70,8 @@ fn rm_must_be_forced_if_no_node_of_the_last_job_answers() {
 #[test]
 fn delayed_rm_does_not_delete_a_new_run_or_a_restored_backup_at_the_same_path() {
     // Real time: the agent compares the times of files with its clock.
-    let (world, backup) = (trained(), tempfile::tempdir().unwrap());
+    let world = trained();
+    let backup = tempfile::tempdir().unwrap();
     let (reader, (key, savers, _)) = open(&world, "a").choose_now(&Default::default()).unwrap();
     let copy = |from: &tierkeep::Reader, to: &std::path::Path| {
         copy_out(from, &key, &savers, to, Some(backup.path()), &Default::default(), &|_| ())
@@ -118,7 +120,8 @@ fn rm_does_not_delete_user_files_or_a_different_run_at_the_same_path() {
     let Some(_time) = simulated_time() else { return };
     let world = trained();
     world.begin("e");
-    let (other, ram) = (world.machine("e").destination(), crate::common::ram());
+    let other = world.machine("e").destination();
+    let ram = crate::common::ram();
     let alone =
         tierkeep::Checkpointer::open(crate::common::config(&other, ram.path(), 0, 1)).unwrap();
     alone.begin(&Default::default()).unwrap();
@@ -165,7 +168,8 @@ fn remove_during<T>(world: &World, delay_ms: u64, start: impl FnOnce() -> T) -> 
 #[test]
 fn job_without_an_agent_waits_for_rm_and_starts_at_step_0() {
     let Some(_time) = simulated_time() else { return };
-    let (world, ram) = (trained(), crate::common::ram());
+    let world = trained();
+    let ram = crate::common::ram();
     let config = crate::common::config(&world.machine("b").destination(), ram.path(), 0, 1);
     let start = || {
         let alone = tierkeep::Checkpointer::open(config).unwrap();

@@ -63,7 +63,8 @@ fn cut_power(world: &Arc<World>, nodes: &[&str]) {
 
 /// The nodes whose RAM has a shard of `rank` at `step`.
 fn holders_of(world: &World, step: u64, rank: u32) -> Vec<String> {
-    let (dir, name) = (format!("{step:020}"), format!("rank-{rank:06}.json"));
+    let dir = format!("{step:020}");
+    let name = format!("rank-{rank:06}.json");
     let is_it =
         |file: &std::path::PathBuf| file.ends_with(&name) && file.iter().any(|part| *part == *dir);
     let mut nodes = world.holders(step);
@@ -211,7 +212,8 @@ fn step_is_replicated_after_a_resume_on_more_ranks_or_on_one_rank() {
 #[test]
 fn a_step_that_fewer_ranks_resume_from_the_bucket_gets_replicas_of_all_its_shards() {
     let Some(_time) = simulated_time() else { return };
-    let (world, bucket) = (World::new(&["a", "b", "c"]), tempfile::tempdir().unwrap());
+    let world = World::new(&["a", "b", "c"]);
+    let bucket = tempfile::tempdir().unwrap();
     *world.bucket.lock().unwrap() = Some(format!("file://{}/run", bucket.path().display()));
     let job = start(&world, &["a", "b", "c"], "copies");
     assert_eq!(resume(&job), 0);
@@ -246,7 +248,8 @@ fn lost_shard_is_replicated_again_even_if_its_rank_never_restarts() {
 #[test]
 fn a_rank_that_no_longer_saves_does_not_free_the_only_copy_of_its_shard_when_it_closes() {
     let Some(_time) = simulated_time() else { return };
-    let (nodes, world) = (["a", "b"], World::new(&["a", "b"]));
+    let nodes = ["a", "b"];
+    let world = World::new(&["a", "b"]);
     let start = |savers: &[u32]| {
         start_changed(&world, &nodes, "copies", |config| {
             (config.replicas, config.savers) = (Some(0), savers.into());

@@ -22,7 +22,8 @@ fn resume_and_protect(job: &Job) {
 #[test]
 fn diskless_job_resumes_on_fewer_ranks_within_the_documented_memory_budget() {
     let Some(_time) = simulated_time() else { return };
-    let (world, run) = (cluster(&["a", "b", "c", "d"], 50), BucketOnly::new());
+    let world = cluster(&["a", "b", "c", "d"], 50);
+    let run = BucketOnly::new();
     resume_and_train(&run.start(&world, &["a", "b", "c", "d"], |_| ()), 0, Level::Peer);
     *world.bucket_rate.lock().unwrap() = Some(50_000);
     world.lose("d");

@@ -174,7 +174,8 @@ impl World {
 
     /// The same at this moment, by whoever of its own threads it may be.
     fn lose_now(self: &Arc<Self>, name: String) {
-        let (world, gone) = (self.clone(), name.clone());
+        let world = self.clone();
+        let gone = name.clone();
         std::thread::spawn(move || world.lose(&gone));
         while !self.lost.lock().unwrap().contains(&name) {
             std::thread::yield_now();
@@ -206,7 +207,8 @@ impl World {
         let machine = self.machines.lock().unwrap().remove(name).unwrap();
         machine.host.end();
         between(&machine);
-        let (disk, ram) = (machine.disk.clone(), machine.ram.clone());
+        let disk = machine.disk.clone();
+        let ram = machine.ram.clone();
         drop(machine); // The host has its locks until the last thread of it is gone.
         self.begin_at(name, disk, ram, None);
     }
@@ -337,7 +339,8 @@ fn is_new(request: &wire::Request) -> bool {
 /// All nodes are on one machine: what is one path for all of them is one for each here.
 pub(crate) fn elsewhere(from: &Machine, to: &Machine, location: &mut wire::Site) {
     let path = String::from_utf8(location.destination.clone()).unwrap();
-    let (from, to) = (from.disk.path().to_str().unwrap(), to.disk.path().to_str().unwrap());
+    let from = from.disk.path().to_str().unwrap();
+    let to = to.disk.path().to_str().unwrap();
     location.destination = path.replace(from, to).into_bytes();
 }
 

@@ -148,11 +148,13 @@ impl Tier for Bucket {
         if !time.is_zero() {
             os::sleep(time);
         }
-        let (len, mut scratch) = (payload.len() as usize, AlignedBuf::new(0));
+        let len = payload.len() as usize;
+        let mut scratch = AlignedBuf::new(0);
         let bytes = &payload.block(0, len, &mut scratch)?[..len];
-        match self.request(name, |all| all.entry(name.into()).or_insert(bytes.into()) == bytes)? {
-            true => Ok(bucket_receipt(name, payload.len())),
-            false => Err(Error::Invalid { why: format!("{}/{name} already exists", self.url) }),
+        if self.request(name, |all| all.entry(name.into()).or_insert(bytes.into()) == bytes)? {
+            Ok(bucket_receipt(name, payload.len()))
+        } else {
+            Err(Error::Invalid { why: format!("{}/{name} already exists", self.url) })
         }
     }
 

@@ -163,7 +163,8 @@ impl Cluster {
 
     pub fn start_agent(&'static self, node: usize) {
         self.power_on(node);
-        let (ram, agents) = (self.ram(node), self.state().agents);
+        let ram = self.ram(node);
+        let agents = self.state().agents;
         let settings = {
             let State { ram_bytes_max, idle, .. } = *self.state();
             Settings { ram_bytes_max: Some(ram_bytes_max), idle, ..common::settings(&ram) }
@@ -227,7 +228,8 @@ impl Cluster {
 
     /// The nodes that gossip shows to `from` as alive, or as lost.
     pub fn members(&self, from: usize, alive: bool) -> Vec<Node> {
-        let (state, now) = (self.state(), os::now());
+        let state = self.state();
+        let now = os::now();
         let is_noticed = |since: Duration| now >= since + GOSSIP;
         let is_alive = |node: usize, machine: &Machine| {
             let is_cut = state.weather.splits(from, node) && is_noticed(state.weather.since);

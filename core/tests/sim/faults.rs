@@ -72,7 +72,8 @@ const BALLAST: &str = "ballast";
 
 impl Trial {
     pub fn strike(&mut self, fault: Fault) {
-        let (cluster, nodes) = (self.cluster, self.run.nodes.clone());
+        let cluster = self.cluster;
+        let nodes = self.run.nodes.clone();
         // Rank 0's node has more to do than the others.
         let node = if self.dice.once_in(4) { nodes[0] } else { *self.dice.pick(&nodes) };
         self.runs().for_each(|run| run.is_disturbed = true);
@@ -177,7 +178,8 @@ impl Trial {
 
     /// All nodes lose their power, and come back at once, except one or all of those of the job.
     pub fn cut_power(&mut self) {
-        let (cluster, node) = (self.cluster, *self.dice.pick(&self.run.nodes));
+        let cluster = self.cluster;
+        let node = *self.dice.pick(&self.run.nodes);
         let mut nodes = cluster.running();
         note!("the power fails, and node {node} may not be back with the others");
         process::kill(&nodes.iter().flat_map(|node| process::on(*node)).collect::<Vec<_>>());

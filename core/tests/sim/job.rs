@@ -105,9 +105,11 @@ impl Rank {
 
     /// Restores, allocates the slots and returns the step. A smaller job reads all shards.
     pub fn begin(&self, options: StartOptions) -> Pending<Outcome<u64>> {
-        let (bytes, is_default) = (self.bytes, !self.is_strict && !options.wish.accept_older);
+        let bytes = self.bytes;
+        let is_default = !self.is_strict && !options.wish.accept_older;
         self.call(move |ckpt| {
-            let (&Config { rank, world, .. }, mut step) = (ckpt.config(), 0);
+            let &Config { rank, world, .. } = ckpt.config();
+            let mut step = 0;
             let found = if is_default {
                 ckpt.begin_with(&options, Fallback::Automatic)
             } else {
@@ -166,7 +168,8 @@ impl Job {
         extra.further_slots = config.slots > 1;
         let open = || Checkpointer::open_with(config, extra).map_err(|e| e.chain());
         let trainer = Process::spawn(node, open);
-        let (bytes, last_save) = (self.shard_bytes, Arc::default());
+        let bytes = self.shard_bytes;
+        let last_save = Arc::default();
         self.ranks.push(Rank {
             number,
             node,
@@ -195,7 +198,9 @@ impl Job {
             hook(self);
         }
         let save = |rank: &Rank| {
-            let (number, bytes, last_save) = (rank.number, rank.bytes, rank.last_save.clone());
+            let number = rank.number;
+            let bytes = rank.bytes;
+            let last_save = rank.last_save.clone();
             let loss = loss.map(|it| if self.has_loss_by_rank && number > 0 { -it } else { it });
             rank.call(move |ckpt| {
                 os::sleep(Duration::from_micros(os::below(1000) as u64));

@@ -46,7 +46,8 @@ struct Large {
 
 pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     let setting = |name, default| number(name).unwrap_or(default) as usize;
-    let (count, real) = (setting("TIERKEEP_SIM_NODES", 100), setting("TIERKEEP_SIM_WHOLE", 3));
+    let count = setting("TIERKEEP_SIM_NODES", 100);
+    let real = setting("TIERKEEP_SIM_WHOLE", 3);
     cluster.state().fan_out = 64;
     os::locks::preempt_once_in(0); // Preemptions would add to the measured times.
     let mut trial = Large {
@@ -144,7 +145,9 @@ impl Large {
         expected: RangeInclusive<u64>,
         partners: &[usize],
     ) -> Outcome<Option<(Job, Vec<StandIn>)>> {
-        let (cluster, each, meter) = (self.cluster, self.ranks_a_node, self.meter());
+        let cluster = self.cluster;
+        let each = self.ranks_a_node;
+        let meter = self.meter();
         cluster.state().machines.iter_mut().for_each(|machine| machine.led = None);
         let nodes = |real| {
             let chosen = (0..).zip(&self.nodes).filter(move |(_, (_, is_real))| *is_real == real);
@@ -164,7 +167,8 @@ impl Large {
         });
         let Some(record) = decided.until(os::now() + WITHIN) else { return Ok(None) };
         let join = |(ranks, node): (std::ops::Range<u32>, usize)| {
-            let (link, record) = (Link { cluster, node, since: os::now() }, record.clone());
+            let link = Link { cluster, node, since: os::now() };
+            let record = record.clone();
             let partner = partners[(ranks.start / each) as usize];
             self.crowd.call(move |()| StandIn::join(link, partner, ranks, record))
         };
@@ -197,7 +201,8 @@ impl Large {
             return Err(format!("step {step} does not get to other nodes: {outcomes:?}"));
         }
         self.protected = Some(step);
-        let (on_peers, stand_ins) = (os::now(), all_of(saving)?);
+        let on_peers = os::now();
+        let stand_ins = all_of(saving)?;
         os::sleep(Duration::from_millis(50));
         self.print(what, on_peers, &meter);
         Ok(stand_ins)
@@ -212,7 +217,8 @@ impl Large {
     /// One relay's agent is killed while the next step is saved, and another one is replaced by an older one.
     fn fail_relays(&mut self) {
         happens!("RelaysFail");
-        let (cluster, relays) = (self.cluster, self.relays());
+        let cluster = self.cluster;
+        let relays = self.relays();
         let [killed, older] = [(); 2].map(|()| *self.dice.pick(&relays));
         cluster.state().machines[older].is_older_relay = true;
         let after = Duration::from_micros(2000 + self.dice.below(8000) as u64);
@@ -260,7 +266,8 @@ impl Large {
     /// What each node has used since `before`. The CPU time includes what gRPC would have taken.
     fn used(&self, before: &Meter) -> Vec<Usage> {
         let since = |(now, then): (Usage, &Usage)| {
-            let (sent, received) = (now.sent - then.sent, now.received - then.received);
+            let sent = now.sent - then.sent;
+            let received = now.received - then.received;
             let cpu = now.cpu.saturating_sub(then.cpu) + MESSAGE_CPU * (sent + received) as u32;
             Usage { cpu, sent, received, ..now }
         };
@@ -277,12 +284,14 @@ impl Large {
 
     fn check_requests(&self, before: &Meter) -> Outcome<()> {
         let used = self.used(before);
-        let (sent, received) = (self.most_sent(&used), used[0].received);
-        match sent <= REQUESTS_MAX && received <= REQUESTS_MAX * self.nodes.len().isqrt() as u64 {
-            true => Ok(()),
-            false => Err(format!(
+        let sent = self.most_sent(&used);
+        let received = used[0].received;
+        if sent <= REQUESTS_MAX && received <= REQUESTS_MAX * self.nodes.len().isqrt() as u64 {
+            Ok(())
+        } else {
+            Err(format!(
                 "for one save a node sends {sent} requests, and the leader gets {received}"
-            )),
+            ))
         }
     }
 
@@ -312,8 +321,8 @@ struct Usage {
 
 impl std::fmt::Display for Usage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (cpu, heap) =
-            (self.cpu.as_secs_f64(), self.pid.map_or(0, heap::peak).div_ceil(1 << 20));
+        let cpu = self.cpu.as_secs_f64();
+        let heap = self.pid.map_or(0, heap::peak).div_ceil(1 << 20);
         write!(f, "{cpu:.3} core-s, {heap} MiB, {} requests", self.sent + self.received)
     }
 }

@@ -215,7 +215,8 @@ fn a_run_directory_that_a_write_creates_survives_a_power_loss() {
 fn simulation_forbids_starting_over_after_a_power_cut_and_a_dead_node() {
     use oracle::{Nodes, Oracle, Permission};
     for (disk_replicas, is_strict) in [(0, false), (0, true), (1, false), (1, true)] {
-        let (mut oracle, nobody) = (Oracle::new(1, disk_replicas, is_strict), Nodes::new());
+        let mut oracle = Oracle::new(1, disk_replicas, is_strict);
+        let nobody = Nodes::new();
         oracle.save_begins(64);
         oracle.acknowledged(tierkeep::persist::save::Level::Disk, [0, 1, 2].into());
         oracle.disks_have_caught_up(true);

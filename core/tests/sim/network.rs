@@ -87,7 +87,8 @@ impl Link {
 
     /// Carries a message one way. At both ends it waits for those before it, and takes a nanosecond a byte.
     fn travel(&self, ends: [usize; 2], bytes: usize, deadline: Duration) -> Result<(), ErrorKind> {
-        let ([from, to], now) = (ends, os::now());
+        let [from, to] = ends;
+        let now = os::now();
         if from == to {
             return Ok(());
         }
@@ -165,11 +166,12 @@ impl Link {
         request: &wire::Request,
         within: Duration,
     ) -> Result<wire::Reply> {
-        let (sent, answer) = (request.encode_to_vec(), {
+        let sent = request.encode_to_vec();
+        let answer = {
             let machine = &self.cluster.state().machines[to];
             let ask = request.ask.as_ref().filter(|_| machine.agent.is_none());
             ask.and_then(|ask| stand_in::empty_answer(ask, machine.led.as_ref()))
-        });
+        };
         if answer.is_some() {
             return self
                 .round_trip(to, (sent.len(), within), |_| Some((wire::Reply { answer }, 0)));
@@ -219,7 +221,8 @@ impl Network for Link {
     }
 
     fn ask(&self, node: &str, mut request: wire::Request, within: Duration) -> Result<wire::Reply> {
-        let (to, ask) = (number(node), request.ask.clone().unwrap());
+        let to = number(node);
+        let ask = request.ask.clone().unwrap();
         let mut state = self.cluster.state();
 
         state.machines[self.node].sent += 1;
@@ -256,7 +259,8 @@ impl Network for Link {
         chunks: &Chunks<'_>,
     ) -> Result<()> {
         while let Some(chunk) = chunks.next() {
-            let (ticket, at) = (*ticket, chunk as u64 * chunks.chunk_bytes());
+            let ticket = *ticket;
+            let at = chunk as u64 * chunks.chunk_bytes();
             let mut bytes = vec![0; (from.len() - at).min(chunks.chunk_bytes()) as usize];
             from.read_at(at, &mut bytes)?;
             self.may_flip(&mut bytes);
@@ -265,9 +269,10 @@ impl Network for Link {
             let stored = self.call(number(node), limits, move |agent| {
                 (put_chunk(agent, &ticket, chunk, &bytes), 0)
             });
-            match stored.flatten().inspect_err(|_| chunks.again(chunk))? {
-                true => chunks.carried(chunk),
-                false => chunks.refuse(chunk),
+            if stored.flatten().inspect_err(|_| chunks.again(chunk))? {
+                chunks.carried(chunk)
+            } else {
+                chunks.refuse(chunk)
             }
         }
         Ok(())

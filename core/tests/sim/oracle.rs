@@ -137,7 +137,8 @@ impl Oracle {
 
     /// Ranks on these nodes were told that the last step has reached `level`.
     pub fn acknowledged(&mut self, level: Level, nodes: Nodes) {
-        let (replicas, step) = (self.replicas, self.last());
+        let replicas = self.replicas;
+        let step = self.last();
         step.can_reach_disk |= level != Level::Staged && !step.has_met_bad_disk;
         let (copies, may_lose) = match level {
             Level::Peer => (&mut step.ram, replicas),

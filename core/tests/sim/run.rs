@@ -107,7 +107,8 @@ impl Run {
         let ranks = (0..self.job.config.world).map(|rank| (time_of(node_of(rank)), Some(rank)));
         // Its agent may start after its trainers.
         let boot = late.map(|late| (late.after + Duration::from_secs(os::below(2) as u64), None));
-        let (begun, mut calls) = (os::now(), Vec::new());
+        let begun = os::now();
+        let mut calls = Vec::new();
         for (time, rank) in BTreeSet::from_iter(ranks.chain(boot)) {
             os::sleep((begun + time).saturating_sub(os::now()));
             match rank {
@@ -337,9 +338,10 @@ impl Run {
         let outcomes = BTreeSet::from_iter(self.job.close(CLOSE_WITHIN).within(CLOSE_WITHIN));
         note!("{} closes: {outcomes:?}", self.name);
         self.job.kill();
-        match outcomes == [Ok(true)].into() {
-            true => Ok(()),
-            false => Err(format!("the job does not close: {outcomes:?}")),
+        if outcomes == [Ok(true)].into() {
+            Ok(())
+        } else {
+            Err(format!("the job does not close: {outcomes:?}"))
         }
     }
 

@@ -63,8 +63,10 @@ pub fn check_from(first: u64, count: u64, at_once: usize, trial: Scenario) {
             number("TIERKEEP_SIM_SEEDS").unwrap_or(count),
         ),
     };
-    let (seeds, begun) = (Mutex::new(first..first + count), Instant::now());
-    let (failed, faults) = (Mutex::new(Vec::new()), Mutex::new(BTreeMap::new()));
+    let seeds = Mutex::new(first..first + count);
+    let begun = Instant::now();
+    let failed = Mutex::new(Vec::new());
+    let faults = Mutex::new(BTreeMap::new());
     let work = |worker| {
         for seed in std::iter::from_fn(|| seeds.lock().unwrap().next()) {
             let story = story(seed, worker);
@@ -92,7 +94,8 @@ pub fn check_from(first: u64, count: u64, at_once: usize, trial: Scenario) {
             thread.spawn_scoped(scope, move || work(worker)).unwrap();
         }
     });
-    let (failed, faults) = (failed.into_inner().unwrap(), faults.into_inner().unwrap());
+    let failed = failed.into_inner().unwrap();
+    let faults = faults.into_inner().unwrap();
     let took = begun.elapsed().as_secs();
     println!("{count} seeds in {took} s, {} violations; faults: {faults:?}", failed.len());
     assert!(
@@ -110,7 +113,8 @@ pub fn story(seed: u64, worker: usize) -> String {
     lock.try_lock().expect("another simulation runs this seed now");
     let _ = fs::remove_dir_all(root.join("nodes")); // Left by a run that was interrupted.
     // One thread runs at a time, and on one core they take turns several times faster.
-    let (mut core, cores) = (CpuSet::new(), cores());
+    let mut core = CpuSet::new();
+    let cores = cores();
     core.set(cores[(std::process::id() as usize + worker) % cores.len()]);
     let mut child = Command::new(std::env::current_exe().unwrap());
     child.args(["--exact", &test_name(), "--nocapture", "--quiet", "--test-threads=2"]);
@@ -130,9 +134,10 @@ pub fn story(seed: u64, worker: usize) -> String {
     // The test harness adds this line by the real clock.
     let late = format!("test {} has been running for over 60 seconds\n", test_name());
     let story = String::from_utf8_lossy(&output.stdout).replace(&late, "");
-    match output.status.success() {
-        true => story,
-        false => format!("{story}{}{}", String::from_utf8_lossy(&output.stderr), output.status),
+    if output.status.success() {
+        story
+    } else {
+        format!("{story}{}{}", String::from_utf8_lossy(&output.stderr), output.status)
     }
 }
 

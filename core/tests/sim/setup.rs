@@ -81,9 +81,10 @@ impl Setup {
             ranks_a_node: if (has_parity && is_ram_tight) || dice.once_in(6) { 2 } else { 1 },
             slots: 2,
             replicas,
-            redundancy: match has_parity {
-                true => Redundancy::Xor { nodes: *dice.pick(&[3, 8]) },
-                false => Redundancy::Copies,
+            redundancy: if has_parity {
+                Redundancy::Xor { nodes: *dice.pick(&[3, 8]) }
+            } else {
+                Redundancy::Copies
             },
             disk_every,
             keep: if disk_every > KEEP_EVERY { Keep::None } else { *dice.pick(&keeps) },

@@ -52,7 +52,9 @@ pub fn empty_answer(ask: &Ask, led: Option<&wire::Led>) -> Option<Answer> {
 /// Adds the shards of stand-ins that a node holds to its answer.
 pub fn add_shards(held: &[Shards], ask: &Ask, answer: &mut Answer) {
     for shards in held {
-        let (tier, key, ranks) = (shards.tier.into(), shards.key(), shards.ranks.clone());
+        let tier = shards.tier.into();
+        let key = shards.key();
+        let ranks = shards.ranks.clone();
         match (ask, &mut *answer) {
             (_, Answer::Inventory(all)) => {
                 let checkpoints =
@@ -97,8 +99,10 @@ impl StandIn {
         ranks: std::ops::Range<u32>,
         record: Arc<AttemptRecord>,
     ) -> Outcome<Self> {
-        let (cluster, attempt) = (link.cluster, record.attempt.dir());
-        let (mut asked, mut pause) = (link.node, Duration::from_millis(20));
+        let cluster = link.cluster;
+        let attempt = record.attempt.dir();
+        let mut asked = link.node;
+        let mut pause = Duration::from_millis(20);
         let led = loop {
             os::sleep(pause);
             if let Some(led) = cluster.state().machines[asked].led.clone() {
@@ -191,7 +195,8 @@ impl StandIn {
 
     fn ask_leader(&mut self, ask: Ask) -> Outcome<Answer> {
         let send = |to: &str, ask| {
-            let (uid, destination) = (rustix::process::geteuid().as_raw(), RUN.into());
+            let uid = rustix::process::geteuid().as_raw();
+            let destination = RUN.into();
             let location = Some(wire::Site { uid, destination, ..Default::default() });
             let request = wire::Request { from: self.link.me(), site: location, ask: Some(ask) };
             self.link.ask(to, request, WITHIN).map(|reply| reply.answer).map_err(|e| e.chain())

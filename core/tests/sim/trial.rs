@@ -74,7 +74,8 @@ pub fn prepare_with(cluster: &'static Cluster, dice: Dice, setup: Setup) -> Tria
     state.ram_bytes_max = setup.ram_bytes_max();
     drop(state);
     let run = Run::new(cluster, setup, "first", (0..setup.nodes).collect());
-    let (others, away) = (Vec::new(), Nodes::new());
+    let others = Vec::new();
+    let away = Nodes::new();
     let mut trial =
         Trial { dice, cluster, setup, run, others, away, late: None, zombies: None, starts: 0 };
     (0..setup.nodes + setup.spares).for_each(|_| _ = trial.add_node());
@@ -124,9 +125,10 @@ impl Trial {
             // Without replicas, a job has no tier that could take the place of the disk.
             // And a choice between two histories has to be written to all disks.
             let breaks = self.away.is_empty() && self.setup.replicas > 0 && self.dice.once_in(12);
-            match breaks && self.run.oracle.choice_of_history(&self.away).is_none() {
-                true => self.restart_without_disk()?,
-                false => self.restart()?,
+            if breaks && self.run.oracle.choice_of_history(&self.away).is_none() {
+                self.restart_without_disk()?
+            } else {
+                self.restart()?
             }
             if self.setup.has_neighbor {
                 self.switch_to(0);
@@ -274,9 +276,10 @@ impl Trial {
         }
         self.runs().for_each(|run| run.oracle.disk_fails());
         let ranks = &self.run.disk_errors;
-        match self.setup.replicas == 0 || BTreeSet::from_iter(ranks).len() == ranks.len() {
-            true => Ok(()),
-            false => Err(format!("a broken disk is logged more than once, by ranks {ranks:?}")),
+        if self.setup.replicas == 0 || BTreeSet::from_iter(ranks).len() == ranks.len() {
+            Ok(())
+        } else {
+            Err(format!("a broken disk is logged more than once, by ranks {ranks:?}"))
         }
     }
 
@@ -321,9 +324,10 @@ impl Trial {
         self.run.is_stuck = true; // Nothing is promised about its next steps.
         // The newer steps lack only the replicas of the node that has grown.
         let grown = self.run.job.ranks.iter().max_by_key(|rank| rank.bytes).unwrap().node;
-        match self.dice.once_in(3) {
-            true => self.strike(Fault::NodesLost),
-            false => self.lose(grown),
+        if self.dice.once_in(3) {
+            self.strike(Fault::NodesLost)
+        } else {
+            self.lose(grown)
         }
         self.clear_faults();
         Ok(())
@@ -333,7 +337,8 @@ impl Trial {
     pub fn rest(&mut self, time: Duration) -> Outcome<()> {
         note!("nothing happens for {time:?}");
         os::sleep(time);
-        let (setup, is_long) = (self.setup, time >= REPAIR_WITHIN);
+        let setup = self.setup;
+        let is_long = time >= REPAIR_WITHIN;
         for run in self.runs().filter(|_| !setup.has_older_agents) {
             if run.can_train() && run.has_only_resumed && run.oracle.head() > 0 {
                 run.oracle.resumed_step_is_protected();
@@ -375,7 +380,8 @@ impl Trial {
                 self.prefetch();
             }
         }
-        let (step, idle) = (self.run.next_step(), self.setup.job(self.cluster, "none", 1));
+        let step = self.run.next_step();
+        let idle = self.setup.job(self.cluster, "none", 1);
         self.zombies = Some((mem::replace(&mut self.run.job, idle), step));
         if self.late.is_none() && self.dice.once_in(8) {
             happens!("StartKilled");
@@ -388,8 +394,8 @@ impl Trial {
 
     /// Kills the ranks of all jobs, except on nodes that stand still.
     fn kill_jobs(&mut self) {
-        let (away, may_free) =
-            (self.away.clone(), self.setup.idle < NEVER || self.setup.is_ram_tight);
+        let away = self.away.clone();
+        let may_free = self.setup.idle < NEVER || self.setup.is_ram_tight;
         for run in self.runs() {
             run.job.kill_if(|rank| !away.contains(&rank.node));
             if may_free {
@@ -462,9 +468,10 @@ impl Trial {
         let Some((job, step)) = zombies else { return Ok(()) };
         let outcomes = job.save(step, None, Level::Peer, SAVE_WAIT).within(SAVE_WAIT);
         job.kill();
-        match outcomes.contains(&Ok(true)) && self.setup.replicas > 0 {
-            true => Err(format!("an older start was told that step {step} is on other nodes")),
-            false => Ok(()),
+        if outcomes.contains(&Ok(true)) && self.setup.replicas > 0 {
+            Err(format!("an older start was told that step {step} is on other nodes"))
+        } else {
+            Ok(())
         }
     }
 

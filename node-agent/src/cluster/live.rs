@@ -77,7 +77,8 @@ impl Difference {
     }
 
     pub(super) fn log(&self, alive: usize) {
-        let (joined, lost) = (self.joined.len(), self.lost.len());
+        let joined = self.joined.len();
+        let lost = self.lost.len();
         if joined + lost > LOGGED_MAX {
             tracing::info!("{joined} agents joined and {lost} are lost: {alive} are alive");
             return;

@@ -137,7 +137,8 @@ impl Cluster {
         let given = settings.labels.keys().map(|key| format!("{LABEL}{key}")).collect();
         let labels = found.into_iter().chain(settings.labels.clone()).map(label_entry);
         let keys = labels.collect();
-        let (name, cluster) = (settings.name.clone(), settings.cluster.clone());
+        let name = settings.name.clone();
+        let cluster = settings.cluster.clone();
         let refused = Refused::default();
         let running = Running::start(settings, keys, refused.clone(), gossip_max).await?;
         let live = running.live();
@@ -220,10 +221,7 @@ impl Cluster {
         let up = now.saturating_sub(self.running.began());
         let changed = self.running.unrest();
         let is_alone = self.live.borrow().keys().all(|(name, _)| *name == self.name);
-        let enough = match self.has_seeds && is_alone {
-            true => ALONE_AFTER,
-            false => KNOWN_AFTER,
-        };
+        let enough = if self.has_seeds && is_alone { ALONE_AFTER } else { KNOWN_AFTER };
         up >= enough && now.saturating_sub(changed) >= QUIET_FOR
     }
 
@@ -327,8 +325,10 @@ mod tests {
 
     fn settings(name: &str, seeds: &[&Settings]) -> Settings {
         let at = tierkeep::testing::ports::reserve();
-        let (name, cluster) = (name.to_owned(), "test".into());
-        let (key, labels) = (Key::new(b"key"), BTreeMap::new());
+        let name = name.to_owned();
+        let cluster = "test".into();
+        let key = Key::new(b"key");
+        let labels = BTreeMap::new();
         let seeds = seeds.iter().map(|seed| seed.advertise.to_string()).collect();
         Settings { name, cluster, key, listen: at, advertise: at, seeds, labels }
     }

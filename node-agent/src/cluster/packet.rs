@@ -232,7 +232,8 @@ mod tests {
 
     #[test]
     fn packets_without_the_cluster_key_are_ignored() {
-        let (key, other) = (Key::new(b"key"), Key::new(b"another key"));
+        let key = Key::new(b"key");
+        let other = Key::new(b"another key");
         let mut unpacking = Unpacking::new(key.clone());
         for len in 0..2 * PACKET_BYTES_MAX {
             assert!(unpacking.take(1, &noise(len, len as u64)).is_err());

@@ -130,7 +130,8 @@ impl Running {
     ) -> anyhow::Result<Arc<Self>> {
         let opened = Endpoint::open(settings.listen, settings.key.clone(), refused).await;
         let (endpoint, messages) = opened?;
-        let (name, address) = (settings.name.clone(), settings.advertise);
+        let name = settings.name.clone();
+        let address = settings.advertise;
         let own = Agent { name, life: SystemClock.unix_ms(), address, keys };
         let swim = Swim::new(&settings.cluster, own.clone(), rand::random());
         let now = Mutex::new(MembershipState {
@@ -145,8 +146,9 @@ impl Running {
             older_announced: Duration::ZERO,
             is_refusal_logged: false,
         });
-        let (live, sends, changed) =
-            (watch::Sender::new(Live::new()), Notify::new(), Notify::new());
+        let live = watch::Sender::new(Live::new());
+        let sends = Notify::new();
+        let changed = Notify::new();
         let running = Arc::new(Self {
             settings,
             gossip_max,
@@ -312,7 +314,8 @@ impl Running {
     /// Whether gossip is needed: in a small cluster, or for agents of earlier releases.
     fn needs_gossip(&self) -> bool {
         let mut now = self.now();
-        let (at, count) = (SystemClock.monotonic(), now.swim.count());
+        let at = SystemClock.monotonic();
+        let count = now.swim.count();
         if count <= self.gossip_max {
             return true;
         }
@@ -451,7 +454,8 @@ impl Running {
                     (by_swim.is_none() || by_swim != before).then(|| self.combined(&mut now));
                 (Arc::new(now.own.clone()), now.swim.changes(), all_members, now.left)
             };
-            let (life, mut difference) = (own.life, Difference::default());
+            let life = own.life;
+            let mut difference = Difference::default();
             self.live.send_modify(|live| {
                 difference = match all_members {
                     Some(all_members) => Difference::replace(live, all_members),
@@ -463,7 +467,8 @@ impl Running {
             if left {
                 return;
             }
-            let (difference, alive) = (difference.without(name), self.live.borrow().len());
+            let difference = difference.without(name);
+            let alive = self.live.borrow().len();
             if difference.is_unrest(alive) {
                 self.now().unrest = SystemClock.monotonic();
             }
@@ -525,8 +530,10 @@ impl Running {
 }
 
 fn agent((id, state): (&ChitchatId, &NodeState)) -> ((String, u64), Arc<Agent>) {
-    let (name, life) = (id.node_id.to_string(), id.generation_id);
+    let name = id.node_id.to_string();
+    let life = id.generation_id;
     let keys = state.key_values().map(|(key, value)| (key.to_owned(), value.to_owned()));
-    let (address, keys) = (id.gossip_advertise_addr, keys.collect());
+    let address = id.gossip_advertise_addr;
+    let keys = keys.collect();
     ((name.clone(), life), Arc::new(Agent { name, life, address, keys }))
 }

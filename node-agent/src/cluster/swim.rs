@@ -248,7 +248,8 @@ impl Swim {
         let own = Start { id: random.random(), revision: 0, agent: Arc::new(agent) };
         let older = Arc::new(AtomicBool::new(false));
         let notices = Notices { seen: VecDeque::new(), saw_older: older.clone() };
-        let (size, rng) = (1, StdRng::seed_from_u64(random.random()));
+        let size = 1;
+        let rng = StdRng::seed_from_u64(random.random());
         let foca = Foca::with_custom_broadcast(own, config(size), rng, PostcardCodec, notices);
         let mark = mark(cluster);
         Self {
@@ -353,8 +354,8 @@ impl Swim {
         }
         if members.len() > ANSWER_MAX {
             // Whole parts, from any one on: a part is asked for until none of its members is missing.
-            let (turn, salt) =
-                (self.random.random_range(0..ours.len()), self.random.random::<u64>());
+            let turn = self.random.random_range(0..ours.len());
+            let salt = self.random.random::<u64>();
             members.select_nth_unstable_by_key(ANSWER_MAX, |known| {
                 ((part(known.id(), ours.len()) + turn) % ours.len(), known.id().id ^ salt)
             });

@@ -56,7 +56,8 @@ pub(super) fn print(
         text::json(out, &status_json::with_health(data, health))?;
         return Ok(OK);
     }
-    let (cluster, agents) = (text::safe(cluster), text::count(reply.members.len(), "live agent"));
+    let cluster = text::safe(cluster);
+    let agents = text::count(reply.members.len(), "live agent");
     writeln!(out, "cluster {cluster}, {agents}, as {} sees it\n", text::safe(&reply.node))?;
     let mut rows = vec![["NODE", "ADDRESS", "LABELS", "NOTES"].map(String::from).to_vec()];
     rows.extend(reply.members.iter().map(|member| {

@@ -67,7 +67,8 @@ fn stranded(agent: &ControlConnection, is_spare: bool) -> Option<Failure> {
     let health = agent.health(false).ok()?;
     health.runs.iter().find_map(|run| {
         let finding = run.findings.iter().find(|finding| finding.kind == "power_loss")?;
-        let (text, advice) = (format!("{}: {}", run.run, finding.text), finding.advice.clone());
+        let text = format!("{}: {}", run.run, finding.text);
+        let advice = finding.advice.clone();
         if run.lost_nodes.is_empty() && is_spare && !run.is_running {
             print_line(&format!("warning: {text}\nhint: {advice}"));
         }

@@ -133,7 +133,8 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
 
 /// Refuses to leave only checkpoints that have a damaged copy. Their good copies may all be in RAM.
 fn check_kept(reader: &Reader, plan: &Plan) -> Result<(), Failure> {
-    let (newest, reader) = (reader.overview()?.resume, reader.node_by_node()?);
+    let newest = reader.overview()?.resume;
+    let reader = reader.node_by_node()?;
     let mut kept = survey(&reader.tiers())?;
     kept.retain(|it| it.sealed() && Some(&it.key) <= newest.as_ref());
     kept.retain(|it| plan.victims.iter().all(|(victim, _)| victim.key != it.key));

@@ -149,7 +149,8 @@ fn find<'a>(
     args: &Inspect,
     view: &'a Overview,
 ) -> Result<&'a StepInfo, Failure> {
-    let (step, attempt) = (args.which.step, args.which.attempt);
+    let step = args.which.step;
+    let attempt = args.which.attempt;
     let requested = |s: &&StepInfo| {
         step.is_none_or(|n| s.key.step.0 == n) && attempt.is_none_or(|n| s.key.attempt.number == n)
     };
@@ -236,7 +237,8 @@ fn rank(
         ]);
     }
     for tensor in elsewhere(args, manifest) {
-        let (shape, by) = (text::shape(&tensor.shape), format!("stored by rank {}", tensor.saver));
+        let shape = text::shape(&tensor.shape);
+        let by = format!("stored by rank {}", tensor.saver);
         rows.push(vec![tensor.name.clone(), tensor.dtype.clone(), shape, "-".into(), by]);
     }
     if rows.len() > 1 {

@@ -140,9 +140,10 @@ pub(crate) fn state_text(reader: &Reader, info: &StepInfo) -> String {
         Availability::Unfinished(missing) if !missing.is_empty() => {
             let ranks = text::ranges(missing);
             let s = if missing.len() == 1 { "" } else { "s" };
-            match reader.is_elsewhere(info) {
-                true => format!("rank{s} {ranks} on other nodes"),
-                false => format!("unfinished: rank{s} {ranks} missing"),
+            if reader.is_elsewhere(info) {
+                format!("rank{s} {ranks} on other nodes")
+            } else {
+                format!("unfinished: rank{s} {ranks} missing")
             }
         }
         _ => state_word(reader, info).into(),

@@ -60,7 +60,8 @@ pub(super) fn run(context: &mut Context<'_>, args: &Pin) -> Result<i32, Failure>
             .try_fold(false, |found, tier| Ok(found || TierListing::of(tier, &key)?.sealed))
             .map_err(|e: tierkeep::Error| Failure::from(e))?;
         if !is_there {
-            let (run, step) = (shell_word(context.dest), args.step);
+            let run = shell_word(context.dest);
+            let step = args.step;
             print_line(&format!(
                 "warning: {key} is only in memory, where newer steps replace it although it is \
                  pinned\nhint: `tierkeep restore {run} --step {step} --to {run}` writes it to \

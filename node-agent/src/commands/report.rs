@@ -83,14 +83,16 @@ fn collect(context: &Context<'_>) -> Result<Data, Failure> {
     timeline.add_attempts(attempts.records());
     let mut checkpoints = Vec::new();
     for info in &view.steps {
-        let (step, saved_unix_ms) = (info.key.step.0, info.saved_unix_ms);
+        let step = info.key.step.0;
+        let saved_unix_ms = info.saved_unix_ms;
         timeline.add_checkpoint(info.key.attempt.number, step, saved_unix_ms);
         if info.in_lineage && (matches!(info.reach, Availability::Whole(_)) || info.is_elsewhere())
         {
             checkpoints.push(Checkpoint { step, saved_unix_ms, tags: info.tags.clone() });
         }
     }
-    let (seconds, mut notes) = (timeline.total(), notes(&timeline));
+    let seconds = timeline.total();
+    let mut notes = notes(&timeline);
     notes.extend(
         (!is_complete).then(|| "a file in _timeline/ is damaged or could not be read".into()),
     );
@@ -104,7 +106,8 @@ fn collect(context: &Context<'_>) -> Result<Data, Failure> {
                 .map(|why| format!("start {number} skipped {}", text::safe(why))),
         );
     }
-    let (mut starts, saved) = (timeline.split(), view.resume.as_ref().map_or(0, |key| key.step.0));
+    let mut starts = timeline.split();
+    let saved = view.resume.as_ref().map_or(0, |key| key.step.0);
     let shard = view.resume.as_ref().and_then(|key| reader.shard(key, Rank(0)).ok());
     if shard.as_ref().is_some_and(has_files) {
         let mut has_failed = false;
@@ -157,7 +160,8 @@ fn advise(
 }
 
 fn notes(timeline: &Timeline) -> Vec<String> {
-    let (starts, (summed, missing)) = (timeline.split(), timeline.unlisted());
+    let starts = timeline.split();
+    let (summed, missing) = timeline.unlisted();
     let about = |applies: fn(&StartTimes) -> bool, text: &str| {
         let numbers: Vec<u32> =
             starts.iter().filter(|it| applies(it)).map(|it| it.attempt).collect();

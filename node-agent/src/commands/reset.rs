@@ -22,7 +22,8 @@ const CLOSE: Duration = Duration::from_secs(60);
 pub(super) fn run(context: &mut Context<'_>, cli: &Cli, args: &Reset) -> Result<i32, Failure> {
     let job =
         FolderJob { dest: args.dest.clone(), disk: args.disk.clone(), ..FolderJob::default() };
-    let (config, run) = (configure(cli, &job)?, shell_word(context.dest));
+    let config = configure(cli, &job)?;
+    let run = shell_word(context.dest);
     if config.bucket.is_none() {
         let hint = format!("to start it over, delete it with `tierkeep rm {run}`");
         return Err(Failure::own(USAGE, format!("{run} is not in a bucket"), hint));

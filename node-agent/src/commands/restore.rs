@@ -42,7 +42,8 @@ struct Data {
 const TRIES: usize = 20;
 
 pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Failure> {
-    let (ram_dir, options) = (context.ram_dir, context.options);
+    let ram_dir = context.ram_dir;
+    let options = context.options;
     if Access::new(None, ram_dir).is_name_of_run(&args.to) {
         return Err(Failure::own(
             FAILED,
@@ -189,7 +190,8 @@ fn copy(
     shards: &[ShardReader],
     to: &Path,
 ) -> Result<Copied, Failure> {
-    let (ram_dir, options) = (context.ram_dir, context.options);
+    let ram_dir = context.ram_dir;
+    let options = context.options;
     let bar = Bar::new("copying", shards.iter().map(|it| it.manifest().payload.length).sum());
     let copied = copy_out(from, key, savers, to, ram_dir, options, &|bytes| bar.add(bytes))?;
     if to != context.dest && (shards.iter().all(has_files) || has_other_files(from)) {
@@ -208,7 +210,8 @@ fn copy_history(
     copy_lineage(from, newest, target.home())?;
     let copy_step = |StepInfo { key, pinned, .. }: &StepInfo| -> Result<(), Failure> {
         if key != newest {
-            let (step, attempt) = (Some(key.step), Some(key.attempt.number));
+            let step = Some(key.step);
+            let attempt = Some(key.attempt.number);
             let (_, savers, _) =
                 from.choose(&ResumeRequest { step, attempt, accept_older: false })?;
             let ranks = Vec::from_iter(savers.iter().copied().map(Rank));

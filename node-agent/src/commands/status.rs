@@ -168,7 +168,8 @@ pub(super) fn notes(rank: &Rank) -> Vec<String> {
         notes.push(format!("the bucket has not answered for {time}: {trouble}"));
     }
     if rank.ram_step.is_some() && rank.copies_there < rank.copies_wanted {
-        let (there, wanted) = (rank.copies_there, rank.copies_wanted);
+        let there = rank.copies_there;
+        let wanted = rank.copies_wanted;
         notes.push(format!("{there} of {wanted} replicas on other nodes"));
     }
     let counters = rank.counters.unwrap_or_default();

@@ -119,7 +119,8 @@ fn snapshot(
 /// Breaks a text into lines of at most `columns` characters. A line that begins with a new word is indented.
 fn wrapped(text: &str, columns: usize) -> String {
     const INDENT: &str = "    ";
-    let (mut lines, mut room) = (String::new(), columns);
+    let mut lines = String::new();
+    let mut room = columns;
     for word in text.split_inclusive(' ') {
         let length = word.trim_end().chars().count();
         if length > room && room < columns {
@@ -167,7 +168,8 @@ fn rates(rank: &Rank, now: &StatusReply, before: Option<&StatusReply>) -> Option
     // Use the agent's clock, so that a slow answer does not matter. After a restart the agent's clock begins
     // at 0 again.
     let seconds = now.uptime_ms.checked_sub(before.uptime_ms).filter(|ms| *ms > 0)? as f64 / 1e3;
-    let (new, old) = (rank.counters.unwrap_or_default(), old.counters.unwrap_or_default());
+    let new = rank.counters.unwrap_or_default();
+    let old = old.counters.unwrap_or_default();
     let rate =
         |of: fn(&Counters) -> u64| of(&new).checked_sub(of(&old)).map(|n| n as f64 / seconds);
     Some(Rates {

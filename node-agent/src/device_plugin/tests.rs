@@ -81,7 +81,8 @@ async fn device_plugin_mounts_the_socket_and_reregisters_after_a_kubelet_restart
     let args = args(dir.path());
     fs::create_dir(&args.kubelet_dir).unwrap();
     let (kubelet, mut requests) = start(&args.kubelet_dir);
-    let (given, offer) = (args.clone(), offer(&args));
+    let given = args.clone();
+    let offer = offer(&args);
     let offering = tokio::spawn(async move { keep_offering(&given, &offer).await });
     let request = registered(&mut requests).await;
     assert_eq!((&*request.version, &*request.endpoint), (VERSION, OWN));
@@ -132,7 +133,8 @@ async fn device_plugin_is_healthy_during_an_agent_upgrade_and_reregisters_if_dis
     fs::create_dir(&args.kubelet_dir).unwrap();
     drop(UnixListener::bind(&args.socket).unwrap());
     let (_kubelet, mut requests) = start(&args.kubelet_dir);
-    let (given, offer) = (args.clone(), offer(&args));
+    let given = args.clone();
+    let offer = offer(&args);
     let offering = tokio::spawn(async move { keep_offering(&given, &offer).await });
     registered(&mut requests).await;
     let channel = control::channel(&args.kubelet_dir.join(OWN)).await.unwrap();
@@ -149,7 +151,8 @@ async fn device_plugin_waits_for_a_kubelet_that_starts_late() {
     let dir = tempfile::tempdir().unwrap();
     let args = args(dir.path());
     fs::create_dir(&args.kubelet_dir).unwrap();
-    let (given, offer) = (args.clone(), offer(&args));
+    let given = args.clone();
+    let offer = offer(&args);
     let offering = tokio::spawn(async move { keep_offering(&given, &offer).await });
     sleep(Duration::from_millis(100)).await;
     let (_kubelet, mut requests) = start(&args.kubelet_dir);

@@ -27,9 +27,10 @@ pub(super) fn check() -> Option<Finding> {
         }
         Ok(Agent::None { .. } | Agent::Off) => return None,
     };
-    let fix = match has_token {
-        true => NO_AGENT_ON_KUBERNETES,
-        false => "start it with `tierkeep agent`, or unset TIERKEEP_AGENT",
+    let fix = if has_token {
+        NO_AGENT_ON_KUBERNETES
+    } else {
+        "start it with `tierkeep agent`, or unset TIERKEEP_AGENT"
     };
     // People run doctor before they start the agent, so this is no error.
     Some(Finding::new(Level::Warning, topic, found).fix(fix))

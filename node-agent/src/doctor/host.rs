@@ -71,15 +71,12 @@ impl Host {
             "this is {kind}: checkpoints in its memory survive the death of a process, but not of \
              {kind}"
         );
-        let fix = match self.is_kubernetes {
-            true => {
-                "an emptyDir with medium Memory outlives containers of the pod; disk_every limits \
+        let fix = if self.is_kubernetes {
+            "an emptyDir with medium Memory outlives containers of the pod; disk_every limits \
                  how many steps are lost with the pod"
-            }
-            false => {
-                "mount the host's /dev/shm (docker: --ipc=host), so that checkpoints outlive the \
+        } else {
+            "mount the host's /dev/shm (docker: --ipc=host), so that checkpoints outlive the \
                  container"
-            }
         };
         Some(Finding::new(Level::Note, "container", text).fix(fix))
     }
@@ -90,7 +87,8 @@ impl Host {
         // The table writes a blank in a path as \040.
         let mounts = table.lines().filter_map(|line| {
             let mut words = line.split(' ').skip(3);
-            let (inside, at) = (words.next()?, words.next()?.replace("\\040", " "));
+            let inside = words.next()?;
+            let at = words.next()?.replace("\\040", " ");
             path.starts_with(&at).then(|| (at.len(), inside.to_owned()))
         });
         // If several are mounted at one place, the last one is in effect.

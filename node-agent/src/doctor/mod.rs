@@ -115,13 +115,15 @@ pub(crate) fn run(
         findings.push(Finding::new(Level::Note, "devices", found));
     }
     let count = |level| findings.iter().filter(|f| f.level == level).count();
-    let (warnings, errors) = (count(Level::Warning), count(Level::Error));
+    let warnings = count(Level::Warning);
+    let errors = count(Level::Error);
     if json {
         text::json(out, &Data { findings: &findings, warnings, errors })?;
     } else {
         text(out, &findings)?;
         out.flush()?;
-        let (w, e) = (text::count(warnings, "warning"), text::count(errors, "error"));
+        let w = text::count(warnings, "warning");
+        let e = text::count(errors, "error");
         print_line(&format!("{e}, {w}"));
     }
     Ok(if errors > 0 { FAILED } else { OK })

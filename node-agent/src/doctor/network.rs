@@ -70,9 +70,10 @@ pub(super) fn seeds(seeds: &[String], for_agent: bool) -> Vec<Finding> {
         all.push(Finding::new(Level::Note, TOPIC, text));
         return all;
     }
-    let (level, text) = match silent.len() < tried.len() {
-        true => (Level::Note, format!("{text}: {at} does not ({why})")),
-        false => (Level::Warning, format!("{text}: {at} does not ({why})")),
+    let (level, text) = if silent.len() < tried.len() {
+        (Level::Note, format!("{text}: {at} does not ({why})"))
+    } else {
+        (Level::Warning, format!("{text}: {at} does not ({why})"))
     };
     let fix = "allow TCP and UDP at that port between the agents (NetworkPolicy, firewall, \
                security group); an agent that is starting or down does not answer either";

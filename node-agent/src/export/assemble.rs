@@ -87,7 +87,8 @@ impl Worker<'_> {
             let bytes = payload.block(begin, len, &mut buffer)?;
             for job in here {
                 let [from, to] = job.piece.at;
-                let (from_here, to_here) = (from.max(begin), to.min(end));
+                let from_here = from.max(begin);
+                let to_here = to.min(end);
                 let part = |at: u64| usize::try_from(at - begin).unwrap_or(usize::MAX);
                 self.put(job, from_here - from, &bytes[part(from_here)..part(to_here)])?;
             }

@@ -45,7 +45,8 @@ impl Expression {
             Self::Tensor(name) => Some(Run { tensor: Some(name), start, stride, len }),
             Self::Zeros => Some(Run { tensor: None, start, stride, len }),
             Self::View { of, offset, dims } => {
-                let (mut rest, mut at) = (start, *offset);
+                let mut rest = start;
+                let mut at = *offset;
                 for (size, step) in dims.iter().rev() {
                     at = at.checked_add(rest.checked_rem(*size)?.checked_mul(*step)?)?;
                     rest /= size;
@@ -56,7 +57,8 @@ impl Expression {
             Self::Cat(parts) => {
                 let width =
                     parts.iter().try_fold(0_u64, |sum, (size, _)| sum.checked_add(*size))?;
-                let (row, mut at) = (start.checked_div(width)?, start % width);
+                let row = start.checked_div(width)?;
+                let mut at = start % width;
                 for (size, part) in parts {
                     if at < *size {
                         return part.run(row * size + at, stride, within(size - at));

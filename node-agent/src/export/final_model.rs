@@ -21,7 +21,8 @@ const END_HOOKS: [&str; 2] = [
 
 pub(super) fn report(export: &Export<'_>, reader: &Reader) {
     let Ok(tree) = packed::unpacked_tree(&export.sources[0]) else { return };
-    let (args, step) = (export.args, export.key.step.0);
+    let args = export.args;
+    let step = export.key.step.0;
     if let Some(Value::Str(path)) = at(&tree, "trainer/state/best_model_checkpoint")
         && let Some(best) = path.rsplit('-').next().and_then(|number| number.parse().ok())
         && best != step

@@ -290,7 +290,8 @@ impl Export<'_> {
             };
             text::json(context.out, &data)?;
         } else {
-            let (count, to) = (text::count(plan.outputs.len(), "tensor"), text::safe(&to));
+            let count = text::count(plan.outputs.len(), "tensor");
+            let to = text::safe(&to);
             writeln!(context.out, "{key}: {count}, {} written to {to}", text::bytes(bytes))?;
             for file in files {
                 writeln!(context.out, "  {}", text::safe(file))?;

@@ -27,7 +27,8 @@ const RAW: &str = "--raw exports the tensors as they are";
 /// Plans the tensors of the model that the arguments select. If the checkpoint describes that model, they
 /// have the names that the description uses.
 pub(super) fn select<'a>(export: &'a Export<'_>) -> Result<(Option<&'a Model>, Plan), Failure> {
-    let (args, models) = (export.args, &export.models);
+    let args = export.args;
+    let models = &export.models;
     let prefix = args.prefix.as_deref().unwrap_or(MODEL).trim_end_matches('/');
     let below =
         |prefix| export.plan(&TensorSelection { prefix: Some(prefix), ..export.wanted() }, true);
@@ -195,7 +196,8 @@ fn arrange(layout: &Layout, outputs: &[Output]) -> Result<Vec<Output>, Failure> 
     let untied: HashSet<_> =
         saved.values().filter(|o| !layout.tied.contains(&o.name)).map(|o| &o.stored).collect();
     saved.retain(|name, output| !layout.tied.contains(*name) || !untied.contains(&output.stored));
-    let (mut arranged, mut unchanged) = (Vec::new(), saved.clone());
+    let mut arranged = Vec::new();
+    let mut unchanged = saved.clone();
     for entry in &layout.entries {
         let names: BTreeSet<&str> = entry.of.inputs().into_iter().collect();
         let inputs: Vec<Output> =

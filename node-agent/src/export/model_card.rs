@@ -155,7 +155,8 @@ fn keep(path: &Path, existing: &str, recorded: &str) -> Result<(), Failure> {
     let parse = |text| {
         serde_json::from_str::<BTreeMap<String, Value>>(&strict_json(text)).unwrap_or_default()
     };
-    let (theirs, ours) = (parse(existing), parse(recorded));
+    let theirs = parse(existing);
+    let ours = parse(recorded);
     let is_setting = |key: &&String| {
         !key.ends_with("_version") && !key.ends_with("dtype") && *key != "use_cache"
     };

@@ -38,10 +38,8 @@ pub(super) fn without_wrappers(paths: &[String]) -> Vec<String> {
         }
     }
     let bare = |path: &String| {
-        let keys = steps(path).map(|(parent, key)| match wrapped[parent] {
-            true => &key[MODULE.len()..],
-            false => key,
-        });
+        let keys = steps(path)
+            .map(|(parent, key)| if wrapped[parent] { &key[MODULE.len()..] } else { key });
         keys.collect::<Vec<_>>().join("/")
     };
     let bare: Vec<String> = plain.iter().map(bare).collect();
@@ -61,7 +59,8 @@ fn steps(path: &str) -> impl Iterator<Item = (&str, &str)> {
 
 /// Removes `words` from `path` wherever the name of a module begins.
 fn without(path: &str, words: &[&str]) -> String {
-    let (mut left, mut rest) = (String::with_capacity(path.len()), path);
+    let mut left = String::with_capacity(path.len());
+    let mut rest = path;
     while !rest.is_empty() {
         if let Some(word) = words.iter().find(|word| rest.starts_with(**word)) {
             rest = &rest[word.len()..];

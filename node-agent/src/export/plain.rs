@@ -122,7 +122,8 @@ impl Walk<'_> {
 fn number(dtype: &str, bytes: &[u8]) -> Option<Value> {
     let mut wide = [0; 8];
     wide.get_mut(..bytes.len())?.copy_from_slice(bytes);
-    let (bits, unused) = (u64::from_le_bytes(wide), 64 - 8 * bytes.len() as u32);
+    let bits = u64::from_le_bytes(wide);
+    let unused = 64 - 8 * bytes.len() as u32;
     Some(match dtype.strip_prefix(['<', '|'])? {
         "b1" => Value::Bool(bits != 0),
         "f2" => Value::float(f16::from_bits(bits as u16).into()),

@@ -137,7 +137,8 @@ struct TensorIndex<'a> {
 impl<'a> TensorIndex<'a> {
     /// If `rank` is given, the other sources add only slices, and the tensors that they store for it.
     fn of(sources: &'a [ShardReader], rank: Option<u32>) -> Self {
-        let (mut unsharded, mut boxes) = (HashMap::new(), HashMap::<_, Vec<_>>::new());
+        let mut unsharded = HashMap::new();
+        let mut boxes = HashMap::<_, Vec<_>>::new();
         for (index, source) in sources.iter().enumerate() {
             let own = rank.filter(|rank| *rank != source.rank.0).map(|_| &sources[0]);
             let left = own.map(|own| own.left_to(source.rank));
@@ -187,7 +188,9 @@ fn output(
     };
     let shape = shape.to_vec();
     let stored = (None, path.to_owned());
-    let (pieces, is_tied, cast_from) = (vec![], false, None);
+    let pieces = vec![];
+    let is_tied = false;
+    let cast_from = None;
     let mut output = Output {
         name,
         path: path.into(),

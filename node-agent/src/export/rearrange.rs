@@ -33,7 +33,8 @@ pub(super) fn outputs(entry: &Entry, mut inputs: Vec<Output>) -> Option<Vec<Outp
     let elements = bytes.checked_div(u64::from(first.dtype.bits() / 8))?;
     let inputs: Rc<[Output]> = inputs.into();
     let slice = |index: u64| {
-        let (mut output, mut expression) = (first.clone(), entry.of.clone());
+        let mut output = first.clone();
+        let mut expression = entry.of.clone();
         if index > 0 {
             let Expression::View { offset, .. } = &mut expression else { return None };
             *offset = offset.checked_add(index.checked_mul(elements)?)?;
@@ -71,7 +72,8 @@ pub(super) fn write(
             || invalid(&format!("it refers to elements that {} does not have", input.name));
         let mut block = Vec::new();
         for (expression, range) in uses {
-            let (mut done, count) = (0, (range.end - range.start) / size as u64);
+            let mut done = 0;
+            let count = (range.end - range.start) / size as u64;
             while done < count {
                 let most = (count - done).min(BLOCK_BYTES as u64);
                 let run = expression.run(done, 1, most).ok_or_else(outside)?;

@@ -152,7 +152,8 @@ fn directory(records: &[Record], at: u64) -> Vec<u8> {
             .u64(record.len)
             .u64(record.header_at);
     }
-    let (len, count) = (fields.0.len() as u64, records.len() as u64);
+    let len = fields.0.len() as u64;
+    let count = records.len() as u64;
     fields
         .bytes(b"PK\x06\x06")
         .u64(44)

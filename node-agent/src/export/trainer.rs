@@ -29,7 +29,8 @@ pub(super) fn write(
     mut all: Plan,
     card: Option<Card>,
 ) -> Result<Outcome, Failure> {
-    let (sources, tensors) = (&export.sources, tensors(&all));
+    let sources = &export.sources;
+    let tensors = tensors(&all);
     let needed = |path| at(tree, path).ok_or_else(|| missing(path));
     let state = json(needed("trainer/state")?, sources, &tensors)?;
     let optimizer = numbered(needed("optimizer")?).ok_or_else(|| missing("optimizer/state"))?;
@@ -76,7 +77,8 @@ fn with(dict: &Value, name: &str, value: Value) -> Value {
 /// An optimizer's state with the numbers of its parameters in place of their names.
 fn numbered(optimizer: &Value) -> Option<Value> {
     let Value::List(named) = at(optimizer, "param_groups")? else { return None };
-    let (mut numbers, mut groups) = (HashMap::new(), Vec::new());
+    let mut numbers = HashMap::new();
+    let mut groups = Vec::new();
     for group in named {
         let Value::List(names) = at(group, "params")? else { return None };
         let own: Vec<Value> = (numbers.len() as i64..).take(names.len()).map(Value::Int).collect();
@@ -98,12 +100,14 @@ fn add_rng(
     key: &str,
     is_distributed: bool,
 ) -> Result<(), Failure> {
-    let (sources, include) = (slice::from_ref(shard), &[key.to_owned()]);
+    let sources = slice::from_ref(shard);
+    let include = &[key.to_owned()];
     let plan = plan(
         sources,
         &TensorSelection { include, prefix: None, rank: None, keep_names: true, rename: &[] },
     )?;
-    let (tree, tensors) = (plain(packed::unpacked_tree(shard)?, include)?, tensors(&plan));
+    let tree = plain(packed::unpacked_tree(shard)?, include)?;
+    let tensors = tensors(&plan);
     let numpy =
         tensors.get(format!("{key}/numpy/state/key").as_str()).ok_or_else(|| missing(key))?;
     let numpy = read(sources, numpy)?;

@@ -29,7 +29,8 @@ impl Signer {
 
     fn published(&self) -> Value {
         let point = self.key.public_key().as_ref(); // 4, x, y
-        let (x, y) = (url.encode(&point[1..33]), url.encode(&point[33..65]));
+        let x = url.encode(&point[1..33]);
+        let y = url.encode(&point[33..65]);
         json!({ "kty": "EC", "crv": "P-256", "alg": "ES256", "use": "sig", "kid": self.id, "x": x, "y": y })
     }
 
@@ -136,7 +137,8 @@ fn only_the_token_determines_the_namespace_of_a_trainer() {
 
 #[test]
 fn token_not_signed_by_the_cluster_is_rejected() {
-    let (signer, other) = (Signer::new("k1"), Signer::new("k1"));
+    let signer = Signer::new("k1");
+    let other = Signer::new("k1");
     let cluster = Cluster::new(&[&signer]);
     let identity = cluster.identity();
     assert!(why(&identity, &other.sign(&claims())).contains("signature does not match"));
@@ -192,7 +194,8 @@ fn signatures_of_openssl_verify_only_with_their_own_message_key_and_algorithm() 
 
 #[test]
 fn signing_keys_are_refetched_on_rotation_and_cached_during_an_outage() {
-    let (first, second) = (Signer::new("k1"), Signer::new("k2"));
+    let first = Signer::new("k1");
+    let second = Signer::new("k2");
     let cluster = Cluster::new(&[&first]);
     let keys = || {
         Keys::new(Source::File(cluster.dir.path().join("keys")), cluster.dir.path().join("copy"))

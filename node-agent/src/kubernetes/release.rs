@@ -50,7 +50,8 @@ pub(crate) fn run(out: &mut dyn Write) -> Result<i32, Failure> {
 }
 
 async fn release_all(api: &Api) -> anyhow::Result<usize> {
-    let (mut released, mut next) = (0, String::new());
+    let mut released = 0;
+    let mut next = String::new();
     loop {
         let query = [("limit", PAGE_NODES.to_string()), ("continue", next)];
         let url = reqwest::Url::parse_with_params(&format!("{}/api/v1/nodes", api.url), query)?;
@@ -59,7 +60,8 @@ async fn release_all(api: &Api) -> anyhow::Result<usize> {
         let mut requests = JoinSet::new();
         for node in page.items.into_iter().flatten().filter(|node| node.annotation(HELD).is_some())
         {
-            let (api, name) = (api.clone(), node.metadata.name);
+            let api = api.clone();
+            let name = node.metadata.name;
             requests
                 .spawn(async move { api.annotate(&name, &BTreeMap::new()).await.context(name) });
         }

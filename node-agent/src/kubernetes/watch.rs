@@ -38,7 +38,8 @@ pub(crate) enum NodeStatus {
 
 /// Reports the state of the Node `name` to `sender`, for as long as that has receivers.
 pub(crate) async fn follow(api: Api, name: String, sender: watch::Sender<NodeStatus>) {
-    let (mut pause, mut trouble) = (AGAIN.min, None);
+    let mut pause = AGAIN.min;
+    let mut trouble = None;
     while !sender.is_closed() {
         let began = SystemClock.monotonic();
         match follow_once(&api, &name, &sender).await {

@@ -103,7 +103,8 @@ impl ChunkClient {
     ) -> Result<()> {
         let trouble: Mutex<Option<Failed>> = Mutex::default();
         let work = |turn: usize| {
-            let (mut route, mut line) = (self.balancer.choose(routes, turn), None);
+            let mut route = self.balancer.choose(routes, turn);
+            let mut line = None;
             while let Some(chunk) = chunks.next() {
                 let result = match self.carry_one(routes, route, &mut line, chunk, carry) {
                     Err(e) if route != routes.main && !matches!(e, Failed::Own(_)) => {

@@ -91,9 +91,10 @@ impl Socket {
                 Err(e) => return Err(e.into()),
             }
         }
-        match all.get(1).is_some_and(|over| !over.revents().is_empty()) {
-            true => Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the agent is stopping")),
-            false => Ok(()),
+        if all.get(1).is_some_and(|over| !over.revents().is_empty()) {
+            Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the agent is stopping"))
+        } else {
+            Ok(())
         }
     }
 
@@ -114,7 +115,8 @@ impl Socket {
 
     /// Sends a part of `file` without copying its pages.
     fn send_file(&self, file: &File, at: u64, len: u64) -> io::Result<()> {
-        let (mut from, end) = (at, at + len);
+        let mut from = at;
+        let end = at + len;
         while from < end {
             let left = usize::try_from(end - from).unwrap_or(usize::MAX);
             let sent = self.patiently(PollFlags::OUT, || {

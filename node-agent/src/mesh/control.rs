@@ -81,7 +81,8 @@ impl Control {
         }
         // Drop the channel to the agent that had this address before.
         channels.retain(|(address, _), _| *address != member.address);
-        let (tls, address) = (self.tls.clone(), member.address);
+        let tls = self.tls.clone();
+        let address = member.address;
         let connect = tower::service_fn(move |_: Uri| {
             let tls = tls.clone();
             async move { connected(address, tls).await }

@@ -176,7 +176,8 @@ mod tests {
 
     #[test]
     fn truncated_http_header_is_rejected() {
-        let (asked, answered) = (request(Method::Put, &TICKET, 7, 9), answer(404, 5));
+        let asked = request(Method::Put, &TICKET, 7, 9);
+        let answered = answer(404, 5);
         for cut in 0..asked.len() {
             assert!(Request::parse(&asked.as_bytes()[..cut]).is_err(), "{cut}");
         }

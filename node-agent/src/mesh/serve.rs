@@ -190,7 +190,8 @@ impl ServerState {
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let (over, open) = std::io::pipe()?;
-        let (over, open) = (Arc::new(over.into()), Arc::new(open.into()));
+        let over = Arc::new(over.into());
+        let open = Arc::new(open.into());
         Ok(Self { host, tls, peer_addresses, questions, over, _open: open })
     }
 
@@ -315,7 +316,8 @@ impl Peer for ControlHandler {
         let place = self.questions.clone().acquire_owned().await;
         let place = place.map_err(|_| tonic::Status::unavailable("the agent is stopping"))?;
         let (answer, answered) = oneshot::channel();
-        let (host, request) = (self.host.clone(), request.into_inner());
+        let host = self.host.clone();
+        let request = request.into_inner();
         let work = move || {
             let _ = answer.send(host.answer_now(request)); // An error means that the peer has gone.
             drop(place);

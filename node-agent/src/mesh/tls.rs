@@ -138,7 +138,8 @@ impl Files {
             let all: Vec<_> = all.collect::<Result<_, _>>().map_err(|e| at(path, &e))?;
             if all.is_empty() { Err(at(path, &"the file has no certificate")) } else { Ok(all) }
         };
-        let (chain, authorities) = (certs(&self.cert)?, certs(&self.ca)?);
+        let chain = certs(&self.cert)?;
+        let authorities = certs(&self.ca)?;
         let expiry = chain.iter().filter_map(|der| super::expiry::not_after(der)).min();
         let key = || PrivateKeyDer::from_pem_file(&self.key).map_err(|e| at(&self.key, &e));
         let mut roots = RootCertStore::empty();

@@ -152,7 +152,8 @@ pub(super) fn kill_remains(tag: &str) -> Vec<i32> {
 
 /// Workers that have outlived their launcher would write into the steps of the next start.
 pub(super) fn end_remains(tag: &str) -> Result<()> {
-    let (deadline, mut pids) = (Deadline::after(&SystemClock, GRACE), kill_remains(tag));
+    let deadline = Deadline::after(&SystemClock, GRACE);
+    let mut pids = kill_remains(tag);
     if !pids.is_empty() {
         warn(format_args!("killed the processes {pids:?}, which the command has left behind"));
     }

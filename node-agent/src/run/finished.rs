@@ -109,9 +109,12 @@ impl Observed<'_> {
         let marked_ns = self.marked_ns.filter(|_| !facts.is_final);
         let problem = marked_ns.and_then(|marked| self.mixed_versions(facts, marked));
         // If files were only deleted from the last step, its checkpoint has the rest, and stays complete.
-        let differs = |old: &Listing| match facts.is_final {
-            true => self.entries.iter().any(|(name, now)| old.get(name) != Some(now)),
-            false => old != self.entries,
+        let differs = |old: &Listing| {
+            if facts.is_final {
+                self.entries.iter().any(|(name, now)| old.get(name) != Some(now))
+            } else {
+                old != self.entries
+            }
         };
         Part {
             is_changed: problem.is_some() || self.old.is_none_or(|old| differs(old.0)),

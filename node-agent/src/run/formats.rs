@@ -25,7 +25,8 @@ pub(super) fn is_dcp(name: &str) -> bool {
 /// Whether the file is complete. `None` if its format cannot show that.
 pub(super) fn is_complete(path: &Path) -> io::Result<Option<bool>> {
     let file = File::open(path)?;
-    let (len, head) = (file.metadata()?.len(), read(&file, 0, 10)?);
+    let len = file.metadata()?.len();
+    let head = read(&file, 0, 10)?;
     Ok(if head.starts_with(ZIP_START) {
         Some(zip_entries(&file).is_some_and(|entries| {
             has_all_storages(&file, &entries) && !ends_in_short_array(&file, &entries)
@@ -139,7 +140,8 @@ fn safetensors_len(file: &File, head: &[u8]) -> Option<u64> {
 fn npy_len(file: &File, at: u64) -> Option<u64> {
     let head = read(file, at, 12).ok().filter(|head| head.starts_with(NPY))?;
     let width = if *head.get(6)? == 1 { 2 } else { 4 };
-    let (start, len) = (8 + width as u64, little_endian(&head, 8, width)?);
+    let start = 8 + width as u64;
+    let len = little_endian(&head, 8, width)?;
     let header = String::from_utf8(read(file, at + start, len).ok()?).ok()?;
     let between = |before, after| Some(header.split_once(before)?.1.split_once(after)?.0);
     let dtype = between("'descr': '", '\'')?.get(1..)?;
@@ -233,11 +235,13 @@ fn zip_entries(file: &File) -> Option<Vec<ZipEntry>> {
         return None; // This archive is an entry of an unfinished one.
     }
     let directory = read(file, start + at, size).ok()?;
-    let (mut rest, mut entries) = (&directory[..], Vec::new());
+    let mut rest = &directory[..];
+    let mut entries = Vec::new();
     while rest.starts_with(b"PK\x01\x02") {
         let len = |at| Some(little_endian(rest, at, 2)? as usize);
         let name = String::from_utf8_lossy(rest.get(46..46 + len(28)?)?);
-        let (size, header_at) = (little_endian(rest, 24, 4)?, little_endian(rest, 42, 4)?);
+        let size = little_endian(rest, 24, 4)?;
+        let header_at = little_endian(rest, 42, 4)?;
         entries.push(ZipEntry { name: name.into_owned(), size, header_at: start + header_at });
         rest = rest.get(46 + len(28)? + len(30)? + len(32)?..)?;
     }

@@ -109,7 +109,8 @@ impl Group {
             return Ok(vec![own]);
         }
         let mut state = self.connections.lock().map_err(|_| failure("a thread panicked"))?;
-        let (connections, mut other) = (state.as_mut().map_err(|why| failure(&*why))?, 0);
+        let connections = state.as_mut().map_err(|why| failure(&*why))?;
+        let mut other = 0;
         let mut exchange = || -> io::Result<Vec<T>> {
             let mut line = serde_json::to_string(&own)?;
             if let Some(leader) = connections.get_mut(&0) {

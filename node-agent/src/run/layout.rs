@@ -102,7 +102,8 @@ fn digits<'a>(pattern: &str, name: &'a str) -> Option<&'a str> {
     };
     let mut at = 0;
     name.split_inclusive(|c: char| !c.is_ascii_digit()).find_map(|piece| {
-        let (start, number) = (at, piece.trim_end_matches(|c: char| !c.is_ascii_digit()));
+        let start = at;
+        let number = piece.trim_end_matches(|c: char| !c.is_ascii_digit());
         at += piece.len();
         let fits = number.parse::<u64>().is_ok()
             && glob::matches(before, &name[..start])
@@ -191,7 +192,8 @@ impl Pointer {
     /// The same, but an absolute path of `step` in another folder becomes that in `folder`.
     pub(super) fn relocated(&self, folder: &Path, step: &str) -> Self {
         let (Self::Text(text) | Self::Link(text)) = self;
-        let (old, new) = (text.trim(), folder.canonicalize().ok());
+        let old = text.trim();
+        let new = folder.canonicalize().ok();
         let is_path = old.starts_with('/') && !old.contains('\n') && self.target() == step;
         let has_moved = Path::new(old).parent().and_then(|dir| dir.canonicalize().ok()) != new;
         let new = new.filter(|_| is_path && has_moved).map(|folder| folder.join(step));
@@ -470,16 +472,19 @@ impl Folder {
     }
 
     pub(super) fn candidate(&self, name: &str) -> Option<Candidate> {
-        let (path, (layout, digits)) = (self.path.join(name), self.find(name)?);
+        let path = self.path.join(name);
+        let (layout, digits) = self.find(name)?;
         let metadata = path.symlink_metadata().ok()?;
-        let (is_file, is_link) = (metadata.is_file(), metadata.is_symlink());
+        let is_file = metadata.is_file();
+        let is_link = metadata.is_symlink();
         let may_be_file = self.is_described || name.contains('.');
         let is_alias = |link: Pointer| link.target() != name && self.find(link.target()).is_some();
         let is_foreign_link = is_link && !Pointer::read(&path).is_some_and(is_alias);
         if !(metadata.is_dir() || is_file && may_be_file || is_foreign_link) {
             return None;
         }
-        let (modified, marked) = (std::cell::Cell::new(0), std::cell::Cell::new(None));
+        let modified = std::cell::Cell::new(0);
+        let marked = std::cell::Cell::new(None);
         let version = |file: &Path| {
             let found = file.symlink_metadata().ok()?;
             let is_pending = file.ends_with(ORBAX)
@@ -501,7 +506,8 @@ impl Folder {
             }),
             Marker::Latest(file) => {
                 let file = self.path.join(file);
-                let (version, pointer) = (version(&file)?, Pointer::read(&file)?);
+                let version = version(&file)?;
+                let pointer = Pointer::read(&file)?;
                 let has_number = number.is_some() && pointer.target().parse().ok() == number;
                 (has_number || pointer.target() == name).then_some(version)
             }

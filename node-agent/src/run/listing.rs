@@ -47,7 +47,8 @@ impl Entry {
             let target = path.read_link()?.into_os_string().into_string();
             Some(Self::Link(target.map_err(|_| io::Error::other("its target is not UTF-8"))?))
         } else if metadata.is_file() {
-            let (bytes, mode) = (metadata.len(), metadata.mode() & 0o777);
+            let bytes = metadata.len();
+            let mode = metadata.mode() & 0o777;
             Some(Self::File { bytes, mode, modified_ns: modified_ns(metadata) })
         } else {
             metadata.is_dir().then_some(Self::Dir)
@@ -108,7 +109,8 @@ pub(super) fn list(folder: &Path, name: &str) -> Result<Listing> {
         let text = path.into_os_string().into_string();
         text.map_err(|path| failure(format!("the name {path:?} is not UTF-8: rename it")))
     };
-    let (mut listing, mut left) = (Listing::new(), vec![name.to_owned()]);
+    let mut listing = Listing::new();
+    let mut left = vec![name.to_owned()];
     while let Some(next) = left.pop() {
         let path = folder.join(&next);
         let metadata = match path.symlink_metadata() {

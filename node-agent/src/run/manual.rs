@@ -21,7 +21,8 @@ use crate::{
 };
 
 pub(crate) fn put(cli: &Cli, args: &Put, out: &mut dyn Write) -> Result<i32> {
-    let (step, position) = (args.step, launcher::position(&args.job, &[])?);
+    let step = args.step;
+    let position = launcher::position(&args.job, &[])?;
     let config = rank::configure(cli, &args.job)?;
     let path = args.path.canonicalize().at("open", &args.path)?;
     let (dir, name) = (path.parent().zip(path.file_name().and_then(|name| name.to_str())))
@@ -70,10 +71,12 @@ pub(crate) fn put(cli: &Cli, args: &Put, out: &mut dyn Write) -> Result<i32> {
         let changed = || failure(format!("{name} changed while it was being read: try again"));
         rank.save(step, dir, &index, &Listing::new(), drop)?.then_some(index).ok_or_else(changed)
     };
-    let (saved, closed) = (save(), rank.close(true));
+    let saved = save();
+    let closed = rank.close(true);
     let index = saved.and_then(|index| closed.map(|()| index))?;
     if cli.json {
-        let (files, bytes) = (count_files(&index.entries), index.bytes());
+        let files = count_files(&index.entries);
+        let bytes = index.bytes();
         text::json(out, &serde_json::json!({"step": step, "files": files, "bytes": bytes}))?;
     }
     Ok(OK)
@@ -93,19 +96,23 @@ fn finished(folder: &mut Folder, name: &str) -> Result<Index> {
 
 /// Writes the trainer's files into the folder `to`. Returns the step's name there, and its size.
 pub(crate) fn restore_files(shards: Vec<ShardReader>, to: &Path) -> Result<(String, u64)> {
-    let write = |merged: &Merged<'_>, to: &Path| match merged.write(to)? {
-        true => merged.write_pointers(to),
-        false => Err(failure(format!(
-            "{} exists with other content: give another folder as --to",
-            to.join(&merged.index.name).display()
-        ))),
+    let write = |merged: &Merged<'_>, to: &Path| {
+        if merged.write(to)? {
+            merged.write_pointers(to)
+        } else {
+            Err(failure(format!(
+                "{} exists with other content: give another folder as --to",
+                to.join(&merged.index.name).display()
+            )))
+        }
     };
     let shards = shards.into_iter().map(FileShard::open).collect::<Result<Vec<_>>>()?;
     let merged = Merged::of(&shards)?;
     write(&merged, to)?;
     for shard in &shards {
         if let Some(file) = merged.conflict(shard, to)? {
-            let (node, own) = (shard.rank, to.join(format!("node-{}", shard.rank)));
+            let node = shard.rank;
+            let own = to.join(format!("node-{}", shard.rank));
             write(&Merged::of(std::slice::from_ref(shard))?, &own)?;
             warn(format_args!(
                 "node {node} has another {file}: its files are in {}",

@@ -17,7 +17,8 @@ fn trainer_state(step: &Path) -> Option<Value> {
 
 /// The steps beside `name` that the Trainer or Lightning has recorded in it as the best.
 pub(super) fn best_steps(folder: &Path, name: &str) -> Vec<String> {
-    let (step, dir) = (folder.join(name), &name[..name.len() - base_name(name).len()]);
+    let step = folder.join(name);
+    let dir = &name[..name.len() - base_name(name).len()];
     if !name.ends_with(".ckpt") {
         // A nested one may be in the directory of an earlier start.
         let best = |state: Value| {

@@ -76,7 +76,8 @@ pub(super) fn record_success(folder: &Path) {
 impl Watcher<'_> {
     /// Two trainers in one folder would write mixed steps. Does nothing on a file system without locks.
     pub(super) fn lock_folder(&self, patience: Duration) -> Result<Option<FolderLock>> {
-        let (path, deadline) = (&self.folder.path, Deadline::after(&SystemClock, patience));
+        let path = &self.folder.path;
+        let deadline = Deadline::after(&SystemClock, patience);
         let lock = || {
             let dir = rustix::fs::open(path, OFlags::DIRECTORY, Mode::empty()).at("open", path)?;
             while flock(&dir, FlockOperation::NonBlockingLockExclusive)
@@ -101,7 +102,8 @@ impl Watcher<'_> {
     pub(super) fn prepare(&mut self, id: &str, is_restart: bool) -> Result<PathBuf> {
         self.folder.outdated.clear();
         self.others = None;
-        let (mut damaged, mut has_all_files) = (None, true);
+        let mut damaged = None;
+        let mut has_all_files = true;
         let mut accepted = Accepted::default();
         let mut found = self.resume_or_go_back()?;
         loop {
@@ -357,7 +359,8 @@ impl Watcher<'_> {
 
     /// The restored files that belong to a node with another folder.
     fn borrowed_from(&self, merged: &Merged<'_>) -> Result<Listing> {
-        let (group, owners) = (&self.rank.group, &self.rank.owners);
+        let group = &self.rank.group;
+        let owners = &self.rank.owners;
         let own = owners[group.rank];
         let mut files = group.all_succeed(list(&self.folder.path, &merged.index.name))?;
         files.retain(|name, entry| {
@@ -372,7 +375,8 @@ impl Watcher<'_> {
 
     /// This node's shard comes first.
     fn open_shards(&self, own: ShardReader) -> Result<Vec<FileShard>> {
-        let (savers, owners) = (&own.manifest().identity.savers, &self.rank.owners);
+        let savers = &own.manifest().identity.savers;
+        let owners = &self.rank.owners;
         if self.args.replicator && savers.len() == owners.len() {
             return Ok(vec![FileShard::open(own)?]); // Each process has written all that it reads.
         }
@@ -405,7 +409,9 @@ impl Watcher<'_> {
         savers: usize,
         is_foreign: bool,
     ) -> Result<()> {
-        let (folder, name, group) = (&self.folder.path, &merged.index.name, &self.rank.group);
+        let folder = &self.folder.path;
+        let name = &merged.index.name;
+        let group = &self.rank.group;
         while !merged.write(folder)? {
             if let Some(newest) = self.newest.as_ref().filter(|_| is_foreign) {
                 return Err(failure(format!(
@@ -475,18 +481,19 @@ impl Watcher<'_> {
     /// Moves aside what the trainer must not resume from. Unless `is_done_known`, the run's checkpoint lacks
     /// the files of `--done` too, so their absence shows nothing.
     fn clear(&self, steps: &[Sighting], is_done_known: bool) -> Result<()> {
-        let (folder, newest) = (&self.folder.path, self.newest.as_ref());
+        let folder = &self.folder.path;
+        let newest = self.newest.as_ref();
         for sighting in steps.iter().filter(|it| newest.is_none_or(|new| new.name != it.step.name))
         {
-            let (name, number) = (&sighting.step.name, sighting.step.number);
+            let name = &sighting.step.name;
+            let number = sighting.step.number;
             let by_library = || Folder::new(folder.clone()).candidate(name)?.marker;
-            let may_be_finished = match sighting.is_marked() {
-                true => sighting.twin.is_some(),
-                false => {
-                    sighting.step.is_link
-                        || self.is_result(name)
-                        || !is_done_known && by_library().is_some()
-                }
+            let may_be_finished = if sighting.is_marked() {
+                sighting.twin.is_some()
+            } else {
+                sighting.step.is_link
+                    || self.is_result(name)
+                    || !is_done_known && by_library().is_some()
             };
             let pending = self.unsaved.pending.get(name).filter(|_| !may_be_finished);
             let why = if let Some(pending) = pending {

@@ -295,8 +295,11 @@ impl Rank {
         let vote = |group: &Group, own: Result<bool>| -> Result<bool> {
             Ok(!group.gather(group.all_succeed(own)?)?.contains(&false))
         };
-        let ((voted, votes), attempt) = (mpsc::channel(), self.attempt());
-        let (group, dir, listed) = (self.group.clone(), folder.to_owned(), index.clone());
+        let (voted, votes) = mpsc::channel();
+        let attempt = self.attempt();
+        let group = self.group.clone();
+        let dir = folder.to_owned();
+        let listed = index.clone();
         let after_read = Box::new(move |read: Result<()>| {
             let is_same = listed.entries.is_empty()
                 || list(&dir, &listed.name).is_ok_and(|now| now == listed.entries);
@@ -391,7 +394,8 @@ impl Rank {
 
     /// Waits until the newest step is in all tiers. Unless the job `is_over`, agents keep it in RAM too.
     pub(super) fn close(mut self, is_over: bool) -> Result<()> {
-        let (handle, level) = (&self.handle, self.last_level());
+        let handle = &self.handle;
+        let level = self.last_level();
         let patience = if self.group.gather(()).is_ok() { CLOSE } else { CLOSE_ALONE };
         if let Some(save) = self.save.as_ref().filter(|save| self.is_held_back(save.step())) {
             self.promote(save.step());
@@ -399,7 +403,9 @@ impl Rank {
         self.newest.into_iter().for_each(|step| handle.end_with(step));
         let progress = || self.save.as_ref().map(Save::progress).unwrap_or_default();
         let bar = Bar::new("tierkeep: finishing the newest step", progress().bytes);
-        let (begun, mut shown, mut is_warned) = (SystemClock.monotonic(), 0, false);
+        let begun = SystemClock.monotonic();
+        let mut shown = 0;
+        let mut is_warned = false;
         let round = Duration::from_millis(100);
         while !if is_over { handle.close(round, false) } else { handle.close_failed(round) }? {
             let now = progress();

@@ -79,7 +79,8 @@ impl Index {
     /// The parts of files in each tensor, given the tensors' lengths.
     fn pieces(&self, lengths: &[u64]) -> Vec<Vec<Piece<'_>>> {
         let mut pieces: Vec<_> = lengths.iter().map(|_| Vec::new()).collect();
-        let (mut segment, mut used) = (0, 0);
+        let mut segment = 0;
+        let mut used = 0;
         for (name, entry) in &self.entries {
             let mut offset = 0;
             while offset < entry.bytes() {
@@ -175,10 +176,11 @@ impl DeviceCopier for FileCopier {
                 read_at(&folder.join(piece.name), piece.offset, &mut bytes[piece.range.clone()])
             })
         });
-        match confirm(read) {
-            true => Ok(Box::new(Copied)),
+        if confirm(read) {
+            Ok(Box::new(Copied))
+        } else {
             // The core lets a skipped step be saved later.
-            false => Err(Error::Skipped { step: Step(step), why: "its files have changed".into() }),
+            Err(Error::Skipped { step: Step(step), why: "its files have changed".into() })
         }
     }
 }
@@ -197,7 +199,8 @@ pub(super) fn request(step: u64, folder: &Path, index: Index, confirm: Confirm) 
     let lengths: Vec<_> = (0..total.div_ceil(size)).map(|n| size.min(total - n * size)).collect();
     let json = serde_json::to_vec(&index).expect("an index has only strings as keys");
     let tensor = |name: &str, len, memory| {
-        let (name, shape) = (name.into(), vec![len]);
+        let name = name.into();
+        let shape = vec![len];
         let spec = TensorSpec { name, dtype: Dtype::U8, shape, part_of: None, held_by: Vec::new() };
         Tensor { spec: Arc::new(spec), memory, late: false }
     };

@@ -169,15 +169,22 @@ fn save_others(watcher: &Watcher<'_>, has_succeeded: bool, waits: bool) -> Resul
 
 /// Saves steps until the commands of all nodes have ended. Returns whether to restart them.
 fn watch(watcher: &mut Watcher<'_>, child: &Child, id: &str, may_restart: bool) -> Result<bool> {
-    let (started, mut failed_at, mut model_at) = (SystemClock.monotonic(), None, None);
-    let (mut is_recorded, mut is_warned, mut has_saved) = (false, false, false);
+    let started = SystemClock.monotonic();
+    let mut failed_at = None;
+    let mut model_at = None;
+    let mut is_recorded = false;
+    let mut is_warned = false;
+    let mut has_saved = false;
     loop {
-        let (now, begun, code) = (SystemClock.monotonic(), cpu_time(), child.wait(Duration::ZERO));
+        let now = SystemClock.monotonic();
+        let begun = cpu_time();
+        let code = child.wait(Duration::ZERO);
         let is_late = failed_at.is_some_and(|at| now >= at + GRACE);
         let nodes = watcher.rank.group.gather((code, child::is_stopping(), is_late))?;
         let has_failed = nodes.iter().any(|node| node.0.is_some_and(|code| code != OK));
         let have_ended = nodes.iter().all(|node| node.0.is_some());
-        let (is_stopping, is_late) = (nodes.iter().any(|node| node.1), nodes[0].2);
+        let is_stopping = nodes.iter().any(|node| node.1);
+        let is_late = nodes[0].2;
         let restarts = has_failed && may_restart && !is_stopping;
         if restarts && (is_late || failed_at.is_none()) {
             child::signal(if is_late { libc::SIGKILL } else { libc::SIGTERM });

@@ -38,7 +38,8 @@ pub(super) struct Merged<'a> {
 
 impl<'a> Merged<'a> {
     pub(super) fn of(shards: &'a [FileShard]) -> Result<Self> {
-        let (mut index, mut sources) = (Index::default(), HashMap::new());
+        let mut index = Index::default();
+        let mut sources = HashMap::new();
         for shard in shards.iter().rev() {
             index.name.clone_from(&shard.index.name);
             index.entries.extend(shard.index.entries.clone());
@@ -199,7 +200,8 @@ pub(super) fn create_dirs(folder: &Path, name: &str) -> Result<()> {
 
 /// Runs `work` with an empty directory of our own, which is the only place where anything is deleted.
 pub(super) fn staged(folder: &Path, work: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
-    let (own, staging) = (folder.join(OWN), folder.join(OWN).join("restoring"));
+    let own = folder.join(OWN);
+    let staging = folder.join(OWN).join("restoring");
     let _ = fs::remove_dir_all(&staging); // A killed restore has left it.
     fs::create_dir_all(&own).and_then(|()| fs::create_dir(&staging)).at("create", &staging)?;
     Access::Owner.restrict(&staging);

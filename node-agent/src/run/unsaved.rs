@@ -101,7 +101,8 @@ impl Unsaved {
                 pending.is_renamed = true;
             }
         }
-        let (newest, last) = (number.unwrap_or(0), highest.filter(|it| is_last(&it.name)));
+        let newest = number.unwrap_or(0);
+        let last = highest.filter(|it| is_last(&it.name));
         for (name, is_step) in folder.names() {
             if self.known_names.contains(name) || name.starts_with(OWN) || is_best(name) {
                 continue;

@@ -148,7 +148,8 @@ impl<'a> Watcher<'a> {
             }
             Vec::new()
         });
-        let (mut steps, nodes) = (BTreeMap::new(), self.rank.group.nodes);
+        let mut steps = BTreeMap::new();
+        let nodes = self.rank.group.nodes;
         for (node, found) in self.rank.group.gather(own)?.into_iter().enumerate() {
             for step in found.into_iter().filter(|it| is_users(&it.name)) {
                 let marker = step.marker.filter(|_| node == 0 || !self.has_one_writer(&step));
@@ -209,7 +210,8 @@ impl<'a> Watcher<'a> {
         self.unsaved.known_names = self.folder.names().keys().cloned().collect();
         for Sighting { step, markers, .. } in steps {
             if step.number.is_none() || step.number == self.newest.as_ref().map(|it| it.number) {
-                let (index, marked_ns) = (self.index(&step.name)?, self.marked_ns(&step.name));
+                let index = self.index(&step.name)?;
+                let marked_ns = self.marked_ns(&step.name);
                 if step.number.is_none()
                     && self.newest.as_ref().is_some_and(|it| it.name == step.name)
                 {
@@ -327,7 +329,8 @@ impl<'a> Watcher<'a> {
     /// All nodes call this together, after the last save. `has_saved`: this start has saved a step.
     pub(super) fn check_last_step(&mut self, has_saved: bool) -> Result<()> {
         let Some(Newest { number, name, .. }) = &self.newest else { return Ok(()) };
-        let (folder, number) = (&self.folder, *number);
+        let folder = &self.folder;
+        let number = *number;
         let saved_ns = self.baselines.get(name).map_or(0, |it| last_modified_ns(&it.index.entries));
         let since_ns = saved_ns.max(self.started_ns);
         // Some scripts shrink their older files after a save.
@@ -355,7 +358,8 @@ impl<'a> Watcher<'a> {
 
     /// Listing a saved step again gets a thousandth of the time.
     fn has_newest_changed(&mut self, steps: &[Sighting], phase: Phase) -> bool {
-        let (now, begun) = (SystemClock.monotonic(), cpu_time());
+        let now = SystemClock.monotonic();
+        let begun = cpu_time();
         if phase == Phase::Running && now < self.recheck_at {
             return false;
         }
@@ -400,12 +404,14 @@ impl<'a> Watcher<'a> {
     }
 
     fn examine(&mut self, sighting: &Sighting, phase: Phase) -> Result<(Index, Part)> {
-        let (name, now) = (&sighting.step.name, SystemClock.monotonic());
+        let name = &sighting.step.name;
+        let now = SystemClock.monotonic();
         let pending = self.unsaved.note(name);
         if phase == Phase::Running && pending.failed_at.is_some_and(|at| now < at + RETRY) {
             return Err(failure(&pending.why));
         }
-        let (index, folder) = (self.index(name)?, self.folder.path.clone());
+        let index = self.index(name)?;
+        let folder = self.folder.path.clone();
         let marker = sighting.markers[self.rank.group.rank];
         wait_for_next_tick(index.entries.values());
         check_closed(&folder.join(name))?;
@@ -422,7 +428,8 @@ impl<'a> Watcher<'a> {
         let is_own_marker = sighting.step.is_file && !self.has_given_marker();
         let old = self.baselines.get(name);
         let is_replaced = is_own_marker && old.is_some_and(|old| old.markers != sighting.markers);
-        let (mut own, marked_ns) = (index.entries.clone(), self.marked_ns(name));
+        let mut own = index.entries.clone();
+        let marked_ns = self.marked_ns(name);
         own.retain(|name, entry| self.borrowed.get(name) != Some(entry));
         let observed = Observed {
             entries: &index.entries,
@@ -445,7 +452,8 @@ impl<'a> Watcher<'a> {
     }
 
     fn facts<'s>(&'s self, sighting: &'s Sighting, phase: Phase) -> Facts<'s> {
-        let (Sighting { step, markers, .. }, args) = (sighting, self.args);
+        let Sighting { step, markers, .. } = sighting;
+        let args = self.args;
         let is_described = args.steps.is_some() || self.has_given_marker();
         // Orbax's number of files varies. It matters only for an older step, which Orbax may be deleting.
         let may_be_short = args.replicator && (!sighting.has_successor || self.is_requested(step));
@@ -476,7 +484,8 @@ impl<'a> Watcher<'a> {
     /// The number of files of a finished step, or why the step is not finished.
     fn judge(&mut self, sighting: &Sighting, parts: &[Part], phase: Phase) -> Result<usize> {
         self.unsaved.note(&sighting.step.name).is_unproven = false;
-        let (facts, order) = (self.facts(sighting, phase), sighting.step.order());
+        let facts = self.facts(sighting, phase);
+        let order = sighting.step.order();
         let (files, expected) = match judge(&facts, parts) {
             Verdict::Finished(files) => return Ok(files),
             Verdict::Unfinished(why) => return Err(failure(why)),
@@ -533,7 +542,8 @@ impl<'a> Watcher<'a> {
     }
 
     fn save(&mut self, sighting: &Sighting, phase: Phase) -> Result<bool> {
-        let (Sighting { step, markers, .. }, name) = (sighting, &sighting.step.name);
+        let Sighting { step, markers, .. } = sighting;
+        let name = &sighting.step.name;
         if self.is_unread {
             let was_read = self.first_use.take().is_some_and(FirstUse::was_read);
             self.is_unread = !self.rank.group.gather(was_read)?.contains(&true);
@@ -542,7 +552,8 @@ impl<'a> Watcher<'a> {
         let (index, part) = self.examine(sighting, phase).unwrap_or_else(|e| {
             (Index::default(), Part { problem: Some(e.why()), is_changed: true, ..Part::default() })
         });
-        let (own, parts) = (self.rank.group.rank, self.rank.group.gather(part)?);
+        let own = self.rank.group.rank;
+        let parts = self.rank.group.gather(part)?;
         if let Some(old) = self.baselines.get_mut(name).filter(|old| old.is_saved)
             && !parts.iter().any(|part| part.is_changed)
         {
@@ -612,8 +623,8 @@ impl<'a> Watcher<'a> {
         match saved {
             Ok(true) => self.advance(Newest { number, name: name.clone(), files }),
             Ok(false) => {
-                let (pending, why) =
-                    (self.unsaved.note(name), "it changed while it was being read");
+                let pending = self.unsaved.note(name);
+                let why = "it changed while it was being read";
                 pending.is_reported &= pending.why == why;
                 pending.why = why.into();
             }

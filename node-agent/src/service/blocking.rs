@@ -30,7 +30,8 @@ impl BlockingCalls {
         within: Duration,
         question: impl FnOnce(&AgentServer) -> T + Send + 'static,
     ) -> Result<T> {
-        let (host, room) = (self.host.clone(), self.room.clone());
+        let host = self.host.clone();
+        let room = self.room.clone();
         let answered = async move {
             let place = room.acquire_owned().await;
             let asked = spawn_blocking(move || {

@@ -63,12 +63,14 @@ fn agree(own: EphemeralPrivateKey, other: &[u8], parties: [&[u8]; 2]) -> Result<
 }
 
 fn seal(key: UnboundKey, plain: &[u8]) -> Result<Vec<u8>> {
-    let (nonce, mut bytes) = (Nonce::assume_unique_for_key([0; NONCE_LEN]), plain.to_vec());
+    let nonce = Nonce::assume_unique_for_key([0; NONCE_LEN]);
+    let mut bytes = plain.to_vec();
     LessSafeKey::new(key).seal_in_place_append_tag(nonce, Aad::empty(), &mut bytes)?;
     Ok(bytes)
 }
 
 fn open(key: UnboundKey, encrypted: &[u8]) -> Result<Vec<u8>> {
-    let (nonce, mut bytes) = (Nonce::assume_unique_for_key([0; NONCE_LEN]), encrypted.to_vec());
+    let nonce = Nonce::assume_unique_for_key([0; NONCE_LEN]);
+    let mut bytes = encrypted.to_vec();
     Ok(LessSafeKey::new(key).open_in_place(nonce, Aad::empty(), &mut bytes)?.to_vec())
 }

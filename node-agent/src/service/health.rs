@@ -48,12 +48,14 @@ pub(super) struct Recent {
 
 impl Recent {
     pub(super) fn new(host: &Arc<AgentServer>, scope: Scope) -> Self {
-        let (asking, last) = (BlockingCalls::new(host.clone(), 1), watch::Sender::new(None));
+        let asking = BlockingCalls::new(host.clone(), 1);
+        let last = watch::Sender::new(None);
         Self { asking, scope, turn: Arc::default(), last }
     }
 
     pub(super) async fn get(&self) -> Checked {
-        let (mut results, mut wait) = (self.last.subscribe(), Duration::ZERO);
+        let mut results = self.last.subscribe();
+        let mut wait = Duration::ZERO;
         if let Ok(turn) = self.turn.clone().try_lock_owned() {
             let Self { asking, scope, last, .. } = self.clone();
             tokio::spawn(async move {

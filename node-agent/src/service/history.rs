@@ -97,7 +97,8 @@ impl Run {
         let sum = |number: fn(&tierkeep_proto::control::Counters) -> u64| {
             ranks.iter().filter_map(|rank| rank.counters.as_ref()).map(number).sum::<u64>()
         };
-        let (saves, captured_ns) = (sum(|c| c.saves), sum(|c| c.captured_ns));
+        let saves = sum(|c| c.saves);
+        let captured_ns = sum(|c| c.captured_ns);
         // The counters restart at 0 when the agent takes a rank again; `checked_sub` then fails. The first
         // sample has no earlier sum to compare with.
         let copies = saves.checked_sub(self.saves).filter(|n| *n > 0 && !self.samples.is_empty());

@@ -199,7 +199,8 @@ impl Job {
             Err(e) => tracing::warn!("could not clean up after the job: {}", e.chain()),
         }
         for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
-            let (name, path) = (entry.file_name(), entry.path());
+            let name = entry.file_name();
+            let path = entry.path();
             if name != "lease" && (name != "agent.log" || matches!(cleared, Ok(true))) {
                 let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
             }

@@ -51,8 +51,8 @@ impl Leaving {
     }
 
     async fn report(&self, reasons: &Reasons, places: Option<&BTreeMap<String, String>>) {
-        let (before, now) =
-            (self.host.leaving(), reasons.notice.as_ref().or(reasons.node.as_ref()));
+        let before = self.host.leaving();
+        let now = reasons.notice.as_ref().or(reasons.node.as_ref());
         match now {
             Some(why) if before.as_ref() != Some(why) => tracing::warn!(
                 "this node is leaving the cluster: {why}; the agent writes the newest steps to \

@@ -174,8 +174,8 @@ impl StopSignals {
             Ok(signal(kind)
                 .map_err(|source| Error::Io { what: "install signal handlers".into(), source })?)
         };
-        let (terminated, interrupted) =
-            (listen_for(SignalKind::terminate())?, listen_for(SignalKind::interrupt())?);
+        let terminated = listen_for(SignalKind::terminate())?;
+        let interrupted = listen_for(SignalKind::interrupt())?;
         Ok(Self { terminated, interrupted })
     }
 
@@ -237,14 +237,16 @@ async fn attend(
             Ok(())
         });
     }
-    let (its_host, its_end) = (host.clone(), over(ending.clone()));
+    let its_host = host.clone();
+    let its_end = over(ending.clone());
     let its_cluster = cluster.clone();
     servers.spawn(async move { control::serve(its_host, its_cluster, &control, its_end).await });
     if let Some(address) = settings.http {
         let listener: TcpListener = http::listen(address).await?;
         let socket = settings.socket.clone();
         let seen = http::PageSources { host: host.clone(), cluster: cluster.clone(), socket };
-        let (its_end, readers) = (over(ending), settings.readers);
+        let its_end = over(ending);
+        let readers = settings.readers;
         servers.spawn(async move {
             http::serve_to(readers, seen, listener, its_end).await;
             Ok(())
@@ -318,7 +320,8 @@ async fn meet(
     host.list_runs_in(run_list)?;
     let plain = if mesh.tls.is_none() { ", in plain text (insecure)" } else { "" };
     tracing::info!("other agents reach this one at {}/tcp{plain}", listener_at(&listener));
-    let (host, tls) = (host.clone(), mesh.tls.clone());
+    let host = host.clone();
+    let tls = mesh.tls.clone();
     let listener = listener.into_std().and_then(|listener| {
         let _inside = runtime.enter();
         TcpListener::from_std(listener)
@@ -364,7 +367,8 @@ async fn join(
     settings: &cluster::Settings,
     places: BTreeMap<String, String>,
 ) -> Result<Arc<Cluster>, Failure> {
-    let (listen, name) = (settings.listen, settings.name.clone());
+    let listen = settings.listen;
+    let name = settings.name.clone();
     let joined = Cluster::join(settings.clone(), places).await.map_err(|e| Error::Io {
         what: format!("find other agents by gossip at {listen}/udp"),
         source: io::Error::other(format!("{e:#}")),

@@ -85,7 +85,8 @@ impl Departure {
         ram_dir: &Path,
     ) -> (Self, BTreeMap<String, String>) {
         let (sender, mut node_status) = watch::channel(NodeStatus::Nothing);
-        let (api, name) = (watching.api.clone(), watching.name.clone());
+        let api = watching.api.clone();
+        let name = watching.name.clone();
         let following = tokio::spawn(follow(api, name, sender));
         // Client processes wait meanwhile. If the API server refuses or cannot be reached, this ends early.
         let first = node_status.wait_for(|node_status| !matches!(node_status, NodeStatus::Nothing));
@@ -215,23 +216,19 @@ impl Departure {
         let now = SystemClock.monotonic();
         let Some(wanted) = hold.wants(now) else { return };
         hold.asks = true; // Until the server has answered, the annotations may be set or not.
-        let annotations = match wanted {
-            true => HOLDS
-                .into_iter()
-                .chain([(HELD, why)])
-                .map(|(key, text)| (key, text.into()))
-                .collect(),
-            false => BTreeMap::new(),
+        let annotations = if wanted {
+            HOLDS.into_iter().chain([(HELD, why)]).map(|(key, text)| (key, text.into())).collect()
+        } else {
+            BTreeMap::new()
         };
         let asked = self.watching.api.annotate(&self.watching.name, &annotations).await;
         let first = hold.was_answered(asked.is_ok(), now);
         match asked {
             Ok(()) => {
-                let what = match wanted {
-                    true => {
-                        "must not remove this node yet, because it has state that no bucket has"
-                    }
-                    false => "may remove this node",
+                let what = if wanted {
+                    "must not remove this node yet, because it has state that no bucket has"
+                } else {
+                    "may remove this node"
                 };
                 tracing::info!("autoscalers {what}");
             }
@@ -336,7 +333,8 @@ mod tests {
     /// A rank that has slots.
     fn rank(ram: Option<u64>, bucket: Option<u64>) -> RankView {
         let to_bucket = ToBucket { sealed: bucket, ..ToBucket::default() };
-        let (destination, slot_bytes) = ("/ckpt/run".into(), 1 << 20);
+        let destination = "/ckpt/run".into();
+        let slot_bytes = 1 << 20;
         RankView { destination, in_ram: ram, slot_bytes, to_bucket, ..RankView::default() }
     }
 

@@ -67,7 +67,8 @@ impl Source {
                 let why = format!("the file {} exists", path.display());
                 // A mount that hangs must not take more than one of the agent's threads.
                 static ONE: Semaphore = Semaphore::const_new(1);
-                let (path, turn) = (path.clone(), ONE.acquire().await?);
+                let path = path.clone();
+                let turn = ONE.acquire().await?;
                 let (exists, _turn) = spawn_blocking(move || (path.try_exists(), turn)).await?;
                 Ok(exists?.then_some(why))
             }

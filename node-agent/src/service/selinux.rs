@@ -64,7 +64,9 @@ fn label(path: &Path) -> io::Result<Option<String>> {
 /// categories, because each pod has its own, and all of them use these files.
 fn with_type(label: &str, wanted: &str) -> Option<String> {
     let mut parts = label.split(':');
-    let (user, role, old) = (parts.next()?, parts.next()?, parts.next()?);
+    let user = parts.next()?;
+    let role = parts.next()?;
+    let old = parts.next()?;
     (old != wanted).then(|| format!("{user}:{role}:{wanted}:s0\0"))
 }
 
@@ -86,7 +88,8 @@ mod tests {
     #[test]
     fn selinux_relabeling_affects_only_the_directory_and_its_contents() {
         let dir = tempfile::tempdir().unwrap();
-        let (inside, outside) = (dir.path().join("run"), dir.path().join("outside"));
+        let inside = dir.path().join("run");
+        let outside = dir.path().join("outside");
         fs::create_dir_all(inside.join("step-1")).unwrap();
         fs::File::create(&outside).unwrap();
         symlink(&outside, inside.join("link")).unwrap();

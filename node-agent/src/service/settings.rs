@@ -157,10 +157,8 @@ impl Settings {
         let own = default_ram_root();
         let is_remapped = own.to_string_lossy().starts_with("/dev/shm/tierkeep-0-");
         let ram_dir = path("ram_dir", if root && !is_remapped { all } else { own })?;
-        let socket = match root {
-            true => "/run/tierkeep/agent.sock".into(),
-            false => ram_dir.join("agent.sock"),
-        };
+        let socket =
+            if root { "/run/tierkeep/agent.sock".into() } else { ram_dir.join("agent.sock") };
         let socket = path("socket", socket)?;
         let duration = |key: &str, default: Duration| match last(key) {
             Some(given) => time(&given.text).map_err(|why| wrong(key, given, &why, "")),

@@ -61,8 +61,8 @@ impl StatusReader {
         at_once: usize,
         cluster: Option<Arc<Cluster>>,
     ) -> Self {
-        let (asking, counting) =
-            (BlockingCalls::new(host.clone(), at_once), UsageCounter::new(&host));
+        let asking = BlockingCalls::new(host.clone(), at_once);
+        let counting = UsageCounter::new(&host);
         Self { asking, counting, cluster, begun: SystemClock.monotonic() }
     }
 

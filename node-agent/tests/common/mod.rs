@@ -57,7 +57,8 @@ pub fn part(path: &str, global: &[u64], offset: &[u64], shape: &[u64]) -> TestTe
     // Each byte says where in the global tensor it is (two dimensions).
     for (i, byte) in stored.bytes.iter_mut().enumerate() {
         let i = i as u64;
-        let (row, column) = (offset[0] + i / shape[1], offset[1] + i % shape[1]);
+        let row = offset[0] + i / shape[1];
+        let column = offset[1] + i % shape[1];
         *byte = ((row * global[1] + column) % 251) as u8;
     }
     stored

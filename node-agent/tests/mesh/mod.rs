@@ -55,7 +55,8 @@ impl Authority {
 
 #[test]
 fn shard_round_trips_between_agents_over_tls() {
-    let (authority, dir) = (Authority::new(), tempfile::tempdir().unwrap());
+    let authority = Authority::new();
+    let dir = tempfile::tempdir().unwrap();
     let tls = |name: &str| {
         let place = dir.path().join(name);
         std::fs::create_dir(&place).unwrap();
@@ -87,7 +88,8 @@ fn missing_or_foreign_certificate_is_rejected() {
         std::fs::create_dir(&place).unwrap();
         Some(Arc::new(Tls::load(authority.sign(&place, subject)).unwrap()))
     };
-    let (ours, theirs) = (Authority::new(), Authority::new());
+    let ours = Authority::new();
+    let theirs = Authority::new();
     let a = Agent::start("a", &[], signed(&ours, "a", "tierkeep"));
     let other = Agent::start("other", &[a.at], signed(&theirs, "other", "tierkeep"));
     let named = Agent::start("named", &[a.at], signed(&ours, "named", "another-name"));
@@ -109,14 +111,16 @@ fn missing_or_foreign_certificate_is_rejected() {
 
 #[test]
 fn certificates_are_read_again_when_their_files_change() {
-    let (authority, dir) = (Authority::new(), tempfile::tempdir().unwrap());
+    let authority = Authority::new();
+    let dir = tempfile::tempdir().unwrap();
     let place = |name: &str| {
         let place = dir.path().join(name);
         std::fs::create_dir_all(&place).unwrap();
         place
     };
     let load = |name: &str| Arc::new(Tls::load(authority.sign(&place(name), "tierkeep")).unwrap());
-    let (of_a, of_b) = (load("a"), load("b"));
+    let of_a = load("a");
+    let of_b = load("b");
     let a = Agent::start("a", &[], Some(of_a));
     let b = Agent::start("b", &[a.at], Some(of_b));
     a.sees(&["a", "b"]);

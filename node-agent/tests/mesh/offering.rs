@@ -58,7 +58,8 @@ impl Offering {
 
     /// The ticket for the shard, as it stands in a path.
     pub(crate) fn offer(&self) -> String {
-        let (key, manifest) = (Some(self.key.clone()), self.manifest.clone());
+        let key = Some(self.key.clone());
+        let manifest = self.manifest.clone();
         let offer = wire::Offer { key, manifest, attempt: 1, ..Default::default() };
         match self.ask(Ask::Offer(offer)) {
             Answer::Taken(taken) => taken.ticket.iter().map(|byte| format!("{byte:02x}")).collect(),
@@ -88,9 +89,12 @@ pub(crate) fn file_in(dir: &Path, end: &str) -> Option<PathBuf> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     paths.sort();
-    paths.into_iter().find_map(|path| match path.is_dir() {
-        true => file_in(&path, end),
-        false => path.to_str().is_some_and(|path| path.ends_with(end)).then_some(path),
+    paths.into_iter().find_map(|path| {
+        if path.is_dir() {
+            file_in(&path, end)
+        } else {
+            path.to_str().is_some_and(|path| path.ends_with(end)).then_some(path)
+        }
     })
 }
 

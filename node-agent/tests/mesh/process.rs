@@ -31,8 +31,10 @@ impl Process {
         let mut at = at.into_iter();
         let all = names.map(|name| {
             let ram = tierkeep::testing::folders::ram();
-            let (name, at) = (name.to_owned(), at.next().unwrap());
-            let (seeds, key) = (seeds.clone(), key.clone());
+            let name = name.to_owned();
+            let at = at.next().unwrap();
+            let seeds = seeds.clone();
+            let key = key.clone();
             let mut node = Self { ram, name, at, seeds, key, agent: None };
             node.begin();
             node

@@ -86,7 +86,8 @@ fn agent_reports_sent_and_held_replicas() {
 
     let status = |agent: &Agent, more: &[&str]| {
         let socket = agent.ram.path().join("control.sock");
-        let (host, at) = (agent.host.clone(), socket.clone());
+        let host = agent.host.clone();
+        let at = socket.clone();
         let serving = runtime.spawn(async move {
             control::serve(host, None, &at, std::future::pending::<()>()).await.unwrap();
         });

@@ -42,7 +42,8 @@ fn put_in_two(ticket: &str, offering: &Offering, index: usize, between: impl FnO
     let mut line = TcpStream::connect(offering.b.at).unwrap();
     line.write_all(head(ticket, index, chunk.len()).as_bytes()).unwrap();
     line.write_all(first).unwrap();
-    let (file, mut there) = (File::open(slot(offering)).unwrap(), vec![0; 1 << 20]);
+    let file = File::open(slot(offering)).unwrap();
+    let mut there = vec![0; 1 << 20];
     let begun = Instant::now();
     while there != first[..there.len()] {
         assert!(begun.elapsed() < PATIENCE, "nothing arrives");

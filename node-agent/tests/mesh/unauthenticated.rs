@@ -38,7 +38,8 @@ fn strangers(wanted: usize) -> usize {
 
 /// Connections that this port has and has not closed.
 fn connections_at(port: u16) -> usize {
-    let (port, established) = (format!(":{port:04X}"), "01");
+    let port = format!(":{port:04X}");
+    let established = "01";
     let table = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
     let is_one = |line: &&str| {
         let words: Vec<&str> = line.split_whitespace().collect();

@@ -41,7 +41,8 @@ impl Wire {
         let at = self.listener.local_addr().unwrap();
         thread::spawn(move || {
             for stream in self.listener.incoming().map_while(Result::ok) {
-                let (manner, came) = (self.manner, self.came.clone());
+                let manner = self.manner;
+                let came = self.came.clone();
                 thread::spawn(move || carry(stream, to, manner, &came));
             }
         });

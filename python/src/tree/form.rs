@@ -146,7 +146,8 @@ fn describe_plain(tensor: &Bound<'_, PyAny>, torch: &Torch) -> Option<Form> {
         *stride /= size;
         Some(*stride as isize)
     });
-    let (strides, span) = (strides.collect(), (start, start.checked_add(bytes as usize)?));
+    let strides = strides.collect();
+    let span = (start, start.checked_add(bytes as usize)?);
     let memory = Memory::Contiguous(Address::new(std::ptr::with_exposed_provenance_mut(start)));
     let form =
         Form { dtype, shape, memory, start, strides, span, bytes, device: None, read_only: false };
@@ -175,9 +176,10 @@ fn describe_torch(tensor: &Bound<'_, PyAny>, torch: &Torch) -> PyResult<Inspecti
     let strides: Vec<isize> = tensor.call_method0(intern!(py, "stride"))?.extract()?;
     let start: usize = tensor.call_method0(intern!(py, "data_ptr"))?.extract()?;
     let item: usize = dtype_object.getattr(intern!(py, "itemsize"))?.extract()?;
-    let device = match tensor.getattr(intern!(py, "is_cpu"))?.is_truthy()? {
-        true => None,
-        false => Some(tensor.getattr(intern!(py, "device"))?.str()?.to_string()),
+    let device = if tensor.getattr(intern!(py, "is_cpu"))?.is_truthy()? {
+        None
+    } else {
+        Some(tensor.getattr(intern!(py, "device"))?.str()?.to_string())
     };
     // Tied tensors are found by their addresses, which lazy devices such as XLA do not have.
     let has_addresses = |device: &str| device.starts_with("cuda") || device.starts_with("xpu");
@@ -310,7 +312,8 @@ fn span(start: usize, item: usize, dims: &[usize], strides: &[isize]) -> (usize,
     if dims.contains(&0) {
         return (start, start);
     }
-    let (mut low, mut high) = (start, start.saturating_add(item));
+    let mut low = start;
+    let mut high = start.saturating_add(item);
     for (dim, stride) in dims.iter().zip(strides) {
         // `Strided::new` has refused a geometry that overflows.
         let reach = stride.unsigned_abs().saturating_mul(dim - 1);

@@ -13,7 +13,8 @@ use super::Walk;
 /// why it cannot be stored.
 pub(super) fn plain(object: &Bound<'_, PyAny>) -> Option<Result<Value, String>> {
     // Compare the addresses of types. A failed cast would create an error, and most casts would fail.
-    let (py, ty) = (object.py(), object.get_type_ptr());
+    let py = object.py();
+    let ty = object.get_type_ptr();
     if ty == PyString::type_object_raw(py) {
         object.cast::<PyString>().ok().map(str)
     } else if ty == PyInt::type_object_raw(py) {
@@ -77,7 +78,8 @@ pub(super) fn name_of(ty: &Bound<'_, PyType>) -> PyResult<String> {
 
 /// Converts an object of a type that the manifest names. `None` for all others.
 pub(super) fn typed(walk: &Walk<'_, '_>, object: &Bound<'_, PyAny>) -> PyResult<Option<Value>> {
-    let (py, ty) = (walk.py, object.get_type());
+    let py = walk.py;
+    let ty = object.get_type();
     if object.is_instance(walk.types.enumeration.bind(py))? {
         return member(walk, object).map(Some);
     }

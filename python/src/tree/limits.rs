@@ -60,7 +60,8 @@ impl<'py> Walk<'_, 'py> {
         container: &Bound<'py, PyAny>,
         convert: impl FnOnce(&mut Self) -> PyResult<Value>,
     ) -> PyResult<Value> {
-        let (identity, before) = (container.as_ptr() as usize, self.usage.values);
+        let identity = container.as_ptr() as usize;
+        let before = self.usage.values;
         if let Some(&values) = self.usage.counted.get(&identity) {
             self.usage.repeated += values;
             if self.usage.has_skipped() {

@@ -59,7 +59,8 @@ impl ArrayLayout {
                 bytes *= size;
             }
         }
-        let (start, read_only) = (interface.data as usize, interface.flags & WRITEABLE == 0);
+        let start = interface.data as usize;
+        let read_only = interface.flags & WRITEABLE == 0;
         Ok(Self { start, item_bytes, shape, strides, contiguous, read_only })
     }
 }

@@ -88,7 +88,8 @@ impl Packed {
         if sizes.padded == 0 {
             return Ok(());
         }
-        let (mut parts, mut start) = (Vec::new(), 0);
+        let mut parts = Vec::new();
+        let mut start = 0;
         for (end, object) in &self.borrowed {
             parts.extend([&self.buffer[start..*end], bytes_of(object.bind(py))?]);
             start = *end;
@@ -290,7 +291,8 @@ impl<'a, 'py> Encoder<'a, 'py> {
     }
 
     fn container(&mut self, object: &Bound<'py, PyAny>, depth: usize) -> Option<()> {
-        let (identity, before) = (object.as_ptr(), self.size);
+        let identity = object.as_ptr();
+        let before = self.size;
         if let Some(known) = self.measured.get(&(identity, depth)) {
             self.size.values += known.values;
             self.size.bytes += known.bytes;
@@ -357,7 +359,9 @@ impl<'a, 'py> Encoder<'a, 'py> {
     fn dict(&mut self, dict: &Bound<'py, PyAny>, depth: usize) -> Option<()> {
         let len = dict.len().ok()?;
         self.size.values += len;
-        let (mut at, mut key, mut value) = (0, std::ptr::null_mut(), std::ptr::null_mut());
+        let mut at = 0;
+        let mut key = std::ptr::null_mut();
+        let mut value = std::ptr::null_mut();
         let mut next = || {
             // SAFETY: the object is a dict, and the call checks `at` against its current size.
             let found = unsafe {
@@ -382,7 +386,8 @@ impl<'a, 'py> Encoder<'a, 'py> {
 
     /// An empty container of the same kind, for the kinds without a tag of their own.
     fn empty_like(&self, object: &Bound<'py, PyAny>) -> Option<Value> {
-        let (ty, types) = (object.get_type(), self.walk.types);
+        let ty = object.get_type();
+        let types = self.walk.types;
         let empty = if object.is_exact_instance_of::<PySet>() {
             Value::Set(Vec::new())
         } else if object.is_exact_instance_of::<PyFrozenSet>() {

@@ -132,7 +132,9 @@ impl<'py> Walk<'_, 'py> {
             return Ok(None);
         }
         let param = known.is_param && !self.in_module;
-        let (spec, global, path) = (known.spec.clone(), known.whole.clone(), known.path.clone());
+        let spec = known.spec.clone();
+        let global = known.whole.clone();
+        let path = known.path.clone();
         let local = tensor.getattr(intern!(py, "_local_tensor"))?;
         if !local.get_type().is(torch.tensor.bind(py)) {
             return Ok(None);

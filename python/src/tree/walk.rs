@@ -138,7 +138,8 @@ impl<'a, 'py> Walk<'a, 'py> {
     }
 
     fn rarer(&mut self, object: &Bound<'py, PyAny>) -> PyResult<Value> {
-        let (py, ty) = (self.py, object.get_type());
+        let py = self.py;
+        let ty = object.get_type();
         if let Some(pickle) = self.pickle(object)? {
             if let Value::Pickle(bytes) = &pickle {
                 let copy = PyBytes::new_with(py, bytes.len(), |copy| {

@@ -160,7 +160,8 @@ impl RunningAttempt for AgentAttempt {
         }
         let slot = leased.slot;
         locked(&self.shared.state).filling.insert(slot, step);
-        let (shared, connection) = (self.shared.clone(), self.connection.clone());
+        let shared = self.shared.clone();
+        let connection = self.connection.clone();
         // From here on, dropping `lease` returns the slot.
         let lease = LeasedSlot { shared, connection, slot };
         let map = match fds.into_iter().next() {

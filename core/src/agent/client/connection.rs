@@ -584,7 +584,8 @@ mod tests {
             AgentConnection::new("none.sock".into(), Default::default(), None, clock.clone());
         let (socket, _silent_agent) = UnixStream::pair().unwrap();
         connection.install(Arc::new(socket));
-        let (within, last_progress) = (Duration::from_secs(2), Duration::from_secs(12));
+        let within = Duration::from_secs(2);
+        let last_progress = Duration::from_secs(12);
         locked(&connection.state).last_progress = Some(last_progress);
         let call = Call::Restored(tierkeep_proto::trainer::Restored {});
         assert!(matches!(connection.ask(call.clone(), within), Err(Error::Deadline { .. })));

@@ -119,7 +119,8 @@ pub fn find_agent(requested: Option<&OsStr>) -> Result<Agent> {
         }
         return Ok(Agent::At { socket, named: true });
     }
-    let (looked, mut gone) = (default_sockets(), None);
+    let looked = default_sockets();
+    let mut gone = None;
     for socket in &looked {
         match listens(socket, Duration::ZERO) {
             Ok(()) if is_trusted(socket) => {
@@ -192,7 +193,8 @@ pub fn ask_for_peers(socket: &Path, token_file: Option<&Path>, all: bool) -> Opt
     let stream = UnixStream::connect(socket).ok()?;
     check_host_of(&stream, socket, token_file.is_some()).ok()?;
     stream.set_read_timeout(Some(UPGRADE)).ok()?;
-    let (token, (oldest, newest)) = (super::token::read(token_file).ok()?, PROTOCOLS);
+    let token = super::token::read(token_file).ok()?;
+    let (oldest, newest) = PROTOCOLS;
     let hello = Some(Hello { oldest, newest, program: program(), token, process: String::new() });
     send(&stream, &Greeting { id: 1, hello, all_nodes: Some(all), ..Default::default() }, &[])
         .ok()?;
@@ -247,9 +249,10 @@ pub(super) fn check_host_of(socket: &UnixStream, path: &Path, has_token: bool) -
     if has_token && is_its_own() {
         return Ok(());
     }
-    let hint = match has_token {
-        true => format!("; other users may write to {}", dir.display()),
-        false => String::new(),
+    let hint = if has_token {
+        format!("; other users may write to {}", dir.display())
+    } else {
+        String::new()
     };
     Err(Error::invalid(format!(
         "user {uid} runs the agent at {}, and is neither root nor this user, so tierkeep does not \

@@ -38,7 +38,8 @@ pub(super) fn begin(
     connection: &Arc<AgentConnection>,
     stream: UnixStream,
 ) -> Result<()> {
-    let (shared, connection) = (shared.clone(), connection.clone());
+    let shared = shared.clone();
+    let connection = connection.clone();
     let stream = Arc::new(stream);
     connection.install(stream.clone());
     let thread = std::thread::Builder::new().name("tierkeep-hear".into());
@@ -166,7 +167,8 @@ fn reconnect(
         return;
     }
     // The requests need a thread of their own, because the current thread receives the answers.
-    let (shared, connection) = (shared.clone(), connection.clone());
+    let shared = shared.clone();
+    let connection = connection.clone();
     let work = move || {
         for call in late {
             // If the agent goes away again, the next one gets this request.
@@ -211,7 +213,8 @@ fn late(shared: &Shared, reply: &wire::Back) -> Vec<Call> {
 impl Shared {
     /// Publishes a slot whose agent went away before it answered.
     fn republish(&self, connection: &AgentConnection, publish: wire::Publish) {
-        let (slot, step) = (publish.slot, publish.step);
+        let slot = publish.slot;
+        let step = publish.step;
         let asked = connection.ask_until(&Call::Publish(publish), super::attempt::PUBLISH, None);
         let (reply, failed) = match asked {
             Ok(None) => return, // The next agent gets this request.

@@ -236,7 +236,8 @@ struct Run {
 
 impl Cluster for Run {
     fn view(&self, local: &[Arc<dyn Tier>]) -> Result<Option<ClusterView>> {
-        let (destination, local) = (&self.destination, Reader::of(local.to_vec()));
+        let destination = &self.destination;
+        let local = Reader::of(local.to_vec());
         if check_run_name(&destination.file_name().unwrap_or_default().to_string_lossy()).is_err() {
             return Ok(None);
         }
@@ -268,7 +269,8 @@ impl Cluster for Run {
                 None => {}
             }
         }
-        let (details, own_folder) = (details_of(&inventory)?, folder_id(destination));
+        let details = details_of(&inventory)?;
+        let own_folder = folder_id(destination);
         let mut seen = BTreeSet::new();
         let folder_of = |node: &String| (node.clone(), details.get(node).and_then(|it| it.folder));
         let mut nodes = Vec::from_iter(inventory.nodes_with(TierKind::Disk));

@@ -36,7 +36,8 @@ pub(super) fn fetch(shared: &Arc<Shared>, connection: &Arc<AgentConnection>) -> 
     if shared.mapping.swap(true, Ordering::AcqRel) {
         return Ok(());
     }
-    let (theirs, connection) = (shared.clone(), connection.clone());
+    let theirs = shared.clone();
+    let connection = connection.clone();
     let work = move || {
         if let Err(e) = fetch_all(&theirs, &connection)
             && !theirs.context.closed.load(Ordering::Acquire)

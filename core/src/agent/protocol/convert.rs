@@ -205,7 +205,8 @@ pub(crate) fn begin(Request { target, fallback }: Request) -> wire::Begin {
 }
 
 pub(crate) fn start_options_of(message: &wire::Begin) -> StartOptions {
-    let (step, attempt) = (message.step.map(Step), message.attempt);
+    let step = message.step.map(Step);
+    let attempt = message.attempt;
     StartOptions {
         wish: ResumeRequest { step, attempt, accept_older: message.accept_older },
         rollback: message.rollback,
@@ -216,9 +217,13 @@ pub(crate) fn start_options_of(message: &wire::Begin) -> StartOptions {
 
 pub(crate) fn shard(found: &ShardReader) -> wire::Shard {
     // All copies have the same manifest, so send it once.
-    let manifest = |copy: &ShardCopy| match std::ptr::eq(copy, &raw const found.copies[0]) {
-        false if *copy.bytes == *found.copies[0].bytes => Vec::new(),
-        _ => copy.bytes.to_vec(),
+    let manifest = |copy: &ShardCopy| {
+        let is_first = std::ptr::eq(copy, &raw const found.copies[0]);
+        if !is_first && *copy.bytes == *found.copies[0].bytes {
+            Vec::new()
+        } else {
+            copy.bytes.to_vec()
+        }
     };
     let copy = |copy: &ShardCopy| wire::Copy {
         tier: tier(found.tiers[copy.tier].kind()).into(),
@@ -246,7 +251,8 @@ pub(crate) fn restorable(
 ) -> Result<ShardReader> {
     let attempt = AttemptDir::parse(&message.attempt);
     let attempt = attempt.ok_or_else(|| Error::Bug(format!("attempt {:?}", message.attempt)))?;
-    let (key, rank) = (CheckpointKey { step: Step(message.step), attempt }, Rank(message.rank));
+    let key = CheckpointKey { step: Step(message.step), attempt };
+    let rank = Rank(message.rank);
     let mut first: Option<ShardCopy> = None;
     let mut copy = |copy: &wire::Copy| {
         let kind = tier_kind(copy.tier)?;
@@ -256,7 +262,8 @@ pub(crate) fn restorable(
             return Ok(ShardCopy { tier, ..first.clone() });
         }
         let manifest = decode(&copy.manifest, "a manifest from the agent", &key, rank)?;
-        let (manifest, bytes) = (Arc::new(manifest), Arc::new(copy.manifest.clone()));
+        let manifest = Arc::new(manifest);
+        let bytes = Arc::new(copy.manifest.clone());
         let found = ShardCopy { tier, manifest, bytes };
         first.get_or_insert_with(|| found.clone());
         Ok(found)

@@ -166,11 +166,13 @@ impl Connection {
         self.grows_slots.get_or_init(|| request.grows_slots);
         self.numa_node.get_or_init(|| request.numa_node);
         let job = JobNames { given: request.given_job, derived: request.derived_job };
-        let known = match request.reads {
-            true if self.is_private => Ok(()),
+        let known = if !request.reads {
+            self.know(&hello.token)
+        } else if self.is_private {
+            Ok(())
+        } else {
             // Each request of a reader gets a thread that acts as its user.
-            true => super::users::on_own_thread(|| self.know(&hello.token)),
-            false => self.know(&hello.token),
+            super::users::on_own_thread(|| self.know(&hello.token))
         };
         if let Err(e) = known.and_then(|()| self.job.get_or_init(|| job).check()) {
             return refused(&e);
@@ -248,7 +250,8 @@ impl Connection {
             let Some((request, _)) = receive::<Request>(&self.socket, FRAME_BYTES_MAX)? else {
                 return Ok(self.peer.is_dead().unwrap_or(false));
             };
-            let (id, call) = (request.id, request.call);
+            let id = request.id;
+            let call = request.call;
             if let Some(Call::Interrupt(interrupt)) = &call {
                 if let Some(interrupted) = locked(&self.open).get_mut(&interrupt.request) {
                     *interrupted = true;

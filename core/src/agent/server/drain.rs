@@ -82,7 +82,8 @@ pub(super) fn flush(hosted_ranks: &[Arc<HostedRank>]) {
     hosted_ranks.iter().for_each(|hosted| hosted.flush_now());
     let waiting = hosted_ranks.iter().filter(|hosted| !hosted.is_stored());
     let request = waiting.filter_map(|hosted| {
-        let ((record, persister), storage) = (hosted.session.running()?, &hosted.session.storage);
+        let (record, persister) = hosted.session.running()?;
+        let storage = &hosted.session.storage;
         let peers = storage.peers.as_ref().filter(|_| persister.carrying().is_none())?;
         Some((peers, record.attempt))
     });
@@ -179,13 +180,16 @@ impl AgentServer {
     /// All ranks, including those that another thread is opening or closing. If such a rank is still
     /// locked after `deadline`, it is in the second list, with the reason.
     fn ranks_by(&self, deadline: &Deadline) -> (Vec<Arc<HostedRank>>, Vec<Drained>) {
-        let (mut hosted_ranks, mut unseen) = (Vec::new(), Vec::new());
+        let mut hosted_ranks = Vec::new();
+        let mut unseen = Vec::new();
         for ((destination, rank), rank_entry) in self.node.rank_entries() {
             if let Some(taken) = rank_entry.lock_by(&self.clock, deadline) {
                 hosted_ranks.extend(taken.clone());
             } else {
                 let trouble = Some("a process is opening or closing the rank right now".into());
-                let (in_ram, on_disk, durable) = (None, None, false);
+                let in_ram = None;
+                let on_disk = None;
+                let durable = false;
                 unseen.push(Drained { destination, rank, in_ram, on_disk, durable, trouble });
             }
         }

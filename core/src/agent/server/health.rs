@@ -93,8 +93,10 @@ pub(super) fn check(
     scope: Scope,
     is_periodic: bool,
 ) -> Health {
-    let (node, alive) = (&*replicas.node, alive(&**network));
-    let (mut locations, mut findings) = (nodes::known_locations(replicas), Vec::new());
+    let node = &*replicas.node;
+    let alive = alive(&**network);
+    let mut locations = nodes::known_locations(replicas);
+    let mut findings = Vec::new();
     let mut certificates = BTreeMap::new();
     certificates.extend(network.certificate_expiry().map(|at| (network.me(), at)));
     let mut silent = BTreeMap::new();
@@ -287,9 +289,10 @@ impl Check<'_> {
             shards: shard_places(&inventory),
             ..RunHealth::of(location)
         };
-        let ahead = match report.is_running {
-            true => None,
-            false => self.lost_ahead(&peers, &inventory, claims.process.as_ref())?,
+        let ahead = if report.is_running {
+            None
+        } else {
+            self.lost_ahead(&peers, &inventory, claims.process.as_ref())?
         };
         if let Some(pointer) = &ahead {
             run.lost_nodes.extend(pointer.nodes.clone());

@@ -105,9 +105,10 @@ impl JobRun {
     /// Adapts the agent's `budget` to the memory limit that it shares with the job.
     pub(super) fn budget(&self, budget: Budget) -> Budget {
         let budget = budget.with_overflow(self.overflow.clone());
-        match self.has_default_budget && self.overflow.is_some() {
-            true => budget.with_default_limit(),
-            false => budget,
+        if self.has_default_budget && self.overflow.is_some() {
+            budget.with_default_limit()
+        } else {
+            budget
         }
     }
 

@@ -19,7 +19,8 @@ const IDLE: Duration = Duration::from_secs(1);
 /// Starts the thread that sends these messages through this connection.
 pub(super) fn begin(connection: &Arc<Connection>, hosted: &Arc<HostedRank>) -> Result<()> {
     *locked(&connection.last_sent) = LastSent::default();
-    let (connection, hosted) = (connection.clone(), hosted.clone());
+    let connection = connection.clone();
+    let hosted = hosted.clone();
     let thread = std::thread::Builder::new().name("tierkeep-tell".into());
     let spawned = thread.spawn(move || send_news(&connection, &hosted));
     spawned.map(drop).with_context(|| "start a thread".into())

@@ -107,7 +107,8 @@ impl PeerService {
     fn answer_now(&self, mut request: wire::Request) -> (wire::Reply, Option<Listener>) {
         let Some(Ask::News(news)) = &mut request.ask else { return (self.answer(request), None) };
         let within = Duration::from_millis(std::mem::take(&mut news.wait_ms)).min(NEWS_WAIT_MAX);
-        let (location, news) = (request.site.clone(), news.clone());
+        let location = request.site.clone();
+        let news = news.clone();
         let reply = self.answer(request);
         let has_none = match &reply.answer {
             Some(Answer::Heard(update)) => !update.whole && update.words.is_empty(),
@@ -122,7 +123,8 @@ impl PeerService {
     }
 
     fn answer_one(&self, location: &RunLocation, from: &str, ask: Option<Ask>) -> Result<Answer> {
-        let (run, replicas) = (self.node.run(location), &*self.replicas);
+        let run = self.node.run(location);
+        let replicas = &*self.replicas;
         ask.iter().try_for_each(|ask| self.node.removals.check_not_removed(run, ask))?;
         match ask {
             Some(Ask::Look(look)) => tier_files::list(run, &look),

@@ -43,7 +43,8 @@ pub(super) struct Peer {
 impl UserIds {
     /// The user that this process runs as.
     pub(super) fn own() -> Self {
-        let (uid, gid) = (rustix::process::geteuid(), rustix::process::getegid());
+        let uid = rustix::process::geteuid();
+        let gid = rustix::process::getegid();
         Self { uid: uid.as_raw(), gid: gid.as_raw(), groups: Vec::new() }
     }
 }

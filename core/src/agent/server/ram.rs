@@ -137,9 +137,12 @@ impl fmt::Display for RunMemory {
 
 impl RunMemory {
     fn new(replicas: &Arc<Replicas>, key: &RunKey, run: &TrackedRun) -> Self {
-        let (location, ram_dir) = (run.location.clone(), run.ram_dir.clone());
-        let (active, writing) = (run.active, run.writing.clone());
-        let (node, replicas) = (replicas.node.clone(), replicas.clone());
+        let location = run.location.clone();
+        let ram_dir = run.ram_dir.clone();
+        let active = run.active;
+        let writing = run.writing.clone();
+        let node = replicas.node.clone();
+        let replicas = replicas.clone();
         Self { node, replicas, key: key.clone(), location, ram_dir, active, writing }
     }
 
@@ -165,7 +168,8 @@ impl Evictor for Requester {
     fn make_room(&self, retry: &mut dyn FnMut() -> Option<Shortage>) -> Option<NotFreed> {
         let replicas = self.replicas.upgrade()?;
         let wait = if self.is_session { SESSION_WAIT } else { PEER_WAIT };
-        let (deadline, mut pause) = (Deadline::after(&replicas.node.clock, wait), RETRY.min);
+        let deadline = Deadline::after(&replicas.node.clock, wait);
+        let mut pause = RETRY.min;
         let mut scope = Scope::Near;
         loop {
             let left = replicas.node.ram.evict_for(&replicas, self, scope, retry)?;
@@ -218,8 +222,9 @@ impl RamManager {
 
     /// Records that a run is active on this node.
     pub(super) fn touch(&self, node: &NodeState, location: &RunLocation) {
-        let (key, ram_dir, now) =
-            (key_of(location), node.ram_dir(location), node.clock.monotonic());
+        let key = key_of(location);
+        let ram_dir = node.ram_dir(location);
+        let now = node.clock.monotonic();
         let mut runs = locked(&self.runs);
         let run = runs.entry(key).or_insert_with(|| TrackedRun {
             location: location.clone(),
@@ -273,7 +278,8 @@ impl RamManager {
     /// Starts the checks of idle runs that are due, each on a thread of its own. Touches no disk.
     pub(super) fn check_idle_runs(&self, replicas: &Arc<Replicas>) {
         let (turn, pause_min) = turns(&replicas.node);
-        let (now, entries) = (replicas.node.clock.monotonic(), replicas.node.rank_entries());
+        let now = replicas.node.clock.monotonic();
+        let entries = replicas.node.rank_entries();
         let hosted: Vec<_> =
             entries.iter().filter_map(|((dir, _), entry)| Some((dir, entry.seen()?))).collect();
         for (key, run) in locked(&self.runs).iter_mut() {
@@ -293,7 +299,8 @@ impl RamManager {
                 continue;
             }
             run.checked = Some(now);
-            let (memory, thread) = (RunMemory::new(replicas, key, run), run.threads[0].clone());
+            let memory = RunMemory::new(replicas, key, run);
+            let thread = run.threads[0].clone();
             spawn(move || {
                 let _thread = thread;
                 if let Err(e) = memory.free_idle(scope) {
@@ -313,7 +320,8 @@ impl RamManager {
     ) -> Option<Remainder> {
         let _evicting = locked(&self.evicting);
         let mut shortage = retry()?;
-        let (mut left, mut holdings) = (Remainder::default(), Vec::new());
+        let mut left = Remainder::default();
+        let mut holdings = Vec::new();
         for (memory, found) in self.assess(replicas, requester, scope, &shortage) {
             left.is_pending |= found.is_writing || self.may_await(&memory, found.awaits);
             left.is_copying |= found.is_copying;
@@ -332,7 +340,8 @@ impl RamManager {
             if !shortage.counts(&memory.ram_dir) {
                 continue;
             }
-            let ((done, evicted), needs_disk) = (mpsc::channel(), holding.reason.needs_disk());
+            let (done, evicted) = mpsc::channel();
+            let needs_disk = holding.reason.needs_disk();
             spawn(move || {
                 let evicted = memory.act_as_user().and_then(|()| memory.evict(&holding));
                 let evicted = evicted.unwrap_or_else(|e| {
@@ -363,7 +372,8 @@ impl RamManager {
         shortage: &Shortage,
     ) -> Vec<(RunMemory, Assessment)> {
         let (done, assessed) = mpsc::channel();
-        let (now, pause_min) = (replicas.node.clock.monotonic(), turns(&replicas.node).1);
+        let now = replicas.node.clock.monotonic();
+        let pause_min = turns(&replicas.node).1;
         for (key, run) in locked(&self.runs).iter_mut() {
             let hangs = Arc::strong_count(&run.threads[1]) > 1;
             if hangs || run.records.is_some() || !shortage.counts(&run.ram_dir) {
@@ -374,8 +384,10 @@ impl RamManager {
             if scope == Scope::All {
                 run.asked_all = Some(now);
             }
-            let (memory, thread) = (RunMemory::new(replicas, key, run), run.threads[1].clone());
-            let (done, requester) = (done.clone(), requester.clone());
+            let memory = RunMemory::new(replicas, key, run);
+            let thread = run.threads[1].clone();
+            let done = done.clone();
+            let requester = requester.clone();
             spawn(move || {
                 let found = memory.assess(scope, Some(&requester));
                 drop(thread);
@@ -394,7 +406,8 @@ impl RamManager {
     /// Whether a request may wait for an attempt of this run to copy its shards. An attempt that has not
     /// done so in time makes no later request wait.
     fn may_await(&self, memory: &RunMemory, attempt: Option<u32>) -> bool {
-        let (mut runs, now) = (locked(&self.runs), memory.node.clock.monotonic());
+        let mut runs = locked(&self.runs);
+        let now = memory.node.clock.monotonic();
         let Some((run, attempt)) = runs.get_mut(&memory.key).zip(attempt) else { return false };
         run.awaited.take_if(|(awaited, _)| *awaited != attempt);
         now < run.awaited.get_or_insert((attempt, now)).1 + SESSION_WAIT / 2
@@ -406,7 +419,8 @@ impl RamManager {
         replicas: &Arc<Replicas>,
         shortage: &Shortage,
     ) -> Vec<(RunMemory, Allocation)> {
-        let (runs, now) = (locked(&self.runs), replicas.node.clock.monotonic());
+        let runs = locked(&self.runs);
+        let now = replicas.node.clock.monotonic();
         let may_go = |run: &TrackedRun| {
             run.records.is_some()
                 && now >= run.active + RECORDS_FOR
@@ -450,7 +464,8 @@ fn key_of(location: &RunLocation) -> RunKey {
 /// How long this node waits for its turn to ask all nodes, and how long the turns of all nodes take.
 fn turns(node: &NodeState) -> (Duration, Duration) {
     let (position, nodes) = node.network.get().map_or((0, 0), |network| {
-        let (members, me) = (node.cluster.members(&**network), network.me());
+        let members = node.cluster.members(&**network);
+        let me = network.me();
         (members.nodes.partition_point(|node| node.name < me), members.nodes.len())
     });
     let turns = |count: usize| TURN.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));

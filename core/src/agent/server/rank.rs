@@ -103,7 +103,8 @@ impl HostedRank {
         let open = wire::Open { back: None, ..open.clone() };
         let trainer = Trainer::Alive { connection, peer, hung_up: None };
         let state = State { trainer, ..State::default() };
-        let (state, reported_counts) = (Mutex::new(state), Mutex::default());
+        let state = Mutex::new(state);
+        let reported_counts = Mutex::default();
         Self {
             session: Arc::new(session),
             who,
@@ -130,7 +131,8 @@ impl HostedRank {
             None => Trainer::Gone { since: now },
         };
         let state = State { trainer, ..State::default() };
-        let (state, reported_counts) = (Mutex::new(state), Mutex::default());
+        let state = Mutex::new(state);
+        let reported_counts = Mutex::default();
         Self {
             session: Arc::new(session),
             who,
@@ -336,7 +338,8 @@ impl HostedRank {
     /// True if this rank leads ranks on other nodes, and some of them have not closed.
     pub(super) fn is_asked(&self) -> bool {
         let Some((_, persister)) = self.session.running() else { return false };
-        let (config, decisions) = (&self.session.storage.config, persister.decisions());
+        let config = &self.session.storage.config;
+        let decisions = persister.decisions();
         let Some(kept) = decisions.kept_here().filter(|_| config.leads()) else { return false };
         let mut ranks = vec![config.rank];
         let joined = kept.each_claim(|claim| ranks.push(claim.rank));

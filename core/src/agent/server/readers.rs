@@ -148,7 +148,8 @@ impl Connection {
     }
 
     fn membership(&self) -> wire::Membership {
-        let (node, network) = (&self.host.node, self.host.node.network.get());
+        let node = &self.host.node;
+        let network = self.host.node.network.get();
         let me = node.name();
         let live = network.iter().flat_map(|network| network.nodes()).map(|node| node.name);
         wire::Membership {
@@ -167,7 +168,8 @@ impl Connection {
         if self.is_operator() {
             return Ok((RunLocation::of(location)?, Scope::All));
         }
-        let (settings, who) = (self.host.settings(), self.peer.who.clone());
+        let settings = self.host.settings();
+        let who = self.peer.who.clone();
         let mut scope = Scope::User(who.uid);
         if let Some((tenancy, tenant)) = settings.tenancy.as_ref().zip(self.tenant.get()) {
             let open = trainer::Open { destination: location.destination, ..Default::default() };
@@ -218,7 +220,8 @@ impl Connection {
 
     /// The ticket is the permission: only the reader that has opened the file knows it.
     fn stream(&self, chunk: &wire::ReaderChunk, sink: &Stream<'_>) -> Result<()> {
-        let (node, ticket) = (&self.host.node, ticket("the reader", &chunk.ticket)?);
+        let node = &self.host.node;
+        let ticket = ticket("the reader", &chunk.ticket)?;
         if let Some(network) = node.network.get().filter(|network| network.me() != chunk.node) {
             let chunks = Chunks::new([chunk.index as usize], CHUNK_BYTES);
             return network.pull(&chunk.node, &ticket, sink, &chunks);
@@ -263,7 +266,9 @@ impl Stream<'_> {
         }
         let what = || "send a chunk to a reader".into();
         send(self.socket, &reply_of(Ok(Answer::Done(wire::Done {}))), &[]).with_context(what)?;
-        let (mut socket, mut piece, mut done) = (self.socket, AlignedBuf::new(PIECE_BYTES), 0);
+        let mut socket = self.socket;
+        let mut piece = AlignedBuf::new(PIECE_BYTES);
+        let mut done = 0;
         while done < self.len {
             let len = read(done, &mut piece, PIECE_BYTES.min((self.len - done) as usize))?;
             socket.write_all(&piece[..len]).with_context(what)?;

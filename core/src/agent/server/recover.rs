@@ -172,8 +172,10 @@ impl AgentServer {
         if file.parent().and_then(Path::parent) != Some(config.ram_dir().as_path()) {
             return Err(Error::damaged(file.display().to_string(), "it belongs to another run"));
         }
-        let (start, nonce) = (convert::id(&open.start)?, convert::id(&open.nonce)?);
-        let (rank, leads) = (Rank(config.rank), config.leads());
+        let start = convert::id(&open.start)?;
+        let nonce = convert::id(&open.nonce)?;
+        let rank = Rank(config.rank);
+        let leads = config.leads();
         let rank_entry = self.node.rank_entry(&config);
         let mut taken = rank_entry.lock();
         // Its trainer may have reconnected. Or another thread has ended the rank since the file was read,
@@ -196,7 +198,8 @@ impl AgentServer {
             let had_leader = self.node.cluster.led_at(&dir, uid).is_some();
             session.go_on(record, record.decision + 1).inspect_err(|_| {
                 if !had_leader {
-                    let (file, attempt) = (file.into(), record.attempt);
+                    let file = file.into();
+                    let attempt = record.attempt;
                     locked(&self.without_leader).push(WithoutLeader { file, dir, uid, attempt });
                 }
             })?;

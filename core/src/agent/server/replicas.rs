@@ -124,8 +124,8 @@ impl Replicas {
         location: &RunLocation,
         has_trainer: bool,
     ) -> Result<Vec<(u32, Arc<ReplicaStore>)>> {
-        let (dir, ram_dir) =
-            (crate::config::real(&location.destination), self.node.ram_dir(location));
+        let dir = crate::config::real(&location.destination);
+        let ram_dir = self.node.ram_dir(location);
         let ram = MemoryTier::reader(&ram_dir);
         let found = survey(&[&ram])?;
         self.drop_empty_stores();

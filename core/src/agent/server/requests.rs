@@ -264,7 +264,8 @@ impl Connection {
         let host = &self.host;
         let open = &self.own(open)?;
         let config = convert::config(open, host.node.users.root_of(self.peer.who.uid))?;
-        let (start, nonce) = (convert::id(&open.start)?, convert::id(&open.nonce)?);
+        let start = convert::id(&open.start)?;
+        let nonce = convert::id(&open.nonce)?;
         let mut rank_entry = host.node.rank_entry(&config);
         let mut taken = rank_entry.lock_for_trainer();
         while open.back.is_none() && host.node.removals.is_being_removed(&config) && !self.is_over()
@@ -414,7 +415,8 @@ impl Connection {
         let save = hosted.follow_save(lease.step);
         persister.mark_due(&save);
         let interrupted = || self.is_interrupted(id);
-        let (bytes, skip) = (lease.bytes, lease.skip_if_busy);
+        let bytes = lease.bytes;
+        let skip = lease.skip_if_busy;
         hosted.session.storage.pool.allow_growth(self.grows_slots.get() == Some(&true));
         let filling = hosted.session.lease(&save, bytes, skip, Some(&interrupted), &persister);
         hosted.session.storage.pool.allow_growth(false);
@@ -432,7 +434,8 @@ impl Connection {
     }
 
     fn publish(&self, hosted: &HostedRank, publish: wire::Publish) -> AnswerResult {
-        let (slot, step) = (publish.slot, publish.step);
+        let slot = publish.slot;
+        let step = publish.step;
         let LocalAttempt { record, persister, .. } = hosted.attempt()?;
         let Some(in_hand) = hosted.take_filled(slot, step) else {
             self.wait_for_publish(hosted, slot);

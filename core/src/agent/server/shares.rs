@@ -119,7 +119,8 @@ impl NodeState {
         let shares = self.shares.get().copied().unwrap_or_default();
         let run = format!("run {}", location.destination.display());
         let (user, ram, disk) = self.user_of(location);
-        let (run_ram, run_disk) = (only(self.ram_dir(location)), only(self.home(location)));
+        let run_ram = only(self.ram_dir(location));
+        let run_disk = only(self.home(location));
         let limit = |max: Option<u64>, setting, tier, owner: &str, dirs: Dirs| {
             max.map(|bytes_max| Quota { owner: owner.into(), tier, bytes_max, setting, dirs })
         };
@@ -156,7 +157,8 @@ impl NodeState {
             return (format!("user {}", location.uid), only(root), None);
         };
         let disk = only(tenancy.disk_dir.join(&namespace));
-        let (runs, name) = (self.runs_in_ram.clone(), format!("namespace {namespace}"));
+        let runs = self.runs_in_ram.clone();
+        let name = format!("namespace {namespace}");
         let ram = move || -> Vec<PathBuf> {
             let known = locked(&runs).clone();
             let entries = std::fs::read_dir(&root).into_iter().flatten().flatten();

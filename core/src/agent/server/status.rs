@@ -230,7 +230,8 @@ impl HostedRank {
 
     /// The status of this rank. `alive`: the names of all live nodes.
     pub(super) fn view(&self, clock: &dyn Clock, alive: &BTreeSet<String>) -> RankView {
-        let (pid, gone) = (self.trainer(), self.gone_for(clock));
+        let pid = self.trainer();
+        let gone = self.gone_for(clock);
         let config = &self.session.storage.config;
         let running = self.session.running();
         let persister = running.as_ref().map(|(_, persister)| persister);

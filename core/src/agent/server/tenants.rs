@@ -201,9 +201,10 @@ fn check_place(tenant: &Tenant, places: &[String], url: &str) -> Result<()> {
         return Ok(());
     }
     let theirs: Vec<_> = places.iter().map(|p| p.replace(NAMESPACE, &tenant.namespace)).collect();
-    let hint = match theirs.is_empty() {
-        true => "the agent has no buckets (buckets, TIERKEEP_BUCKETS)".into(),
-        false => format!("namespace {} may write below {}", tenant.namespace, theirs.join(" or ")),
+    let hint = if theirs.is_empty() {
+        "the agent has no buckets (buckets, TIERKEEP_BUCKETS)".into()
+    } else {
+        format!("namespace {} may write below {}", tenant.namespace, theirs.join(" or "))
     };
     Err(Error::invalid(format!(
         "{url}: this agent may not write checkpoints of {tenant} there: {hint}"

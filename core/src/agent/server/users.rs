@@ -204,7 +204,8 @@ mod tests {
             idle: Duration::ZERO,
         };
         let users = Users::new(&settings);
-        let (own, other) = (users.own, users.own + 1);
+        let own = users.own;
+        let other = users.own + 1;
         let bucket = |url: &str| Bucket::new(url, 1).expect("a bucket");
         let allowed = ["s3://models/team-a/".to_owned(), "gs://all".to_owned()];
         users.check_bucket(own, &bucket("s3://any/run"), &[]).expect("its own user");

@@ -212,8 +212,10 @@ pub(super) fn prune(tier: &dyn Tier, record: &AttemptRecord) {
 fn try_prune(tier: &dyn Tier, record: &AttemptRecord) -> Result<()> {
     let Some(summary) = &record.summary else { return Ok(()) };
     let pruned = |number: Option<u32>| find(&summary.0, number?).filter(|one| one.pruned);
-    let (own, entries) = (record.attempt.number, tier.list(ATTEMPTS)?);
-    let (mut records, mut names) = (Vec::new(), Vec::new());
+    let own = record.attempt.number;
+    let entries = tier.list(ATTEMPTS)?;
+    let mut records = Vec::new();
+    let mut names = Vec::new();
     for entry in &entries {
         let name = format!("{ATTEMPTS}/{}", entry.name);
         if let Some(outline) = pruned(number_of(&entry.name)) {

@@ -123,7 +123,9 @@ impl DeletedStep {
 
     /// What a start that resumes from `parent` has done about the step.
     pub(super) fn warning(&self, parent: &CheckpointKey) -> Option<String> {
-        let (step, resumed, path) = (self.key.step, parent.step, self.home.display());
+        let step = self.key.step;
+        let resumed = parent.step;
+        let path = self.home.display();
         Some(match self.doubt {
             None => format!(
                 "{step} was deleted from {path}, so the run resumes from {resumed} and abandons the \

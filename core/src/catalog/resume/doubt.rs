@@ -278,7 +278,8 @@ impl Situation<'_> {
 
     /// The same for a checkpoint of which only a pointer is known.
     fn risk_at(&self, pointer: &Pointer) -> Option<Risk> {
-        let (attempts, key) = (self.attempts, pointer.checkpoint.key());
+        let attempts = self.attempts;
+        let key = pointer.checkpoint.key();
         let head = attempts.lineage(self.chosen).head();
         let is_ahead = match attempts.newest() {
             _ if attempts.find_or_rebuild(&key.attempt).is_some() => self.is_ahead(&key),
@@ -329,7 +330,8 @@ impl Situation<'_> {
             || (self.evidence.begun_on_disks.contains(key) && self.may_hide_mark(key))
             || self.evidence.pointers.iter().any(points_to)
             || self.parent_on_nodes().as_ref() == Some(key);
-        let (durable, is_unbounded) = (is_durable.then(|| key.clone()), self.nodes.is_cut_off());
+        let durable = is_durable.then(|| key.clone());
+        let is_unbounded = self.nodes.is_cut_off();
         Risk { who, may_appear, key: Some(key.clone()), durable, is_unbounded }
     }
 

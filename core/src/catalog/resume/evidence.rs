@@ -98,10 +98,11 @@ impl Evidence {
         all.pointers =
             Pointer::newest(&disks, |key| age(key) > known || is_unnamed(key.attempt.number))?;
         let answers = |node: &String| nodes.answering.contains(node);
-        all.pointers.retain(|pointer| match pointer.is_in_ram {
-            // Any of its nodes knows better what became of a step in RAM.
-            true => !pointer.nodes.iter().any(answers),
-            false => {
+        all.pointers.retain(|pointer| {
+            if pointer.is_in_ram {
+                // Any of its nodes knows better what became of a step in RAM.
+                !pointer.nodes.iter().any(answers)
+            } else {
                 !all.sealed.contains(&pointer.checkpoint.key())
                     || !pointer.nodes.iter().all(answers)
             }

@@ -182,7 +182,9 @@ impl Facts {
 
     /// Finds the checkpoint for `target`, and checks its shards.
     pub(super) fn check(&mut self, sources: &Sources<'_>, target: Target) -> Result<()> {
-        let (attempts, home, mut tiers) = (&self.attempts, sources.home, sources.tiers.clone());
+        let attempts = &self.attempts;
+        let home = sources.home;
+        let mut tiers = sources.tiers.clone();
         if let Some(starter) = sources.starter
             && self.checked.is_empty()
         {
@@ -191,7 +193,8 @@ impl Facts {
         if self.lost_in_ram.is_some() {
             tiers.retain(|tier| tier.kind() != TierKind::Ram);
         }
-        let (cache, mut broken) = (&mut self.restorable, Vec::new());
+        let cache = &mut self.restorable;
+        let mut broken = Vec::new();
         let ResumePoint { parent, savers, has_history, .. } = match target {
             Target::Replace(step) => {
                 decide_before(&tiers, home, attempts, Step(step), cache, &mut broken)?

@@ -149,7 +149,8 @@ impl Histories {
         if (nodes_agree || sources.others.is_none()) && !bucket_differs(sources, attempts)? {
             return Ok(None);
         }
-        let (mut branches, mut asked) = (Vec::<Branch>::new(), BTreeMap::new());
+        let mut branches = Vec::<Branch>::new();
+        let mut asked = BTreeMap::new();
         for dir in dirs.into_iter().rev() {
             let Some(others) = sources.others else { break };
             let Some(found) = branch_of(sources, others, evidence, dir, &mut asked)? else {
@@ -344,7 +345,8 @@ fn branch_of(
     let views = views.map(|one| one.newest_first().collect()).collect();
     let starts = vec![Start::of(&record, attempts, views)];
     let history = History::of(&record, attempts);
-    let (attempts, began_unix_ms) = (attempts.clone(), record.created_unix_ms);
+    let attempts = attempts.clone();
+    let began_unix_ms = record.created_unix_ms;
     let branch = Branch { history, attempts, starts, complete, nodes, began_unix_ms };
     Ok((!branch.complete.is_empty()).then_some(branch))
 }

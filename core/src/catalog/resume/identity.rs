@@ -51,7 +51,8 @@ pub(super) fn check(
     is_fresh: bool,
 ) -> Result<(JobNames, Option<String>), Refusal> {
     let StoredRun { path, parent, place, is_here } = *stored;
-    let (recent, unchanged) = (recent(attempts, parent), (own.clone(), None));
+    let recent = recent(attempts, parent);
+    let unchanged = (own.clone(), None);
     let Some(base) = recent.last() else { return Ok(unchanged) };
     let older = attempts.ancestors(base).map(|parent| parent.attempt);
     let job_of = |attempt: AttemptRef| Some(&attempts.start_info(&attempt)?.job);
@@ -72,7 +73,8 @@ pub(super) fn check(
     let is_other = !is_same && (!theirs.is_empty() || replaced.is_some());
     let stored = parent.map(|parent| format!("step {}{place}", parent.step));
     if is_forbidden || (is_other && !is_here) {
-        let (jobs, replaced) = ([own.clone(), theirs].into(), replaced.map(|it| it.number));
+        let jobs = [own.clone(), theirs].into();
+        let replaced = replaced.map(|it| it.number);
         return Err(Refusal::OtherJob { jobs, stored, replaced });
     }
     let is_certain = is_same && own.given.is_some();
@@ -99,7 +101,8 @@ pub(super) fn is_here(
     if sources.others.is_none() {
         return Ok(true);
     }
-    let (disk, recent) = (sources.home, recent(attempts, parent));
+    let disk = sources.home;
+    let recent = recent(attempts, parent);
     // The claims of an attempt are on the nodes of its ranks.
     let claimed = disk.list("_claims")?;
     if recent.iter().any(|attempt| claimed.iter().any(|entry| entry.name == attempt.dir())) {

@@ -107,7 +107,8 @@ impl Refusal {
             }
             Self::SilentTier { tier, needs } => silent_tier(&tier, needs),
             Self::MissingNodes { risk, older, has_waited } => {
-                let (who, at_stake) = (&risk.who, risk.at_stake());
+                let who = &risk.who;
+                let at_stake = risk.at_stake();
                 let again = if risk.may_appear { ". Start the job again when they are back" } else { "" };
                 let text = match &older {
                     Some(older) => format!(

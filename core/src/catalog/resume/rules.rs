@@ -206,9 +206,10 @@ impl<'a> Decision<'a> {
                 if nodes.is_unsettled {
                     self.wait(Waited::Long, &nodes.who())?;
                 }
-                match conflict.attempts.is_none() && self.facts.job.is_some() {
-                    true => Err(Verdict::SetAside(conflict).into()),
-                    false => Err(Stop::Follow(conflict.into())),
+                if conflict.attempts.is_none() && self.facts.job.is_some() {
+                    Err(Verdict::SetAside(conflict).into())
+                } else {
+                    Err(Stop::Follow(conflict.into()))
                 }
             }
         }
@@ -270,7 +271,8 @@ impl<'a> Decision<'a> {
     /// and show that the run has gone on elsewhere.
     fn silent_tier(&mut self) -> Result<(), Stop> {
         let Some(tier) = self.facts.silent.first() else { return Ok(()) };
-        let (fallback, found) = (self.request.fallback, self.plan.found.parent);
+        let fallback = self.request.fallback;
+        let found = self.plan.found.parent;
         let last = self.facts.attempts.newest().and_then(|last| last.parent);
         // Its record would be missing there, so the abandoned steps could return.
         let abandons = matches!(self.request.target, Target::Fresh | Target::Rollback(_));
@@ -303,9 +305,10 @@ impl<'a> Decision<'a> {
         let Facts { nodes, evidence, attempts, last_start, misses_agent, .. } = self.facts;
         let situation = Situation { nodes, evidence, attempts, chosen: self.head.as_ref() };
         let without_agent = || situation.doubt_without_agent(last_start.as_ref()?, *misses_agent);
-        let doubt = match self.plan.takes_newest {
-            true => situation.doubt().or_else(without_agent),
-            false => situation.doubt_of_nodes(),
+        let doubt = if self.plan.takes_newest {
+            situation.doubt().or_else(without_agent)
+        } else {
+            situation.doubt_of_nodes()
         };
         let why = match doubt {
             None => return Ok(()),
@@ -372,7 +375,8 @@ impl<'a> Decision<'a> {
     /// A job does not resume the run of another one.
     fn same_job(&mut self) -> Result<(), Stop> {
         let Facts { job: Some(job), attempts, nodes, path, .. } = self.facts else { return Ok(()) };
-        let (found, is_fresh) = (&self.plan.found, self.plan.target == Target::Fresh);
+        let found = &self.plan.found;
+        let is_fresh = self.plan.target == Target::Fresh;
         let mut former = nodes.roster.iter().flat_map(|roster| roster.nodes());
         let may_join =
             !self.is_strict() && former.clone().any(|node| nodes.answering.contains(node));
@@ -425,7 +429,8 @@ impl<'a> Decision<'a> {
 
     /// A run that had a checkpoint never begins at step 0 silently, and not at all because of damage.
     fn step_zero(&mut self) -> Result<(), Stop> {
-        let (plan, path) = (&mut self.plan, &self.facts.path);
+        let plan = &mut self.plan;
+        let path = &self.facts.path;
         if let Some(why) = &plan.found.damage {
             return refuse(Refusal::AllDamaged(why.clone()));
         }

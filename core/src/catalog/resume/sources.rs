@@ -75,7 +75,8 @@ impl<'a> Sources<'a> {
     /// For a caller that has only the answers of all nodes, its own included.
     pub(crate) fn of_nodes(path: String, all: &'a dyn OtherNodes) -> Self {
         let (own, dirs, silent, starter) = Default::default();
-        let (tiers, home) = (all.tiers().into(), all.tiers()[1]);
+        let tiers = all.tiers().into();
+        let home = all.tiers()[1];
         Self { path, tiers, own, home, dirs, others: Some(all), silent, starter }
     }
 

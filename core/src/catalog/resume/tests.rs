@@ -143,9 +143,10 @@ impl World {
             evidence.has_records_on_disk = true;
         }
         for saved in self.saved(Reached::Ram).filter(|it| self.is_reachable(it.0)) {
-            let (key, theirs) = (parent(saved).key(), self.nodes_of(saved.0));
-            let (in_ram, sealed) =
-                (theirs.contains(&Node::Up), self.saved(Reached::Disk).any(|it| it == saved));
+            let key = parent(saved).key();
+            let theirs = self.nodes_of(saved.0);
+            let in_ram = theirs.contains(&Node::Up);
+            let sealed = self.saved(Reached::Disk).any(|it| it == saved);
             let has = |rank: &u32| in_ram || theirs[*rank as usize] != Node::Away;
             let manifests = (0..2).filter(has).map(Rank).collect();
             evidence.on_peers.extend(in_ram.then(|| key.clone()));

@@ -139,7 +139,8 @@ fn list_steps(tier: &dyn Tier, steps: &[Step], total: usize) -> Result<Listed> {
 }
 
 fn list_step(tier: &dyn Tier, step: Step) -> Result<Listed> {
-    let (dir, mut listed) = (step_dir(step), Listed::new());
+    let dir = step_dir(step);
+    let mut listed = Listed::new();
     if tier.kind() == TierKind::Object
         && let Some(files) = tier.list_flat(&dir, usize::MAX)?
     {

@@ -114,7 +114,8 @@ impl Start {
 
     /// The time that the steps up to `step` have taken.
     pub(super) fn seconds_until(&self, step: u64) -> f64 {
-        let (mut before, warm_up) = ((self.first_step(), 0.0), self.warm_up());
+        let mut before = (self.first_step(), 0.0);
+        let warm_up = self.warm_up();
         for (at, us) in self.points.iter().chain([&(self.step, self.training_us)]) {
             let time = (seconds(*us) - warm_up).max(before.1);
             if (before.0..*at).contains(&step) {
@@ -165,7 +166,8 @@ impl Timeline {
     #[must_use]
     pub fn split(&self) -> Vec<StartTimes> {
         let mut launch = self.earlier.map_or(0.0, |sums| sums.next_launch);
-        let (mut all, mut reached) = (Vec::new(), None::<u64>);
+        let mut all = Vec::new();
+        let mut reached = None::<u64>;
         // Starts of a finished job, which only restore and close, come after the last step.
         let is_idle = |it: &Start| it.end == Some(End::Closed) && it.step <= it.first_step();
         let last = self.starts.iter().rposition(|it| !is_idle(it)).unwrap_or(0);

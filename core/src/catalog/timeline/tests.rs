@@ -81,7 +81,8 @@ fn time_of_a_start_without_a_record_is_unknown() {
 fn timeline_of_many_starts_is_bounded_and_keeps_its_sums() {
     let nth =
         |n: u32| start(n + 1, (n > 0).then_some((n, 20 * u64::from(n))), 100 * u64::from(n), 25);
-    let (full, mut trimmed) = (timeline(Vec::from_iter((0..300).map(nth))), timeline([]));
+    let full = timeline(Vec::from_iter((0..300).map(nth)));
+    let mut trimmed = timeline([]);
     for number in 0..300 {
         trimmed.merge(timeline([nth(number / 2), nth(number)]));
         trimmed.trim();

@@ -78,7 +78,8 @@ impl Estimates {
 
     /// The intervals in the long run.
     pub(super) fn steady(&self, config: &Config, uptime: f64) -> Intervals {
-        let (stall, lifetime) = (self.stall(), self.lifetime(config, uptime));
+        let stall = self.stall();
+        let lifetime = self.lifetime(config, uptime);
         let failures = self.earlier.failures.map(f64::from);
         let young = |cost: f64, tier: usize| {
             let share = (failures[tier] + ASSUMED_SHARE[tier]) / (failures[0] + 1.0);
@@ -174,8 +175,8 @@ impl Estimates {
             0 => format!("assumed for a world size of {}", config.world),
             count => format!("this run had {count} in {}", time(self.earlier.seconds + uptime)),
         };
-        let (cost, lifetime) =
-            (self.stall() + SLOWDOWN * self.copies[0], self.lifetime(config, uptime));
+        let cost = self.stall() + SLOWDOWN * self.copies[0];
+        let lifetime = self.lifetime(config, uptime);
         format!(
             "{text}, because a save costs {} and a failure is expected every {} ({source})",
             time(cost),

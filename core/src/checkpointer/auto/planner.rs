@@ -109,7 +109,8 @@ impl Planner {
     }
 
     pub(super) fn propose(&self, config: &Config, step: u64, now: f64) -> Plan {
-        let (mut waits, interval) = (self.waits(now), self.intervals.map_or(0.0, |all| all[0]));
+        let mut waits = self.waits(now);
+        let interval = self.intervals.map_or(0.0, |all| all[0]);
         if waits[1] < interval / 2.0 {
             waits[0] = waits[1]; // The disk's save comes so soon that it serves both.
         }

@@ -67,8 +67,10 @@ impl Job {
         mut known: Estimates,
         seconds: f64,
     ) -> (Vec<(f64, u64, Depth)>, u64) {
-        let (mut planner, mut saves, mut now, mut step) =
-            (Planner::new(Some(0)), Vec::new(), 0.0, 0);
+        let mut planner = Planner::new(Some(0));
+        let mut saves = Vec::new();
+        let mut now = 0.0;
+        let mut step = 0;
         planner.lost_work = lost_work;
         while now < seconds {
             now += (planner.next - step) as f64 * self.step;
@@ -100,9 +102,12 @@ impl Job {
             outcome.warning = known.limit_warning(config, 0.0);
             let (saves, _) =
                 self.run_after(timeline.lost_work(parent, attempt), config, known, seconds);
-            let survives = |it: &&(f64, u64, Depth)| match loses_ram {
-                true => it.2 == Depth::Bucket && it.0 + self.write <= seconds,
-                false => it.0 <= seconds,
+            let survives = |it: &&(f64, u64, Depth)| {
+                if loses_ram {
+                    it.2 == Depth::Bucket && it.0 + self.write <= seconds
+                } else {
+                    it.0 <= seconds
+                }
             };
             outcome.writes +=
                 saves.iter().filter(survives).filter(|it| it.2 == Depth::Bucket).count();
@@ -132,9 +137,12 @@ impl Job {
         if DAY / (nth * period) * self.bytes as f64 > 1e12 {
             return 0.0;
         }
-        let saves = |(seconds, loses_ram): &(f64, bool)| match loses_ram {
-            true => ((seconds - self.write).max(0.0) / (nth * period)).floor() * nth,
-            false => (seconds / period).floor(),
+        let saves = |(seconds, loses_ram): &(f64, bool)| {
+            if *loses_ram {
+                ((seconds - self.write).max(0.0) / (nth * period)).floor() * nth
+            } else {
+                (seconds / period).floor()
+            }
         };
         every * lives.iter().map(saves).sum::<f64>()
     }

@@ -131,10 +131,11 @@ impl Checkpointer {
             }
             return Ok(());
         }
-        let changed = match self.config().saves() {
+        let changed = if self.config().saves() {
             // SAFETY: the caller's promise.
-            true => unsafe { self.changed_since(save, request) }?,
-            false => None,
+            unsafe { self.changed_since(save, request) }?
+        } else {
+            None
         };
         if let Some(changed) = changed {
             if std::mem::replace(&mut save.remembered().reported_changed, true) {
@@ -369,8 +370,10 @@ impl Inner {
     /// Stores metrics and tags that came after the save. If a tier is slow, this
     /// continues in the background.
     fn note(self: &Arc<Self>, save: &Save, key: CheckpointKey, news: Meta) -> Result<()> {
-        let (noting, save) = (PendingMetrics::new(self.clone()), save.clone());
-        let ((done, wait), step) = (mpsc::channel(), key.step.0);
+        let noting = PendingMetrics::new(self.clone());
+        let save = save.clone();
+        let (done, wait) = mpsc::channel();
+        let step = key.step.0;
         let work = move || {
             let inner = &noting.0;
             match inner.owner.note(&key, &news) {

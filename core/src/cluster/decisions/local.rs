@@ -141,7 +141,8 @@ impl LocalDecisions {
         // The id only tells one value from another. Without randomness all have the same id, and a
         // listener may miss changes.
         let life = Id::random().unwrap_or(Id([0; 16]));
-        let (news, ranks) = (Mutex::default(), Mutex::default());
+        let news = Mutex::default();
+        let ranks = Mutex::default();
         Self { dir, life, news, changed: Notifier::default(), sole: None, reports: None, ranks }
     }
 
@@ -231,7 +232,8 @@ impl LocalDecisions {
     pub(crate) fn record(&self, name: &str, text: &str) -> Result<String> {
         let earlier = match &self.sole {
             None => {
-                let (name, text) = (name.to_owned(), text.to_owned());
+                let name = name.to_owned();
+                let text = text.to_owned();
                 call(&self.dir, move |dir| link(dir, &name, &text))?
             }
             Some(sole) => sole.with(&self.dir, |known| {

@@ -97,12 +97,14 @@ impl NodeView {
             }
         }
         let dir = all.join(attempt.dir());
-        let (notes, rank) = (LocalDecisions::new(dir.clone()), config.rank);
+        let notes = LocalDecisions::new(dir.clone());
+        let rank = config.rank;
         let _ = make_dirs(&dir, false);
         if config.saves() {
             let _ = notes.record(&format!("{MEMBER}{rank}"), COMPLETE);
         }
-        let (leads, poll) = (config.leads(), poll_interval(config));
+        let leads = config.leads();
+        let poll = poll_interval(config);
         let (spans_nodes, state) = Default::default();
         Self { shared, dir, notes, rank, leads, poll, spans_nodes, state }
     }
@@ -129,14 +131,16 @@ impl NodeView {
 
     /// A stop is proposed two intervals ahead, so the snapshot may lag by a part of one.
     pub(super) fn before_stop_check(&self) {
-        let (mut state, now) = (locked(&self.state), SystemClock.monotonic());
+        let mut state = locked(&self.state);
+        let now = SystemClock.monotonic();
         let interval = now.saturating_sub(state.asked_for_stop.replace(now).unwrap_or(now));
         state.outdated = state.outdated.max(now.saturating_sub(interval / 4));
     }
 
     /// The directory as it was a moment ago.
     pub(super) fn snapshot(&self) -> Result<Arc<Snapshot>> {
-        let (now, file) = (SystemClock.monotonic(), self.dir.join("snapshot"));
+        let now = SystemClock.monotonic();
+        let file = self.dir.join("snapshot");
         let (mut newest, outdated, acted) = {
             let state = locked(&self.state);
             if state.snapshot.listed > state.outdated && now < state.checked + TURN {
@@ -165,7 +169,8 @@ impl NodeView {
             let _ = write_note(&file, &bytes);
         }
         let _ = lock.map(|dir| dir.unlock()); // A forked child may have the descriptor too.
-        let (newest, mut state) = (listed?.map_or(newest, Arc::new), locked(&self.state));
+        let newest = listed?.map_or(newest, Arc::new);
+        let mut state = locked(&self.state);
         if newest.listed >= state.snapshot.listed {
             (state.snapshot, state.checked) = (newest, SystemClock.monotonic());
         }

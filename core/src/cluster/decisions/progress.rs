@@ -144,7 +144,8 @@ impl Progress {
         what: RankProgress,
         ranks: &[u32],
     ) -> Result<Vec<u32>> {
-        let (topic, ranks) = (Topic::Report(what).at(step), ranks.iter().copied());
+        let topic = Topic::Report(what).at(step);
+        let ranks = ranks.iter().copied();
         if let Some(local) = self.store.kept_here() {
             return local.topic(&topic, |recorded| {
                 ranks.filter(|rank| recorded.text(*rank).is_none()).collect()

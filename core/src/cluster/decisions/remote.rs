@@ -92,7 +92,9 @@ impl RemoteDecisions {
         is_awaited: &Arc<AtomicBool>,
     ) -> Result<Self> {
         let begin = |node, attempt| {
-            let (received, ranks, begun) = (Mutex::default(), Mutex::default(), Mutex::default());
+            let received = Mutex::default();
+            let ranks = Mutex::default();
+            let begun = Mutex::default();
             DecisionFeed {
                 peers: peers.clone(),
                 node,
@@ -133,10 +135,12 @@ impl RemoteDecisions {
     /// Asks on another thread: a request travels with those of other ranks, and cannot be cancelled.
     fn ask_soon(&self, name: &str, text: Option<&str>) -> Result<Option<String>> {
         if !self.is_silent() {
-            let (line, is_awaited) = (self.line.clone(), self.is_awaited.clone());
-            let (name, text) = (name.to_owned(), text.map(str::to_owned));
-            let ((sender, answer), is_silent) =
-                (mpsc::sync_channel(0), Arc::downgrade(&self.is_silent));
+            let line = self.line.clone();
+            let is_awaited = self.is_awaited.clone();
+            let name = name.to_owned();
+            let text = text.map(str::to_owned);
+            let (sender, answer) = mpsc::sync_channel(0);
+            let is_silent = Arc::downgrade(&self.is_silent);
             let ask = move || {
                 if sender.send(line.decide(&name, text.as_deref(), false, &is_awaited)).is_ok() {
                     return;
@@ -164,17 +168,19 @@ impl RemoteDecisions {
     }
 
     pub(crate) fn record(&self, name: &str, text: &str) -> Result<String> {
-        let reply = match Topic::of(name).is_some_and(Topic::delays_training) {
-            true => self.ask_soon(name, Some(text))?,
-            false => self.line.decide(name, Some(text), false, &self.is_awaited)?,
+        let reply = if Topic::of(name).is_some_and(Topic::delays_training) {
+            self.ask_soon(name, Some(text))?
+        } else {
+            self.line.decide(name, Some(text), false, &self.is_awaited)?
         };
         reply.ok_or_else(|| unexpected_answer(&self.line.node))
     }
 
     /// Sends a report in the background, because it waits for those of other ranks.
     pub(super) fn report(&self, rank: u32, entries: Entries) -> Result<()> {
-        let (line, is_awaited, unsent) =
-            (self.line.clone(), self.is_awaited.clone(), self.unsent.clone());
+        let line = self.line.clone();
+        let is_awaited = self.is_awaited.clone();
+        let unsent = self.unsent.clone();
         let send = move || {
             if line.retried(&is_awaited, || line.try_report(rank, &entries)).is_err() {
                 locked(&unsent).push((rank, entries));
@@ -242,7 +248,8 @@ impl DecisionFeed {
         }
         let mut known = FeedPosition::default();
         line.listen(&mut known, Duration::ZERO)?;
-        let (listening, clock) = (Arc::downgrade(line), line.clock.clone());
+        let listening = Arc::downgrade(line);
+        let clock = line.clock.clone();
         let listen = move || {
             let mut pause = AGAIN.min;
             // The thread ends after the last rank of this node has dropped the feed.
@@ -394,10 +401,12 @@ mod tests {
         });
         let begin = |is_awaited: &Arc<AtomicBool>| {
             let (clock, notifier): (SharedClock, _) = (Arc::new(SystemClock), Arc::default());
-            let (node, attempt) = ("lost".into(), "00000001-0a0a0a0a".into());
+            let node = "lost".into();
+            let attempt = "00000001-0a0a0a0a".into();
             RemoteDecisions::new(&peers, node, attempt, &clock, &notifier, is_awaited)
         };
-        let (first, second) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(true)));
+        let first = Arc::new(AtomicBool::new(false));
+        let second = Arc::new(AtomicBool::new(true));
         std::thread::scope(|scope| {
             let looks = scope.spawn(|| begin(&first));
             asked.recv().expect("the first rank asks");

@@ -85,7 +85,8 @@ impl Inventory {
         if let Some(layout) = locked(&self.parity.layouts).get(stem) {
             return Ok(Some(layout.clone()));
         }
-        let (name, mut found) = (stem.layout(), Ok(None));
+        let name = stem.layout();
+        let mut found = Ok(None);
         for node in self.nodes_with_parity(&name) {
             let read = read_all(&self.peers, node, TierKind::Ram, std::slice::from_ref(&name));
             match read.and_then(|files| Layout::open(&files[0], &format!("{node}:{name}"))) {

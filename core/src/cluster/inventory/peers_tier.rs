@@ -135,9 +135,12 @@ impl PeersTier {
         for (name, bytes) in read.into_iter().filter(|(_, bytes)| record::is_sound(bytes)) {
             records.entry(name).or_insert_with(|| Arc::new(bytes));
         }
-        records.get(name).cloned().ok_or_else(|| match is_there {
-            true => damaged(node, name),
-            false => Error::NotFound { what: format!("{node}:{name}") },
+        records.get(name).cloned().ok_or_else(|| {
+            if is_there {
+                damaged(node, name)
+            } else {
+                Error::NotFound { what: format!("{node}:{name}") }
+            }
         })
     }
 
@@ -148,13 +151,15 @@ impl PeersTier {
                 .record(name, node)
                 .map(|bytes| Box::new(InlineFile(bytes)) as Box<dyn Source>);
         }
-        let (peers, kind) = (&self.inventory.peers, self.kind);
+        let peers = &self.inventory.peers;
+        let kind = self.kind;
         if name.ends_with(".json") {
             let read = read_files(peers, node, kind, &[name.to_owned()])?;
             if let Some((_, bytes)) = read.into_iter().next() {
-                return match record::is_sound(&bytes) {
-                    true => Ok(Box::new(InlineFile(bytes.into()))),
-                    false => Err(damaged(node, name)),
+                return if record::is_sound(&bytes) {
+                    Ok(Box::new(InlineFile(bytes.into())))
+                } else {
+                    Err(damaged(node, name))
                 };
             }
         }
@@ -273,7 +278,8 @@ impl Tier for PeersTier {
         let known = locked(&self.checked).get(key).cloned().unwrap_or_default();
         let new: Vec<Rank> =
             ranks.iter().copied().filter(|rank| !known.contains_key(rank)).collect();
-        let (mut checked, mut silent) = (known, Vec::new());
+        let mut checked = known;
+        let mut silent = Vec::new();
         if !new.is_empty() {
             for (node, found) in self.inventory.check(self.kind, key, &new) {
                 let name = &self.inventory.nodes[node];

@@ -52,7 +52,9 @@ pub(crate) fn ranks_of(text: &str) -> Result<Vec<Rank>> {
 /// # Errors
 /// The tier did not answer.
 pub(crate) fn tier_report(tier: &dyn Tier) -> Result<wire::TierInventory> {
-    let (mut records, mut joined, mut files) = (Vec::new(), Vec::new(), Vec::new());
+    let mut records = Vec::new();
+    let mut joined = Vec::new();
+    let mut files = Vec::new();
     for entry in tier.list(ATTEMPTS)? {
         records.extend(number_of(&entry.name));
         joined.extend(entry.name.strip_suffix(".joined").and_then(number_of));

@@ -58,8 +58,8 @@ pub(crate) fn build(
         let names: Vec<String> = ranks.iter().map(|rank| key.manifest(Rank(*rank))).collect();
         read_manifests(peers, node, &names)
     })?;
-    let (mut layout, mut shards) =
-        (Layout { format: record::FORMAT, nodes: Vec::new() }, BTreeMap::new());
+    let mut layout = Layout { format: record::FORMAT, nodes: Vec::new() };
+    let mut shards = BTreeMap::new();
     for ((node, ranks), manifests) in group.iter().zip(&manifests) {
         let mut members = Vec::new();
         for (&rank, (kind, bytes)) in ranks.iter().zip(manifests) {
@@ -136,7 +136,8 @@ impl Payload for Rows<'_> {
         scratch: &'a mut AlignedBuf,
     ) -> Result<&'a [u8]> {
         let row = self.layout.row(self.holder, usize::try_from(offset / CHUNK_BYTES).unwrap_or(0));
-        let (mut chunks, mut checksums) = (Vec::new(), Vec::new());
+        let mut chunks = Vec::new();
+        let mut checksums = Vec::new();
         for (shard, chunk) in &row {
             let (file, crcs) = &self.shards[&shard.rank];
             chunks.push((&**file, *chunk));

@@ -30,12 +30,13 @@ impl Layout {
     pub(crate) fn open(bytes: &[u8], file: &str) -> Result<Self> {
         let layout: Self = record::open(bytes, file)?;
         let is_too_long = layout.nodes.iter().flatten().any(|shard| shard.length > LENGTH_MAX);
-        match layout.nodes.len() < NODES_MIN || is_too_long {
-            true => Err(Error::damaged(
+        if layout.nodes.len() < NODES_MIN || is_too_long {
+            Err(Error::damaged(
                 file,
                 "it describes parity data with too few nodes, or with a shard that is too large",
-            )),
-            false => Ok(layout),
+            ))
+        } else {
+            Ok(layout)
         }
     }
 }
@@ -67,7 +68,8 @@ impl Plan {
         let (position, first, lost) = layout.find(rank)?;
         let rows: Vec<_> =
             (0..lost.chunks()).map(|chunk| layout.place(position, first + chunk)).collect();
-        let (mut holders, mut others) = (BTreeMap::new(), BTreeMap::new());
+        let mut holders = BTreeMap::new();
+        let mut others = BTreeMap::new();
         for &(holder, row) in &rows {
             if let Vacant(entry) = holders.entry(holder) {
                 entry.insert(node_with(&stem.rows(holder))?);
@@ -81,7 +83,8 @@ impl Plan {
                 }
             }
         }
-        let (lost, manifest_on) = (lost.clone(), node_with(&stem.manifest(rank))?);
+        let lost = lost.clone();
+        let manifest_on = node_with(&stem.manifest(rank))?;
         Some(Self { layout, stem, lost, rows, manifest_on, holders, others })
     }
 
@@ -96,7 +99,8 @@ impl Plan {
     }
 
     pub(crate) fn payload(self, peers: &Peers, key: &CheckpointKey) -> Result<Box<dyn Source>> {
-        let (mut parity, mut shards) = (BTreeMap::new(), BTreeMap::new());
+        let mut parity = BTreeMap::new();
+        let mut shards = BTreeMap::new();
         for (holder, node) in &self.holders {
             parity
                 .insert(*holder, open_file(peers, node, TierKind::Ram, &self.stem.rows(*holder))?);

@@ -37,7 +37,8 @@ fn unpack(stored: &[u8], mut into: &mut [u8], scratch: &mut Scratch) -> Result<(
         }
         let (run, rest) = take(&mut into).split_at_mut(len);
         into = rest;
-        let (width, float) = (1 << (kind & 3), kind & FLOAT != 0);
+        let width = 1 << (kind & 3);
+        let float = kind & FLOAT != 0;
         for segment in run.chunks_mut(SEGMENT * width) {
             scratch.fill(segment, width, float, &mut stored)?;
         }

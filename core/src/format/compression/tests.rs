@@ -197,7 +197,8 @@ fn decompression_error_describes_the_corruption() {
 }
 
 fn tensor(dtype: &str, at: [u64; 2]) -> TensorEntry {
-    let (name, dtype) = (String::new(), dtype.to_owned());
+    let name = String::new();
+    let dtype = dtype.to_owned();
     TensorEntry { name, dtype, shape: Vec::new(), global_shape: None, offset: None, at }
 }
 

@@ -44,18 +44,18 @@ impl ShardFacts {
     pub(crate) fn fits(&self, other: &Self) -> Result<(), String> {
         if self.savers != other.savers {
             let list = |text| ranks::parse(text).map_or_else(String::new, |all| paths::ranks(&all));
-            let (own, others) = (list(&self.savers), list(&other.savers));
+            let own = list(&self.savers);
+            let others = list(&other.savers);
             return Err(format!(
                 "it records that {own} saved this step, but the other ranks' files record \
                  {others}"
             ));
         }
-        match (self.run_id, self.attempt) == (other.run_id, other.attempt) {
-            true => Ok(()),
-            false => Err(
-                "it belongs to a different run or launch of the job than the other ranks' files"
-                    .into(),
-            ),
+        if (self.run_id, self.attempt) == (other.run_id, other.attempt) {
+            Ok(())
+        } else {
+            Err("it belongs to a different run or launch of the job than the other ranks' files"
+                .into())
         }
     }
 }

@@ -85,7 +85,8 @@ impl Replicated {
             }
         }
         if self.crcs.len() != self.tensors.len() {
-            let (have, want) = (self.crcs.len(), self.tensors.len());
+            let have = self.crcs.len();
+            let want = self.tensors.len();
             return Err(format!("it has {have} checksums for {want} replicated tensors"));
         }
         if !self.tensors.is_sorted_by(|a, b| a.name < b.name) {
@@ -151,7 +152,8 @@ fn all_words(replicated: &Replicated) -> serde_json::Result<String> {
             all.update(serde_json::to_vec(&line)?);
         }
         let list = sha2::Sha256::digest(serde_json::to_vec(ranks)?);
-        let (list, all) = (hex(&list[..8]), hex(&all.finalize()[..16]));
+        let list = hex(&list[..8]);
+        let all = hex(&all.finalize()[..16]);
         words.push(format!("{}:{list}:{all}", ranks.len()));
     }
     Ok(words.join(" "))
@@ -210,7 +212,8 @@ fn difference(name: &str, group: &[u32], entries: &[RankTensor<'_>]) -> Option<(
     let silent: Vec<u32> =
         group.iter().copied().filter(|rank| entries.iter().all(|s| s.rank != *rank)).collect();
     if !silent.is_empty() {
-        let (all, not) = (in_words(group), in_words(&silent));
+        let all = in_words(group);
+        let not = in_words(&silent);
         let text = format!("{name} is declared replicated over {all}, but not by {not}");
         return Some((Kind::Silence, text));
     }
@@ -238,7 +241,8 @@ fn difference(name: &str, group: &[u32], entries: &[RankTensor<'_>]) -> Option<(
     };
     let odd = with(false);
     if !odd.is_empty() {
-        let (odd, others) = (in_words(&odd), in_words(&with(true)));
+        let odd = in_words(&odd);
+        let others = in_words(&with(true));
         return Some((Kind::Bytes, format!("{name} has other bytes on {odd} than on {others}")));
     }
     // The ranks chose savers from different lists of tensors. The tensors that differ are reported too.

@@ -22,11 +22,13 @@ impl BucketLane {
         if self.settings.every_minutes.is_none() || self.context.plan().ignores_clock(step) {
             return Ok(());
         }
-        let (context, key) = (&self.context, self.context.key_of(step));
+        let context = &self.context;
+        let key = self.context.key_of(step);
         for &rank in missing.iter().filter(|rank| **rank != context.config.rank) {
-            let has_closed = match context.decisions.is_spread() {
-                true => context.decisions.progress.all_closed(std::iter::once(rank))?,
-                false => !is_held(&rank_lock(&context.config.home(), Rank(rank)))?,
+            let has_closed = if context.decisions.is_spread() {
+                context.decisions.progress.all_closed(std::iter::once(rank))?
+            } else {
+                !is_held(&rank_lock(&context.config.home(), Rank(rank)))?
             };
             if has_closed {
                 let shards = context.shards_of(step, &[rank])?;

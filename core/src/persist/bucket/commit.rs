@@ -181,7 +181,8 @@ impl BucketLane {
         read?;
         facts.read_stop(&[&*self.context.ram, &*self.context.disk, tier])?;
         // A pin that only the disk has would be lost with it.
-        let (pinned, on_disk) = (retention::pins(tier)?, retention::pins(&*self.context.disk)?);
+        let pinned = retention::pins(tier)?;
+        let on_disk = retention::pins(&*self.context.disk)?;
         let mut missing = on_disk.difference(&pinned).filter(|key| keys.contains(key));
         missing.try_for_each(|key| retention::pin(tier, key))?;
         facts.hold(Hold::Pinned, &pinned | &on_disk);

@@ -35,7 +35,8 @@ impl BucketLane {
     ) {
         let context = &self.context;
         let Some(key) = surviving else { return };
-        let (step, not_before) = (key.step.0, locked(&self.state).rescue.not_before);
+        let step = key.step.0;
+        let not_before = locked(&self.state).rescue.not_before;
         if self.sealed() >= Some(step)
             || context.clock.monotonic() < not_before
             || context.lifecycle.is_fenced()
@@ -69,9 +70,10 @@ impl BucketLane {
         for rank in assign(&savers, survivors, &[config.rank]) {
             self.send_shard(key, Rank(rank))?;
         }
-        match survivors.first() == Some(&config.rank) {
-            true => self.seal(key, &savers),
-            false => self.tier.open(&key.file(SEAL)).map(drop),
+        if survivors.first() == Some(&config.rank) {
+            self.seal(key, &savers)
+        } else {
+            self.tier.open(&key.file(SEAL)).map(drop)
         }
     }
 }

@@ -35,7 +35,8 @@ pub(super) struct BucketTransfer {
 
 impl BucketTransfer {
     pub(super) fn new(step: u64, deadline: Deadline, saves: bool) -> Self {
-        let (own_done, reported) = (!saves, !saves);
+        let own_done = !saves;
+        let reported = !saves;
         Self {
             step,
             deadline,

@@ -75,8 +75,10 @@ impl BucketLane {
 
     fn scrub_shard(&self, reader: &Reader, key: &CheckpointKey, rank: Rank) -> Result<()> {
         let shard = reader.shard(key, rank)?;
-        let (payload, mut buffer) = (shard.payload(), AlignedBuf::new(1));
-        let (begun, mut offset) = (self.context.clock.monotonic(), 0);
+        let payload = shard.payload();
+        let mut buffer = AlignedBuf::new(1);
+        let begun = self.context.clock.monotonic();
+        let mut offset = 0;
         while offset < payload.len() && !self.is_over() {
             let len = usize::try_from((payload.len() - offset).min(CHUNK_BYTES)).unwrap_or(0);
             payload.block(offset, len, &mut buffer)?;

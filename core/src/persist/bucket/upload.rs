@@ -126,23 +126,22 @@ impl BucketLane {
         let identity = &shard.manifest().identity;
         let save = self.context.ledger().uploads.saves.get(&key.step.0).cloned();
         let full_payload = shard.payload();
-        let packed = match self.settings.compress {
-            true => {
-                let payload =
-                    ObservedPayload::new(&full_payload, |_, _| self.context.lifecycle.check());
-                match pack(&payload, shard.manifest(), shard.manifest_bytes(), &self.room()) {
-                    // Without room for the compressed file, the shard is uploaded as it is.
-                    Err(e @ Error::Io { .. }) => {
-                        tracing::warn!(
-                            "could not compress {key}, so the upload is uncompressed: {}",
-                            e.chain()
-                        );
-                        None
-                    }
-                    packed => packed?,
+        let packed = if self.settings.compress {
+            let payload =
+                ObservedPayload::new(&full_payload, |_, _| self.context.lifecycle.check());
+            match pack(&payload, shard.manifest(), shard.manifest_bytes(), &self.room()) {
+                // Without room for the compressed file, the shard is uploaded as it is.
+                Err(e @ Error::Io { .. }) => {
+                    tracing::warn!(
+                        "could not compress {key}, so the upload is uncompressed: {}",
+                        e.chain()
+                    );
+                    None
                 }
+                packed => packed?,
             }
-            false => None,
+        } else {
+            None
         };
         let (name, manifest, payload): (_, _, &dyn Payload) = match &packed {
             Some(packed) => (packed.name.clone(), packed.manifest.as_slice(), packed),

@@ -36,10 +36,12 @@ impl BucketLane {
 
     /// Reports a failed upload. While the disk fails too, each cause is logged once.
     pub(super) fn report_failure(&self, step: u64, error: &Error) {
-        let (log, text) = (&self.context.event_log, error.to_string());
-        match self.is_not_on_disk(step) {
-            true => self.failures.report(log, "object_failed", Some(step), &text),
-            false => log.error("object_failed", Some(step), text),
+        let log = &self.context.event_log;
+        let text = error.to_string();
+        if self.is_not_on_disk(step) {
+            self.failures.report(log, "object_failed", Some(step), &text)
+        } else {
+            log.error("object_failed", Some(step), text)
         }
     }
 }

@@ -45,11 +45,13 @@ impl DiskLane {
     /// Whether this rank leaves the seal of `step` in a shared directory to the leader. Otherwise each rank
     /// would read the manifests of all.
     pub(super) fn waits_for_leader(&self, step: u64, deadline: &Deadline) -> Result<bool> {
-        let (decisions, clock) = (&self.context.decisions, &*self.context.clock);
+        let decisions = &self.context.decisions;
+        let clock = &*self.context.clock;
         if !decisions.topology.relies_on_leader()? || decisions.was_sealed(step)? {
             return Ok(false);
         }
-        let (mut state, now) = (locked(&self.state), clock.monotonic());
+        let mut state = locked(&self.state);
+        let now = clock.monotonic();
         let Some(transfer) = &mut state.now else { return Ok(false) };
         transfer.written_at.get_or_insert(now);
         let is_due = transfer.written_at.take_if(|since| now >= *since + LEADER_WITHIN).is_some();
@@ -109,7 +111,8 @@ impl DiskLane {
 
     /// A shared folder gets the same seal with agents as without them, because users' programs look for it.
     fn seal_in_shared_folder(&self, key: &CheckpointKey) -> Result<()> {
-        let (disk, config) = (&*self.context.disk, &self.context.config);
+        let disk = &*self.context.disk;
+        let config = &self.context.config;
         if !is_marked_as_shared(&config.home()) {
             return Ok(());
         }

@@ -69,12 +69,14 @@ impl DiskLane {
     /// its shards, the leader records that instead, so that a rank whose own disk lacks it does not wait.
     pub(in crate::persist) fn choose_parent(&self, step: u64) -> Result<bool> {
         let decisions = &self.context.decisions;
-        let is_stored = decisions.is_spread()
-            && match self.context.config.leads() {
-                true if self.parent_waits() || self.shards.get(step).is_some() => false,
-                true => decisions.skip_step(Lane::Disk, step)?,
-                false => decisions.was_step_skipped(Lane::Disk, step)?,
-            };
+        let is_stored = if !decisions.is_spread() {
+            false
+        } else if self.context.config.leads() {
+            let is_needed = self.parent_waits() || self.shards.get(step).is_some();
+            !is_needed && decisions.skip_step(Lane::Disk, step)?
+        } else {
+            decisions.was_step_skipped(Lane::Disk, step)?
+        };
         if is_stored {
             let mut state = locked(&self.state);
             self.context.ledger().disk.lose(step);
@@ -105,7 +107,8 @@ impl DiskLane {
     /// The leader chooses the next step for disk, and the other ranks read its choice. True if something
     /// changed.
     pub(in crate::persist) fn choose(&self) -> Result<bool> {
-        let (leads, decisions) = (self.context.config.leads(), &self.context.decisions);
+        let leads = self.context.config.leads();
+        let decisions = &self.context.decisions;
         let next = self.next()?;
         self.record_steps();
         let Some(step) = next else { return Ok(false) };

@@ -69,7 +69,8 @@ impl RemoteSteps {
     ) -> Result<Self> {
         let (inventory, _) = Inventory::of_others(peers);
         let [_, disks] = PeersTier::both(&inventory);
-        let (attempts, mut all) = (Attempts::load(&[&*context.disk])?, Self::default());
+        let attempts = Attempts::load(&[&*context.disk])?;
+        let mut all = Self::default();
         for mut found in survey(&[&disks])? {
             let key = found.key.clone();
             let savers = attempts.find_or_rebuild(&key.attempt).map(|record| record.savers);
@@ -91,7 +92,8 @@ impl RemoteSteps {
             }
             let places = inventory.places(&key).remove(&first.0).unwrap_or_default();
             let score = read_manifest(&disks, &key, first, None).and_then(|(manifest, _)| {
-                let (mut meta, names) = (manifest.meta, notes::first_names(&key, first));
+                let mut meta = manifest.meta;
+                let names = notes::first_names(&key, first);
                 let mut files = BTreeMap::new();
                 for (node, _) in places.iter().filter(|(_, kind)| *kind == TierKind::Disk) {
                     files.extend(read_files(peers, node, TierKind::Disk, &names)?);

@@ -105,9 +105,10 @@ impl DiskLane {
 
     /// Reports a failure of the disk.
     pub(in crate::persist) fn report_failure(&self, step: Option<u64>, text: String) {
-        match self.is_logged_once() {
-            true => self.failures.report(&self.context.event_log, "disk_failed", step, &text),
-            false => self.context.event_log.error("disk_failed", step, text),
+        if self.is_logged_once() {
+            self.failures.report(&self.context.event_log, "disk_failed", step, &text)
+        } else {
+            self.context.event_log.error("disk_failed", step, text)
         }
     }
 

@@ -76,7 +76,8 @@ impl DiskLane {
 
     /// The protected step, if its shard is to be written now.
     fn protected_to_write(&self) -> Option<CheckpointKey> {
-        let (peers, key) = (self.peers.as_ref()?, self.protected_in_slot()?);
+        let peers = self.peers.as_ref()?;
+        let key = self.protected_in_slot()?;
         let (is_wanted, not_before) = {
             let copy = &locked(&self.state).protected;
             (copy.wanted.as_ref() == Some(&key), copy.failure.as_ref().map(|(_, time)| *time))
@@ -154,7 +155,8 @@ impl DiskLane {
         if !TierListing::of(&*self.context.ram, key)?.has(rank) {
             return Ok(()); // No slot has it.
         }
-        let (disk, ram) = (&*self.context.disk, &*self.context.ram);
+        let disk = &*self.context.disk;
+        let ram = &*self.context.ram;
         let listing = TierListing::of(disk, key)?;
         if listing.deleted {
             return Err(Error::Fenced { why: format!("{key} is being deleted from the disk") });

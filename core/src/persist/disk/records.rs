@@ -13,7 +13,8 @@ use crate::{
 impl DiskLane {
     /// Syncs what this start, or one that was killed early, has not waited for.
     pub(super) fn sync_start(&self) -> Result<()> {
-        let (context, rank) = (&self.context, Rank(self.context.config.rank));
+        let context = &self.context;
+        let rank = Rank(self.context.config.rank);
         let is_synced = locked(&self.state).is_synced;
         if !is_synced
             && context.record.parent.is_some()
@@ -31,7 +32,8 @@ impl DiskLane {
     pub(in crate::persist) fn join(&self) -> Result<bool> {
         self.replica.iter().for_each(DiskReplica::start);
         self.sync_start()?;
-        let (config, decisions) = (&self.context.config, &self.context.decisions);
+        let config = &self.context.config;
+        let decisions = &self.context.decisions;
         if !(config.leads() || decisions.is_spread()) || locked(&self.state).joined {
             return Ok(false);
         }
@@ -81,7 +83,8 @@ impl DiskLane {
 
     /// Checks for a newer start of the job. If there is one, this start completes no checkpoint any more.
     pub(in crate::persist) fn check_fence(&self) -> Result<()> {
-        let (disk, own) = (&*self.context.disk, self.context.record.attempt);
+        let disk = &*self.context.disk;
+        let own = self.context.record.attempt;
         if self.context.decisions.topology.relies_on_leader()? {
             return Ok(());
         }
@@ -95,7 +98,8 @@ impl DiskLane {
         let Some(newer) = attempts.newest().filter(|r| r.attempt.number > own.number) else {
             return Ok(());
         };
-        let (number, by_us) = (newer.attempt.number, newer.attempt.id == own.id);
+        let number = newer.attempt.number;
+        let by_us = newer.attempt.id == own.id;
         let error = Error::Fenced {
             why: format!(
                 "a newer start of this run has begun (attempt {number}): {own} stops writing"

@@ -66,7 +66,8 @@ impl DiskLane {
     pub(in crate::persist) fn with_replicas(self, target: Option<DiskReplicaTarget>) -> Self {
         let target = target.filter(|_| !self.context.is_bucket_only());
         let replica = self.peers.clone().zip(target).map(|(peers, target)| {
-            let (context, (joined, state)) = (self.context.clone(), Default::default());
+            let context = self.context.clone();
+            let (joined, state) = Default::default();
             DiskReplica { context, peers, target, joined, state }
         });
         Self { replica, ..self }
@@ -135,10 +136,13 @@ impl DiskReplica {
         if self.joined.get().is_some() {
             return;
         }
-        let (context, why_off) = (&self.context, self.why_off());
-        let (config, attempt) = (&context.config, context.record.attempt);
+        let context = &self.context;
+        let why_off = self.why_off();
+        let config = &context.config;
+        let attempt = context.record.attempt;
         let rules = self.rules(why_off.is_none());
-        let (run, id) = (self.target.run.clone(), (attempt, config.rank));
+        let run = self.target.run.clone();
+        let id = (attempt, config.rank);
         match SavingRank::join(run, id, rules.clone(), context.notifier.clone()) {
             Ok(rank) => {
                 self.joined.get_or_init(|| rank.map(|rank| (rank, rules)));
@@ -188,7 +192,8 @@ impl DiskReplica {
     /// the deadline of the whole step.
     pub(super) fn is_pending(&self, step: u64, limit: &Deadline) -> bool {
         let Some(rank) = self.active() else { return false };
-        let (clock, config) = (&*self.context.clock, &self.context.config);
+        let clock = &*self.context.clock;
+        let config = &self.context.config;
         let wait = {
             let mut state = locked(&self.state);
             state.wait.take_if(|wait| wait.step != step);
@@ -214,7 +219,8 @@ impl DiskReplica {
             match self.context.shards_of(step, &[config.rank]) {
                 Ok(shards) if shards.is_empty() => Some(Outcome::Stored),
                 Ok(shards) => {
-                    let (key, holder) = (self.context.key_of(step), self.peers.first_holder());
+                    let key = self.context.key_of(step);
+                    let holder = self.peers.first_holder();
                     rank.replicate(&key, shards.into_iter().collect(), holder)
                 }
                 Err(e) => Some(Outcome::Failed(e.chain())),

@@ -84,9 +84,10 @@ impl DiskLane {
     /// or infinity, if they do.
     pub(super) fn report_non_finite(&self, step: u64) -> Result<()> {
         let has_non_finite = locked(&self.state).now.as_ref().is_some_and(|now| now.has_non_finite);
-        match has_non_finite {
-            true => self.context.decisions.retention.record_non_finite(step),
-            false => Ok(()),
+        if has_non_finite {
+            self.context.decisions.retention.record_non_finite(step)
+        } else {
+            Ok(())
         }
     }
 
@@ -257,7 +258,9 @@ impl DiskLane {
     /// Adds the facts about the best checkpoints. If each node has its own disk, the leader ranks for all.
     fn add_ranking(&self, rules: &Rules, facts: &mut Facts<'_>) -> Result<()> {
         let Some(best) = &rules.best else { return Ok(()) };
-        let (context, decisions, lineage) = (&self.context, &self.context.decisions, facts.lineage);
+        let context = &self.context;
+        let decisions = &self.context.decisions;
+        let lineage = facts.lineage;
         let sealed = facts.found.iter().filter(|it| it.sealed() && lineage.contains(&it.key));
         let newest = sealed.clone().next_back().map(|it| it.key.step);
         let (upto, keys) = if context.config.leads() {

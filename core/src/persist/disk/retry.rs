@@ -67,12 +67,14 @@ impl DiskLane {
     /// Begins the next try, if it is time.
     pub(in crate::persist) fn retry(&self) -> bool {
         let Some(step) = self.may_be_retried() else { return false };
-        let is_recorded = match self.context.config.leads() {
-            true => Ok(false),
-            false => self.context.decisions.gave_up(step).map(|why| why.is_some()),
+        let is_recorded = if self.context.config.leads() {
+            Ok(false)
+        } else {
+            self.context.decisions.gave_up(step).map(|why| why.is_some())
         };
         let Ok(is_recorded) = is_recorded else { return false };
-        let (now, is_kept) = (self.context.clock.monotonic(), self.is_kept_in_ram(step));
+        let now = self.context.clock.monotonic();
+        let is_kept = self.is_kept_in_ram(step);
         let is_due = {
             let retry = &mut locked(&self.state).retry;
             let pause = if retry.is_asked_for { retry.pause } else { retry.pause.max(PAUSE.min) };

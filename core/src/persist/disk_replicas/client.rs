@@ -95,7 +95,8 @@ impl Client {
         preferred: Option<&str>,
         on_progress: &dyn Fn(u64) -> Result<()>,
     ) -> Result<(String, Summary), Outcome> {
-        let (members, now) = (run.peers.members(), SystemClock.monotonic());
+        let members = run.peers.members();
+        let now = SystemClock.monotonic();
         let mut refused: BTreeSet<String> = {
             let mut failures = locked(&self.0);
             failures.retain(|node, _| members.alive.contains(node));
@@ -174,8 +175,8 @@ impl RunReplicas {
         on_progress: &dyn Fn(),
     ) -> Result<()> {
         let off = || Error::invalid("the run has no disk replicas");
-        let (summary, running) =
-            (self.folder.summary()?, Some(self.new_steps.running().ok_or_else(off)?));
+        let summary = self.folder.summary()?;
+        let running = Some(self.new_steps.running().ok_or_else(off)?);
         let store = Some(Store {
             key: key.clone(),
             ranks: [rank.0].into(),

@@ -90,7 +90,8 @@ impl Folder {
         list: Arc<RunList>,
     ) -> Self {
         let root = run.destination.clone();
-        let (disk, (changing, presence)) = (DiskTier::reader(&root), Default::default());
+        let disk = DiskTier::reader(&root);
+        let (changing, presence) = Default::default();
         Self { run, list, root, disk, ram_root, quotas, changing, presence }
     }
 
@@ -108,8 +109,8 @@ impl Folder {
         let retired = bytes_below(&self.root.join(STAGING)).at("count the files in", &self.root)?;
         let free = free_bytes(&self.root).at("stat the disk of", &self.root)?;
         let free = free.saturating_add(self.writer()?.extra_free_bytes());
-        let (free, more) =
-            (free.saturating_sub(bytes_to_leave(&self.root)?), bytes.saturating_sub(retired));
+        let free = free.saturating_sub(bytes_to_leave(&self.root)?);
+        let more = bytes.saturating_sub(retired);
         let mut why = (more > free).then(|| {
             format!("it needs {} for this and the next steps, and has {}", human(more), human(free))
         });
@@ -174,7 +175,8 @@ impl Folder {
     pub(super) fn update(&self, change: impl FnOnce(&mut ReplicaRecord)) -> Result<()> {
         let _changing = locked(&self.changing);
         let Some(before) = self.record()? else { return Ok(()) };
-        let (mut record, pinned) = (before.clone(), retention::pins(&self.disk)?);
+        let mut record = before.clone();
+        let pinned = retention::pins(&self.disk)?;
         record.pins.observe(&pinned);
         change(&mut record);
         // The pins come first. If the record did, a crash in between would look like a change by the user.
@@ -324,7 +326,8 @@ impl Folder {
         let Some(ReplicaRecord { rules, saved_in, .. }) = self.record()? else {
             return Ok(BTreeSet::new());
         };
-        let (here, attempts) = (survey(&[&self.disk])?, Attempts::load(&[&self.disk])?);
+        let here = survey(&[&self.disk])?;
+        let attempts = Attempts::load(&[&self.disk])?;
         let found = with_sealed_of(peers, &here);
         let sealed = || found.iter().filter(|f| f.sealed() && !f.deleted()).map(|f| &f.key);
         let lineage = attempts.lineage(sealed());
@@ -340,8 +343,8 @@ impl Folder {
         // What no `gc` deletes stays here too.
         let mut least = Rules::new(1, 1, None);
         (least.policy.abandoned, facts.is_gc) = (true, true);
-        let (mut victims, collected) =
-            (plan(&least, &facts), disk_replicas::collected(&self.disk)?);
+        let mut victims = plan(&least, &facts);
+        let collected = disk_replicas::collected(&self.disk)?;
         victims.retain(|victim| collected.contains(&victim.key));
         victims.iter_mut().for_each(|victim| {
             victim.why = "`tierkeep gc` has deleted the checkpoint on another node".into()

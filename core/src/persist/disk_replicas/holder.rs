@@ -62,7 +62,8 @@ pub(super) fn answer(run: &Arc<RunReplicas>, from: &str, request: &Request) -> R
         return Ok(Reply::Summary(Summary::clone(&own).into(), Progress::Done));
     }
     let deadline = Deadline::after(&SystemClock, ANSWER_WITHIN / 3);
-    let (folder, theirs) = (&run.folder, &request.summary);
+    let folder = &run.folder;
+    let theirs = &request.summary;
     match &request.running {
         Some(attempt) if folder.is_used_by(attempt, from)? => {
             return Ok(Reply::SharedFolder);
@@ -117,7 +118,9 @@ impl Holder {
             if !writes.contains_key(&id) {
                 let write = Arc::new(Write::default());
                 writes.insert(id.clone(), write.clone());
-                let (run, from, store) = (run.clone(), from.to_owned(), store.clone());
+                let run = run.clone();
+                let from = from.to_owned();
+                let store = store.clone();
                 let theirs = theirs.clone();
                 let spawned = spawn(move || {
                     write
@@ -158,7 +161,8 @@ fn write_all(
     store: &Store,
     bytes: &AtomicU64,
 ) -> Result<()> {
-    let (disk, key) = (&run.folder.disk, &store.key);
+    let disk = &run.folder.disk;
+    let key = &store.key;
     let listing = TierListing::of(disk, key)?;
     if listing.deleted {
         return Err(Error::Fenced {
@@ -174,9 +178,12 @@ fn write_all(
     let written = parallel_map(SHARDS_AT_ONCE, &missing, |rank| {
         let copy = |source: Arc<dyn Tier>| write_shard(run, source, (key, Rank(*rank)), bytes);
         let kind = if theirs.has(key, *rank) { TierKind::Disk } else { TierKind::Ram };
-        copy(Arc::new(run.folder.ram())).or_else(|e| match is_bad_source(&e) {
-            true => copy(Arc::new(PeerTier::list_files(&run.peers, from, kind, Some(key))?)),
-            false => Err(e),
+        copy(Arc::new(run.folder.ram())).or_else(|e| {
+            if is_bad_source(&e) {
+                copy(Arc::new(PeerTier::list_files(&run.peers, from, kind, Some(key))?))
+            } else {
+                Err(e)
+            }
         })
     });
     // If this disk has failed, the sender asks another node. That does not help with a damaged source.

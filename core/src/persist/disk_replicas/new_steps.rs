@@ -136,7 +136,8 @@ impl SavingRank {
         shards: BTreeSet<u32>,
         holder: Option<String>,
     ) -> Option<Outcome> {
-        let (mut ranks, now) = (locked(&self.run.new_steps.0), SystemClock.monotonic());
+        let mut ranks = locked(&self.run.new_steps.0);
+        let now = SystemClock.monotonic();
         let since = match &mut ranks.get_mut(&self.id)?.step {
             Some((step, Stage::Ended(outcome))) if step == key => return Some(outcome.clone()),
             Some((step, Stage::Ready { since, .. })) if step == key => *since,
@@ -173,8 +174,10 @@ impl SavingRank {
         }
         drop(ranks);
         for (holder, [ranks, shards]) in by_holder {
-            let (run, attempt, step, asked) =
-                (self.run.clone(), self.id.0, key.clone(), ranks.clone());
+            let run = self.run.clone();
+            let attempt = self.id.0;
+            let step = key.clone();
+            let asked = ranks.clone();
             let ask = move || {
                 let outcome = match run.folder.create() {
                     Err(e) => Outcome::Failed(e.chain()),

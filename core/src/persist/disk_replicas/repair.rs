@@ -135,7 +135,8 @@ impl Repair {
 
     /// Notes that the copies of `node` do not count. True if that has been so for `grace`.
     fn is_lost(&self, node: &str, grace: Duration) -> bool {
-        let (mut state, now) = (locked(&self.0), SystemClock.monotonic());
+        let mut state = locked(&self.0);
+        let now = SystemClock.monotonic();
         let lost_at = *state.away.entry(node.into()).or_insert(now) + grace;
         if now < lost_at {
             state.due = state.due.min(lost_at);
@@ -196,7 +197,8 @@ impl<'a> Check<'a> {
     /// Asks the peers. `None` if the run has no disk replicas here.
     fn begin(run: &'a Arc<RunReplicas>, greets: bool) -> Result<Option<Self>> {
         let Some(record) = run.folder.record()? else { return Ok(None) };
-        let (members, summary) = (run.peers.members(), run.folder.summary()?);
+        let members = run.peers.members();
+        let summary = run.folder.summary()?;
         let mut request = Request { summary, ..Request::default() };
         let mut check =
             Self { run, members, record, answers: BTreeMap::new(), deleted_in: 0, waits: false };
@@ -232,9 +234,10 @@ impl<'a> Check<'a> {
     }
 
     fn ask_peer(&mut self, node: String, request: &Request) {
-        let (run, members) = (self.run, &self.members);
-        let (is_alive, is_staying) =
-            (members.alive.contains(&node), members.staying.contains(&node));
+        let run = self.run;
+        let members = &self.members;
+        let is_alive = members.alive.contains(&node);
+        let is_staying = members.staying.contains(&node);
         locked(&run.repair.0).watched.insert(node.clone(), (is_alive, is_staying));
         let mut grace = REPAIR_AFTER;
         if is_alive && !self.answers.contains_key(&node) {
@@ -258,7 +261,8 @@ impl<'a> Check<'a> {
     }
 
     fn finish(self, is_idle: bool) -> Result<()> {
-        let (run, folder) = (self.run, &self.run.folder);
+        let run = self.run;
+        let folder = &self.run.folder;
         if !self.waits && self.is_run_deleted()? {
             let path = run.peers.location.destination.display();
             tracing::info!("{path}: deleting the disk replicas, because the run was deleted");
@@ -298,7 +302,8 @@ impl<'a> Check<'a> {
 
     /// The leader's node sends changed pins to all nodes of the job, because a script may pin on rank 0 only.
     fn spread_pins(&self, own: &Summary) -> Result<()> {
-        let (run, me) = (self.run, self.run.peers.network.me());
+        let run = self.run;
+        let me = self.run.peers.network.me();
         let leads = run.peers.cluster.led(&run.peers.location).is_some_and(|led| led.node == me);
         if !leads || own.pins == Pins::default() {
             return Ok(());
@@ -319,7 +324,8 @@ impl<'a> Check<'a> {
 
     /// Writes the newest step to disk if a node is lost that had ranks of the newest attempt.
     fn rescue_lost(&self, own: &Summary) -> Result<()> {
-        let (repair, alive) = (&self.run.repair, &self.members.alive);
+        let repair = &self.run.repair;
+        let alive = &self.members.alive;
         if !locked(&repair.0).job.is_of(own.rules.attempt) {
             let job = JobWatch::read(self.run, own.rules.attempt)?;
             locked(&repair.0).job = job;
@@ -355,7 +361,8 @@ impl<'a> Check<'a> {
     }
 
     fn repair(&self, own: &Summary, unwanted: &BTreeSet<CheckpointKey>) -> Result<()> {
-        let (run, mut result) = (self.run, Ok(()));
+        let run = self.run;
+        let mut result = Ok(());
         for (key, here) in own.shards.iter().rev() {
             let has_copy = |rank: &&u32| self.holders().any(|(_, peer)| peer.has(key, **rank));
             let lacking: BTreeSet<u32> =

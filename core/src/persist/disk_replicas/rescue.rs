@@ -61,7 +61,8 @@ impl JobWatch {
         let Some(roster) = Roster::newest(&[&run.folder.ram(), &run.folder.disk])? else {
             return Ok(Self::default());
         };
-        let (nodes, me) = (roster.missing(&BTreeSet::new()), run.peers.network.me());
+        let nodes = roster.missing(&BTreeSet::new());
+        let me = run.peers.network.me();
         let watches = nodes.iter().take(JOB_WATCHERS).any(|node| *node == me);
         let nodes: BTreeSet<String> = nodes.into_iter().filter(|_| watches).collect();
         let last_missing = &nodes - &run.peers.members().alive;
@@ -85,7 +86,8 @@ impl JobWatch {
 
 /// `own` is what this node's disk has. `was_running`: the job has been active since this agent started.
 pub(super) fn rescue(run: &RunReplicas, own: &Summary, was_running: bool) -> Result<()> {
-    let (peers, members) = (&run.peers, run.peers.members());
+    let peers = &run.peers;
+    let members = run.peers.members();
     let is_resumed = peers.cluster.led(&peers.location).is_some_and(|led| {
         led.record.attempt.number > own.rules.attempt && members.alive.contains(&led.node)
     });

@@ -84,7 +84,8 @@ impl RunReplicas {
 
     /// It counts until the result is dropped.
     fn set_summary_in_memory(&self, summary: Summary) -> Arc<Summary> {
-        let (summary, mut all) = (Arc::new(summary), locked(&self.in_memory));
+        let summary = Arc::new(summary);
+        let mut all = locked(&self.in_memory);
         all.retain(|older| older.strong_count() > 0);
         all.push(Arc::downgrade(&summary));
         summary

@@ -36,9 +36,11 @@ impl Persister {
     /// # Errors
     /// The disk did not answer.
     pub(crate) fn earlier_progress(&self, step: u64) -> Result<EarlierProgress> {
-        let (context, disk, bucket) = (&self.context, &self.disk, self.bucket.as_ref());
-        let (key, backlog) =
-            (context.key_of(step), context.in_backlog(step).filter(|it| it.is_shared));
+        let context = &self.context;
+        let disk = &self.disk;
+        let bucket = self.bucket.as_ref();
+        let key = context.key_of(step);
+        let backlog = context.in_backlog(step).filter(|it| it.is_shared);
         if backlog.is_none() && !context.is_parent(step) {
             return Ok(EarlierProgress::default());
         }

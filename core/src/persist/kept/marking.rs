@@ -101,12 +101,14 @@ impl Persister {
 
     /// Keeps a step that was saved before, and sends it to all tiers by the mark `due`.
     fn keep_late(&self, step: u64, reason: Reason, due: Reason) -> Result<()> {
-        let (context, is_only_saver) = (&self.context, self.context.config.savers.len() == 1);
+        let context = &self.context;
+        let is_only_saver = self.context.config.savers.len() == 1;
         context.mark(step, reason);
         if context.is_earlier(step) {
             return Ok(()); // The bucket's collector finds the pin.
         }
-        let (tiers, key) = ([&*context.ram, &*context.disk], context.key_of(step));
+        let tiers = [&*context.ram, &*context.disk];
+        let key = context.key_of(step);
         if reason == Reason::Pinned && pin_follows_schedule(&tiers, &key, context.config.rank) {
             return Ok(());
         }

@@ -44,9 +44,10 @@ impl PeerLane {
         let mut own = Vec::new();
         for shard in &shards {
             let receipts = self.send_shard(shard, deadline)?;
-            match shard.rank.0 == self.context.config.rank {
-                true => own = receipts,
-                false => drop(locked(&self.state).adopted.insert(shard.rank, receipts)),
+            if shard.rank.0 == self.context.config.rank {
+                own = receipts
+            } else {
+                drop(locked(&self.state).adopted.insert(shard.rank, receipts))
             }
         }
         Ok((None, own))
@@ -79,7 +80,8 @@ impl PeerLane {
             let mut nodes: BTreeSet<String> = context.last_seen_on(rank).into_iter().collect();
             nodes.extend(adopted.remove(&rank).into_iter().flatten().map(|receipt| receipt.node));
             nodes.extend(partners.iter().cloned().chain([self.peers.network.me()]));
-            let (keep, attempt) = (vec![wire_key(key)], context.record.attempt.number);
+            let keep = vec![wire_key(key)];
+            let attempt = context.record.attempt.number;
             let release = Ask::Release(wire::Release { rank: rank.0, keep, attempt });
             for node in nodes {
                 let released = self.peers.ask_batched(

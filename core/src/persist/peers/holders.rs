@@ -47,7 +47,8 @@ impl PeerLane {
 
     /// Whether the agent of `node` answers at all, to a request that all releases know.
     pub(in crate::persist) fn answers(&self, node: &str) -> bool {
-        let (network, ask) = (&self.peers.network, Some(Ask::WhoLeads(wire::WhoLeads {})));
+        let network = &self.peers.network;
+        let ask = Some(Ask::WhoLeads(wire::WhoLeads {}));
         let request =
             wire::Request { from: network.me(), site: Some(self.peers.location.wire()), ask };
         network.ask(node, request, Duration::from_secs(2)).is_ok()
@@ -108,7 +109,8 @@ impl PeerLane {
         if let Some(known) = &*known {
             return Ok(known.clone());
         }
-        let (me, nodes) = (self.peers.network.me(), convert::nodes_of(&reported.nodes)?);
+        let me = self.peers.network.me();
+        let nodes = convert::nodes_of(&reported.nodes)?;
         let protection = match nodes.iter().find(|at| at.node == me) {
             _ if !reported.has_parity => Protection::Copies,
             None => {
@@ -149,7 +151,8 @@ impl PeerLane {
     /// False if some ranks have not joined yet.
     fn store_roster(&self, nodes: Vec<wire::NodeRanks>, reported: wire::Ranks) -> bool {
         // An older agent names the node of each rank.
-        let (mut ranks, savers) = (reported.ranks, &self.context.config.savers);
+        let mut ranks = reported.ranks;
+        let savers = &self.context.config.savers;
         ranks.retain(|at| savers.binary_search(&at.rank).is_ok());
         if nodes.is_empty() && ranks.len() < savers.len() {
             return false;

@@ -49,7 +49,8 @@ impl PeerLane {
     /// The saving ranks on live nodes, if a node of the job is gone.
     pub(in crate::persist) fn surviving_ranks(&self) -> Option<Vec<u32>> {
         self.lost_node()?;
-        let (members, mut ranks) = (self.peers.members(), self.context.config.savers.clone());
+        let members = self.peers.members();
+        let mut ranks = self.context.config.savers.clone();
         for (_, lost) in self.node.nodes.get()?.iter().filter(|it| !members.alive.contains(it.0)) {
             let lost = crate::cluster::inventory::numbers(&lost.ranks).ok()?;
             ranks.retain(|rank| !lost.contains(rank));
@@ -90,7 +91,8 @@ impl PeerLane {
     /// The other nodes of the job that hold this rank's replicas, or are in its parity group.
     fn protectors(&self) -> Vec<(&String, &JobNode)> {
         let Some(nodes) = self.node.nodes.get() else { return Vec::new() };
-        let (me, holders) = (self.peers.network.me(), locked(&self.state).holders.clone());
+        let me = self.peers.network.me();
+        let holders = locked(&self.state).holders.clone();
         let group = nodes.get(&me).and_then(|own| own.group);
         let protects = |(node, at): &(&String, &JobNode)| {
             **node != me && (holders.contains(*node) || (group.is_some() && at.group == group))

@@ -53,9 +53,10 @@ impl PeerLane {
                 let disk = PeerTier::list_files(&self.peers, node, TierKind::Disk, Some(&key))?;
                 has_good_copy(&disk, &key, shard.rank)
             };
-            let is_on_disk = match has(TierKind::Disk).unwrap_or(false) {
-                true => is_good().unwrap_or(false),
-                false => has(TierKind::Ram)? && store(&key),
+            let is_on_disk = if has(TierKind::Disk).unwrap_or(false) {
+                is_good().unwrap_or(false)
+            } else {
+                has(TierKind::Ram)? && store(&key)
             };
             keep.extend((!is_on_disk).then_some(key));
         }
@@ -88,8 +89,8 @@ impl PeerLane {
                 TierListing::of(&PeerTier::list_files(&self.peers, node, tier, Some(key))?, key)?;
             return Ok(listing.has(rank) && !listing.deleted);
         }
-        let (tier, files) =
-            (convert::tier(tier).into(), vec![key.manifest(rank), key.file(TOMBSTONE)]);
+        let tier = convert::tier(tier).into();
+        let files = vec![key.manifest(rank), key.file(TOMBSTONE)];
         let look = wire::Look { tier, files, names_only: true, ..wire::Look::default() };
         let Answer::Seen(seen) = self.peers.ask(node, Ask::Look(look))? else {
             return Err(unexpected_answer(node));

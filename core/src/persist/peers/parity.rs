@@ -31,11 +31,13 @@ impl PeerLane {
     /// How long `step` may take. The step that the job resumed from has to wait until lost shards are rebuilt
     /// from parity, which reads several times their bytes, and until adopted shards are on this node.
     pub(super) fn time_for(&self, step: u64) -> Duration {
-        let (config, earlier) = (&self.context.config, &self.context.earlier);
+        let config = &self.context.config;
+        let earlier = &self.context.earlier;
         let may_wait = config.redundancy != Redundancy::Copies || earlier.parent_has_other_savers;
-        match may_wait && self.context.is_parent(step) {
-            true => config.peer_wait.max(config.disk_wait),
-            false => config.peer_wait,
+        if may_wait && self.context.is_parent(step) {
+            config.peer_wait.max(config.disk_wait)
+        } else {
+            config.peer_wait
         }
     }
 
@@ -47,7 +49,8 @@ impl PeerLane {
     ) -> Result<Option<String>> {
         let clock = &*self.context.clock;
         let backoff = Backoff::new(AGAIN / 32, AGAIN);
-        let (mut patience, mut pause) = (None, backoff.min);
+        let mut patience = None;
+        let mut pause = backoff.min;
         loop {
             let made = match self.protection() {
                 Ok(Protection::Copies) => return Ok(None),
@@ -100,7 +103,8 @@ impl PeerLane {
         self.free_parity(&needed)?;
         // An agent that was killed in the middle of this has left a file of the full size.
         sweep_dead(&self.context.config.ram_dir(), Duration::ZERO)?;
-        let (shard, counters) = (self.shards.get(key.step.0), &self.context.event_log.counters);
+        let shard = self.shards.get(key.step.0);
+        let counters = &self.context.event_log.counters;
         let moved = activity::meter(&self.context, key.step.0, RankProgress::Held, 0);
         let progress = |bytes| {
             moved(bytes);

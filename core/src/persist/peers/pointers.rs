@@ -51,9 +51,10 @@ impl PeerLane {
         let before = outbox.newest.replace(self.pointer(step));
         outbox.has_step = true;
         drop(outbox);
-        match before.is_none_or(|before| before.is_in_ram) {
-            true => send(&self.peers, &self.node, &self.pointers),
-            false => self.send_in_background(),
+        if before.is_none_or(|before| before.is_in_ram) {
+            send(&self.peers, &self.node, &self.pointers)
+        } else {
+            self.send_in_background()
         }
     }
 
@@ -74,7 +75,8 @@ impl PeerLane {
 
     /// Sends the newest pointer again if no live node has it, and warns once if that fails too.
     pub(in crate::persist) fn repair_pointer(&self) {
-        let (mut outbox, now) = (locked(&self.pointers), self.context.clock.monotonic());
+        let mut outbox = locked(&self.pointers);
+        let now = self.context.clock.monotonic();
         if outbox.newest.is_none() || now < outbox.check_after {
             return;
         }
@@ -99,7 +101,9 @@ impl PeerLane {
     }
 
     fn send_in_background(&self) {
-        let (peers, job, outbox) = (self.peers.clone(), self.node.clone(), self.pointers.clone());
+        let peers = self.peers.clone();
+        let job = self.node.clone();
+        let outbox = self.pointers.clone();
         let has_nodes = !outside(&peers, &job, 0).is_empty();
         let mut state = locked(&self.pointers);
         state.is_due = has_nodes;
@@ -127,7 +131,8 @@ impl PeerLane {
     }
 
     fn pointer(&self, step: u64) -> Pointer {
-        let (record, me) = (&self.context.record, self.peers.network.me());
+        let record = &self.context.record;
+        let me = self.peers.network.me();
         let others = self.node.nodes.get().into_iter().flat_map(|all| all.keys());
         let nodes = std::iter::once(&me).chain(others.filter(|node| **node != me)).cloned();
         let checkpoint = Parent { attempt: record.attempt, step };
@@ -143,7 +148,8 @@ fn outside(peers: &Peers, job: &LocalSavers, shift: usize) -> Vec<String> {
     let inside: BTreeSet<&str> =
         job.nodes.get().into_iter().flat_map(|all| all.keys()).map(String::as_str).collect();
     let mut all: Vec<&str> = members.neighbours().filter(|node| !inside.contains(node)).collect();
-    let (shift, apart) = (shift % all.len().max(1), (all.len() / COPIES).max(1));
+    let shift = shift % all.len().max(1);
+    let apart = (all.len() / COPIES).max(1);
     all.rotate_left(shift);
     all.into_iter().step_by(apart).take(COPIES).map(String::from).collect()
 }

@@ -37,7 +37,8 @@ impl PeerLane {
         let topic = format!("confirm {key} in {}", self.context.record.attempt);
         let company = BatchWait { count: Arc::strong_count(&self.node), within: TOGETHER_WITHIN };
         let has = |receipt: &&PeerReceipt| {
-            let (key, store) = (Some(wire_key(key)), receipt.store.clone());
+            let key = Some(wire_key(key));
+            let store = receipt.store.clone();
             let asked = self.peers.ask_batched(
                 &receipt.node,
                 topic.clone(),
@@ -146,7 +147,8 @@ impl PeerLane {
 
     /// The same, if other nodes do hold something of it.
     pub(in crate::persist) fn protected_step(&self) -> Option<CheckpointKey> {
-        let (state, me) = (locked(&self.state), self.peers.network.me());
+        let state = locked(&self.state);
+        let me = self.peers.network.me();
         let is_held = self.complete().is_some()
             || self.fallback.is_some()
             || self.context.config.redundancy != Default::default()

@@ -98,7 +98,9 @@ impl PeerLane {
 
     /// Why too few nodes have room for the replicas of this node's `ranks`, which have `bytes` together.
     fn lack_for_copies(&self, bytes: u64, ranks: u64) -> Option<String> {
-        let (members, mut full, mut first) = (self.peers.members(), BTreeSet::new(), None);
+        let members = self.peers.members();
+        let mut full = BTreeSet::new();
+        let mut first = None;
         let senders =
             self.node.nodes.get().map_or(self.replicas, |job| self.replicas.min(job.len()));
         let held = bytes.saturating_mul((self.replica_slots() * senders) as u64);

@@ -62,21 +62,24 @@ impl RamShards {
                 return Ok(());
             }
         };
-        let (warns_absent, warns_silent) =
-            (absent && !waiting.warned_absent, silent && !waiting.warned_silent);
+        let warns_absent = absent && !waiting.warned_absent;
+        let warns_silent = silent && !waiting.warned_silent;
         waiting.warned_absent |= warns_absent;
         drop(waiting);
         if !warns_absent && !warns_silent {
             return Ok(());
         }
-        let (attempt, mut here, mut gone) = (&self.context.record.attempt, Vec::new(), Vec::new());
+        let attempt = &self.context.record.attempt;
+        let mut here = Vec::new();
+        let mut gone = Vec::new();
         for rank in missing {
             let has_joined = self.context.decisions.kept_here().map(|kept| kept.has_joined(rank));
-            match has_joined.unwrap_or(Ok(false))?
+            if has_joined.unwrap_or(Ok(false))?
                 || attempt::is_claimed(&*self.context.disk, attempt, Rank(rank))?
             {
-                true => here.push(rank),
-                false => gone.push(rank),
+                here.push(rank)
+            } else {
+                gone.push(rank)
             }
         }
         let config = &self.context.config;

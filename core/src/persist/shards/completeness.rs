@@ -41,7 +41,8 @@ impl RamShards {
     }
 
     pub(in crate::persist) fn missing_in_ram(&self, key: &CheckpointKey) -> Result<Vec<u32>> {
-        let (decisions, savers) = (&self.context.decisions, &self.context.config.savers);
+        let decisions = &self.context.decisions;
+        let savers = &self.context.config.savers;
         if !decisions.is_spread() {
             let list = || TierListing::of(&*self.context.ram, key);
             if self.sees_all_shards() {
@@ -55,9 +56,10 @@ impl RamShards {
             return Ok(listing.missing(&unreported));
         }
         // The leader's record decides. Until it exists, any of the other ranks may be missing.
-        match self.context.config.leads() {
-            true => decisions.progress.ranks_missing(key.step.0, RankProgress::InRam, savers),
-            false => Ok(self.context.others()),
+        if self.context.config.leads() {
+            decisions.progress.ranks_missing(key.step.0, RankProgress::InRam, savers)
+        } else {
+            Ok(self.context.others())
         }
     }
 
@@ -125,7 +127,8 @@ impl RamShards {
     /// manifest has to be read. A rank without replicated tensors may record nothing. If the user declared
     /// which tensors are replicated, every rank has to.
     fn has_equal_digests(&self, step: u64) -> Result<bool> {
-        let (decisions, savers) = (&self.context.decisions, &self.context.config.savers);
+        let decisions = &self.context.decisions;
+        let savers = &self.context.config.savers;
         let recorded = decisions.progress.all_digests(step, savers)?;
         let all = recorded.len() == savers.len() || self.context.config.replicated.is_empty();
         if all && self.has_remote_shards() && recorded.iter().any(|words| words == TOO_MUCH) {

@@ -90,7 +90,8 @@ pub fn stored_tree(shard: &ShardReader) -> Result<Value> {
 
 pub(super) fn decode(manifest: &ShardManifest) -> Result<Value> {
     Value::decode(&manifest.tree).map_err(|e| {
-        let (key, rank) = (manifest.identity.key(), manifest.identity.rank);
+        let key = manifest.identity.key();
+        let rank = manifest.identity.rank;
         Error::damaged(format!("the saved state of {key}, rank {rank}"), e.to_string())
     })
 }
@@ -100,7 +101,8 @@ pub(super) fn decode(manifest: &ShardManifest) -> Result<Value> {
 /// # Errors
 /// The values cannot be read or decoded, or memory is short.
 pub fn unpacked_tree(shard: &ShardReader) -> Result<Value> {
-    let (mut tree, mut values) = (stored_tree(shard)?, Vec::new());
+    let mut tree = stored_tree(shard)?;
+    let mut values = Vec::new();
     if let Some(mut reader) = PackedReader::of(shard) {
         let len = reader.bytes();
         let all = Decoder::all(len, &mut |block| reader.refill(block), &mut Values::default())?;

@@ -110,18 +110,21 @@ pub fn bucket(url: &str, options: &Options) -> Result<Option<Bucket>> {
 /// Reads every byte back and compares it, with as many threads as a restore uses.
 fn comes_back(tier: &dyn Tier, name: &str, payload: &Bytes) -> Result<()> {
     let source = tier.open(name)?;
-    let (next, failed) = (AtomicU64::new(0), Mutex::new(None));
+    let next = AtomicU64::new(0);
+    let failed = Mutex::new(None);
     let read = |offset: u64| -> Result<()> {
         let len = usize::try_from((payload.len() - offset).min(CHUNK_BYTES)).unwrap_or(usize::MAX);
-        let (mut there, mut scratch) = (AlignedBuf::new(0), AlignedBuf::new(0));
+        let mut there = AlignedBuf::new(0);
+        let mut scratch = AlignedBuf::new(0);
         there.ensure(len);
         source.read_at(offset, &mut there[..padded(len)])?;
-        match payload.block(offset, len, &mut scratch)? == &there[..len] {
-            true => Ok(()),
-            false => Err(Error::damaged(
+        if payload.block(offset, len, &mut scratch)? == &there[..len] {
+            Ok(())
+        } else {
+            Err(Error::damaged(
                 name,
                 format!("the data read back at offset {offset} differs from the data written"),
-            )),
+            ))
         }
     };
     run_on(READERS, &|| {

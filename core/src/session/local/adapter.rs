@@ -163,7 +163,8 @@ impl RunningAttempt for LocalAttempt {
         let map = map.ok_or_else(|| {
             Error::Bug("a checkpoint's shared memory file is not mapped into this process".into())
         })?;
-        let (session, persister) = (self.session.clone(), self.persister.clone());
+        let session = self.session.clone();
+        let persister = self.persister.clone();
         Ok(Some(Box::new(LocalLease { session, persister, filling, map })))
     }
 

@@ -92,7 +92,8 @@ impl LocalSession {
         attempt: &AttemptRef,
         key: &CheckpointKey,
     ) -> bool {
-        let (config, disk) = (&self.storage.config, &*self.storage.disk);
+        let config = &self.storage.config;
+        let disk = &*self.storage.disk;
         let step = Some(key.step.0);
         let is_only_on_disk = config.saves()
             && key.attempt.is(attempt)

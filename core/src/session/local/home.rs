@@ -71,7 +71,8 @@ impl Home {
     /// Whether the agent of the rank's former node has its lock in a shared directory. That agent keeps it
     /// until it hears of the next attempt.
     fn is_locked_elsewhere(&self, config: &Config) -> Result<bool> {
-        let (rank, ram_dir) = (Rank(config.rank), config.ram_dir());
+        let rank = Rank(config.rank);
+        let ram_dir = config.ram_dir();
         let may_be_shared = !is_local(self.disk.root()) || is_held(&agent_lock(&ram_dir))?;
         Ok(may_be_shared
             && is_held(&rank_lock(self.disk.root(), rank))?
@@ -85,7 +86,8 @@ impl Home {
         node: Option<String>,
         clock: &SharedClock,
     ) -> Result<Ownership> {
-        let (rank, wait) = (Rank(config.rank), config.lock_wait);
+        let rank = Rank(config.rank);
+        let wait = config.lock_wait;
         let what = format!("{rank} of {}", config.destination.display());
         let mut path = rank_lock(&config.home(), rank);
         // Agents that gossip find out by themselves which of them are dead.
@@ -124,9 +126,10 @@ impl Home {
     /// The disk tier.
     pub(super) fn into_tier(self, config: &Config, clock: &SharedClock) -> Arc<dyn Tier> {
         let disk = RetryTier::new(self.disk, clock.clone());
-        match self.has_fallback {
-            true => Arc::new(FallbackTier::new(disk, &config.ram_dir())),
-            false => Arc::new(disk),
+        if self.has_fallback {
+            Arc::new(FallbackTier::new(disk, &config.ram_dir()))
+        } else {
+            Arc::new(disk)
         }
     }
 }

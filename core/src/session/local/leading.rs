@@ -91,7 +91,8 @@ impl LocalSession {
     /// Records the leader's own claim, at the start of an attempt.
     pub(super) fn join_as_leader(&self, decisions: &LocalDecisions) -> Result<()> {
         let Some(peers) = &self.storage.peers else { return Ok(()) };
-        let (rank, writer) = (self.storage.config.rank, self.storage.nonce);
+        let rank = self.storage.config.rank;
+        let writer = self.storage.nonce;
         decisions
             .claim(&[Claim { rank, writer, node: &peers.network.me(), is_older: false }])
             .map(drop)
@@ -121,9 +122,11 @@ impl LocalSession {
         let led =
             LeaderInfo { node: peers.network.me(), relay: None, record: record.clone(), bytes };
         peers.cluster.lead(&peers.location, led);
-        let (context, leading) = (self.storage.context.clone(), Arc::downgrade(&self.leading()));
-        let (ram, disk, ours) =
-            (self.storage.ram.clone(), self.storage.disk.clone(), record.attempt);
+        let context = self.storage.context.clone();
+        let leading = Arc::downgrade(&self.leading());
+        let ram = self.storage.ram.clone();
+        let disk = self.storage.disk.clone();
+        let ours = record.attempt;
         let is_set_aside = move || match attempt::read(&[&*ram, &*disk], ours.number) {
             Ok((stored, _)) => stored.attempt != ours,
             Err(e) => e.is_not_found(),
@@ -159,7 +162,8 @@ impl LocalSession {
     /// The saving ranks of each node, and its parity group. Without nodes until all of them have joined.
     /// Then it is stored here, so that the next start does not wait for the nodes of an older one.
     pub(crate) fn roster(&self, attempt: u32, decisions: &LocalDecisions) -> Result<wire::Ranks> {
-        let (config, leading) = (&self.storage.config, self.leading());
+        let config = &self.storage.config;
+        let leading = self.leading();
         let mut known = locked(&leading.roster);
         if let Some(roster) = &*known {
             return Ok(roster.clone());
@@ -170,7 +174,8 @@ impl LocalSession {
             _ => None,
         };
         let mut roster = wire::Ranks { has_parity: size.is_some(), ..Default::default() };
-        let (mut nodes, mut has_older) = (BTreeMap::<String, Vec<u32>>::new(), false);
+        let mut nodes = BTreeMap::<String, Vec<u32>>::new();
+        let mut has_older = false;
         if decisions.joined()? >= config.savers.len() {
             decisions.each_claim(|claim| {
                 if config.savers.binary_search(&claim.rank).is_ok() {
@@ -183,9 +188,10 @@ impl LocalSession {
             return Ok(roster);
         }
         if roster.has_parity && (has_older || nodes.len() < parity::NODES_MIN) {
-            let why = match has_older {
-                true => "some agents are too old for parity: upgrade them".into(),
-                false => format!("parity needs ranks on {} nodes or more", parity::NODES_MIN),
+            let why = if has_older {
+                "some agents are too old for parity: upgrade them".into()
+            } else {
+                format!("parity needs ranks on {} nodes or more", parity::NODES_MIN)
             };
             let text = format!(
                 "other nodes hold full copies in place of {}, because {why}",
@@ -194,7 +200,8 @@ impl LocalSession {
             self.storage.event_log.warn("no_parity", None, text);
             roster.has_parity = false;
         }
-        let (storage, replicas) = (&self.storage, self.storage.replicas());
+        let storage = &self.storage;
+        let replicas = self.storage.replicas();
         Roster::new(attempt, nodes.keys().cloned().collect(), replicas)
             .keep_in([&*storage.ram, &*storage.disk]);
         let groups = match size.zip(self.storage.peers.as_ref()) {

@@ -42,7 +42,8 @@ impl LocalSession {
         }
         self.running().iter().try_for_each(|(_, it)| it.was_pinned(step.0, is_pinned))?;
         let after = pin_here()?;
-        let (is_news, key) = (before != after, after.or(before));
+        let is_news = before != after;
+        let key = after.or(before);
         let Some(peers) = &storage.peers else { return Ok(()) };
         if storage.config.leads() {
             locked(&self.leading().sent_pins).remove(&step); // The user may be trying again.
@@ -91,7 +92,8 @@ impl LocalSession {
         key: Option<CheckpointKey>,
         is_pinned: bool,
     ) -> Result<()> {
-        let (storage, leading) = (&self.storage, self.leading());
+        let storage = &self.storage;
+        let leading = self.leading();
         let (Some(peers), Some((record, _))) = (&storage.peers, self.running()) else {
             return Ok(());
         };

@@ -95,12 +95,15 @@ impl LocalSession {
         record: &AttemptRecord,
         persister: Weak<Persister>,
     ) -> Result<()> {
-        let (pool, config) = (Arc::clone(&self.storage.pool), &self.storage.config);
+        let pool = Arc::clone(&self.storage.pool);
+        let config = &self.storage.config;
         let mut watcher = locked(&self.watcher);
         if watcher.is_some() {
             return Ok(());
         }
-        let (attempt, parent, slots) = (record.attempt.number, record.parent, config.slots);
+        let attempt = record.attempt.number;
+        let parent = record.parent;
+        let slots = config.slots;
         // An only slot, and the steps that a rollback abandons, give way only to a save.
         let may_go = move |key: &CheckpointKey| {
             slots > 1
@@ -156,7 +159,8 @@ impl LocalSession {
 
 /// Frees memory if it is short. Returns the time until the next sample.
 fn sample(pool: &SlotPool, may_go: &dyn Fn(&CheckpointKey) -> bool) -> Result<Duration> {
-    let (budget, bytes) = (pool.budget(), pool.bytes_in_memory());
+    let budget = pool.budget();
+    let bytes = pool.bytes_in_memory();
     let overflow = budget.overflow().filter(|overflow| bytes > 0 || !overflow.is_active());
     let tightest = budget.groups().into_iter().min_by_key(|group| group.free());
     let Some((overflow, group)) = overflow.zip(tightest) else { return Ok(PAUSE_MAX) };

@@ -251,10 +251,7 @@ fn clear(dir: &Path, may_go: impl Fn(Step) -> bool) -> Result<u64> {
 fn list_files(dir: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
     for entry in fs::read_dir(dir).at("list", dir)? {
         let path = entry.at("list", dir)?.path();
-        match path.is_dir() {
-            true => list_files(&path, files)?,
-            false => files.push(path),
-        }
+        if path.is_dir() { list_files(&path, files)? } else { files.push(path) }
     }
     Ok(())
 }

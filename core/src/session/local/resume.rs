@@ -82,9 +82,10 @@ impl LocalSession {
         let parent = record.parent.map(|parent| parent.key()).filter(|key| !marked.contains(key));
         let fallback = parent.and_then(|parent| marked.into_iter().rfind(|key| *key < parent));
         // A single rank has recorded neither its marks nor its backlog.
-        let backlog = match storage.config.is_lone() {
-            true => backlog::find(storage, &record, None),
-            false => Vec::new(),
+        let backlog = if storage.config.is_lone() {
+            backlog::find(storage, &record, None)
+        } else {
+            Vec::new()
         };
         self.run(
             record.clone(),

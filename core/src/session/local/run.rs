@@ -55,7 +55,8 @@ impl Worker {
         storage: &RankStorage,
         work: fn(&Persister),
     ) -> Result<Self> {
-        let (runner, notifier) = (persister.clone(), storage.notifier.clone());
+        let runner = persister.clone();
+        let notifier = storage.notifier.clone();
         let over = Arc::new(AtomicBool::new(false));
         let is_over = over.clone();
         let thread = std::thread::Builder::new().name(name.into()).spawn(move || {
@@ -130,7 +131,8 @@ impl LocalSession {
             lifecycle: Lifecycle::default(),
             resuming: Resuming::new(&*storage.clock, found.is_read),
         };
-        let (first, sealed) = (found.first_for_bucket, found.in_bucket);
+        let first = found.first_for_bucket;
+        let sealed = found.in_bucket;
         let bucket = storage.bucket.clone().zip(storage.config.bucket.clone());
         let start = PersistStart {
             shards: found.shards,

@@ -46,18 +46,18 @@ impl LocalSession {
         persister: &Persister,
         resumed: Option<&CheckpointKey>,
     ) -> Result<()> {
-        let (pool, saves) = (&self.storage.pool, self.storage.config.saves());
+        let pool = &self.storage.pool;
+        let saves = self.storage.config.saves();
         if pool.holds().is_empty() {
             return if saves { pool.trim(None) } else { pool.give_back() };
         }
         let mut needed = persister.backlog()?;
         needed.extend(resumed.cloned().into_iter().chain(persister.protected_in_surplus()));
         needed.extend(pool.holds().into_iter().filter(|key| persister.is_being_replaced(key)));
-        match saves {
-            true => pool.trim_if(|key| !needed.contains(key)),
-            false => {
-                pool.give_back_if(|held| held.is_none_or(|key| !needed.contains(key))).map(drop)
-            }
+        if saves {
+            pool.trim_if(|key| !needed.contains(key))
+        } else {
+            pool.give_back_if(|held| held.is_none_or(|key| !needed.contains(key))).map(drop)
         }
     }
 
@@ -94,12 +94,13 @@ impl LocalSession {
             Ok(None)
         };
         let acquire = || storage.pool.budget().or_overflow(len, || self.with_room(acquire));
-        let go_on = || match interrupted.is_some_and(|interrupted| interrupted()) {
-            true => {
+        let go_on = || {
+            if interrupted.is_some_and(|interrupted| interrupted()) {
                 let why = "the wait for a free RAM buffer was interrupted".into();
                 Err(Error::Skipped { step: Step(save.step()), why })
+            } else {
+                Ok(())
             }
-            false => Ok(()),
         };
         let deadline = Deadline::after(&*storage.clock, storage.config.slot_wait);
         let mut wait = SlotWait::begin(persister, save.step(), len);
@@ -190,7 +191,8 @@ impl LocalSession {
     /// If the slots are files in the run's directory, asks its server first: nothing can interrupt a copy
     /// into them. No client caches `statfs`.
     fn check_slot_files(&self) -> Result<()> {
-        let (config, budget) = (&self.storage.config, self.storage.pool.budget());
+        let config = &self.storage.config;
+        let budget = self.storage.pool.budget();
         if budget.overflow().is_some_and(|files| files.is_active())
             || config.ram_root.starts_with(&config.destination)
         {
@@ -219,7 +221,8 @@ impl LocalSession {
             // An earlier try has published this step, and only its answer was lost. Keep that shard.
             return persister.resume_waiting(&save);
         }
-        let (ram, _scope) = (&*self.storage.ram, persister.limit_calls(save.is_optional()));
+        let ram = &*self.storage.ram;
+        let _scope = persister.limit_calls(save.is_optional());
         // Record the digests of replicated tensors before the manifest appears, because whoever sees
         // the manifest reads them. If this fails, publish nothing: digests of an earlier try could
         // remain, and would vouch for bytes that nobody compared.

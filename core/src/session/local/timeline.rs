@@ -69,7 +69,8 @@ impl LocalSession {
     }
 
     fn advice(&self, record: &AttemptRecord, mut known: Timeline) -> Option<String> {
-        let (storage, number) = (&self.storage, record.attempt.number);
+        let storage = &self.storage;
+        let number = record.attempt.number;
         let parent = record.parent.filter(|_| storage.config.leads() && !record.rollback)?;
         let between = (parent.attempt.number + 1..number).rev().take(STUCK_STARTS);
         if between.len() < STUCK_STARTS {

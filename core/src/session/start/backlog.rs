@@ -115,7 +115,8 @@ type Candidate = (CheckpointListing, Vec<u32>);
 
 impl Search<'_> {
     fn run(&self) -> Result<Vec<BacklogStep>> {
-        let (storage, config) = (self.storage, &self.storage.config);
+        let storage = self.storage;
+        let config = &self.storage.config;
         let mut pinned = pins(&*storage.disk)?;
         pinned.extend(self.ask_bucket(pins).into_iter().flatten());
         let has_nan = self.parent_has_nan();
@@ -129,7 +130,8 @@ impl Search<'_> {
         let held = self.holds(&of_disk, &candidates, &attempts, has_nan)?;
         let mut backlog = Vec::new();
         for candidate @ (found, savers) in &candidates {
-            let (key, step) = (&found.key, found.key.step.0);
+            let key = &found.key;
+            let step = found.key.step.0;
             let in_bucket = of_bucket.as_ref().and_then(|rules| rules.keep_every_for(key));
             let keeps = config.bucket.as_ref().is_some_and(|it| it.keeps_with(in_bucket, step));
             let has = |hold| held.get(key).is_some_and(|all| all.contains(&hold));
@@ -203,8 +205,8 @@ impl Search<'_> {
         ask: impl FnOnce(&dyn Tier) -> Result<T> + Send + 'static,
     ) -> Option<T> {
         let is_away = self.is_bucket_away.load(Ordering::Relaxed);
-        let (bucket, (sender, answer)) =
-            (self.storage.bucket.clone().filter(|_| !is_away)?, mpsc::channel());
+        let bucket = self.storage.bucket.clone().filter(|_| !is_away)?;
+        let (sender, answer) = mpsc::channel();
         let thread = std::thread::Builder::new().name("tierkeep-ask".into());
         thread.spawn(move || drop(sender.send(ask(&*bucket)))).ok()?;
         let answer = answer.recv_timeout(BUCKET_WITHIN);
@@ -244,7 +246,8 @@ impl Search<'_> {
             );
         // A node may have kept a stale shard of a step that only the bucket had to keep.
         if !is_complete && !self.is_uploaded(step.key.clone()) {
-            let (number, why) = (step.key.step.0, step.reason.in_words());
+            let number = step.key.step.0;
+            let why = step.reason.in_words();
             let tier = if step.for_disk { "disk" } else { "bucket" };
             let text = format!(
                 "step {number} {why}, but it cannot be copied to the {tier}: some shards are lost"
@@ -284,7 +287,8 @@ impl Search<'_> {
 
     /// Judged by the leader's shard, if this node has it.
     fn parent_has_nan(&self) -> bool {
-        let (here, rank) = (&self.tiers[..2], self.storage.config.rank);
+        let here = &self.tiers[..2];
+        let rank = self.storage.config.rank;
         self.record.parent.is_some_and(|parent| head_in(here, &parent.key(), rank).has_non_finite)
     }
 

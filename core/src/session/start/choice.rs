@@ -54,7 +54,8 @@ pub(super) fn choose(
     decision: u32,
 ) -> Result<Result<Choice<'_>, Refusal>> {
     let mut waiting = ResumeWait::new(storage);
-    let (mut times_set_aside, mut highest) = (0, 0);
+    let mut times_set_aside = 0;
+    let mut highest = 0;
     loop {
         // Read the clock first, so that the last round asks the nodes after the whole wait.
         let waited = waiting.waited();
@@ -123,7 +124,9 @@ impl<'a> Round<'a> {
         decision: u32,
         within: Duration,
     ) -> Result<Self> {
-        let (own, mut silent, mut answers) = ([&*storage.ram, &*storage.disk], Vec::new(), None);
+        let own = [&*storage.ram, &*storage.disk];
+        let mut silent = Vec::new();
+        let mut answers = None;
         let request =
             ResumeRequest { accept_older: fallback > Fallback::Never, ..Default::default() };
         let tiers = Vec::from_iter(own.into_iter().chain(storage.bucket.as_deref()));
@@ -199,7 +202,8 @@ impl Starter for Round<'_> {
     }
 
     fn has_node_disks(&self, attempts: &Attempts) -> bool {
-        let (config, disk) = (&self.storage.config, &*self.storage.disk);
+        let config = &self.storage.config;
+        let disk = &*self.storage.disk;
         // Containers may share a folder that is no network file system.
         let missing = self.answers.as_ref().and_then(|answers| answers.nodes.missing.first());
         let mark =

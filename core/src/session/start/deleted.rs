@@ -32,7 +32,8 @@ const REFUSED: &str = " refused";
 /// # Errors
 /// RAM has refused the note. Without it, the next job would resume from a deleted run.
 pub(crate) fn note_records(config: &Config, attempt: &AttemptRef) -> Result<()> {
-    let (home, link) = (config.home(), config.ram_dir().join(NOTE));
+    let home = config.home();
+    let link = config.ram_dir().join(NOTE);
     if config.is_bucket_only() {
         return Ok(());
     }

@@ -155,7 +155,8 @@ pub(super) fn fetch_shard(
     patience: Duration,
 ) -> Result<bool> {
     let deadline = Deadline::after(&*storage.clock, patience);
-    let (mut pause, mut is_first) = (PAUSE.min, true);
+    let mut pause = PAUSE.min;
+    let mut is_first = true;
     let mut rebuilds = 1;
     loop {
         let mut tried = Ok(false);
@@ -264,7 +265,8 @@ fn copy_from(
     source: &str,
 ) -> Result<u64> {
     let begun = storage.clock.monotonic();
-    let (key, payload) = (&there.key, &there.manifest().payload);
+    let key = &there.key;
+    let payload = &there.manifest().payload;
     if there.rank.0 == storage.config.rank {
         let slot = acquire(storage, start, key, payload.length)?;
         fill(slot.slot(), &metered(storage, start, &there.payload()))?;
@@ -321,9 +323,12 @@ fn acquire(
         return Ok(filling);
     }
     let rank = Rank(storage.config.rank);
-    let spill = |old| match storage.config.is_bucket_only() {
-        true => Err(Error::invalid("the run has no directory on this node's disk")),
-        false => spill_shard(storage.ram.clone(), &*storage.disk, old, rank),
+    let spill = |old| {
+        if storage.config.is_bucket_only() {
+            Err(Error::invalid("the run has no directory on this node's disk"))
+        } else {
+            spill_shard(storage.ram.clone(), &*storage.disk, old, rank)
+        }
     };
     // The resume decision is recorded, so all other checkpoints are older, abandoned or being replaced.
     let held = BTreeSet::from_iter(storage.pool.holds());
@@ -382,7 +387,8 @@ pub(super) fn keep(
     let mut fetched_into = locked(&storage.fetched_into);
     storage.check_closed()?;
     *fetched_into = None;
-    let (identity, payload) = (&manifest.identity, &manifest.payload);
+    let identity = &manifest.identity;
+    let payload = &manifest.payload;
     let slot = SlotPayload { slot: filling.slot().clone(), len: payload.length };
     // An existing payload of this name has no good manifest, so nobody uses it.
     let name = key.file(&payload.file);
@@ -423,8 +429,9 @@ fn fetch_now(
     let Some(there) = found.reader(&storage.event_log)? else {
         return silent.into_iter().next().map_or(Ok(false), |(_, e)| Err(e));
     };
-    let (manifest, bytes, begun) =
-        (there.manifest(), there.manifest_bytes(), storage.clock.monotonic());
+    let manifest = there.manifest();
+    let bytes = there.manifest_bytes();
+    let begun = storage.clock.monotonic();
     let holders: Vec<_> = there.copies.iter().map(|copy| remotes[copy.tier].clone()).collect();
     let from = Vec::from_iter(BTreeSet::from_iter(holders.iter().map(|holder| &*holder.node)));
     let length = manifest.payload.length;

@@ -47,7 +47,9 @@ pub(super) fn meter<'a>(
                 |(node, tier): &(String, TierKind)| (node.clone(), convert::tier(*tier).into());
             let places =
                 seen.places.iter().map(|(rank, all)| (*rank, all.iter().map(place).collect()));
-            let (attempt, run_id, key) = (record.attempt, record.run_id, parent.key());
+            let attempt = record.attempt;
+            let run_id = record.run_id;
+            let key = parent.key();
             let fetch = LeaderFetch { attempt, run_id, key, places: places.collect() };
             notify_ranks(storage, Notice::Fetching { left, fetch });
         } else {
@@ -63,7 +65,8 @@ pub(super) fn rank_meter(
     step: u64,
     total: u64,
 ) -> impl Fn(u64) -> bool + Sync {
-    let (config, clock) = (&storage.config, &*storage.clock);
+    let config = &storage.config;
+    let clock = &*storage.clock;
     let lanes_wait = config.peer_wait.min(config.disk_wait);
     let (wait, first) =
         if config.leads() { (config.attempt_wait, LONG_AFTER) } else { (lanes_wait, lanes_wait) };

@@ -97,10 +97,8 @@ pub(super) fn join_elsewhere(
             return Ok(None);
         }
     }
-    let joined = join(storage, peers, &led, early).map_err(|e| match may_be_other {
-        true => other_job::may_be_cause(&e, &led.node),
-        false => e,
-    });
+    let joined = join(storage, peers, &led, early)
+        .map_err(|e| if may_be_other { other_job::may_be_cause(&e, &led.node) } else { e });
     if !matches!(joined, Ok(Some(_))) {
         asking.refuse(led.record.attempt, storage.clock.monotonic());
     }
@@ -232,8 +230,9 @@ fn ask_to_join(
     led: &LeaderInfo,
     known: String,
 ) -> Result<(wire::Admitted, bool)> {
-    let (attempt, rank, nonce) =
-        (led.record.attempt.dir(), storage.config.rank, storage.nonce.0.to_vec());
+    let attempt = led.record.attempt.dir();
+    let rank = storage.config.rank;
+    let nonce = storage.nonce.0.to_vec();
     let claims = vec![wire::Claim { rank, nonce: nonce.clone(), node: peers.network.me() }];
     let joins = wire::Joins { attempt: attempt.clone(), known: known.clone(), claims };
     let answer = match peers.ask_leader(&led.node, Ask::Joins(joins)) {

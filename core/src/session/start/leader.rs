@@ -116,7 +116,9 @@ pub(super) fn record_decision(
 
 fn known_replicas(Choice { round, facts, plan, .. }: &mut Choice<'_>) -> Result<KnownReplicas> {
     let Some(answers) = &round.answers else { return Ok(KnownReplicas::default()) };
-    let (storage, inventory, tiers) = (round.storage, &answers.inventory, round.sources().tiers);
+    let storage = round.storage;
+    let inventory = &answers.inventory;
+    let tiers = round.sources().tiers;
     let on_peers = marked_on_peers(&[&*storage.ram, answers.tiers()[0]])?;
     // Replicas may have failed for several steps.
     let mut before = plan.found.key().filter(|parent| !on_peers.contains(parent));
@@ -156,8 +158,11 @@ fn create_record(
     Choice { round, facts, plan, highest }: &Choice<'_>,
     decision: u32,
 ) -> Result<AttemptRecord> {
-    let (storage, sources, attempts) = (round.storage, round.sources(), &facts.attempts);
-    let (config, bucket) = (&storage.config, sources.bucket());
+    let storage = round.storage;
+    let sources = round.sources();
+    let attempts = &facts.attempts;
+    let config = &storage.config;
+    let bucket = sources.bucket();
     let parent_in_bucket = storage.bucket.as_ref().and(plan.parent()).map(|parent| {
         let seen =
             bucket.and_then(|bucket| in_bucket(bucket, &parent.key(), &plan.found.savers).ok());
@@ -207,9 +212,10 @@ fn create_record(
         without_bucket: storage.bucket.is_some() && bucket.is_none(),
     };
     let may_stay_in_ram = storage.peers.is_some() && bucket.is_none() && !config.is_bucket_only();
-    match draft.rollback && !plan.takes_newest && may_stay_in_ram {
-        true => create_on_disk(storage, &info, draft),
-        false => info.create(storage.durable(&draft), &round.deciding(), draft),
+    if draft.rollback && !plan.takes_newest && may_stay_in_ram {
+        create_on_disk(storage, &info, draft)
+    } else {
+        info.create(storage.durable(&draft), &round.deciding(), draft)
     }
 }
 
@@ -288,9 +294,10 @@ pub(super) fn withdraw(
     };
     storage.check_closed()?;
     // If this number is taken, another start of the job has begun. Do not end that one for this.
-    let text = match attempt::create_once(&round.deciding(), &draft)? {
-        true => "is withdrawn because its target checkpoint is gone: the run abandons no step",
-        false => "could not be withdrawn because another start came after it",
+    let text = if attempt::create_once(&round.deciding(), &draft)? {
+        "is withdrawn because its target checkpoint is gone: the run abandons no step"
+    } else {
+        "could not be withdrawn because another start came after it"
     };
     let parent = record.parent.map(|parent| parent.step);
     storage.event_log.warn(
@@ -344,7 +351,8 @@ fn places(
 
 /// Copies what other nodes know about the run's attempts to the tiers of this node.
 fn keep_records(round: &Round<'_>, attempts: &Attempts) -> Result<()> {
-    let (all, own) = (round.sources().durable_first(), round.own());
+    let all = round.sources().durable_first();
+    let own = round.own();
     if all.len() == round.sources().own.len() {
         return Ok(());
     }
@@ -370,7 +378,8 @@ fn only_in_memory(
         tier.list(ATTEMPTS).is_ok_and(|names| names.is_empty())
             && TierListing::of(&**tier, &parent.key()).is_ok_and(|found| found.manifests.is_empty())
     };
-    let (path, step) = (storage.config.destination.display(), parent.step);
+    let path = storage.config.destination.display();
+    let step = parent.step;
     let text = format!(
         "{path} did not exist or was empty, but this machine's memory still has the run: it resumes from \
          step {step}. To start over at step 0, stop the job and run `tierkeep rm {path}`, or use {}",
@@ -389,7 +398,9 @@ fn report_parent(
     attempts: &Attempts,
 ) -> Result<()> {
     let Some(parent) = plan.found.parent else { return Ok(()) };
-    let (step, attempt, key) = (parent.step, parent.attempt.number, parent.key());
+    let step = parent.step;
+    let attempt = parent.attempt.number;
+    let key = parent.key();
     if plan.target == Target::Fresh {
         let text = format!(
             "the run starts over: step {step} and all older steps stay until `tierkeep gc \
@@ -425,7 +436,8 @@ fn report_savers(storage: &RankStorage, decided: &Checked) {
     let Some(parent) = decided.parent.filter(|_| decided.savers != storage.config.savers) else {
         return;
     };
-    let (theirs, ours) = (&decided.savers, &storage.config.savers);
+    let theirs = &decided.savers;
+    let ours = &storage.config.savers;
     let text = format!(
         "{} was saved by {} ranks ({}), and this job saves from {} ({}): tierkeep reassembles \
          sharded tensors, and each rank takes the other values from the nearest rank of the \

@@ -121,7 +121,8 @@ fn find_shard_of(
     let is_lost = |found: &Result<ShardReader>| {
         matches!(found, Err(Error::Lost { .. } | Error::NotFound { .. }))
     };
-    let (mut found, mut fetch_error) = (find(&near), None);
+    let mut found = find(&near);
+    let mut fetch_error = None;
     if let Some(peers) = storage.peers.as_ref().filter(|_| is_lost(&found)) {
         let patience = patience(storage, key, rank);
         match fetch_shard(storage, peers, record, (key, rank), seen, patience) {
@@ -151,7 +152,9 @@ fn find_shard_of(
         mark_bad((&*storage.disk, storage.bucket.as_deref()), &storage.event_log, key, rank);
     }
     let further = storage.bucket.as_ref().filter(|_| !storage.is_hosted).map(|bucket| {
-        let (bucket, key, run_id) = (bucket.clone(), key.clone(), record.run_id);
+        let bucket = bucket.clone();
+        let key = key.clone();
+        let run_id = record.run_id;
         MoreCopies::new(move || {
             let found = Wanted(&key, rank, Some(&run_id)).find([bucket.clone()])?;
             found.silent.map_or(Ok((found.tiers, found.good)), Err)
@@ -163,15 +166,18 @@ fn find_shard_of(
 /// How long to ask other nodes for a shard.
 fn patience(storage: &RankStorage, key: &CheckpointKey, rank: Rank) -> Duration {
     let in_bucket = |bucket: &Arc<dyn Tier>| has_manifest(&**bucket, key, rank).unwrap_or(false);
-    match storage.bucket.as_ref().is_some_and(in_bucket) {
+    if !storage.bucket.as_ref().is_some_and(in_bucket) {
+        SEEN_WITHIN.min(storage.config.attempt_wait)
+    } else if rank.0 == storage.config.rank {
         // Ask once, because the bucket has the shard anyway.
-        true if rank.0 == storage.config.rank => Duration::ZERO,
+        Duration::ZERO
+    } else if storage.config.leads() || rank.0 >= storage.config.world {
         // Nobody else will fetch it now: the other ranks start only after the leader has found its shards,
         // and a smaller job lacks the shard's rank.
-        true if storage.config.leads() || rank.0 >= storage.config.world => Duration::ZERO,
+        Duration::ZERO
+    } else {
         // The agent of the shard's own rank will soon have it from the bucket.
-        true => storage.config.attempt_wait,
-        false => SEEN_WITHIN.min(storage.config.attempt_wait),
+        storage.config.attempt_wait
     }
 }
 

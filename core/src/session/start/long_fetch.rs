@@ -75,7 +75,8 @@ impl<'scope, 'env> EarlyFetch<'scope, 'env> {
             !is_past && storage.config.attempt_id.is_none_or(|id| id == it.attempt.id)
         };
         if let Some(announced) = announced.filter(is_ours) {
-            let (attempt, is_cancelled) = (announced.attempt, self.is_cancelled.clone());
+            let attempt = announced.attempt;
+            let is_cancelled = self.is_cancelled.clone();
             let work = move || fetch_early(storage, peers, &announced, &is_cancelled);
             let thread = std::thread::Builder::new().name("tierkeep-fetch".into());
             self.running =
@@ -92,7 +93,8 @@ impl<'scope, 'env> EarlyFetch<'scope, 'env> {
             .map_err(|_| Error::Bug("a thread that fetches the checkpoint panicked".into()))?
         {
             Ok(Some((slot, there, took))) if attempt == record.attempt => {
-                let (storage, bytes) = (self.storage, there.manifest().payload.length);
+                let storage = self.storage;
+                let bytes = there.manifest().payload.length;
                 fetch::keep(storage, there.manifest(), there.manifest_bytes(), &there.key, slot)?;
                 let (counter, source) = match there.tiers[0].kind() {
                     TierKind::Object => {
@@ -122,7 +124,9 @@ fn fetch_early(
     announced: &LeaderFetch,
     is_cancelled: &AtomicBool,
 ) -> Result<Option<Filled>> {
-    let (key, rank, begun) = (&announced.key, Rank(storage.config.rank), storage.clock.monotonic());
+    let key = &announced.key;
+    let rank = Rank(storage.config.rank);
+    let begun = storage.clock.monotonic();
     if has_manifest(&*storage.ram, key, rank)? || has_manifest(&*storage.disk, key, rank)? {
         return Ok(None);
     }
@@ -142,11 +146,12 @@ fn fetch_early(
     let moved = rank_meter(storage, announced.attempt, key.step.0, length);
     let on_block = |_, bytes: &[u8]| {
         moved(bytes.len() as u64);
-        match is_cancelled.load(Ordering::Relaxed) {
-            true => Err(Error::unavailable(
+        if is_cancelled.load(Ordering::Relaxed) {
+            Err(Error::unavailable(
                 "the restore has ended, so the fetch of its checkpoint was cancelled",
-            )),
-            false => storage.check_closed(),
+            ))
+        } else {
+            storage.check_closed()
         }
     };
     fetch::fill(slot.slot(), &ObservedPayload::new(&there.payload(), on_block))?;

@@ -233,7 +233,8 @@ pub(crate) fn lease_run(storage: &RankStorage) -> Result<Option<Ownership>> {
     if !storage.has_job_agent || !config.leads() || config.is_bucket_only() {
         return Ok(None);
     }
-    let (path, what) = (config.home().join("_locks/job"), config.destination.display().to_string());
+    let path = config.home().join("_locks/job");
+    let what = config.destination.display().to_string();
     if is_held(&path).unwrap_or(false) {
         let text =
             format!("{what} is locked by another job: waiting until it ends or its lease expires");

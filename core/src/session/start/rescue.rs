@@ -56,9 +56,10 @@ pub(super) fn record_other_node(storage: &RankStorage, record: &AttemptRecord) -
         Ok((found, _)) => found.attempt != record.attempt,
         Err(e) => e.is_not_found(),
     };
-    match is_other_node {
-        true => decisions_of(storage, record).topology.record_several_nodes(),
-        false => Ok(()),
+    if is_other_node {
+        decisions_of(storage, record).topology.record_several_nodes()
+    } else {
+        Ok(())
     }
 }
 
@@ -81,7 +82,8 @@ pub(super) fn lead(
 ) -> Result<Option<Vec<String>>> {
     let applies = storage.peers.is_none() && !matches!(target, Target::Fresh | Target::New);
     let (Some(last), true) = (attempts.newest(), applies) else { return Ok(None) };
-    let (decisions, mut skipped) = (decisions_of(storage, last), Vec::new());
+    let decisions = decisions_of(storage, last);
+    let mut skipped = Vec::new();
     match decisions.topology.has_several_nodes() {
         Ok(true) => {}
         Err(e) if fallback < Fallback::AnyStep => return Err(e.with_hint(Hint::AcceptOlder)),
@@ -168,7 +170,8 @@ impl Round<'_> {
 
     /// Returns why the checkpoint is lost, or `None` if the disk has it.
     fn lead(&self, decision: u32, savers: &[u32], accept_older: bool) -> Result<Option<String>> {
-        let (storage, key) = (self.storage, &self.key);
+        let storage = self.storage;
+        let key = &self.key;
         let listing = TierListing::of(&*storage.disk, key)?;
         let needed = listing.missing(savers);
         if listing.sealed || listing.deleted || needed.is_empty() {
@@ -214,7 +217,8 @@ impl Round<'_> {
     /// The shards that each rank has found. Waits for all ranks, unless each needed shard was found and its
     /// own rank has answered: a rank that starts later would delete the unfinished copy of its shard.
     fn wait_for_offers(&self, needed: &[u32], accept_older: bool) -> Result<Shards> {
-        let (storage, clock) = (self.storage, &*self.storage.clock);
+        let storage = self.storage;
+        let clock = &*self.storage.clock;
         let wait = storage.config.attempt_wait / if accept_older { LATE_PART } else { 1 };
         let deadline = Deadline::after(clock, wait);
         let mut quiet = Some(Deadline::after(clock, REPORT_AFTER));
@@ -284,7 +288,8 @@ impl Round<'_> {
         let rank = self.storage.config.rank;
         let Some(shards) = self.messages.get(&self.name("copy", rank))? else { return Ok(()) };
         let shards = parse(&shards).unwrap_or_default();
-        let (storage, what) = (self.storage, (self.key.step.0, "writing to disk"));
+        let storage = self.storage;
+        let what = (self.key.step.0, "writing to disk");
         let meter =
             Meter::new((&*storage.clock, &storage.event_log), what, 0, storage.config.disk_wait);
         let result = match shards.into_iter().try_for_each(|shard| self.copy(Rank(shard), &meter)) {
@@ -299,7 +304,8 @@ impl Round<'_> {
 
     /// Copies one shard, and checks its bytes on the way.
     fn copy(&self, rank: Rank, meter: &Meter<'_>) -> Result<()> {
-        let (ram, disk) = (&self.storage.ram, &self.storage.disk);
+        let ram = &self.storage.ram;
+        let disk = &self.storage.disk;
         let shard = Reader::of(vec![ram.clone(), disk.clone()]).shard(&self.key, rank)?;
         shard.copy_to(&**disk, |offset, bytes| {
             if meter.add(bytes.len() as u64) {
@@ -317,7 +323,8 @@ type Shards = BTreeMap<u32, Vec<u32>>;
 
 /// Gives each needed shard to the least busy rank that has found it. Also returns those that none has found.
 fn assign(needed: &[u32], offers: &Shards) -> (Shards, Vec<u32>) {
-    let (mut work, mut lost) = (Shards::new(), Vec::new());
+    let mut work = Shards::new();
+    let mut lost = Vec::new();
     for shard in needed {
         let able = offers.iter().filter(|(_, found)| found.binary_search(shard).is_ok());
         match able.map(|(rank, _)| *rank).min_by_key(|rank| work.get(rank).map_or(0, Vec::len)) {
@@ -340,7 +347,8 @@ impl Responder {
     /// Does what the leader has asked for so far. True while the leader is in a round, which may take longer
     /// than a rank otherwise waits for it.
     pub(super) fn respond(&mut self, storage: &RankStorage, decision: u32) -> Result<bool> {
-        let (config, mut is_active) = (&storage.config, false);
+        let config = &storage.config;
+        let mut is_active = false;
         let names = messages(&storage.config).names("")?;
         for name in &names {
             let Some(round) = requested(storage, name, decision)? else { continue };
@@ -375,7 +383,8 @@ fn requested<'a>(storage: &'a RankStorage, name: &str, decision: u32) -> Result<
     let text = messages.get(name)?.unwrap_or_default();
     let fields = || {
         let mut words = text.split(' ');
-        let (start, asked) = (Id::parse(words.next()?)?, words.next()?.parse::<u32>().ok()?);
+        let start = Id::parse(words.next()?)?;
+        let asked = words.next()?.parse::<u32>().ok()?;
         let step = Step(words.next()?.parse().ok()?);
         Some((start, asked, CheckpointKey { step, attempt: AttemptDir::parse(words.next()?)? }))
     };

@@ -39,7 +39,8 @@ pub(super) fn take_turn<'a>(
     fetch: &'a SharedFetch,
 ) -> Result<MutexGuard<'a, Option<Arc<dyn Source>>>> {
     let mut report = wait_reporter(&*storage.clock, &storage.event_log, "another rank's fetch");
-    let (mut seen, mut pause) = (0, POLL);
+    let mut seen = 0;
+    let mut pause = POLL;
     loop {
         match fetch.copy.try_lock() {
             Ok(turn) => return Ok(turn),
@@ -119,9 +120,11 @@ fn wait_for_parent(
     parent_progress: impl Fn() -> Option<u64>,
     on_bytes: OnBytes<'_>,
 ) {
-    let (clock, wait) = (&*storage.clock, storage.config.attempt_wait);
+    let clock = &*storage.clock;
+    let wait = storage.config.attempt_wait;
     let mut report = wait_reporter(clock, &storage.event_log, "another node's fetch");
-    let (mut deadline, mut pause) = (Deadline::after(clock, wait), Duration::from_millis(20));
+    let mut deadline = Deadline::after(clock, wait);
+    let mut pause = Duration::from_millis(20);
     while let Some(progress) = parent_progress() {
         if fetch.progress.fetch_max(progress, Ordering::Relaxed) < progress {
             deadline = Deadline::after(clock, wait);

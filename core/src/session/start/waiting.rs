@@ -35,7 +35,8 @@ pub(super) struct ResumeWait<'a> {
 
 impl<'a> ResumeWait<'a> {
     pub(super) fn new(storage: &'a RankStorage) -> Self {
-        let (clock, wait) = (&*storage.clock, storage.config.attempt_wait);
+        let clock = &*storage.clock;
+        let wait = storage.config.attempt_wait;
         let begun = clock.monotonic();
         Self {
             storage,
@@ -70,7 +71,8 @@ impl<'a> ResumeWait<'a> {
     /// # Errors
     /// The handle was closed.
     pub(super) fn pause(&mut self, until: Waited, who: &str) -> Result<()> {
-        let (storage, clock) = (self.storage, &*self.storage.clock);
+        let storage = self.storage;
+        let clock = &*self.storage.clock;
         let [waited, round] =
             [self.begun, self.round_begun].map(|since| clock.monotonic().saturating_sub(since));
         let end = if until == Waited::Long { self.deadline } else { self.late };

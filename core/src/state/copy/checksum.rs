@@ -42,7 +42,8 @@ impl Witness {
         for tensor in &mut seen {
             if let Memory::Strided(strided) = &tensor.memory {
                 if strided.len() != tensor.len {
-                    let (is, has) = (tensor.len, strided.len());
+                    let is = tensor.len;
+                    let has = strided.len();
                     return Err(Error::Bug(format!(
                         "a tensor has {has} bytes according to its strides, but {is} according to \
                          its shape"
@@ -89,7 +90,8 @@ impl Witness {
 /// All pieces are in readable host memory, and no thread writes to it until this returns.
 pub(crate) unsafe fn of_chunks(plan: &Plan, threads: usize) -> Vec<u32> {
     let mut sums = on_threads(plan.chunks(), threads, |index| {
-        let (chunk, mut sum) = (plan.chunk(index), Hasher::new());
+        let chunk = plan.chunk(index);
+        let mut sum = Hasher::new();
         for (_, piece) in plan.pieces_in(&chunk) {
             let begin = chunk.start.max(piece.offset);
             let len = chunk.end.min(piece.end()) - begin;
@@ -140,7 +142,8 @@ mod tests {
     #[test]
     fn tensor_checksum_covers_the_bytes_at_the_time_of_the_copy() {
         let flat = pattern(2 * UNIT_BYTES + 5, 1);
-        let (rows, columns) = (1000, 600);
+        let rows = 1000;
+        let columns = 600;
         let matrix = pattern(rows * columns * 4, 2);
         let transposed: Vec<u8> = (0..columns)
             .flat_map(|c| (0..rows).map(move |r| (r * columns + c) * 4))

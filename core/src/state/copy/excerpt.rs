@@ -70,7 +70,9 @@ impl Excerpt {
             }
             let len = together.min(end - place);
             // The box is as long as its target in memory, so these numbers fit into a `usize`.
-            let (skip, to, len) = (place as usize - at, next as usize, len as usize);
+            let skip = place as usize - at;
+            let to = next as usize;
+            let len = len as usize;
             // SAFETY: [skip, skip + len) is below `n`, and [to, to + len) is inside the box. The caller
             // vouches for both memories.
             unsafe {
@@ -148,7 +150,9 @@ mod tests {
             let global = row_major(&shape);
             let mut expected = vec![0; count + 2];
             for k in 0..count as u64 {
-                let (mut rest, mut from, mut to) = (k, 0, 0);
+                let mut rest = k;
+                let mut from = 0;
+                let mut to = 0;
                 for dim in (0..shape.len()).rev() {
                     let index = rest % region.shape[dim];
                     rest /= region.shape[dim];

@@ -116,7 +116,8 @@ pub(crate) unsafe fn restore_mapped<E>(
         }
         Ok(())
     };
-    let (range, mut sum) = (plan.chunk(chunk), Hasher::new());
+    let range = plan.chunk(chunk);
+    let mut sum = Hasher::new();
     let mut done = range.start;
     populate(plan, chunk);
     for (_, piece) in plan.pieces_in(&range) {

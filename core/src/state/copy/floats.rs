@@ -48,7 +48,8 @@ pub(crate) unsafe fn inspect(plan: &Plan, threads: usize) -> Vec<Option<Numbers>
         for (index, piece) in plan.pieces_in(&range) {
             let Some(float) = plan.float(index) else { continue };
             let start = piece.offset.max(range.start);
-            let (within, n) = (start - piece.offset, piece.end().min(range.end) - start);
+            let within = start - piece.offset;
+            let n = piece.end().min(range.end) - start;
             let seen = match &piece.memory {
                 Memory::Bytes(memory) => {
                     // SAFETY: [within, within + n) is inside the piece, and the caller promises that it

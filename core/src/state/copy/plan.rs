@@ -116,7 +116,8 @@ impl Plan {
             }
             if let Memory::Strided(tensor) = &piece.memory {
                 if tensor.len() != piece.len {
-                    let (is, has) = (piece.len, tensor.len());
+                    let is = piece.len;
+                    let has = tensor.len();
                     return bug(format!(
                         "a tensor of {has} bytes at offset {} was given {is} bytes of space",
                         piece.offset

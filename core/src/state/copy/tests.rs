@@ -238,7 +238,8 @@ fn copied_bytes_and_checksums_do_not_depend_on_the_thread_count() {
 fn restore_reproduces_the_saved_bytes_and_touches_no_other_memory() {
     for seed in 0..300 {
         let mut state = State::random(seed, false);
-        let (slot, crcs) = (state.payload.clone(), state.crcs());
+        let slot = state.payload.clone();
+        let crcs = state.crcs();
         let before = state.forget();
         let chance = &mut Chance(seed as u64 + 1);
         let skipped: Vec<bool> = before.iter().map(|_| chance.below(3) == 0).collect();
@@ -260,7 +261,8 @@ fn restore_reproduces_the_saved_bytes_and_touches_no_other_memory() {
 fn only_the_damaged_chunk_is_reported() {
     for seed in 0..200 {
         let mut state = State::random(seed, false);
-        let (mut slot, crcs) = (state.payload.clone(), state.crcs());
+        let mut slot = state.payload.clone();
+        let crcs = state.crcs();
         let plan = state.plan(true, |_| false);
         let chance = &mut Chance(seed as u64 + 1);
         let mut damaged: Vec<u32> = (0..chance.below(4).min(slot.len()))
@@ -305,7 +307,8 @@ fn chunk_without_requested_bytes_is_not_read() {
 fn a_damaged_chunk_in_a_buffer_never_reaches_a_tensor() {
     for seed in 0..200 {
         let mut state = State::random(seed, false);
-        let (payload, crcs) = (state.payload.clone(), state.crcs());
+        let payload = state.payload.clone();
+        let crcs = state.crcs();
         let before = state.forget();
         let after: Vec<_> = state.tensors.iter().map(|t| t.memory.clone()).collect();
         let plan = state.plan(false, |_| false);
@@ -342,7 +345,8 @@ fn a_damaged_chunk_in_a_buffer_never_reaches_a_tensor() {
 fn chunk_read_in_pieces_is_fully_verified() {
     for seed in 0..200 {
         let mut state = State::random(seed, false);
-        let (payload, crcs) = (state.payload.clone(), state.crcs());
+        let payload = state.payload.clone();
+        let crcs = state.crcs();
         let before = state.forget();
         let plan = state.plan(false, |_| false);
         let chance = &mut Chance(seed as u64 + 1);

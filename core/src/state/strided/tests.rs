@@ -123,7 +123,8 @@ fn scattering_is_the_inverse_of_gathering_and_touches_nothing_between_the_elemen
 
 #[test]
 fn large_transposed_tensor_is_copied_correctly_in_any_range() {
-    let (rows, columns) = (150, 210);
+    let rows = 150;
+    let columns = 210;
     let memory: Vec<u8> = (0..rows * columns * 4).map(|i| (i * 31 + i / 251) as u8).collect();
     let start = Address::read_only(memory.as_ptr());
     let tensor = Strided::new(start, 4, &[columns, rows], &[4, columns as isize * 4]).unwrap();

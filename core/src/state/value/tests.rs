@@ -34,7 +34,9 @@ fn leaf() -> impl Strategy<Value = Value> {
     let bytes = || prop::collection::vec(any::<u8>(), 0..9);
     let surrogates = prop::collection::vec(any::<u16>(), 0..9).prop_filter_map("wtf8", |units| {
         let encode = |unit: u16| {
-            let (a, b, c) = (unit >> 12, unit >> 6 & 63, unit & 63);
+            let a = unit >> 12;
+            let b = unit >> 6 & 63;
+            let c = unit & 63;
             [0xE0 | a as u8, 0x80 | b as u8, 0x80 | c as u8]
         };
         let wide = units.into_iter().map(|unit| unit | 0x800);
@@ -342,7 +344,8 @@ fn values_are_encoded_as_readable_json() {
     let entries = || vec![(str("a"), Value::Int(1)), (Value::Int(2), Value::None)];
     let items = || vec![Value::Int(1), str("a")];
     let fields = || vec![("x".into(), Value::Int(1))];
-    let (type_name, float) = ("m:T".to_owned(), Value::float);
+    let type_name = "m:T".to_owned();
+    let float = Value::float;
     for (value, json) in [
         (Value::None, "null"),
         (Value::Bool(true), "true"),

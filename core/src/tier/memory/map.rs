@@ -83,7 +83,8 @@ impl SlotMap {
         if is_in_memory {
             let _ = map.advise(0..reserved, libc::MADV_HUGEPAGE);
         }
-        let (len, capacity) = (capacity.into(), capacity.into());
+        let len = capacity.into();
+        let capacity = capacity.into();
         Ok(Self {
             file,
             map: ManuallyDrop::new(map),
@@ -176,9 +177,10 @@ impl SlotMap {
         let mut known = locked(&self.known);
         if self.is_in_memory && matches!(*known, PinState::Unasked) {
             let len = self.mapped()?;
-            *known = match pin.pin(self.map.as_mut_ptr() as usize, len) {
-                true => PinState::Pinned(pin.clone()),
-                false => PinState::Refused,
+            *known = if pin.pin(self.map.as_mut_ptr() as usize, len) {
+                PinState::Pinned(pin.clone())
+            } else {
+                PinState::Refused
             };
         }
         Ok(())

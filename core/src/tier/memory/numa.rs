@@ -35,12 +35,11 @@ impl Placement {
         let (usable, others): (Vec<_>, Vec<_>) =
             list("has_memory").into_iter().partition(|node| with_cpus.contains(node));
         let node = node.map(|node| node as usize);
-        let policy = match others.is_empty() || usable.is_empty() {
-            true => node
-                .filter(|node| usable.contains(node))
-                .map(|node| (libc::MPOL_PREFERRED, vec![node])),
+        let policy = if others.is_empty() || usable.is_empty() {
+            node.filter(|node| usable.contains(node)).map(|node| (libc::MPOL_PREFERRED, vec![node]))
+        } else {
             // A preferred node would overflow to any other. This takes the one nearest to the thread.
-            false => Some((libc::MPOL_BIND, usable)),
+            Some((libc::MPOL_BIND, usable))
         };
         Self {
             policy,
@@ -128,8 +127,8 @@ mod tests {
     #[test]
     fn cpu_affinity_of_a_thread_is_restored_after_a_numa_local_allocation() {
         let cpus = || sched_getaffinity(None).unwrap();
-        let (before, placement) =
-            (cpus(), Placement { policy: None, cpus: vec![rustix::thread::sched_getcpu()] });
+        let before = cpus();
+        let placement = Placement { policy: None, cpus: vec![rustix::thread::sched_getcpu()] };
         assert_eq!(placement.run_near(cpus).count(), 1);
         assert!(cpus() == before);
     }

@@ -191,11 +191,10 @@ fn create(path: &Path) -> Result<File> {
 /// Adds the file names of the targets of all links below `dir`.
 fn collect_links(dir: &Path, names: &mut BTreeSet<std::ffi::OsString>) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        match entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            true => collect_links(&entry.path(), names),
-            false => {
-                names.extend(target(&entry.path()).and_then(|it| Some(it.file_name()?.into())))
-            }
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            collect_links(&entry.path(), names)
+        } else {
+            names.extend(target(&entry.path()).and_then(|it| Some(it.file_name()?.into())))
         }
     }
 }

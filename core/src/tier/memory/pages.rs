@@ -42,7 +42,8 @@ pub(super) fn allocate(
         has_huge_pages = has_huge_pages && huge_pages::allocate(file, piece.clone());
         match allocate_piece(file, piece, content) {
             Err(e) if e.kind() == io::ErrorKind::StorageFull => {
-                let (len, path) = (human(range.end), path.display());
+                let len = human(range.end);
+                let path = path.display();
                 let sum = format!("no room for {len} in {path}: the file system is full");
                 return Err(Error::Budget { sum });
             }

@@ -97,7 +97,8 @@ impl Slot {
         let file = Arc::new(file);
         let map = mapped.then(|| SlotMap::new(file.clone(), len)).transpose()?.map(Arc::new);
         let capacity = padded(usize::try_from(len.max(1)).unwrap_or(usize::MAX));
-        let (arrivals, path) = (OnceLock::new(), Mutex::new(path.into()));
+        let arrivals = OnceLock::new();
+        let path = Mutex::new(path.into());
         Ok(Self {
             file,
             map,

@@ -373,10 +373,7 @@ impl SlotPool {
 
     fn put_in_place(&self, slot: &Slot, populated: bool) -> Result<()> {
         let Some(map) = slot.map() else {
-            return match populated {
-                true => Ok(()),
-                false => slot.allocate(&|| self.is_open()),
-            };
+            return if populated { Ok(()) } else { slot.allocate(&|| self.is_open()) };
         };
         if !populated {
             map.populate(&|| self.is_open())?;
@@ -589,7 +586,8 @@ impl SlotPool {
             SlotState::Busy | SlotState::Deleted => false,
             SlotState::Holds(key) => may_go(Some(key)),
         };
-        let (mut held, mut is_freed) = (locked(&self.held), false);
+        let mut held = locked(&self.held);
+        let mut is_freed = false;
         for place in held.iter_mut().filter(goes) {
             let empty = SlotEntry { slot: None, used: SlotState::Free, populated: false };
             self.remove(&std::mem::replace(place, empty))?;

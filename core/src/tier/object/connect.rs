@@ -190,13 +190,12 @@ impl Address {
         let deletes = Arc::new(Deletes::of_s3(builder.clone()));
         let store = builder.build().map_err(failed)?;
         let inner = Arc::new(store.clone());
-        let wire: Arc<dyn StoreProtocol> = match has_sessions {
+        let wire: Arc<dyn StoreProtocol> = if has_sessions {
             // These buckets accept the keys of a session that the library opens for its own requests.
-            true => Arc::new(Library::new(inner.clone())),
-            false => {
-                let known = StoreFeatures { checksums, encryption, region, pays, is_unsigned };
-                Arc::new(S3::new(store, credentials.clone(), http, known))
-            }
+            Arc::new(Library::new(inner.clone()))
+        } else {
+            let known = StoreFeatures { checksums, encryption, region, pays, is_unsigned };
+            Arc::new(S3::new(store, credentials.clone(), http, known))
         };
         Ok((Store { inner, credentials: Some(credentials), deletes }, creates, wire))
     }

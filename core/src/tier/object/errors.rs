@@ -149,13 +149,14 @@ impl Mistake {
             other => other.into(),
         };
         let why = format!("{why} ({})", address.hint());
-        match self.2 {
+        if self.2 {
             // Not an invalid setting, because the user can fix the problem while the job runs.
-            true => Error::Io {
+            Error::Io {
                 what: action,
                 source: io::Error::new(io::ErrorKind::PermissionDenied, Answer(why)),
-            },
-            false => Error::invalid(format!("could not {action}: {why}")),
+            }
+        } else {
+            Error::invalid(format!("could not {action}: {why}"))
         }
     }
 }

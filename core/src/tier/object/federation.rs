@@ -241,9 +241,10 @@ async fn answer(request: RequestBuilder) -> std::result::Result<String, String> 
     let answer = request.timeout(ANSWER_WITHIN).send().await.map_err(failed)?;
     let status = answer.status();
     let text = answer.text().await.map_err(failed)?;
-    match status.is_success() {
-        true => Ok(text),
-        false => Err(format!("{status}: {}", text.chars().take(300).collect::<String>())),
+    if status.is_success() {
+        Ok(text)
+    } else {
+        Err(format!("{status}: {}", text.chars().take(300).collect::<String>()))
     }
 }
 
@@ -288,7 +289,8 @@ mod tests {
         let asked = std::thread::spawn(move || {
             let answer = |text: &str| {
                 let (mut socket, _) = listener.accept().expect("accept");
-                let (mut bytes, mut block) = (Vec::new(), [0; 4096]);
+                let mut bytes = Vec::new();
+                let mut block = [0; 4096];
                 let request = loop {
                     let count = socket.read(&mut block).expect("read");
                     bytes.extend_from_slice(&block[..count]);

@@ -136,10 +136,7 @@ fn has_stalled(limit: Duration) -> HttpError {
 
 /// The library repeats requests after these errors.
 fn failed(e: reqwest::Error) -> HttpError {
-    let kind = match e.is_connect() {
-        true => HttpErrorKind::Connect,
-        false => HttpErrorKind::Interrupted,
-    };
+    let kind = if e.is_connect() { HttpErrorKind::Connect } else { HttpErrorKind::Interrupted };
     HttpError::new(kind, e.without_url())
 }
 
@@ -171,9 +168,10 @@ pub(super) fn client(
     for pem in authorities.into_iter().chain(of_proxy.as_deref()) {
         trusted.extend(reqwest::Certificate::from_pem_bundle(pem).map_err(wrong)?);
     }
-    builder = match is_set(ClientConfigKey::NoSystemCertificates) {
-        true => builder.tls_certs_only(trusted),
-        false => builder.tls_certs_merge(trusted),
+    builder = if is_set(ClientConfigKey::NoSystemCertificates) {
+        builder.tls_certs_only(trusted)
+    } else {
+        builder.tls_certs_merge(trusted)
     };
     builder.build().map_err(wrong)
 }
@@ -205,7 +203,8 @@ mod tests {
         let (has_ended, ended) = std::sync::mpsc::channel::<()>();
         let server = std::thread::spawn(move || {
             let (mut socket, _) = listener.accept().expect("accept");
-            let (mut taken, mut block) = (0, vec![0; 1 << 20]);
+            let mut taken = 0;
+            let mut block = vec![0; 1 << 20];
             while taken < most {
                 SystemClock.pause(pause);
                 match socket.read(&mut block) {
@@ -213,11 +212,12 @@ mod tests {
                     Ok(count) => taken += count,
                 }
             }
-            match taken < LEN {
-                true => _ = ended.recv(),
-                false => socket
+            if taken < LEN {
+                _ = ended.recv()
+            } else {
+                socket
                     .write_all(b"HTTP/1.1 201 Created\r\ncontent-length: 2\r\n\r\nok")
-                    .expect("answer"),
+                    .expect("answer")
             }
         });
         hands();

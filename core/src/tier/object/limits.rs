@@ -112,7 +112,8 @@ mod tests {
 
     #[test]
     fn default_bucket_buffers_scale_with_node_size_within_the_cgroup_memory_limit() {
-        let (small, budget) = (Limits::OF_TRAINER, 1000 << 30);
+        let small = Limits::OF_TRAINER;
+        let budget = 1000 << 30;
         assert_eq!((small.upload_bytes(), small.readahead_bytes()), (160 << 20, 256 << 20));
         let of_chart = budget + budget / 200 + (640 << 20);
         for limit in [None, Some(of_chart)] {

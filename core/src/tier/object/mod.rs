@@ -238,8 +238,10 @@ impl ObjectTier {
     }
 
     fn upload<'a>(&'a self, to: &'a Path, payload: &'a dyn Payload) -> Upload<'a> {
-        let (wire, address) = (self.wire.clone(), &self.address);
-        let (in_flight, stalled) = (self.requests, self.stalled);
+        let wire = self.wire.clone();
+        let address = &self.address;
+        let in_flight = self.requests;
+        let stalled = self.stalled;
         Upload { wire, address, to, payload, in_flight, stalled }
     }
 }
@@ -286,9 +288,10 @@ impl Tier for ObjectTier {
             let read = self.store.ask(|store| {
                 wait(async {
                     let got = store.get(&path).await?;
-                    match got.meta.size <= RECORD_BYTES_MAX {
-                        true => got.bytes().await.map(Some),
-                        false => Ok(None),
+                    if got.meta.size <= RECORD_BYTES_MAX {
+                        got.bytes().await.map(Some)
+                    } else {
+                        Ok(None)
                     }
                 })
             });
@@ -301,7 +304,8 @@ impl Tier for ObjectTier {
         let action = || format!("read {}", self.label(name));
         let stat = stat.map_err(|e| e.explained(&self.address, action()))?;
         let stat = stat.ok_or_else(|| Error::NotFound { what: self.label(name) })?;
-        let (store, address) = (self.store.clone(), self.address.clone());
+        let store = self.store.clone();
+        let address = self.address.clone();
         Ok(Box::new(Object::new(store, address, path, stat, self.requests)))
     }
 
@@ -414,10 +418,8 @@ impl Payload for PatchedPayload<'_> {
             usize::try_from(self.len().saturating_sub(offset)).unwrap_or(usize::MAX).min(len);
         self.source.read_at(offset, &mut scratch[..there])?;
         scratch[there..len].fill(0);
-        let (begin, end) = (
-            self.offset.max(offset),
-            (self.offset + self.bytes.len() as u64).min(offset + there as u64),
-        );
+        let begin = self.offset.max(offset);
+        let end = (self.offset + self.bytes.len() as u64).min(offset + there as u64);
         if begin < end {
             let at = |x: u64, from: u64| usize::try_from(x - from).unwrap_or(usize::MAX);
             scratch[at(begin, offset)..at(end, offset)]

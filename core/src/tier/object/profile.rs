@@ -243,7 +243,8 @@ fn sections((path, is_named): &(PathBuf, bool)) -> Result<BTreeMap<String, Setti
 /// Parses a file. The error is the number of a line that is neither a heading nor a setting.
 pub(crate) fn parse(text: &str) -> Result<BTreeMap<String, Settings>, usize> {
     let mut all = BTreeMap::<String, Settings>::new();
-    let (mut section, mut above) = (None, String::new());
+    let mut section = None;
+    let mut above = String::new();
     // As in Python's configparser, a line continues the last setting if it is indented further.
     let mut last_indent = 0;
     for (number, line) in (1..).zip(text.lines().flat_map(|line| line.split('\r'))) {
@@ -270,7 +271,8 @@ pub(crate) fn parse(text: &str) -> Result<BTreeMap<String, Settings>, usize> {
             }
             return Err(number);
         };
-        let (mut key, value) = (key.trim().to_ascii_lowercase(), without_comment(value).trim());
+        let mut key = key.trim().to_ascii_lowercase();
+        let value = without_comment(value).trim();
         if continues && !above.is_empty() {
             key = format!("{above}.{key}");
         } else {

@@ -57,14 +57,17 @@ impl Object {
         requests: usize,
     ) -> Self {
         let Stat { len, crc32 } = stat;
-        let (ahead, permits) = (ReadAhead::new(len, requests), Arc::new(Semaphore::new(requests)));
+        let ahead = ReadAhead::new(len, requests);
+        let permits = Arc::new(Semaphore::new(requests));
         Self { store, address, path, ahead, permits, len, crc32 }
     }
 
     /// Starts to fetch a range.
     fn ask(&self, range: Range<u64>) -> PendingRange {
-        let (store, path) = (self.store.inner.clone(), self.path.clone());
-        let (len, permits) = (range.end - range.start, self.permits.clone());
+        let store = self.store.inner.clone();
+        let path = self.path.clone();
+        let len = range.end - range.start;
+        let permits = self.permits.clone();
         let fetch = async move {
             let _permit = permits.acquire().await; // The semaphore is never closed.
             let options = GetOptions::new().with_range(Some(range));

@@ -144,7 +144,8 @@ mod tests {
 
     #[test]
     fn sequential_reads_are_prefetched_and_each_range_is_requested_once() {
-        let (ahead, list) = (ReadAhead::new(100 * CHUNK - 5, 16), Mutex::default());
+        let ahead = ReadAhead::new(100 * CHUNK - 5, 16);
+        let list = Mutex::default();
         let was_ahead: Vec<bool> = (0..100).map(|i| asked(&ahead, i * CHUNK, &list)).collect();
         assert!(!was_ahead[0] && was_ahead[1..].iter().all(|ahead| *ahead), "{was_ahead:?}");
         assert_eq!(*locked(&list), (1..100).collect::<Vec<u64>>());
@@ -152,7 +153,8 @@ mod tests {
 
     #[test]
     fn slightly_out_of_order_reads_still_count_as_sequential() {
-        let (ahead, list) = (ReadAhead::new(64 * CHUNK, 8), Mutex::default());
+        let ahead = ReadAhead::new(64 * CHUNK, 8);
+        let list = Mutex::default();
         for i in 0..16_u64 {
             for j in [1, 0, 3, 2] {
                 asked(&ahead, (4 * i + j) * CHUNK, &list);
@@ -166,7 +168,8 @@ mod tests {
 
     #[test]
     fn random_access_triggers_no_readahead() {
-        let (ahead, list) = (ReadAhead::new(100 * CHUNK, 16), Mutex::default());
+        let ahead = ReadAhead::new(100 * CHUNK, 16);
+        let list = Mutex::default();
         for chunk in [50, 10, 70, 30, 90] {
             assert!(!asked(&ahead, chunk * CHUNK, &list));
         }

@@ -470,7 +470,8 @@ impl StoreProtocol for S3 {
 
     async fn unfinished(&self, below: &Path) -> Result<Option<Vec<Unfinished>>, Failure> {
         let mut found = Vec::new();
-        let (mut key, mut id) = (String::new(), String::new());
+        let mut key = String::new();
+        let mut id = String::new();
         loop {
             let root = Path::ROOT;
             let mut request = Request::new(Method::GET, &root)

@@ -166,8 +166,8 @@ mod tests {
             [Key::Endpoint, Key::StsEndpoint].map(|key| builder.get_config_value(&key))
         };
         let new = || AmazonS3Builder::new().with_region("cn-north-1");
-        let (store, tokens) =
-            ("https://s3.cn-north-1.amazonaws.com.cn", "https://sts.cn-north-1.amazonaws.com.cn");
+        let store = "https://s3.cn-north-1.amazonaws.com.cn";
+        let tokens = "https://sts.cn-north-1.amazonaws.com.cn";
         assert_eq!(of(new()), [Some(store.into()), Some(tokens.into())]);
         let own = of(new().with_endpoint("https://minio.example"));
         assert_eq!(own[0].as_deref(), Some("https://minio.example"));

@@ -166,7 +166,8 @@ impl Upload<'_> {
     /// The checksums of all parts, and of the whole payload.
     fn checksums(&self, part: u64) -> Result<(Vec<u32>, u32)> {
         let len = self.payload.len();
-        let (mut parts, mut total) = (Vec::new(), Hasher::new());
+        let mut parts = Vec::new();
+        let mut total = Hasher::new();
         for offset in (0..len).step_by(usize::try_from(part).unwrap_or(usize::MAX)) {
             let len = (len - offset).min(part);
             let crc = self.crc32(offset, len)?;
@@ -211,7 +212,8 @@ impl Upload<'_> {
         let sent = self.accepted(|checksums| {
             let digest = self.digest(0, len, crc, checksums)?;
             self.send(0, len, |body| {
-                let (wire, to) = (self.wire.clone(), self.to.clone());
+                let wire = self.wire.clone();
+                let to = self.to.clone();
                 async move { wire.put(&to, body, digest).await }
             })
         });
@@ -438,8 +440,10 @@ impl Upload<'_> {
         checksums: Checksums,
     ) -> Result<(), UploadError> {
         let missing: Vec<usize> = (0..tags.len()).filter(|index| tags[*index].is_none()).collect();
-        let (next, failed) = (AtomicUsize::new(0), AtomicBool::new(false));
-        let (sent, trouble) = (Mutex::new(Vec::new()), Mutex::new(None));
+        let next = AtomicUsize::new(0);
+        let failed = AtomicBool::new(false);
+        let sent = Mutex::new(Vec::new());
+        let trouble = Mutex::new(None);
         let work = || {
             while let Some(index) = missing.get(next.fetch_add(1, Ordering::Relaxed)).copied() {
                 if failed.load(Ordering::Relaxed) {
@@ -451,7 +455,9 @@ impl Upload<'_> {
                 let digest = self.digest(offset, len, crcs[index], checksums);
                 let answer = digest.and_then(|digest| {
                     self.send(offset, len, |body| {
-                        let (wire, to, id) = (self.wire.clone(), self.to.clone(), id.to_owned());
+                        let wire = self.wire.clone();
+                        let to = self.to.clone();
+                        let id = id.to_owned();
                         async move { wire.part(&to, &id, number, body, digest).await }
                     })
                 });
@@ -484,10 +490,7 @@ impl Upload<'_> {
         let is_ours = |stat: Stat| {
             stat.len == self.payload.len() && stat.crc32.is_none_or(|there| there == crc)
         };
-        Ok(match stat.is_some_and(is_ours) {
-            true => Outcome::Complete,
-            false => Outcome::Ended,
-        })
+        Ok(if stat.is_some_and(is_ours) { Outcome::Complete } else { Outcome::Ended })
     }
 
     /// Checks the length and, if the store has one, the checksum of the uploaded object.
@@ -496,7 +499,8 @@ impl Upload<'_> {
         let stat = self
             .ask(|| self.wire.stat(self.to))
             .map_err(|e| e.explained(self.address, action()))?;
-        let (len, there) = (self.payload.len(), stat.map_or(0, |stat| stat.len));
+        let len = self.payload.len();
+        let there = stat.map_or(0, |stat| stat.len);
         match stat {
             Some(Stat { crc32: Some(other), .. }) if other != crc => Err(Error::damaged(
                 self.action("the upload of"),

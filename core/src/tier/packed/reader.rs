@@ -29,7 +29,8 @@ pub(crate) fn open(
     let name = key.file(payload.stored_file());
     let source = tier.open(&name)?;
     let Some(stored) = &payload.stored else { return Ok(source) };
-    let (there, declared) = (source.len(), stored.length());
+    let there = source.len();
+    let declared = stored.length();
     if there != declared {
         let why = format!("it has {there} bytes, but its manifest says {declared}");
         return Err(Error::damaged(label(tier, &name), why));
@@ -72,8 +73,10 @@ impl Unpacked {
             *at += length;
             Some(*at)
         }));
-        let (length, chunk_bytes) = (payload.length, payload.chunk_bytes);
-        let (blocks, spare) = (Mutex::default(), Mutex::default());
+        let length = payload.length;
+        let chunk_bytes = payload.chunk_bytes;
+        let blocks = Mutex::default();
+        let spare = Mutex::default();
         Self { source, length, chunk_bytes, starts, blocks, spare }
     }
 
@@ -100,7 +103,8 @@ impl Unpacked {
 
     /// Copies a chunk as it is stored to `into`.
     fn stored(&self, index: usize, into: &mut Vec<u8>) -> Result<()> {
-        let (begin, end) = (self.starts[index], self.starts[index + 1]);
+        let begin = self.starts[index];
+        let end = self.starts[index + 1];
         into.clear();
         let mut at = begin;
         while at < end {

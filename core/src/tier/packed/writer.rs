@@ -90,7 +90,9 @@ pub(crate) fn pack(
         begun: crc32fast::Hasher::new(),
         trouble: None,
     };
-    let (spool, turn, next) = (Mutex::new(spool), Condvar::new(), AtomicUsize::new(0));
+    let spool = Mutex::new(spool);
+    let turn = Condvar::new();
+    let next = AtomicUsize::new(0);
     let failed = |e: Error| {
         locked(&spool).trouble.get_or_insert(e);
         turn.notify_all();
@@ -157,7 +159,8 @@ struct Worker {
 
 impl Worker {
     fn new() -> Result<Self> {
-        let (scratch, check) = (Scratch::new()?, Scratch::new()?);
+        let scratch = Scratch::new()?;
+        let check = Scratch::new()?;
         Ok(Self { buffer: AlignedBuf::new(1), scratch, check, back: Vec::new() })
     }
 

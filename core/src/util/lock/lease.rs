@@ -53,7 +53,8 @@ pub(crate) struct Lease {
 impl Lease {
     /// This process's lease for the lock at `path`.
     pub(crate) fn new(path: &Path, ram_root: &Path) -> Result<Self> {
-        let (ram, host) = (fs::metadata(ram_root).at("stat", ram_root)?, sys::host());
+        let ram = fs::metadata(ram_root).at("stat", ram_root)?;
+        let host = sys::host();
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let memory = format!("{}:{}:{}", boot.trim(), ram.dev(), ram.ino());
         let seconds = if is_local(path) { LOCAL_LEASE } else { NETWORK_LEASE }.as_secs();
@@ -160,7 +161,8 @@ mod tests {
             phases in prop::collection::vec((0_u64..400, 0_u64..75, 1_u64..30), 1..6),
         ) {
             let mut lease = Lease::new("/proc".as_ref(), "/".as_ref()).unwrap();
-            let (mut watch, mut now) = (Watch::default(), 0);
+            let mut watch = Watch::default();
+            let mut now = 0;
             let mut after = |seconds, lease: &Lease| {
                 now += seconds;
                 watch.observe(lease, Duration::from_secs(now))

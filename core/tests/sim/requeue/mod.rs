@@ -286,9 +286,10 @@ impl Trial {
         if outcomes.iter().all(|it| it.as_ref().is_err_and(|e| e != NO_ANSWER)) {
             return Ok(true);
         }
-        match has_rival {
-            true => Err(format!("rule 5, a job that has missed a start goes on: {outcomes:?}")),
-            false => self.wait(Level::Object, SAVE_WITHIN).map(|()| false),
+        if has_rival {
+            Err(format!("rule 5, a job that has missed a start goes on: {outcomes:?}"))
+        } else {
+            self.wait(Level::Object, SAVE_WITHIN).map(|()| false)
         }
     }
 
@@ -302,8 +303,8 @@ impl Trial {
         self.starts += 1;
         self.bucket.set_health(health);
         self.job = self.setup.job(self.cluster, self.nodes.len());
-        let (mut reach, is_down) =
-            (self.reach(health.down_until < NEVER), health.down_until > os::now());
+        let mut reach = self.reach(health.down_until < NEVER);
+        let is_down = health.down_until > os::now();
         let may_boot =
             self.setup.agents == Agents::Installed && self.up.len() < self.cluster.size();
         let late =
@@ -339,7 +340,8 @@ impl Trial {
 
     /// A node boots during the start, if the others know that a newer step needs its disk.
     fn boot_late(&mut self, reach: &mut Reach) -> Option<JoinHandle<()>> {
-        let (node, known) = (*self.away.first()?, self.ledger.known_from_a_disk(reach)?);
+        let node = *self.away.first()?;
+        let known = self.ledger.known_from_a_disk(reach)?;
         let mut later = self.reach(reach.has_bucket);
         later.nodes.insert(node);
         let [now, then] = [&*reach, &later].map(|it| self.ledger.floor(it).map(|floor| floor.0));
@@ -350,7 +352,8 @@ impl Trial {
         *reach = later;
         self.away.remove(&node);
         self.up.insert(node);
-        let (cluster, after) = (self.cluster, ATTEMPT_WAIT * self.dice.below(50) as u32 / 100);
+        let cluster = self.cluster;
+        let after = ATTEMPT_WAIT * self.dice.below(50) as u32 / 100;
         Some(std::thread::spawn(move || {
             os::sleep(after);
             cluster.start_agent(node);
@@ -490,9 +493,10 @@ impl Trial {
         if outcomes.contains(&Ok(true)) {
             self.ledger.acknowledged(level);
         }
-        match outcomes.iter().all(|outcome| *outcome == Ok(true)) {
-            true => Ok(()),
-            false => Err(format!("progress, a step does not get to {level:?}: {outcomes:?}")),
+        if outcomes.iter().all(|outcome| *outcome == Ok(true)) {
+            Ok(())
+        } else {
+            Err(format!("progress, a step does not get to {level:?}: {outcomes:?}"))
         }
     }
 }

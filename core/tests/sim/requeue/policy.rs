@@ -27,7 +27,8 @@ pub struct Start {
 impl Start {
     /// The step or the error on which all ranks agree.
     pub fn result(&self) -> Outcome<Outcome<u64>> {
-        let (ranks, (first, decided)) = (&self.ranks, &self.ranks[0]);
+        let ranks = &self.ranks;
+        let (first, decided) = &self.ranks[0];
         for (result, took) in ranks {
             let violation = match (first, result) {
                 (_, Err(e)) if e == NO_ANSWER => "rule 5, a rank hangs",
@@ -71,16 +72,18 @@ impl Start {
         }
         if let Some((floor, level)) = ledger.floor(reach).filter(|it| !ledger.includes(step, it.0))
         {
-            let violation = match step == 0 || ledger.includes(floor, step) {
-                true => "rule 1, a restorable step is skipped",
-                false => "rule 2, an earlier branch continues",
+            let violation = if step == 0 || ledger.includes(floor, step) {
+                "rule 1, a restorable step is skipped"
+            } else {
+                "rule 2, an earlier branch continues"
             };
             return Err(format!("{violation}: step {step}, although {floor} is at {level:?}"));
         }
         let known = ledger.known_from_a_disk(reach);
-        let is_durable = match setup.has_shared_storage() {
-            true => ledger.has_reached(Level::Object),
-            false => known.is_some(),
+        let is_durable = if setup.has_shared_storage() {
+            ledger.has_reached(Level::Object)
+        } else {
+            known.is_some()
         };
         if step == 0 && is_durable {
             return Err(format!("rule 4, a run with durable steps starts over: {reach:?}"));

@@ -85,7 +85,8 @@ struct Run {
 /// Runs the trial of a seed.
 pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     let mut dice = Dice::new(seed);
-    let (setup, keep_best) = (Setup::choose(&mut dice), 1 + dice.below(2));
+    let setup = Setup::choose(&mut dice);
+    let keep_best = 1 + dice.below(2);
     let trial = Trial::new(cluster, dice, Setup { has_bucket: true, ..setup });
     let mut run = Run::new(trial, keep_best);
     let outcome = run.live();
@@ -308,7 +309,8 @@ impl Run {
 
     /// Saves a step, perhaps with a fault.
     fn train(&mut self) -> Outcome<()> {
-        let (disks, node) = (self.trial.setup.disks, *self.trial.dice.pick(&self.trial.nodes));
+        let disks = self.trial.setup.disks;
+        let node = *self.trial.dice.pick(&self.trial.nodes);
         match self.trial.dice.below(10) {
             0 if disks == Disks::Local => {
                 happens!("DiskFull");
@@ -365,7 +367,8 @@ impl Run {
         let step = self.next(|_| true) + self.trial.dice.below(3) as u64;
         let dice = &mut self.trial.dice;
         let loss = *dice.pick(&[None, Some(f64::NAN), Some(1.0), Some(1.0), Some(2.0), Some(3.0)]);
-        let (is_late, is_pinned) = (dice.once_in(3), dice.once_in(5));
+        let is_late = dice.once_in(3);
+        let is_pinned = dice.once_in(5);
         let pinning_rank = dice.below(self.trial.nodes.len()) as u32;
         self.save(step, if is_late { None } else { loss }, Level::Ram)?;
         self.trial.pause(Duration::from_millis(300));
@@ -469,9 +472,10 @@ impl Run {
 
 pub(super) fn all(calls: Calls<bool>) -> Outcome<()> {
     let outcomes = calls.within(2 * SAVE_WITHIN);
-    match outcomes.iter().all(|it| *it == Ok(true)) {
-        true => Ok(()),
-        false => Err(format!("progress, a call fails: {outcomes:?}")),
+    if outcomes.iter().all(|it| *it == Ok(true)) {
+        Ok(())
+    } else {
+        Err(format!("progress, a call fails: {outcomes:?}"))
     }
 }
 

@@ -142,7 +142,8 @@ impl Trial {
     }
 
     fn freeze(&mut self) {
-        let (key, parent) = (self.next_key(0), self.ledger.head);
+        let key = self.next_key(0);
+        let parent = self.ledger.head;
         for node in &self.nodes {
             self.cluster.freeze(*node);
             self.up.remove(node);
@@ -200,7 +201,8 @@ impl Trial {
     /// Stands for `node-agent/src/service/job.rs`: the agents store what they have, and end together.
     fn finish_own_agents(&mut self, nodes: &[usize], is_closed: bool) {
         self.ledger.ram_may_be_freed();
-        let (deadline, is_shared) = (os::now() + GRACE, self.setup.disks == Disks::Shared);
+        let deadline = os::now() + GRACE;
+        let is_shared = self.setup.disks == Disks::Shared;
         let agents = Vec::from_iter(nodes.iter().map(|node| self.cluster.agent(*node)));
         let finishing = Vec::from_iter(agents.iter().map(|agent| {
             agent.call(move |agent| {

@@ -106,7 +106,8 @@ impl Setup {
     /// A job with the default settings, except for its schedule and shorter waits. No rank runs yet.
     pub fn job(&self, cluster: &'static Cluster, nodes: usize) -> Job {
         let mut job = Job::new(cluster, RUN, nodes as u32, SMALL_SHARD);
-        let (config, url) = (&mut job.config, format!("{}/{RUN}", bucket::ROOT));
+        let config = &mut job.config;
+        let url = format!("{}/{RUN}", bucket::ROOT);
         // The length of a lease is no setting, and ranks must wait longer than that.
         if !self.has_leases() {
             (config.attempt_wait, config.peer_wait) = (ATTEMPT_WAIT, PEER_WAIT);

@@ -76,7 +76,8 @@ fn reads(tier: Arc<dyn Tier>) -> usize {
 
 #[test]
 fn hundreds_of_restarts_leave_few_metadata_files_and_preserve_the_run_history() {
-    let (places, bucket) = (Places::new(), tempfile::tempdir().unwrap());
+    let places = Places::new();
+    let bucket = tempfile::tempdir().unwrap();
     let ckpt = Checkpointer::open(config(&places, bucket.path())).unwrap();
     (1..=2).for_each(|step| upload(&ckpt, step));
     ckpt.pin(1, true).unwrap();
@@ -110,7 +111,8 @@ fn hundreds_of_restarts_leave_few_metadata_files_and_preserve_the_run_history() 
 
 #[test]
 fn compacting_the_restart_history_during_a_bucket_outage_loses_nothing() {
-    let (places, bucket) = (Places::new(), tempfile::tempdir().unwrap());
+    let places = Places::new();
+    let bucket = tempfile::tempdir().unwrap();
     let config = Config { keep_last: 1, ..config(&places, bucket.path()) };
     for step in 1..=2 {
         let ckpt = Checkpointer::open(config.clone()).unwrap();
@@ -137,7 +139,8 @@ fn compacting_the_restart_history_during_a_bucket_outage_loses_nothing() {
     assert_eq!(lineage(&ckpt.tiers()[2]), [1, 2, 3]);
     let reader = Reader::of(ckpt.tiers());
     assert!(verify_records(&reader).unwrap().0.findings.is_empty());
-    let (key, copy) = (reader.steps().unwrap().remove(0).key, Places::new());
+    let key = reader.steps().unwrap().remove(0).key;
+    let copy = Places::new();
     let to = copy.destination();
     copy_out(&reader, &key, &[0], &to, Some(copy.ram()), &Options::new(), &|_| ()).unwrap();
     assert_eq!(resume(&copy.open(), &SMALL).unwrap(), 1);
@@ -155,7 +158,8 @@ fn before_a_summary(ckpt: &Checkpointer) {
 #[test]
 fn restart_history_can_be_read_while_it_is_being_compacted() {
     let places = Places::new();
-    let (ckpt, done) = (places.open(), AtomicBool::new(false));
+    let ckpt = places.open();
+    let done = AtomicBool::new(false);
     before_a_summary(&ckpt);
     let disk = Hooked::after(Arc::new(DiskTier::reader(&places.destination())), move |_| {
         restart(&ckpt, usize::from(!done.swap(true, SeqCst)));

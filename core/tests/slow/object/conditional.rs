@@ -34,9 +34,12 @@ fn ignoring() -> Proxy {
 
 /// One that says that it has never heard of it.
 fn refusing() -> Proxy {
-    Proxy::start(servers::s3_port(), |request| match request.is_conditional() {
-        true => Behavior::Refused(501, "NotImplemented"),
-        false => Behavior::Passes,
+    Proxy::start(servers::s3_port(), |request| {
+        if request.is_conditional() {
+            Behavior::Refused(501, "NotImplemented")
+        } else {
+            Behavior::Passes
+        }
     })
 }
 
@@ -81,9 +84,10 @@ fn probe_for_conditional_writes_is_retried_after_an_outage() {
     let away = Arc::new(AtomicBool::new(true));
     let flag = away.clone();
     let proxy = Proxy::start(servers::s3_port(), move |request| {
-        match request.is_conditional() && flag.swap(false, Ordering::Relaxed) {
-            true => Behavior::Refused(503, "SlowDown"),
-            false => Behavior::Passes,
+        if request.is_conditional() && flag.swap(false, Ordering::Relaxed) {
+            Behavior::Refused(503, "SlowDown")
+        } else {
+            Behavior::Passes
         }
     });
     let tier = open(&servers::s3_at(proxy.port));
@@ -100,7 +104,8 @@ fn probe_for_conditional_writes_is_retried_after_an_outage() {
 fn job_saves_and_resumes_on_a_store_without_conditional_writes() {
     let proxy = ignoring();
     let place = servers::s3_at(proxy.port);
-    let (first, second) = (Places::new(), Places::new());
+    let first = Places::new();
+    let second = Places::new();
     let ckpt = start(&first, &place);
     resume(&ckpt, &SMALL).expect("resume");
     for step in 1..=2 {
@@ -116,7 +121,9 @@ fn job_saves_and_resumes_on_a_store_without_conditional_writes() {
 
 #[test]
 fn if_two_launches_of_a_job_race_the_loser_cannot_commit_to_the_bucket() {
-    let (places, place, other) = (Places::new(), servers::s3(), servers::s3());
+    let places = Places::new();
+    let place = servers::s3();
+    let other = servers::s3();
     let ckpt = start(&places, &place);
     resume(&ckpt, &SMALL).expect("resume");
     reaches(&save(&ckpt, &SMALL, 1));
@@ -125,7 +132,8 @@ fn if_two_launches_of_a_job_race_the_loser_cannot_commit_to_the_bucket() {
     let rival = start(&elsewhere, &other);
     resume(&rival, &SMALL).expect("resume");
     close(&rival);
-    let (tier, name) = (open(&place), "attempts/00000001.json");
+    let tier = open(&place);
+    let name = "attempts/00000001.json";
     let record = read_record(&open(&other), name).expect("read");
     tier.delete(name).expect("delete");
     assert_eq!(tier.create(name, &record).expect("create"), Created::New);

@@ -72,7 +72,8 @@ impl Home {
     fn by_process(&self) {
         let script = "echo run >> \"$1/runs\"; cat \"$1/said\"";
         self.write("keys of the job.sh", script);
-        let (file, dir) = (self.path("keys of the job.sh"), self.0.path().display().to_string());
+        let file = self.path("keys of the job.sh");
+        let dir = self.0.path().display().to_string();
         let line = format!("credential_process = sh '{}' \"{dir}\"", file.display());
         self.write("config", &format!("[profile job]\n{line}\n"));
     }
@@ -97,7 +98,8 @@ fn ending(
     then: impl Fn() + Send + Sync + 'static,
 ) -> (Proxy, Arc<Mutex<Vec<u32>>>) {
     let passed = Arc::<Mutex<Vec<u32>>>::default();
-    let (list, ended) = (passed.clone(), AtomicBool::new(false));
+    let list = passed.clone();
+    let ended = AtomicBool::new(false);
     let proxy = Proxy::start(servers::s3_port(), move |request| {
         let mut passed = list.lock().expect("lock");
         if request.is_part() && passed.len() == at && !ended.swap(true, Ordering::Relaxed) {
@@ -171,7 +173,8 @@ fn credentials_expiring_mid_upload_are_refreshed_without_resending_parts() {
     let files = home.clone();
     let (proxy, passed) = ending(KEY.0, 2, move || files.keys(NEXT_KEY));
     let place = home.place(proxy.port);
-    let (tier, held) = (open(&place), TestPayload::new(11));
+    let tier = open(&place);
+    let held = TestPayload::new(11);
     tier.put(NAME, &held).map(drop).unwrap_or_else(|e| panic!("{}", e.chain()));
     assert_eq!(sorted(&passed), [1, 2, 3, 4]);
     assert!(proxy.count(|r| r.is_part() && r.is_signed_by(KEY.0)) > 2, "none was refused");
@@ -189,9 +192,10 @@ fn credentials_expiring_between_requests_are_refreshed() {
     let now = turn.clone();
     let proxy = Proxy::start(servers::s3_port(), move |request| {
         let good = if now.load(Ordering::Relaxed).is_multiple_of(2) { KEY } else { NEXT_KEY };
-        match request.is_signed_by(good.0) {
-            true => Behavior::Passes,
-            false => Behavior::Refused(403, "InvalidAccessKeyId"),
+        if request.is_signed_by(good.0) {
+            Behavior::Passes
+        } else {
+            Behavior::Refused(403, "InvalidAccessKeyId")
         }
     });
     let tier = open(&home.place(proxy.port));
@@ -281,7 +285,8 @@ fn twice_rejected_credentials_give_one_error_and_keep_uploaded_parts() {
     home.keys(KEY);
     let (proxy, passed) = ending(KEY.0, 2, || {});
     let place = home.place(proxy.port);
-    let (tier, held) = (open(&place), TestPayload::new(15));
+    let tier = open(&place);
+    let held = TestPayload::new(15);
     let e = tier.put(NAME, &held).map(drop).expect_err("nobody renewed them");
     assert!(e.kind() == ErrorKind::Invalid && e.chain().contains("have expired"), "{}", e.chain());
     assert!(!e.chain().contains('\n'), "{}", e.chain());

@@ -27,16 +27,18 @@ fn behind(
 ) -> (Proxy, ObjectTier) {
     let url = place.options.values_mut().find(|value| value.starts_with("http://")).unwrap();
     let port = url.parse::<http::Uri>().unwrap().port_u16().unwrap();
-    let (seen, is_google) = (AtomicUsize::new(0), place.url.starts_with("gs:"));
+    let seen = AtomicUsize::new(0);
+    let is_google = place.url.starts_with("gs:");
     let proxy = Proxy::rewriting(port, move |request| {
         if is_google {
             // fake-gcs-server serves only its own host name.
             request.strip(&["host:"]);
             request.head = format!("{}host: 127.0.0.1:{port}\r\n", request.head);
         }
-        match uploads(request, name) && seen.fetch_add(1, Ordering::Relaxed) < times {
-            true => behavior,
-            false => Behavior::Passes,
+        if uploads(request, name) && seen.fetch_add(1, Ordering::Relaxed) < times {
+            behavior
+        } else {
+            Behavior::Passes
         }
     });
     *url = url.replace(&format!(":{port}"), &format!(":{}", proxy.port));
@@ -54,7 +56,8 @@ fn a_part_that_is_damaged_on_its_way_to_azure_is_sent_again() {
     let (proxy, tier) = behind(servers::azure(), ".safetensors", Behavior::Flipped, 2);
     let payload = TestPayload::new(13);
     tier.put(NAME, &payload).map(drop).expect("put");
-    let (there, mut scratch) = (read_bytes(&*tier.open(NAME).expect("open")), AlignedBuf::new(0));
+    let there = read_bytes(&*tier.open(NAME).expect("open"));
+    let mut scratch = AlignedBuf::new(0);
     assert!(there == payload.block(0, there.len(), &mut scratch).expect("block"));
     assert!(proxy.count(|request| request.target.contains("blockid=")) > 2);
 }

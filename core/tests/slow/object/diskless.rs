@@ -36,7 +36,8 @@ pub(crate) fn start(places: &Places, place: &Place) -> Checkpointer {
 
 #[test]
 fn diskless_job_resumes_from_ram_or_else_from_the_bucket() {
-    let (places, place) = (Places::new(), servers::s3());
+    let places = Places::new();
+    let place = servers::s3();
     let ckpt = start(&places, &place);
     assert_eq!(resume(&ckpt, &SIZES).expect("resume"), 0);
     let first = save(&ckpt, &SIZES, 1);
@@ -105,7 +106,8 @@ fn train(
 
 #[test]
 fn slow_bucket_gets_fewer_checkpoints_and_does_not_block_diskless_ranks() {
-    let (places, place) = (Places::new(), servers::s3());
+    let places = Places::new();
+    let place = servers::s3();
     let saves = train(&places, &place, Some(200_000), 1..=30);
     let there: Vec<u64> = saves.iter().filter(|s| s.progress().object).map(Save::step).collect();
     assert!(there.contains(&30), "{there:?}: the newest one goes there before the job is over");
@@ -135,7 +137,8 @@ fn slow_bucket_gets_fewer_checkpoints_and_does_not_block_diskless_ranks() {
 
 #[test]
 fn settings_that_need_a_disk_are_refused_without_one() {
-    let (places, place) = (Places::new(), servers::s3());
+    let places = Places::new();
+    let place = servers::s3();
     let mut config = config(&places, &place, 0, 1);
     config.slots = 2;
     let e = Checkpointer::open(config).map(drop).expect_err("too few slots");

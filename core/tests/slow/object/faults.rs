@@ -55,7 +55,8 @@ fn stalled_upload_part_is_resent_on_another_connection() {
     let stall = Behavior::Late(Duration::from_secs(10));
     let proxy = Proxy::start(servers::s3_port(), first(Request::is_part, stall));
     let place = servers::s3_at(proxy.port);
-    let (tier, held) = (open(&place).stalls_after(Duration::from_secs(2)), TestPayload::new(21));
+    let tier = open(&place).stalls_after(Duration::from_secs(2));
+    let held = TestPayload::new(21);
     tier.put(NAME, &held).map(drop).unwrap_or_else(|e| panic!("{}", e.chain()));
     assert!(proxy.count(Request::is_part) > 4, "it was waited for");
     assert!(read_bytes(&*tier.open(NAME).expect("open")) == held.bytes);
@@ -65,14 +66,16 @@ fn stalled_upload_part_is_resent_on_another_connection() {
 fn stalled_response_is_retried() {
     let is_get: fn(&Request) -> bool = |request| request.method == "GET" && !is_listing(request);
     let stall = Behavior::Late(Duration::from_secs(10));
-    let (read, listing) = (first(is_get, stall), first(is_listing, stall));
+    let read = first(is_get, stall);
+    let listing = first(is_listing, stall);
     let proxy = Proxy::start(servers::s3_port(), move |request| match read(request) {
         Behavior::Passes => listing(request),
         other => other,
     });
     let mut place = servers::s3_at(proxy.port);
     place.options.insert("timeout".into(), "2s".into());
-    let (tier, held) = (open(&place), TestPayload::new(22));
+    let tier = open(&place);
+    let held = TestPayload::new(22);
     tier.put(NAME, &held).map(drop).expect("put");
     assert_eq!(tier.list("").expect("list").len(), 1);
     let source = tier.open(NAME).expect("open");
@@ -109,7 +112,8 @@ fn burst_of_rejections_and_connection_resets_only_delays_uploads() {
     ] {
         let times = if behavior == Behavior::Reset { 1 } else { 3 };
         let proxy = Proxy::start(servers::s3_port(), each(times, behavior));
-        let (tier, held) = (open(&servers::s3_at(proxy.port)), TestPayload::new(23));
+        let tier = open(&servers::s3_at(proxy.port));
+        let held = TestPayload::new(23);
         tier.put(NAME, &held).map(drop).unwrap_or_else(|e| panic!("{behavior:?}: {}", e.chain()));
         assert!(read_bytes(&*tier.open(NAME).expect("open")) == held.bytes, "{behavior:?}");
         assert_eq!(tier.unfinished().expect("unfinished"), Some(0), "{behavior:?}");
@@ -122,12 +126,14 @@ fn bucket_rejecting_writes_is_logged_once_blocks_nothing_and_catches_up() {
     let flag = is_closed.clone();
     let proxy = Proxy::start(servers::s3_port(), move |request| {
         let reads = matches!(&*request.method, "GET" | "HEAD");
-        match flag.load(Ordering::Relaxed) && !reads {
-            true => Behavior::Refused(403, "AccessDenied"),
-            false => Behavior::Passes,
+        if flag.load(Ordering::Relaxed) && !reads {
+            Behavior::Refused(403, "AccessDenied")
+        } else {
+            Behavior::Passes
         }
     });
-    let (places, place) = (Places::new(), servers::s3_at(proxy.port));
+    let places = Places::new();
+    let place = servers::s3_at(proxy.port);
     let ckpt = start(&places, &place);
     resume(&ckpt, &SMALL).expect("resume");
     reaches(&save(&ckpt, &SMALL, 1));

@@ -32,7 +32,8 @@ use crate::{
 pub(crate) fn config(places: &Places, place: &Place) -> Config {
     let mut config = places.config();
     let bucket = Bucket::new(&place.url, config.disk_every).expect("bucket");
-    let (options, grace) = (place.options.clone(), Duration::ZERO);
+    let options = place.options.clone();
+    let grace = Duration::ZERO;
     config.bucket = Some(Bucket { options, grace, ..bucket });
     config
 }
@@ -69,7 +70,8 @@ pub(crate) fn until(what: &str, mut so: impl FnMut() -> bool) {
 
 #[test]
 fn job_resumes_from_the_bucket_if_all_other_copies_are_lost() {
-    let (places, place) = (Places::new(), servers::s3());
+    let places = Places::new();
+    let place = servers::s3();
     let ckpt = start(&places, &place);
     resume(&ckpt, &SIZES).expect("resume");
     for step in 1..=3 {
@@ -108,7 +110,8 @@ fn job_resumes_from_the_bucket_if_all_other_copies_are_lost() {
 
 #[test]
 fn resume_commits_complete_but_uncommitted_shards_in_the_bucket() {
-    let (places, place) = (Places::new(), servers::s3());
+    let places = Places::new();
+    let place = servers::s3();
     let ckpt = start(&places, &place);
     resume(&ckpt, &SMALL).expect("resume");
     wait(&save(&ckpt, &SMALL, 1), Level::Object);
@@ -130,7 +133,8 @@ fn resume_commits_complete_but_uncommitted_shards_in_the_bucket() {
 
 #[test]
 fn every_rank_uploads_its_shard_and_one_rank_commits() {
-    let (places, place) = (Places::new(), servers::s3());
+    let places = Places::new();
+    let place = servers::s3();
     let world = 3;
     let of = |rank: u32| {
         let mut config = config(&places, &place);
@@ -165,11 +169,15 @@ fn every_rank_uploads_its_shard_and_one_rank_commits() {
 fn bucket_outage_does_not_block_training_and_uploads_catch_up() {
     let away = Arc::new(AtomicBool::new(false));
     let flag = away.clone();
-    let proxy = Proxy::start(servers::s3_port(), move |_| match flag.load(Ordering::Relaxed) {
-        true => Behavior::Refused(503, "ServiceUnavailable"),
-        false => Behavior::Passes,
+    let proxy = Proxy::start(servers::s3_port(), move |_| {
+        if flag.load(Ordering::Relaxed) {
+            Behavior::Refused(503, "ServiceUnavailable")
+        } else {
+            Behavior::Passes
+        }
     });
-    let (places, place) = (Places::new(), servers::s3_at(proxy.port));
+    let places = Places::new();
+    let place = servers::s3_at(proxy.port);
     let ckpt = start(&places, &place);
     resume(&ckpt, &SMALL).expect("resume");
     wait(&save(&ckpt, &SMALL, 1), Level::Object);
@@ -204,12 +212,14 @@ fn upload_completes_although_its_ram_buffer_is_reused() {
     let away = Arc::new(AtomicBool::new(true));
     let flag = away.clone();
     let proxy = Proxy::start(servers::s3_port(), move |request| {
-        match flag.load(Ordering::Relaxed) && request.target.contains("safetensors") {
-            true => Behavior::Refused(503, "ServiceUnavailable"),
-            false => Behavior::Passes,
+        if flag.load(Ordering::Relaxed) && request.target.contains("safetensors") {
+            Behavior::Refused(503, "ServiceUnavailable")
+        } else {
+            Behavior::Passes
         }
     });
-    let (places, place) = (Places::new(), servers::s3_at(proxy.port));
+    let places = Places::new();
+    let place = servers::s3_at(proxy.port);
     let ckpt = start(&places, &place);
     resume(&ckpt, &SMALL).expect("resume");
     let first = save(&ckpt, &SMALL, 1);
@@ -229,7 +239,8 @@ fn close_finishes_garbage_collection_in_the_bucket() {
         "POST" => Behavior::Late(Duration::from_millis(400)), // A deletion.
         _ => Behavior::Passes,
     });
-    let (places, place) = (Places::new(), servers::s3_at(proxy.port));
+    let places = Places::new();
+    let place = servers::s3_at(proxy.port);
     let mut config = config(&places, &place);
     config.bucket.as_mut().expect("bucket").keep_last = 1;
     let ckpt = Checkpointer::open(config).expect("open");
@@ -246,7 +257,8 @@ fn close_finishes_garbage_collection_in_the_bucket() {
 #[test]
 fn superseded_job_cannot_commit_to_the_bucket() {
     let place = servers::s3();
-    let (old, new) = (Places::new(), Places::new());
+    let old = Places::new();
+    let new = Places::new();
     let late = start(&old, &place);
     resume(&late, &SMALL).expect("resume");
     wait(&save(&late, &SMALL, 1), Level::Object);
@@ -288,7 +300,8 @@ fn a_bucket_that_cannot_be_used_is_an_error_at_the_start() {
 
 #[test]
 fn steps_outside_the_upload_schedule_are_not_uploaded() {
-    let (places, place) = (Places::new(), servers::s3());
+    let places = Places::new();
+    let place = servers::s3();
     let mut config = config(&places, &place);
     config.bucket.as_mut().expect("bucket").every = 3;
     let ckpt = Checkpointer::open(config).expect("open");
@@ -311,7 +324,8 @@ fn steps_outside_the_upload_schedule_are_not_uploaded() {
 
 #[test]
 fn deleted_bucket_checkpoint_is_hidden_at_once_and_removed_later() {
-    let (places, place) = (Places::new(), servers::s3());
+    let places = Places::new();
+    let place = servers::s3();
     let mut config = config(&places, &place);
     let bucket = config.bucket.as_mut().expect("bucket");
     (bucket.keep_last, bucket.grace) = (1, Duration::from_secs(3600));
@@ -348,7 +362,8 @@ fn deleted_bucket_checkpoint_is_hidden_at_once_and_removed_later() {
 
 #[test]
 fn background_scrub_reports_corruption_in_the_bucket() {
-    let (places, place) = (Places::new(), servers::s3());
+    let places = Places::new();
+    let place = servers::s3();
     let mut config = config(&places, &place);
     config.bucket.as_mut().expect("bucket").scrub = Some(Duration::from_millis(200));
     let ckpt = Checkpointer::open(config).expect("open");
@@ -373,7 +388,8 @@ fn background_scrub_reports_corruption_in_the_bucket() {
 
 #[test]
 fn timed_uploads_follow_the_interval_and_include_the_final_step() {
-    let (places, place) = (Places::new(), servers::s3());
+    let places = Places::new();
+    let place = servers::s3();
     let mut config = config(&places, &place);
     config.bucket.as_mut().expect("bucket").every_minutes = Some(60);
     let ckpt = Checkpointer::open(config).expect("open");
@@ -400,7 +416,8 @@ fn timed_uploads_follow_the_interval_and_include_the_final_step() {
 
 #[test]
 fn unfinished_uploads_of_a_dead_process_are_aborted_by_the_next_job_or_by_gc() {
-    let (places, place) = (Places::new(), servers::s3());
+    let places = Places::new();
+    let place = servers::s3();
     let tier = open(&place);
     let dies = |step: u64| {
         let name = format!("{step:020}/00000009-aabbccdd/rank-000000-01020304.safetensors");
@@ -437,12 +454,14 @@ fn bucket_gc_spares_uploads_that_have_just_started() {
     let flag = held.clone();
     let proxy = Proxy::start(servers::s3_port(), move |request| {
         // The leader's word that its attempt has a checkpoint.
-        match flag.load(Ordering::Relaxed) && request.target.ends_with(".joined") {
-            true => Behavior::Refused(503, "ServiceUnavailable"),
-            false => Behavior::Passes,
+        if flag.load(Ordering::Relaxed) && request.target.ends_with(".joined") {
+            Behavior::Refused(503, "ServiceUnavailable")
+        } else {
+            Behavior::Passes
         }
     });
-    let (places, place) = (Places::new(), servers::s3_at(proxy.port));
+    let places = Places::new();
+    let place = servers::s3_at(proxy.port);
     let direct = Place { url: place.url.clone(), ..servers::s3() };
     let world = 2;
     let begin = |options: &StartOptions| -> Vec<Checkpointer> {

@@ -50,7 +50,9 @@ fn sigkill_loses_no_bucket_checkpoint_and_leaks_no_upload_parts() {
     let kills = number("TIERKEEP_OBJECT_KILLS").unwrap_or(2);
     let seed = seed();
     println!("{kills} kills with a bucket, TIERKEEP_TEST_SEED={seed}");
-    let (mut left, mut runs, mut sum) = (kills, 0, Sum::default());
+    let mut left = kills;
+    let mut runs = 0;
+    let mut sum = Sum::default();
     while left > 0 {
         let seed = seed.wrapping_add(runs);
         let mut random = Random(seed);
@@ -107,10 +109,15 @@ struct Run {
 impl Run {
     fn new(seed: u64, mut random: Random) -> Self {
         let model = Model::draw(&mut random);
-        let (places, watch, bucket) = (Places::new(), Watch::new(), servers::s3());
+        let places = Places::new();
+        let watch = Watch::new();
+        let bucket = servers::s3();
         let place = places.destination().parent().expect("parent").to_path_buf();
         let promised = Promised::default();
-        let (trials, trial, newest, elsewhere) = (0, None, 0, false);
+        let trials = 0;
+        let trial = None;
+        let newest = 0;
+        let elsewhere = false;
         Self {
             seed,
             random,
@@ -285,7 +292,8 @@ impl Drop for Run {
         if !std::thread::panicking() {
             return;
         }
-        let (seed, trials) = (self.seed, self.trials);
+        let seed = self.seed;
+        let trials = self.trials;
         eprintln!("--- again: TIERKEEP_TEST_SEED={seed} TIERKEEP_OBJECT_KILLS={trials}");
         eprintln!("--- trial {trials} of the run: {:#?}\n--- {:?}", self.trial, self.model);
         eprintln!("--- {:?}, resumes from {}", self.promised, self.newest);

@@ -90,7 +90,8 @@ fn plain(answer: &[u8]) -> String {
     if !head.to_ascii_lowercase().contains("transfer-encoding: chunked") {
         return body.into();
     }
-    let (mut rest, mut decoded) = (body, String::new());
+    let mut rest = body;
+    let mut decoded = String::new();
     while let Some((length, more)) = rest.split_once("\r\n") {
         let length = usize::from_str_radix(length.trim(), 16).expect("a length");
         if length == 0 {
@@ -104,12 +105,14 @@ fn plain(answer: &[u8]) -> String {
 
 /// Without each `element` whose `name` is hidden.
 fn without(text: &str, element: &str, name: &str, hidden: impl Fn(&str) -> bool) -> String {
-    let (open, close) = (format!("<{element}>"), format!("</{element}>"));
+    let open = format!("<{element}>");
+    let close = format!("</{element}>");
     let mut parts = text.split(&*open);
     let mut kept = parts.next().unwrap_or("").to_owned();
     for part in parts {
         let (inner, rest) = part.split_once(&*close).expect("it is closed");
-        let (begin, end) = (format!("<{name}>"), format!("</{name}>"));
+        let begin = format!("<{name}>");
+        let end = format!("</{name}>");
         let key =
             inner.split_once(&*begin).and_then(|(_, r)| r.split_once(&*end)).expect("a name").0;
         if !hidden(key) {
@@ -122,7 +125,8 @@ fn without(text: &str, element: &str, name: &str, hidden: impl Fn(&str) -> bool)
 
 fn lagging(fresh: usize) -> (Arc<Lag>, Proxy) {
     let lag = Arc::new(Lag { fresh, ..Lag::default() });
-    let (seeing, changing) = (lag.clone(), lag.clone());
+    let seeing = lag.clone();
+    let changing = lag.clone();
     let plan = move |request: &mut Request| {
         seeing.saw(request);
         Behavior::Passes
@@ -134,7 +138,8 @@ fn lagging(fresh: usize) -> (Arc<Lag>, Proxy) {
 #[test]
 fn stale_bucket_listing_delays_the_commit_and_loses_nothing() {
     let (lag, proxy) = lagging(4);
-    let (places, place) = (Places::new(), servers::s3_at(proxy.port));
+    let places = Places::new();
+    let place = servers::s3_at(proxy.port);
     let ckpt = start(&places, &place);
     resume(&ckpt, &SMALL).expect("resume");
     for step in 1..=5 {
@@ -151,7 +156,8 @@ fn stale_bucket_listing_delays_the_commit_and_loses_nothing() {
 #[test]
 fn retention_accounts_for_a_checkpoint_missing_from_a_stale_bucket_listing() {
     let (lag, proxy) = lagging(0);
-    let (places, place) = (Places::new(), servers::s3_at(proxy.port));
+    let places = Places::new();
+    let place = servers::s3_at(proxy.port);
     lag.never.lock().expect("lock").extend(["00000000000000000002/", "CHECKPOINT.json"]);
     let ckpt = start(&places, &place);
     resume(&ckpt, &SMALL).expect("resume");
@@ -176,7 +182,8 @@ fn retention_accounts_for_a_checkpoint_missing_from_a_stale_bucket_listing() {
 #[test]
 fn resume_finds_a_committed_shard_missing_from_a_stale_listing() {
     let (lag, proxy) = lagging(0);
-    let (places, place) = (Places::new(), servers::s3_at(proxy.port));
+    let places = Places::new();
+    let place = servers::s3_at(proxy.port);
     let ckpt = start(&places, &place);
     resume(&ckpt, &SMALL).expect("resume");
     for step in 1..=3 {
@@ -200,7 +207,8 @@ fn resume_finds_a_committed_shard_missing_from_a_stale_listing() {
 fn replaced_job_cannot_commit_even_if_a_stale_bucket_listing_hides_its_successor() {
     let (lag, proxy) = lagging(0);
     let place = servers::s3_at(proxy.port);
-    let (old, new) = (Places::new(), Places::new());
+    let old = Places::new();
+    let new = Places::new();
     let late = start(&old, &place);
     resume(&late, &SMALL).expect("resume");
     reaches(&save(&late, &SMALL, 1));

@@ -127,7 +127,8 @@ fn reader(place: &Place) -> Reader {
 }
 
 fn packed_file(place: &Place) -> (ObjectTier, String, u64) {
-    let (tier, reader) = (open(place), reader(place));
+    let tier = open(place);
+    let reader = reader(place);
     let info = reader.steps().expect("steps").pop().expect("a step");
     let listing = tierkeep::catalog::commit::TierListing::of(&tier, &info.key).expect("list");
     let files: Vec<String> = listing.payloads.into_values().flatten().collect();
@@ -139,7 +140,8 @@ fn packed_file(place: &Place) -> (ObjectTier, String, u64) {
 
 #[test]
 fn compressed_bucket_checkpoint_restores_bit_for_bit() {
-    let (places, place) = (Places::new(), servers::s3());
+    let places = Places::new();
+    let place = servers::s3();
     let ckpt = start(&places, &place);
     assert!(ckpt.begin(&Default::default()).expect("begin").is_none());
     let model = Model::at(1);
@@ -185,7 +187,8 @@ fn compressed_bucket_checkpoint_restores_bit_for_bit() {
 
 #[test]
 fn corrupt_compressed_chunk_is_detected_and_read_from_another_copy() {
-    let (places, place) = (Places::new(), servers::s3());
+    let places = Places::new();
+    let place = servers::s3();
     let ckpt = start(&places, &place);
     assert!(ckpt.begin(&Default::default()).expect("begin").is_none());
     let model = Model::at(1);

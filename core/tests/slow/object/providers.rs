@@ -65,17 +65,23 @@ fn job_saves_and_resumes_on_minio() {
 
 #[test]
 fn job_saves_and_resumes_on_cloudflare_r2() {
-    character("R2", |request| match has(request, "x-amz-checksum-type: full_object") {
-        true => Behavior::Refused(501, "NotImplemented"),
-        false => Behavior::Passes,
+    character("R2", |request| {
+        if has(request, "x-amz-checksum-type: full_object") {
+            Behavior::Refused(501, "NotImplemented")
+        } else {
+            Behavior::Passes
+        }
     });
 }
 
 #[test]
 fn job_saves_and_resumes_on_a_store_without_newer_checksums() {
-    character("B2 before 2025", |request| match has(request, "x-amz-checksum") {
-        true => Behavior::Refused(400, "InvalidArgument"),
-        false => Behavior::Passes,
+    character("B2 before 2025", |request| {
+        if has(request, "x-amz-checksum") {
+            Behavior::Refused(400, "InvalidArgument")
+        } else {
+            Behavior::Passes
+        }
     });
 }
 
@@ -92,9 +98,10 @@ fn job_saves_and_resumes_with_minimal_bucket_permissions() {
         let aborts = request.method == "DELETE" && request.target.contains("uploadId=");
         // A bucket's policy may allow `s3:authType` `REST-HEADER` alone.
         let is_presigned = request.target.contains("X-Amz-Signature");
-        match lists || aborts || is_presigned {
-            true => Behavior::Refused(403, "AccessDenied"),
-            false => Behavior::Passes,
+        if lists || aborts || is_presigned {
+            Behavior::Refused(403, "AccessDenied")
+        } else {
+            Behavior::Passes
         }
     });
 }
@@ -147,9 +154,10 @@ fn job_saves_and_resumes_in_a_bucket_with_object_lock() {
     // As Amazon's do.
     let proxy = Proxy::start(port, |request| {
         let has_checksum = has(request, "content-md5: ") || has(request, "x-amz-checksum-");
-        match request.method == "PUT" && !has_checksum {
-            true => Behavior::Refused(400, "InvalidRequest"),
-            false => Behavior::Passes,
+        if request.method == "PUT" && !has_checksum {
+            Behavior::Refused(400, "InvalidRequest")
+        } else {
+            Behavior::Passes
         }
     });
     place.url = place.url.replace("s3://bucket/", "s3://locked/");

@@ -54,7 +54,8 @@ impl Request {
 
     /// Whether it was signed with this key, in a header or in its URL.
     pub(crate) fn is_signed_by(&self, key: &str) -> bool {
-        let (url, header) = (format!("X-Amz-Credential={key}%2F"), format!("Credential={key}/"));
+        let url = format!("X-Amz-Credential={key}%2F");
+        let header = format!("Credential={key}/");
         self.target.contains(&url) || self.head.contains(&header)
     }
 
@@ -179,7 +180,8 @@ impl Proxy {
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 list.lock().expect("lock").connections += 1;
-                let (plan, change) = (plan.clone(), change.clone());
+                let plan = plan.clone();
+                let change = change.clone();
                 let connection = Connection(list.clone(), None);
                 // A client that goes away in the middle is what this is for.
                 std::thread::spawn(move || {
@@ -252,7 +254,8 @@ fn serve(
 ) -> std::io::Result<()> {
     let mut reader = BufReader::new(client.try_clone()?);
     let mut client = client;
-    let (mut head, mut length) = (String::new(), 0_usize);
+    let mut head = String::new();
+    let mut length = 0_usize;
     loop {
         let mut line = String::new();
         if reader.read_line(&mut line)? == 0 {
@@ -271,8 +274,8 @@ fn serve(
         head += &line;
     }
     let mut words = head.splitn(3, ' ');
-    let (method, target) =
-        (words.next().expect("method").into(), words.next().expect("target").into());
+    let method = words.next().expect("method").into();
+    let target = words.next().expect("target").into();
     let rest = words.next().expect("version").to_owned();
     let mut request = {
         let mut seen = connection.0.lock().expect("lock");
@@ -296,9 +299,10 @@ fn serve(
         let body = String::from_utf8_lossy(&body);
         connection.0.lock().expect("lock").is_good_completion(&request, &body)
     };
-    let behavior = match request.is_complete() && !is_good() {
-        true => Behavior::Refused(400, "InvalidPart"),
-        false => behavior,
+    let behavior = if request.is_complete() && !is_good() {
+        Behavior::Refused(400, "InvalidPart")
+    } else {
+        behavior
     };
     if let Behavior::Refused(status, code) = behavior {
         let text = format!("<Error><Code>{code}</Code><Message>by the proxy</Message></Error>");

@@ -83,10 +83,12 @@ fn only_rank_0_lists_the_bucket_and_accesses_commit_files() {
 
 #[test]
 fn rank_gets_not_found_if_its_resume_step_is_being_deleted_from_the_bucket() {
-    let (places, place) = (Places::new(), servers::s3());
+    let places = Places::new();
+    let place = servers::s3();
     resume_and_save(&place, 1);
     let [leader, late] = [0, 1].map(|rank| {
-        let (bucket, attempt_wait) = (config(&places, &place).bucket, Duration::from_millis(50));
+        let bucket = config(&places, &place).bucket;
+        let attempt_wait = Duration::from_millis(50);
         hooked(Config { bucket, attempt_wait, ..places.config_of(rank, 3) }, |_| ())
     });
     let key = leader.begin(&StartOptions::default()).unwrap().unwrap().key.clone();
@@ -98,7 +100,8 @@ fn rank_gets_not_found_if_its_resume_step_is_being_deleted_from_the_bucket() {
 
 #[test]
 fn resumed_step_deleted_from_the_bucket_during_startup_is_uploaded_again() {
-    let (places, place) = (Places::new(), servers::s3());
+    let places = Places::new();
+    let place = servers::s3();
     let ckpt = hooked(config(&places, &place), |_| ());
     wait(&save(&ckpt, &SMALL, 1), Level::Object);
     let dir = format!("{:020}/{}", 1, ckpt.attempt().unwrap().attempt.dir());
@@ -132,7 +135,8 @@ impl Barrier {
 
 #[test]
 fn slow_deletion_of_old_checkpoints_delays_close_but_not_new_uploads() {
-    let (places, place) = (Places::new(), servers::s3());
+    let places = Places::new();
+    let place = servers::s3();
     let deletion = Arc::new(Barrier::default());
     let held = deletion.clone();
     let ckpt = hooked(config(&places, &place), move |call| {
@@ -150,7 +154,8 @@ fn slow_deletion_of_old_checkpoints_delays_close_but_not_new_uploads() {
 
 #[test]
 fn gc_does_not_abort_an_upload_that_started_after_it() {
-    let (sweep, upload) = (Arc::new(Barrier::default()), Arc::new(Barrier::default()));
+    let sweep = Arc::new(Barrier::default());
+    let upload = Arc::new(Barrier::default());
     let aborted = Arc::new(Mutex::new(Vec::new()));
     let shared = (sweep.clone(), upload.clone(), aborted.clone());
     let plan = move |request: &mut crate::slow::object::proxy::Request| {
@@ -165,7 +170,8 @@ fn gc_does_not_abort_an_upload_that_started_after_it() {
         Behavior::Passes
     };
     let proxy = Proxy::changing(servers::s3_port(), plan, |_, answer| answer);
-    let (places, place) = (Places::new(), servers::s3_at(proxy.port));
+    let places = Places::new();
+    let place = servers::s3_at(proxy.port);
     let ckpt = hooked(config(&places, &place), |_| ());
     wait(&save(&ckpt, &SMALL, 1), Level::Object);
     until("the collector looks for uploads", || sweep.reached.load(SeqCst));
@@ -215,7 +221,8 @@ mod long {
 
     #[test]
     fn requests_of_readers_and_starts_do_not_grow_with_kept_steps() {
-        let (kept, world) = (28_u64, 2_u32);
+        let kept = 28_u64;
+        let world = 2_u32;
         let proxy = Proxy::start(servers::s3_port(), |_| Behavior::Passes);
         let place = servers::s3_at(proxy.port);
         let start = |places: &Places, rank| {
@@ -269,13 +276,15 @@ mod long {
         drop(leader);
 
         // Each of these steps loses another file. A check of all manifests is the reference.
-        let (bucket, files) = (open(&place), 2 * world as usize);
+        let bucket = open(&place);
+        let files = 2 * world as usize;
         for (index, info) in listed().iter().enumerate().take(files + 1) {
             bucket
                 .delete(&info.key.file(&bucket.list(&info.key.dir()).unwrap()[index].name))
                 .unwrap();
         }
-        let (short, full) = (listed(), reader().steps().unwrap());
+        let short = listed();
+        let full = reader().steps().unwrap();
         assert_eq!(
             short.iter().filter(|it| matches!(it.reach, Availability::Broken(_))).count(),
             files

@@ -80,7 +80,8 @@ fn a_run_goes_to_a_bucket_and_comes_back_bit_for_bit() {
     let names = |all: &[(std::path::PathBuf, Vec<u8>)]| {
         all.iter().map(|(p, _)| p.clone()).collect::<Vec<_>>()
     };
-    let (there, back) = (relative(&places), relative(&elsewhere));
+    let there = relative(&places);
+    let back = relative(&elsewhere);
     let there: Vec<_> = there.into_iter().filter(|(path, _)| names(&back).contains(path)).collect();
     assert!(back.len() > 3 * 3, "{:?}", names(&back));
     assert!(there == back, "{:?}, {:?}", names(&there), names(&back));

@@ -118,7 +118,8 @@ fn seaweed() -> u16 {
     static PORT: OnceLock<u16> = OnceLock::new();
     *PORT.get_or_init(|| {
         let file = |name: &str| Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
-        let (users, known) = (file("s3.users"), file("s3.port"));
+        let users = file("s3.users");
+        let known = file("s3.port");
         let user = File::create(&users).expect("create");
         user.lock_shared().expect("lock");
         std::mem::forget(user); // Until this process ends.
@@ -219,7 +220,8 @@ pub(crate) fn minio_with_tls() -> Place {
 }
 
 fn start_minio(dir: TempDir) -> Server {
-    let (home, port) = (dir.path().display().to_string(), free_port());
+    let home = dir.path().display().to_string();
+    let port = free_port();
     let args = [
         format!("MINIO_ROOT_USER={}", KEY.0),
         format!("MINIO_ROOT_PASSWORD={}", KEY.1),
@@ -255,8 +257,11 @@ pub(crate) fn garage() -> Place {
     let secret = "0123456789abcdef".repeat(4);
     static SERVER: OnceLock<Server> = OnceLock::new();
     let server = SERVER.get_or_init(|| {
-        let (dir, port, rpc) = (dir(), free_port(), free_port());
-        let (home, config) = (dir.path().display().to_string(), dir.path().join("garage.toml"));
+        let dir = dir();
+        let port = free_port();
+        let rpc = free_port();
+        let home = dir.path().display().to_string();
+        let config = dir.path().join("garage.toml");
         let text = format!(
             "metadata_dir = \"{home}/meta\"\ndata_dir = \"{home}/data\"\ndb_engine = \"sqlite\"\n\
              replication_factor = 1\nrpc_bind_addr = \"127.0.0.1:{rpc}\"\n\
@@ -466,7 +471,8 @@ pub(crate) fn gcs() -> Place {
 pub(crate) fn azure() -> Place {
     static SERVER: OnceLock<Server> = OnceLock::new();
     let server = SERVER.get_or_init(|| {
-        let (dir, port) = (dir(), free_port());
+        let dir = dir();
+        let port = free_port();
         let args = [
             "--silent".into(),
             "--location".into(),

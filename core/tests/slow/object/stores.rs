@@ -29,10 +29,12 @@ fn store_without_full_object_checksums_verifies_part_checksums() {
     // Cloudflare R2 refuses the type at the beginning.
     let proxy = survives("R2", |request| {
         let is_full_object = has(request, "x-amz-checksum-type: full_object");
-        match is_full_object {
-            true if request.is_begin() => Behavior::Refused(501, "NotImplemented"),
-            true if request.is_complete() => Behavior::Refused(400, "InvalidRequest"),
-            _ => Behavior::Passes,
+        if is_full_object && request.is_begin() {
+            Behavior::Refused(501, "NotImplemented")
+        } else if is_full_object && request.is_complete() {
+            Behavior::Refused(400, "InvalidRequest")
+        } else {
+            Behavior::Passes
         }
     });
     let checked = |request: &Request| request.is_part() && has(request, "x-amz-checksum-crc32:");
@@ -46,9 +48,10 @@ fn store_without_full_object_checksums_verifies_part_checksums() {
     assert!(read_bytes(&*open(&place).open(NAME).expect("open")) == held.bytes);
     // Garage compares the checksum of the parts' checksums at the end.
     survives("Garage", |request| {
-        match request.is_complete() && has(request, "x-amz-checksum-crc32:") {
-            true => Behavior::Refused(400, "InvalidDigest"),
-            false => Behavior::Passes,
+        if request.is_complete() && has(request, "x-amz-checksum-crc32:") {
+            Behavior::Refused(400, "InvalidDigest")
+        } else {
+            Behavior::Passes
         }
     });
 }
@@ -70,17 +73,18 @@ pub(crate) fn ignoring_checksums(
 #[test]
 fn corrupted_upload_is_caught_even_if_the_store_ignores_newer_checksum_headers() {
     let (_proxy, place) = ignoring_checksums(|request| {
-        match request.method == "PUT" && !has(request, "content-md5:") {
-            true => Behavior::Flipped,
-            false => Behavior::Passes,
+        if request.method == "PUT" && !has(request, "content-md5:") {
+            Behavior::Flipped
+        } else {
+            Behavior::Passes
         }
     });
     let small = NAME.replace("01020304", "01020305");
     for (name, payload) in [(NAME, &TestPayload::new(13) as &dyn Payload), (&*small, &Few)] {
         let tier = open(&place);
         tier.put(name, payload).map(drop).expect("put");
-        let (there, mut scratch) =
-            (read_bytes(&*tier.open(name).expect("open")), AlignedBuf::new(0));
+        let there = read_bytes(&*tier.open(name).expect("open"));
+        let mut scratch = AlignedBuf::new(0);
         assert!(there == payload.block(0, there.len(), &mut scratch).expect("block"), "{name}");
         assert_eq!(tier.compares(), Some("the MD5 of each request"));
         assert_eq!(tier.unfinished().expect("list"), Some(0));
@@ -91,9 +95,10 @@ fn corrupted_upload_is_caught_even_if_the_store_ignores_newer_checksum_headers()
 fn permissions_to_list_and_abort_uploads_are_optional() {
     let proxy = Proxy::start(servers::s3_port(), |request| {
         let aborts = request.method == "DELETE" && request.target.contains("uploadId=");
-        match lists_uploads(request) || aborts {
-            true => Behavior::Refused(403, "AccessDenied"),
-            false => Behavior::Passes,
+        if lists_uploads(request) || aborts {
+            Behavior::Refused(403, "AccessDenied")
+        } else {
+            Behavior::Passes
         }
     });
     let tier = open(&servers::s3_at(proxy.port));
@@ -280,9 +285,12 @@ fn many_files_are_deleted_with_one_request() {
 
 #[test]
 fn failed_upload_is_aborted_if_it_cannot_be_resumed() {
-    let proxy = Proxy::start(servers::s3_port(), |request| match lists_uploads(request) {
-        true => Behavior::Refused(403, "AccessDenied"),
-        false => Behavior::Passes,
+    let proxy = Proxy::start(servers::s3_port(), |request| {
+        if lists_uploads(request) {
+            Behavior::Refused(403, "AccessDenied")
+        } else {
+            Behavior::Passes
+        }
     });
     let place = servers::s3_at(proxy.port);
     open(&place).put(NAME, &dying()).map(drop).expect_err("it broke off");
@@ -379,9 +387,12 @@ mod long {
 
     #[test]
     fn store_that_rejects_newer_checksums_falls_back_to_md5() {
-        let plan = |request: &Request| match has(request, "x-amz-checksum") {
-            true => Behavior::Refused(400, "InvalidArgument"),
-            false => Behavior::Passes,
+        let plan = |request: &Request| {
+            if has(request, "x-amz-checksum") {
+                Behavior::Refused(400, "InvalidArgument")
+            } else {
+                Behavior::Passes
+            }
         };
         let proxy = survives("B2", plan);
         let checked = |request: &Request| request.is_part() && has(request, "content-md5:");

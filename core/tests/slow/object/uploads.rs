@@ -106,9 +106,12 @@ fn survives_with(
 /// Does this to the first of such requests.
 pub(crate) fn first(such: Such, behavior: Behavior) -> impl Fn(&Request) -> Behavior {
     let done = AtomicBool::new(false);
-    move |request| match such(request) && !done.swap(true, Ordering::Relaxed) {
-        true => behavior,
-        false => Behavior::Passes,
+    move |request| {
+        if such(request) && !done.swap(true, Ordering::Relaxed) {
+            behavior
+        } else {
+            Behavior::Passes
+        }
     }
 }
 
@@ -186,9 +189,10 @@ fn upload_never_reuses_parts_with_different_content() {
 #[test]
 fn interrupted_download_is_retried() {
     let proxy = Proxy::start(servers::s3_port(), |request| {
-        match request.method == "GET" && request.number % 2 == 1 {
-            true => Behavior::AnswerCut,
-            false => Behavior::Passes,
+        if request.method == "GET" && request.number % 2 == 1 {
+            Behavior::AnswerCut
+        } else {
+            Behavior::Passes
         }
     });
     let place = servers::s3_at(proxy.port);

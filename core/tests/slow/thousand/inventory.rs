@@ -324,7 +324,8 @@ fn start_agent(ram: &Path, answers: Answers) -> (Arc<AgentServer>, JoinHandle<()
 
 /// The newest step and the number of its shards, as `tierkeep ls` finds them on a node without any.
 fn list(answers: Answers) -> (u64, usize) {
-    let (disk, ram) = (tempfile::tempdir().unwrap(), common::ram());
+    let disk = tempfile::tempdir().unwrap();
+    let ram = common::ram();
     let (host, served) = start_agent(ram.path(), answers);
     let access = Access::new(Some(ram.path().join("agent.sock").into()), Some(ram.path()));
     let begun = Instant::now();
@@ -339,17 +340,20 @@ fn list(answers: Answers) -> (u64, usize) {
 
 /// An agent of the leader's node, and the leader.
 fn lead(disk: &Path, ram: &Path, answers: Answers) -> (Option<u64>, String) {
-    let (ranks, elsewhere) = (answers.far.ranks, answers.elsewhere.clone());
+    let ranks = answers.far.ranks;
+    let elsewhere = answers.elsewhere.clone();
     let (host, served) = start_agent(ram, answers);
     let mut config = common::config(&disk.join("run"), ram, 0, ranks);
     config.agent = Some(ram.join("agent.sock"));
     config.replicas = Some(0);
     config.attempt_id = Some(Id::random().unwrap());
     let ckpt = Checkpointer::open(config).unwrap();
-    let (begun, before) = (Instant::now(), cpu());
+    let begun = Instant::now();
+    let before = cpu();
     let found = ckpt.begin(&StartOptions::default()).unwrap();
     let others = elsewhere.load(Ordering::Relaxed) as f64 / 1e9;
-    let (took, used) = (begun.elapsed().as_secs_f64(), cpu() - before - others);
+    let took = begun.elapsed().as_secs_f64();
+    let used = cpu() - before - others;
     let took = format!("{took:.3} s, {used:.2} s of a core");
     let begun = Instant::now();
     let across = host.across();
@@ -367,7 +371,8 @@ fn lead(disk: &Path, ram: &Path, answers: Answers) -> (Option<u64>, String) {
 fn rank_0_chooses_the_resume_step_from_the_shards_on_all_nodes() {
     let count = nodes_max();
     let ranks = u32::try_from(count * crate::slow::thousand::ranks_a_node()).unwrap();
-    let (disk, ram) = (tempfile::tempdir().unwrap(), common::ram());
+    let disk = tempfile::tempdir().unwrap();
+    let ram = common::ram();
     // Nothing is anywhere: the record that this makes is the one of the nodes' shards.
     let nothing = FakeCluster { count, ranks, ..FakeCluster::default() };
     let (found, took) = lead(disk.path(), ram.path(), Answers::of(nothing));
@@ -384,7 +389,8 @@ fn rank_0_chooses_the_resume_step_from_the_shards_on_all_nodes() {
     let manifest = answers.far.files(count / 2, 1).into_iter().filter_map(|file| file.bytes);
     println!("manifests of {} bytes", manifest.map(|bytes| bytes.len()).max().unwrap());
     // Another node in the leader's place: it has nothing.
-    let (disk, ram) = (tempfile::tempdir().unwrap(), common::ram());
+    let disk = tempfile::tempdir().unwrap();
+    let ram = common::ram();
     let (found, took) = lead(disk.path(), ram.path(), answers);
     assert_eq!(found, Some(*IN_RAM.iter().max().unwrap()));
     println!("the decision of {ranks} ranks, {count} nodes: {took}");

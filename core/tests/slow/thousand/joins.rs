@@ -38,7 +38,8 @@ mod long {
             }
             let second = begin(&world, &at[1], 1, start);
             let mut request = world.joined.lock().unwrap().take().expect("rank 1 has joined");
-            let (begun, mut bytes) = (cpu(), 0);
+            let begun = cpu();
+            let mut bytes = 0;
             for rank in 2..2 + JOINS {
                 let Some(Ask::Joins(joins)) = &mut request.ask else { panic!("{request:?}") };
                 let join = &mut joins.claims[0];

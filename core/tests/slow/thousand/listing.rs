@@ -16,7 +16,8 @@ mod long {
     #[test]
     fn ls_does_not_read_one_manifest_per_node() {
         let nodes = std::env::var("TIERKEEP_SIM_NODES").map_or(24, |count| count.parse().unwrap());
-        let (at, ranks) = (names(nodes), u32::try_from(nodes).unwrap());
+        let at = names(nodes);
+        let ranks = u32::try_from(nodes).unwrap();
         let world = World::new(&at, Duration::ZERO);
         let job = Job::start(&world, &at, ranks);
         assert_eq!(job.resume(), 0);

@@ -81,7 +81,8 @@ impl World {
     }
 
     pub fn begin(self: &Arc<Self>, name: &str) {
-        let (ram, dir) = (self.ram.path().join(name), self.disk.path().join(name));
+        let ram = self.ram.path().join(name);
+        let dir = self.disk.path().join(name);
         std::fs::create_dir(&ram).unwrap();
         std::fs::create_dir(&dir).unwrap();
         let settings = Settings { ram_bytes_max: Some(1 << 34), ..common::settings(&ram) };
@@ -191,7 +192,8 @@ impl std::fmt::Debug for Sim {
 /// All nodes are on one machine: what is one path for all of them is one for each here.
 fn elsewhere(from: &Machine, to: &Machine, location: &mut wire::Site) {
     let path = String::from_utf8(location.destination.clone()).unwrap();
-    let (from, to) = (from.dir.to_str().unwrap(), to.dir.to_str().unwrap());
+    let from = from.dir.to_str().unwrap();
+    let to = to.dir.to_str().unwrap();
     location.destination = path.replace(from, to).into_bytes();
 }
 
@@ -218,8 +220,10 @@ impl Network for Sim {
     }
 
     fn ask(&self, node: &str, mut request: wire::Request, _: Duration) -> Result<wire::Reply> {
-        let (own, machine) = (self.world.machine(&self.me)?, self.world.machine(node)?);
-        let (kind, bytes) = (kind(&request), request.encoded_len());
+        let own = self.world.machine(&self.me)?;
+        let machine = self.world.machine(node)?;
+        let kind = kind(&request);
+        let bytes = request.encoded_len();
         elsewhere(&own, &machine, request.site.as_mut().unwrap());
         if kind == "Join" {
             *self.world.joined.lock().unwrap() = Some(request.clone());

@@ -206,8 +206,12 @@ impl SimulatedAgents {
     }
 
     fn measure(&mut self, what: &str, agent: &Process) {
-        let (begun, cpu, bytes) = (Instant::now(), agent.cpu(), self.bytes);
-        let (lines, mut most, mut mib) = (agent.log().lines().count(), 0, 0);
+        let begun = Instant::now();
+        let cpu = agent.cpu();
+        let bytes = self.bytes;
+        let lines = agent.log().lines().count();
+        let mut most = 0;
+        let mut mib = 0;
         for _ in 0..30 {
             let before = self.bytes;
             (0..TURNS).for_each(|_| self.turn());
@@ -231,12 +235,15 @@ fn real_agent_runs_among_thousands_of_simulated_agents() {
     let count = std::env::var("TIERKEEP_SWIM_AGENTS").map_or(10_000, |n| n.parse().unwrap());
     assert!(count - count / 100 > GOSSIP_MAX, "so few agents use gossip");
     let mut crowd = SimulatedAgents::new(count - 1);
-    let (begun, agent) = (Instant::now(), Process::start(crowd.socket.local_addr().unwrap()));
+    let begun = Instant::now();
+    let agent = Process::start(crowd.socket.local_addr().unwrap());
     while agent.alive() < count {
         assert!(begun.elapsed() < 120 * SECOND, "it does not join: {}", agent.log());
         crowd.turn();
     }
-    let (took, cpu, kb) = (begun.elapsed(), agent.cpu(), crowd.bytes / 1000);
+    let took = begun.elapsed();
+    let cpu = agent.cpu();
+    let kb = crowd.bytes / 1000;
     println!("one agent of {count} knows all {took:.1?} after its start: {cpu:.2} CPU-s, {kb} kB");
     (0..5 * TURNS).for_each(|_| crowd.turn());
     crowd.measure("at rest", &agent);

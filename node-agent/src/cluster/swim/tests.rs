@@ -195,12 +195,13 @@ fn agents_of_a_large_cluster_discover_each_other() {
     let mut net = if count <= 1000 { started(count) } else { settled(count) };
 
     net.run(Duration::from_secs(20)); // The news has ended.
-    let (sent, begun) = (net.sent, SystemClock.monotonic());
+    let sent = net.sent;
+    let begun = SystemClock.monotonic();
     net.run(Duration::from_secs(20));
     assert!(net.all_know(count), "an agent was lost though none died");
     let each = |total: f64| total / 20.0 / count as f64;
-    let (bytes, cpu) =
-        (each((net.sent - sent) as f64), each((SystemClock.monotonic() - begun).as_secs_f64()));
+    let bytes = each((net.sent - sent) as f64);
+    let cpu = each((SystemClock.monotonic() - begun).as_secs_f64());
     println!("  each sends {:.1} kB/s, and takes {:.3} % of a core", bytes / 1e3, cpu * 100.0);
 
     let lost = count / 100 + 1;
@@ -210,11 +211,13 @@ fn agents_of_a_large_cluster_discover_each_other() {
     let missed = net.until(120, |net| net.all_know(count - lost));
     println!("  {lost} that die at once are missed by all after {missed:.1?}");
 
-    let (_, half) = (net.cut.insert(count / 2), count / 2);
+    let _ = net.cut.insert(count / 2);
+    let half = count / 2;
     let there = |net: &Net, range: std::ops::Range<usize>| {
         net.agents[range].iter().filter(|agent| agent.is_some()).count()
     };
-    let (left, right) = (there(&net, 0..half), there(&net, half..count));
+    let left = there(&net, 0..half);
+    let right = there(&net, half..count);
     let is_apart = |net: &Net| {
         let knows = |(at, agent): (usize, &Option<Swim>)| {
             let expected = if at < half { left } else { right };

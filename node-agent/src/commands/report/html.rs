@@ -58,7 +58,9 @@ fn timeline(data: &Data) -> String {
     let low = data.starts.iter().map(|start| start.resumed_step.unwrap_or(0)).min().unwrap_or(0);
     let high = data.starts.iter().map(|start| start.last_step).max().unwrap_or(0).max(low);
     let y = |step: u64| 80.0 - 76.0 * step.saturating_sub(low) as f64 / (high - low).max(1) as f64;
-    let (mut bars, mut line, mut x) = (String::new(), String::new(), 0.0);
+    let mut bars = String::new();
+    let mut line = String::new();
+    let mut x = 0.0;
     for start in &data.starts {
         let first = start.resumed_step.unwrap_or(0);
         line += &format!("{x:.2},{:.2} ", y(first));
@@ -91,7 +93,8 @@ fn timeline(data: &Data) -> String {
 }
 
 pub(super) fn page(data: &Data) -> String {
-    let (run, headline) = (escape(&data.destination), data.headline());
+    let run = escape(&data.destination);
+    let headline = data.headline();
     let mut html = format!("{HEAD}<title>tierkeep report: {run}</title>\n<h1>{run}</h1>\n");
     html += &format!("<p id=\"goodput\">{headline}</p>\n");
     html.extend(

@@ -36,7 +36,8 @@ pub(crate) fn restore_other_files(
     key: Option<&CheckpointKey>,
     folder: &Path,
 ) -> Result<bool> {
-    let (step, mut is_found) = (key.map_or(0, |key| key.step.0), false);
+    let step = key.map_or(0, |key| key.step.0);
+    let mut is_found = false;
     let mut last_end = None;
     for (node, store) in key.map_or_else(|| Store::all(run), |key| stores(run, key))? {
         let snapshot = store.snapshot(step)?.unwrap_or_default();

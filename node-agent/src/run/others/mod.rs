@@ -76,7 +76,8 @@ impl Others {
     /// `start` is the id of this start, or `None` if the folder may lack stored files.
     pub(super) fn start(store: Arc<Store>, start: Option<String>, scope: Scope) -> Self {
         let (requests, queue) = mpsc::channel();
-        let (recorder, shared) = (Recorder::new(store.clone(), start, &scope), store.clone());
+        let recorder = Recorder::new(store.clone(), start, &scope);
+        let shared = store.clone();
         std::thread::spawn(move || serve(&shared, recorder, scope, &queue));
         Self { requests, store }
     }
@@ -131,7 +132,8 @@ impl Others {
 }
 
 fn serve(store: &Store, mut recorder: Recorder, mut scope: Scope, queue: &mpsc::Receiver<Request>) {
-    let (mut reply, mut logged) = (None::<mpsc::Sender<_>>, HashSet::new());
+    let mut reply = None::<mpsc::Sender<_>>;
+    let mut logged = HashSet::new();
     let mut lookout = Lookout::default();
     let mut requested = SystemClock.monotonic();
     loop {

@@ -141,7 +141,8 @@ fn hold_during_save(
 impl Recorder {
     pub(super) fn new(store: Arc<Store>, start: Option<String>, scope: &Scope) -> Self {
         let began_ns = (SystemClock.unix_ms() - CLOCK_TICK_MS).cast_signed() * 1_000_000;
-        let (top_level, lost) = (TopLevel::of(&scope.folder.path), Files::new());
+        let top_level = TopLevel::of(&scope.folder.path);
+        let lost = Files::new();
         let references = References::default();
         Self {
             store,
@@ -316,8 +317,11 @@ impl Recorder {
         last: &mut Snapshot,
         left: &mut Left,
     ) -> Result<Files> {
-        let (folder, mut files, mut changed) = (&scope.folder.path, Files::new(), Vec::new());
-        let (open, mut busy) = (OnceLock::new(), HashSet::new());
+        let folder = &scope.folder.path;
+        let mut files = Files::new();
+        let mut changed = Vec::new();
+        let open = OnceLock::new();
+        let mut busy = HashSet::new();
         let is_open = |name: &str| {
             let all = open.get_or_init(|| Vec::from_iter(open_files(folder)));
             all.iter().any(|(_, file)| *file == folder.join(name))

@@ -124,7 +124,9 @@ struct Name {
 impl Name {
     fn parse(file: String) -> Option<Self> {
         let mut numbers = file.split('-').map(|part| part.parse::<u64>().ok());
-        let (attempt, serial, step) = (numbers.next()??, numbers.next()??, numbers.next()??);
+        let attempt = numbers.next()??;
+        let serial = numbers.next()??;
+        let step = numbers.next()??;
         Some(Self { attempt: attempt.try_into().ok()?, serial, step, file })
     }
 }
@@ -358,7 +360,8 @@ impl Store {
     }
 
     fn find(&self, step: u64) -> Result<Option<(Name, Vec<u8>)>> {
-        let (reset, names) = (self.last_reset()?, self.names()?.into_iter());
+        let reset = self.last_reset()?;
+        let names = self.names()?.into_iter();
         for name in names.rev().filter(|it| it.step <= step && it.attempt >= reset) {
             match self.read(&name.file)? {
                 Ok(bytes) => return Ok(Some((name, bytes))),
@@ -452,7 +455,8 @@ impl Store {
 
     /// Deletes the snapshots that no step needs, and the chunks that no snapshot needs.
     pub(super) fn collect(&self, attempt: u32, references: &mut References) -> Result<()> {
-        let (names, chunks) = (self.names()?, format!("{}/chunks", self.dir));
+        let names = self.names()?;
+        let chunks = format!("{}/chunks", self.dir);
         let mut unused: HashSet<_> = self.list(&chunks)?.collect();
         let mut steps = BTreeSet::from_iter(self.list("")?.filter_map(|it| parse_step_dir(&it)));
         // The newest directory may be that of an unfinished copy. Those above the job's step are abandoned.

@@ -133,9 +133,10 @@ impl Copies {
             // Its writer may have died during the save, and the command may outlive it for a while.
             let has_shrunk = last.files.get(&name).is_some_and(|it| found.len() < it.entry.bytes());
             let age_ns = now_ns - modified_ns(&found);
-            let is_at_rest = match has_shrunk {
-                true => !scope.has_ended && age_ns >= SHRUNK_QUIET_NS,
-                false => scope.has_ended || age_ns >= QUIET_NS,
+            let is_at_rest = if has_shrunk {
+                !scope.has_ended && age_ns >= SHRUNK_QUIET_NS
+            } else {
+                scope.has_ended || age_ns >= QUIET_NS
             };
             if is_at_rest && scope.periods.has_written(&found) {
                 copies.names.insert(name);

@@ -31,7 +31,9 @@ pub(super) fn encode(to: &mut DescriptorEncoder<'_>, health: Option<&Health>) ->
     };
     family(to, "run_level", "0 ok, 1 warning, 2 critical", of_runs(|run| run.level as u64))?;
     family(to, "run_up", "Whether a trainer is alive", of_runs(|run| run.is_running.into()))?;
-    let (mut problems, mut steps, mut ages) = (Vec::new(), Vec::new(), Vec::new());
+    let mut problems = Vec::new();
+    let mut steps = Vec::new();
+    let mut ages = Vec::new();
     for run in &health.runs {
         for finding in run.findings.iter().filter(|finding| finding.level > Level::Ok) {
             problems

@@ -130,7 +130,8 @@ impl Access {
         dry_run: bool,
         force: bool,
     ) -> Result<Removed> {
-        let (peers, path) = (locate(&tunnel, destination)?, destination.display());
+        let peers = locate(&tunnel, destination)?;
+        let path = destination.display();
         let hold = (!dry_run).then(|| Hold::take(&peers, tunnel.names())).transpose()?;
         let (inventory, mut silent) = Inventory::take(&peers, &tunnel.names());
         refusal(&inventory, &mut silent).map_or(Ok(()), Err)?;
@@ -177,7 +178,8 @@ impl Access {
         let removal = Removal { attempts, unix_ms: SystemClock.unix_ms() };
         let query = Query::Remove { removal, is_late: false };
         // All nodes get it, because any of them may be asked to store a copy.
-        let (mut left, mut failures) = (inventory.nodes().to_vec(), Vec::new());
+        let mut left = inventory.nodes().to_vec();
+        let mut failures = Vec::new();
         for _ in (0..TRIES).filter(|_| !dry_run) {
             failures = failures_of(&query, &peers, &left)?;
             failures.retain(|(node, _)| details.contains_key(node));
@@ -262,7 +264,8 @@ impl Drop for Hold {
 
 /// The run of this process's user or tenant.
 pub(super) fn own(tunnel: &Arc<Tunnel>, destination: &Path) -> Peers {
-    let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+    let uid = rustix::process::geteuid().as_raw();
+    let gid = rustix::process::getegid().as_raw();
     let location = RunLocation { destination: destination.into(), uid, gid, groups: Vec::new() };
     Peers { network: tunnel.clone(), location, cluster: Arc::default() }
 }
@@ -320,14 +323,15 @@ pub(super) fn locate(tunnel: &Arc<Tunnel>, name: &Path) -> Result<Peers> {
 }
 
 fn list(tunnel: &Arc<Tunnel>, named: Option<&Path>) -> Result<(Vec<ClusterRun>, Vec<String>)> {
-    let (nodes, query) =
-        (tunnel.names(), Query::Runs { scope: Scope::All, named: named.map(Into::into) });
+    let nodes = tunnel.names();
+    let query = Query::Runs { scope: Scope::All, named: named.map(Into::into) };
     // Each request names a run, even this one.
     let answers = query.ask::<Vec<RunOnNode>>(&own(tunnel, Path::new("/all")), &nodes)?;
     let mut silent = Vec::from_iter(
         tunnel.members.lost.iter().map(|node| format!("{node}: the node is unreachable")),
     );
-    let (mut runs, mut folders) = (BTreeMap::new(), BTreeSet::new());
+    let mut runs = BTreeMap::new();
+    let mut folders = BTreeSet::new();
     for (node, answer) in nodes.iter().zip(answers) {
         for part in answer
             .inspect_err(|e| silent.push(format!("{node}: {}", e.chain())))

@@ -79,7 +79,8 @@ impl Tunnel {
     fn connect(&self) -> Result<UnixStream> {
         let stream = UnixStream::connect(&self.socket).at("reach the agent at", &self.socket)?;
         check_host_of(&stream, &self.socket, self.token_file.is_some())?;
-        let (token, (oldest, newest)) = (token::read(self.token_file.as_deref())?, PROTOCOLS);
+        let token = token::read(self.token_file.as_deref())?;
+        let (oldest, newest) = PROTOCOLS;
         let hello =
             Some(Hello { oldest, newest, program: program(), token, process: String::new() });
         let greet = || {
@@ -180,7 +181,8 @@ impl Network for Tunnel {
         while let Some(index) = chunks.next() {
             let is_good = self.call(|stream| {
                 let arriving = into.chunk(index).map_err(io::Error::other)?;
-                let (node, ticket) = (node.into(), ticket.to_vec());
+                let node = node.into();
+                let ticket = ticket.to_vec();
                 let chunk = Some(wire::ReaderChunk {
                     node,
                     ticket,

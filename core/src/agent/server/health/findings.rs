@@ -79,9 +79,10 @@ pub(super) fn without_nodes(location: &RunLocation, pointer: Pointer) -> RunHeal
 
 /// For a run whose newest steps are on the nodes of `pointer`, which are all lost.
 pub(super) fn needs_lost_nodes(pointer: &Pointer, older: Option<Survivor>) -> Option<Finding> {
-    let what = match pointer.is_in_ram {
-        true => "the newest steps, which were in RAM,".into(),
-        false => format!("step {}", pointer.checkpoint.step),
+    let what = if pointer.is_in_ram {
+        "the newest steps, which were in RAM,".into()
+    } else {
+        format!("step {}", pointer.checkpoint.step)
     };
     let nodes = list(&pointer.nodes);
     let otherwise = match older {
@@ -91,9 +92,10 @@ pub(super) fn needs_lost_nodes(pointer: &Pointer, older: Option<Survivor>) -> Op
     let advice = format!(
         "bring {nodes} back, and do not wipe any disk. If the shards are gone for good, {otherwise}"
     );
-    let (level, except) = match pointer.has_bucket {
-        true => (Warning, ", except for what the bucket has"),
-        false => (Critical, ""),
+    let (level, except) = if pointer.has_bucket {
+        (Warning, ", except for what the bucket has")
+    } else {
+        (Critical, "")
     };
     let text = format!("{what} cannot be restored without {nodes}{except}");
     finding(level, "unrestorable", text, advice)
@@ -101,7 +103,8 @@ pub(super) fn needs_lost_nodes(pointer: &Pointer, older: Option<Survivor>) -> Op
 
 /// For a run whose lost nodes may have newer steps than the others know of.
 pub(super) fn start_waits(run: &RunHealth) -> Option<Finding> {
-    let (nodes, step) = (list(&run.lost_nodes), run.survives.process?.step);
+    let nodes = list(&run.lost_nodes);
+    let step = run.survives.process?.step;
     let text = format!("a restart waits for {nodes}, which may have newer steps");
     let advice = format!("bring {nodes} back, or {}", fall_back(step));
     finding(Warning, "unrestorable", text, advice)
@@ -133,13 +136,13 @@ pub(super) fn of_certificates(expiry: &BTreeMap<String, u64>, now: u64) -> Optio
 }
 
 pub(super) fn of_silent_nodes(silent: &BTreeMap<String, String>) -> Option<Finding> {
-    let (nodes, why) = (list(silent.keys()), silent.values().next()?);
+    let nodes = list(silent.keys());
+    let why = silent.values().next()?;
     let text = format!("no answer from {nodes}, so the shards there are not counted: {why}");
-    let advice = match why.to_lowercase().contains("certificate") {
-        true => {
-            "renew the certificate that the error is about. All agents need one from the same CA"
-        }
-        false => "check the agent's log and disk there, and the network between the nodes",
+    let advice = if why.to_lowercase().contains("certificate") {
+        "renew the certificate that the error is about. All agents need one from the same CA"
+    } else {
+        "check the agent's log and disk there, and the network between the nodes"
     };
     finding(Warning, "no_answer", text, advice)
 }
@@ -223,11 +226,10 @@ impl Situation<'_> {
             text += &format!(" (missing: {})", list(&away));
             format!("bring {} back, and do not wipe any disk", list(&away))
         };
-        let advice = match self.run.lost_nodes.is_empty() && !away.is_empty() {
-            true => {
-                format!("get {} to answer again. The shards are probably still there", list(&away))
-            }
-            false => format!("{first}. If the shards are gone for good, {otherwise}"),
+        let advice = if self.run.lost_nodes.is_empty() && !away.is_empty() {
+            format!("get {} to answer again. The shards are probably still there", list(&away))
+        } else {
+            format!("{first}. If the shards are gone for good, {otherwise}")
         };
         finding(Critical, "unrestorable", text, advice)
     }
@@ -300,7 +302,8 @@ impl Situation<'_> {
     }
 
     fn node(&self) -> Option<Finding> {
-        let (left, critical) = (self.run.survives.node, &self.run.critical_nodes);
+        let left = self.run.survives.node;
+        let critical = &self.run.critical_nodes;
         let worst = critical.values().min()?;
         let has_replicas = self.located.roster.as_ref().is_some_and(|roster| roster.may_lose(1));
         let leaving: Vec<_> = critical.keys().filter(|node| self.leaving.contains(*node)).collect();
@@ -326,13 +329,15 @@ impl Situation<'_> {
     }
 
     fn power(&self) -> Option<Finding> {
-        let (newest, left) = (self.run.survives.process?, self.run.survives.power);
+        let newest = self.run.survives.process?;
+        let left = self.run.survives.power;
         let is_degraded = !self.run.lost_nodes.is_empty();
         if left == Some(newest) || !(is_degraded || self.lags(left, DURABLE_LAG_MS)) {
             return None;
         }
         let (_, exposure) = self.located.checkpoints.iter().rfind(|it| it.1.missing.is_empty())?;
-        let (step, lacking) = (newest.step, ranks(&exposure.missing_on_disks));
+        let step = newest.step;
+        let lacking = ranks(&exposure.missing_on_disks);
         let text =
             format!("a power cut would {}: no disk has {lacking} of step {step}", cost(left));
         let advice = match (is_degraded, self.run.is_running) {
@@ -362,7 +367,8 @@ impl Situation<'_> {
         let lost = self.sealed(|step, it| Some(step) < self.newest() && !it.missing.is_empty());
         // Nodes apply retention one after the other, so without a lost node this may be a deletion.
         self.run.lost_nodes.first().and(lost.first())?;
-        let ((level, except), nodes) = (self.unless_uploaded(), list(&self.run.lost_nodes));
+        let (level, except) = self.unless_uploaded();
+        let nodes = list(&self.run.lost_nodes);
         let text = format!("the older {} cannot be restored without {nodes}{except}", steps(&lost));
         finding(level, "older_steps_lost", text, format!("bring {nodes} back if you need them"))
     }

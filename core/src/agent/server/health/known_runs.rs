@@ -176,7 +176,8 @@ impl KnownRuns {
 
     /// No node has anything of the run.
     pub(super) fn is_gone(&self, location: &RunLocation) {
-        let (mut state, now) = (locked(&self.state), SystemClock.monotonic());
+        let mut state = locked(&self.state);
+        let now = SystemClock.monotonic();
         let Some(run) = state.runs.get_mut(&run_id(location)) else { return };
         if now > *run.gone_since.get_or_insert(now) + GONE_FOR {
             state.runs.remove(&run_id(location));

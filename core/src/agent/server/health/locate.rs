@@ -53,7 +53,8 @@ impl Located {
     ) -> Result<Self> {
         let [rams, disks] = PeersTier::both(inventory);
         let tiers: [&dyn Tier; 2] = [&rams, &disks];
-        let (mut found, attempts) = (survey(&tiers)?, Attempts::load(&tiers)?);
+        let mut found = survey(&tiers)?;
+        let attempts = Attempts::load(&tiers)?;
         let lineage = lineage_of(&tiers, &found, &attempts)?;
         found.retain(|found| lineage.contains(&found.key) && !found.deleted());
         let marked = marked_on_peers(&[&rams])?.into_iter().chain(marked_on_disks(&[&disks])?);
@@ -93,7 +94,8 @@ impl Located {
                 return Ok(run);
             };
             let listing = found.remove(at);
-            let (key, mut facts) = (&listing.key, BTreeSet::new());
+            let key = &listing.key;
+            let mut facts = BTreeSet::new();
             let mut places = inventory.places(key);
             for (place, checked) in inventory.check_copies(key) {
                 let discard = |copies: &mut Vec<_>| copies.retain(|copy| *copy != place);

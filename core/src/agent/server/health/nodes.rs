@@ -102,7 +102,8 @@ pub(super) fn ask_nodes(
     nodes: &[String],
 ) -> Vec<(String, Result<NodeReport>)> {
     // Every request names a run, although this one is about none.
-    let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+    let uid = rustix::process::geteuid().as_raw();
+    let gid = rustix::process::getegid().as_raw();
     let location = RunLocation { destination: "/health".into(), uid, gid, groups: Vec::new() };
     let peers = Peers { network: network.clone(), location, cluster: node.cluster.clone() };
     ask(&peers, nodes, Some(NODE)).collect()
@@ -157,7 +158,8 @@ fn run_report(run: LocalRun<'_>) -> RunReport {
         run.node.health.known.note(&hosted);
         report.is_running |= hosted.has_live_trainer();
         let Some((record, _)) = hosted.session.running() else { continue };
-        let (rank, attempt) = (hosted.session.storage.config.rank, record.attempt.number);
+        let rank = hosted.session.storage.config.rank;
+        let attempt = record.attempt.number;
         let failure = |(stage, saves)| Failure { node: node.clone(), rank, attempt, stage, saves };
         report.failures.extend(hosted.failed_saves().into_iter().map(failure));
     }

@@ -133,7 +133,8 @@ mod tests {
             for (rank, shard) in (0..).zip(shards.split(' ')) {
                 let mut parts =
                     shard.split('/').map(|part| part.chars().map(String::from).collect());
-                let (in_ram, on_disk) = (parts.next().unwrap(), parts.next().unwrap());
+                let in_ram = parts.next().unwrap();
+                let on_disk = parts.next().unwrap();
                 exposure.add(rank, &Copies { in_ram, on_disk, parity: parts.next() });
             }
             exposure

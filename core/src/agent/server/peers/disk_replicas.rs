@@ -63,7 +63,8 @@ impl NodeState {
         let Some(network) = self.network.get() else { return };
         for run in self.disk_replicas.due(&self.cluster.members(&**network)) {
             // The thread drops the node at once, because a repair may take long and outlive the agent.
-            let (node, checked) = (self.clone(), run.clone());
+            let node = self.clone();
+            let checked = run.clone();
             let check = move || {
                 let acts = node.act_as(checked.location());
                 drop(node);

@@ -49,7 +49,8 @@ pub(super) fn take_inventory(run: LocalRun<'_>, is_for_reader: bool) -> Result<A
 }
 
 pub(super) fn check_shards(run: LocalRun<'_>, check: &wire::CheckShards) -> Result<Answer> {
-    let (kind, key) = (convert::tier_kind(check.tier)?, key_of(check.key.as_ref())?);
+    let kind = convert::tier_kind(check.tier)?;
+    let key = key_of(check.key.as_ref())?;
     let checked = match run.tier(kind) {
         Some(tier) => check_in(&*tier, &key, &ranks_of(&check.ranks)?)?,
         None => Default::default(),

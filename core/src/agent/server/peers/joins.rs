@@ -38,9 +38,12 @@ pub(super) fn admit(
             what: format!("a running lead rank (usually rank 0) of {}", joins.attempt),
         });
     }
-    let (storage, leading) = (&hosted.session.storage, hosted.session.leading());
-    let (attempt, world) = (&record.attempt, storage.config.world);
-    let (known, decisions) = (numbers(&joins.known)?, leader.decisions()?);
+    let storage = &hosted.session.storage;
+    let leading = hosted.session.leading();
+    let attempt = &record.attempt;
+    let world = storage.config.world;
+    let known = numbers(&joins.known)?;
+    let decisions = leader.decisions()?;
     let mut claims = Vec::new();
     for wire::Claim { rank, nonce, node } in &joins.claims {
         if *rank >= world {
@@ -61,9 +64,10 @@ pub(super) fn admit(
             return Err(Error::Fenced { why });
         }
         leading.add_node(claim.node);
-        match world <= CLAIM_FILES_MAX {
-            true => attempt::claim(&*storage.disk, attempt, rank, &claim.writer),
-            false => Ok(()),
+        if world <= CLAIM_FILES_MAX {
+            attempt::claim(&*storage.disk, attempt, rank, &claim.writer)
+        } else {
+            Ok(())
         }
     };
     let admission = |(claim, is_granted)| wire::Admission {

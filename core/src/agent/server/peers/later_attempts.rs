@@ -65,7 +65,8 @@ impl LaterAttempts {
         let Some(network) = self.node.network.get().filter(|it| it.is_settled()).cloned() else {
             return;
         };
-        let (members, mut asked) = (self.node.cluster.members(&*network), locked(&self.asked));
+        let members = self.node.cluster.members(&*network);
+        let mut asked = locked(&self.asked);
         asked.nodes.retain(|node| members.alive.contains(node));
         let new = members.neighbours().filter(|node| !asked.nodes.contains(*node));
         let new: Vec<String> = new.map(String::from).collect();
@@ -89,16 +90,19 @@ impl LaterAttempts {
 
     /// Returns the nodes that did not answer.
     fn ask_for_all_runs(&self, network: &Arc<dyn Network>, nodes: &[String]) -> BTreeSet<String> {
-        let (alive, mut silent) = (alive(&**network), BTreeSet::new());
+        let alive = alive(&**network);
+        let mut silent = BTreeSet::new();
         for location in known_locations(&self.replicas) {
-            let (network, cluster) = (network.clone(), self.node.cluster.clone());
+            let network = network.clone();
+            let cluster = self.node.cluster.clone();
             let peers = Peers { network, location, cluster };
             let ask = || {
                 self.node.act_as(&peers.location)?;
                 let run = self.node.run(&peers.location);
-                match run.live_ranks().is_empty() && is_monitor(run, &alive) {
-                    true => learn_from(&self.node, &peers, nodes),
-                    false => Ok(Vec::new()),
+                if run.live_ranks().is_empty() && is_monitor(run, &alive) {
+                    learn_from(&self.node, &peers, nodes)
+                } else {
+                    Ok(Vec::new())
                 }
             };
             // A thread that has acted as one user cannot act as another.

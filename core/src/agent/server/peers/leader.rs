@@ -42,7 +42,8 @@ pub(super) struct Leader<'a> {
 impl Leader<'_> {
     /// The leader, if it is on this node and has started this attempt.
     pub(super) fn find(self) -> Result<(Arc<HostedRank>, Arc<AttemptRecord>)> {
-        let (attempt, uid) = (self.attempt, self.run.location.uid);
+        let attempt = self.attempt;
+        let uid = self.run.location.uid;
         let absent = || Error::NotFound { what: format!("the leader of {attempt}") };
         let dir = AttemptDir::parse(attempt).ok_or_else(absent)?;
         let leads = |hosted: &Arc<HostedRank>| {
@@ -138,7 +139,8 @@ impl Leader<'_> {
 
     /// Lets the caller wait for the decisions that `news` asks for.
     pub(super) fn listener(self, news: &wire::News, within: Duration) -> Option<Listener> {
-        let (decisions, life) = (self.decisions().ok()?, convert::id(&news.life).ok());
+        let decisions = self.decisions().ok()?;
+        let life = convert::id(&news.life).ok();
         Some(Listener { decisions, life, since: news.since, within })
     }
 }
@@ -174,14 +176,15 @@ fn update_answer(update: DecisionUpdate) -> Answer {
 pub(super) fn check_decision(name: &str, text: Option<&str>) -> Result<()> {
     let good = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     let is_text = |text: &str| (1..=TEXT_BYTES_MAX).contains(&text.len()) && !text.contains('\0');
-    match (1..=NAME_BYTES_MAX).contains(&name.len())
+    if (1..=NAME_BYTES_MAX).contains(&name.len())
         && name.chars().all(good)
         && text.is_none_or(is_text)
     {
-        true => Ok(()),
-        false => Err(Error::invalid(format!(
+        Ok(())
+    } else {
+        Err(Error::invalid(format!(
             "another node sent a coordination record that this agent does not know, perhaps from \
              a newer version: {name:?} is no decision"
-        ))),
+        )))
     }
 }

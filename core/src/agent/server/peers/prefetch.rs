@@ -153,11 +153,13 @@ impl Prefetcher {
         let disk = DiskTier::reader(&self.node.home(&peers.location));
         let own: [&dyn Tier; 2] = [&ram, &disk];
         let answers = NodeAnswers::new(peers.clone(), Inventory::of_others(peers), &own)?;
-        let (mut sources, inventory) = (answers.sources(), answers.inventory.clone());
+        let mut sources = answers.sources();
+        let inventory = answers.inventory.clone();
         sources.tiers.splice(0..0, own);
         sources.own = own.into();
         let (facts, plan) = preview(&sources, sources.attempts()?, Fallback::AnyStep)?;
-        let (parent, attempts) = (plan.ok().and_then(|plan| plan.parent()), facts.attempts);
+        let parent = plan.ok().and_then(|plan| plan.parent());
+        let attempts = facts.attempts;
         let (Some(parent), Some(newest)) = (parent, attempts.newest()) else {
             return Ok((None, silent));
         };

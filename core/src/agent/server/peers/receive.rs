@@ -50,7 +50,8 @@ fn take_offer(
     from: String,
     offer: wire::Offer,
 ) -> Result<Answer> {
-    let (key, rank) = (key_of(offer.key.as_ref())?, Rank(offer.rank));
+    let key = key_of(offer.key.as_ref())?;
+    let rank = Rank(offer.rank);
     let keep: Vec<CheckpointKey> =
         offer.keep.iter().map(|key| key_of(Some(key))).collect::<Result<_>>()?;
     // Only the rank itself says which of its older shards may go. If another node offers this one,
@@ -134,7 +135,8 @@ pub(super) fn confirm(
     run: LocalRun<'_>,
     confirm: &wire::Confirm,
 ) -> Result<Answer> {
-    let (key, rank) = (key_of(confirm.key.as_ref())?, Rank(confirm.rank));
+    let key = key_of(confirm.key.as_ref())?;
+    let rank = Rank(confirm.rank);
     let (_, replica_store) = replicas.store(run.location, rank)?;
     if replica_store.store().0 != confirm.store.as_slice() || !replica_store.holds(&key) {
         return Err(Error::NotFound { what: format!("{key} of {rank}") });
@@ -185,7 +187,8 @@ fn check_room_for_own_slots(run: LocalRun<'_>) -> Result<()> {
     }
     let missing = |hosted: &Arc<HostedRank>| {
         let storage = &hosted.session.storage;
-        let (bytes, made) = (storage.pool.bytes(), storage.pool.inodes().len() as u64);
+        let bytes = storage.pool.bytes();
+        let made = storage.pool.inodes().len() as u64;
         let is_saving = storage.config.saves() && hosted.trainer().is_some();
         let to_make = (storage.config.slots as u64).saturating_sub(made);
         let needs_memory = is_saving && storage.pool.budget().overflow().is_none();

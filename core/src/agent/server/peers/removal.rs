@@ -75,7 +75,8 @@ struct RemovalRecord {
 
 impl RemovalRecord {
     fn is_of(&self, location: &RunLocation) -> bool {
-        let (own, other) = (&self.destination, &location.destination);
+        let own = &self.destination;
+        let other = &location.destination;
         self.user.0 == location.uid
             && (own == other || own.file_name() == other.file_name() && real(own) == real(other))
     }
@@ -94,7 +95,8 @@ impl Removals {
         let mut known = locked(&self.known);
         if !known.iter().any(|it| it.is_of(location) && it.removal == *removal) {
             let RunLocation { destination, uid, gid, groups } = location.clone();
-            let (removal, informed) = (removal.clone(), BTreeSet::new());
+            let removal = removal.clone();
+            let informed = BTreeSet::new();
             known.push(RemovalRecord { destination, user: (uid, gid, groups), removal, informed });
             known.sort_by_key(|it| std::cmp::Reverse(it.removal.unix_ms));
             known.truncate(REMEMBERED_MAX);
@@ -124,7 +126,8 @@ impl Removals {
     /// Begins or ends a hold. When this returns, a trainer has its rank or will wait. The calling thread acts
     /// as the run's owner.
     pub(super) fn hold_starts(&self, run: LocalRun<'_>, id: Id, is_on: bool) {
-        let (dir, now) = (real(&run.location.destination), run.node.clock.monotonic());
+        let dir = real(&run.location.destination);
+        let now = run.node.clock.monotonic();
         let ended = locked(&self.held).extract_if(.., |hold| hold.1 == id).next();
         ended.into_iter().for_each(|(.., gate)| gate.open());
         if is_on {
@@ -200,7 +203,9 @@ impl Removals {
     }
 
     fn delete_run(&self, replicas: &Replicas, run: LocalRun<'_>, removal: &Removal) -> Result<()> {
-        let (dir, home, ram_dir) = (real(&run.location.destination), run.home(), run.ram_dir());
+        let dir = real(&run.location.destination);
+        let home = run.home();
+        let ram_dir = run.ram_dir();
         let in_use = || Error::Shared {
             kind: ErrorKind::Fenced,
             message: format!("a job uses {}: stop it first", run.location.destination.display()),
@@ -242,10 +247,12 @@ impl Removals {
     /// Ends expired holds. Passes removals on to the successors that lack them, on a thread of its own.
     pub(in crate::agent::server) fn pass_on(&self, node: &Arc<NodeState>) {
         locked(&self.held).retain(|(_, _, until, _)| node.clock.monotonic() < *until);
-        let (mut due, mut known) = (locked(&self.due), locked(&self.known));
+        let mut due = locked(&self.due);
+        let mut known = locked(&self.known);
         known.retain(|it| node.clock.unix_ms().abs_diff(it.removal.unix_ms) < REMEMBERED_MS);
         let Some(network) = node.network.get().filter(|_| !known.is_empty()) else { return };
-        let (members, me) = (node.cluster.members(&**network), network.me());
+        let members = node.cluster.members(&**network);
+        let me = network.me();
         let (before, after): (Vec<_>, Vec<_>) = members.alive.iter().partition(|name| **name <= me);
         let others = after.into_iter().chain(before).filter(|name| **name != me);
         let successors: BTreeSet<String> = others.take(SUCCESSORS).cloned().collect();
@@ -253,7 +260,8 @@ impl Removals {
         for it in known.iter_mut() {
             it.informed.retain(|name| successors.contains(name));
             if it.informed != successors && node.clock.monotonic() >= *due {
-                let (destination, (uid, gid, groups)) = (it.destination.clone(), it.user.clone());
+                let destination = it.destination.clone();
+                let (uid, gid, groups) = it.user.clone();
                 let nodes = Vec::from_iter(&successors - &it.informed);
                 work.push((
                     RunLocation { destination, uid, gid, groups },
@@ -298,7 +306,8 @@ impl Removals {
 
 /// Whether this node still has the run as it was before `removal`.
 fn has_missed(run: LocalRun<'_>, removal: &Removal) -> Result<bool> {
-    let (home, ram_dir) = (run.home(), run.ram_dir());
+    let home = run.home();
+    let ram_dir = run.ram_dir();
     let disk = DiskTier::reader(&home);
     let newest = match Attempts::load(&[&disk, &MemoryTier::reader(&ram_dir)])?.newest() {
         Some(record) => Some(record.attempt),

@@ -98,7 +98,8 @@ impl Repairs {
         if lost_ranks.is_empty() {
             return;
         }
-        let (this, turn) = (self.clone(), self.token.clone());
+        let this = self.clone();
+        let turn = self.token.clone();
         let work = move || {
             let _turn = turn;
             for lost_rank in &lost_ranks {
@@ -217,7 +218,8 @@ impl Repairs {
 
     fn repair_rank(&self, lost_rank: &LostRank) {
         let LostRank { place, location, replica_store, owner } = lost_rank;
-        let (run, rank) = (location.destination.display(), Rank(place.1));
+        let run = location.destination.display();
+        let rank = Rank(place.1);
         let repaired = self.node.act_as(location).and_then(|()| self.send_replicas(lost_rank));
         match repaired {
             Ok(copies) if copies.len() >= owner.replicas => {

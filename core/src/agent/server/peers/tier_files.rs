@@ -29,7 +29,8 @@ pub(super) fn list(run: LocalRun<'_>, look: &wire::Look) -> Result<Answer> {
         if let Some(key) = &look.key {
             seen.dir(&key_of(Some(key))?.dir())?;
         }
-        let (address, files) = (tier.address(), seen.files);
+        let address = tier.address();
+        let files = seen.files;
         return Ok(Answer::Seen(wire::Seen { address, files }));
     }
     for dir in [ATTEMPTS, BAD, ROSTER] {
@@ -44,7 +45,8 @@ pub(super) fn list(run: LocalRun<'_>, look: &wire::Look) -> Result<Answer> {
             }
         }
     }
-    let (address, files) = (tier.address(), seen.files);
+    let address = tier.address();
+    let files = seen.files;
     Ok(Answer::Seen(wire::Seen { address, files }))
 }
 

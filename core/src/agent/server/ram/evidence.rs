@@ -172,7 +172,8 @@ impl Evidence {
 
     fn disks_with(&self, key: &CheckpointKey, rank: u32) -> usize {
         let Some((peers, inventory)) = &self.others else { return 0 };
-        let (members, copies) = (peers.members(), inventory.copies_of(key, Rank(rank)).into_iter());
+        let members = peers.members();
+        let copies = inventory.copies_of(key, Rank(rank)).into_iter();
         copies
             .filter(|(node, tier)| *tier == TierKind::Disk && !members.leaving.contains(*node))
             .count()
@@ -199,7 +200,8 @@ impl Evidence {
 
     /// Asks the leader of the newest attempt about `key`. `None`: it cannot tell now.
     fn progress(&self, run: &RunMemory, key: &CheckpointKey) -> Option<EarlierProgress> {
-        let ((peers, _), newest) = (self.others.as_ref()?, self.history.newest.as_ref()?);
+        let (peers, _) = self.others.as_ref()?;
+        let newest = self.history.newest.as_ref()?;
         let led =
             peers.cluster.led(&peers.location).filter(|led| led.record.attempt == newest.attempt);
         if let Some(led) = led {
@@ -223,7 +225,8 @@ impl Evidence {
         run: &RunMemory,
         key: &CheckpointKey,
     ) -> Option<EarlierProgress> {
-        let (attempt, sessions) = (&self.history.newest.as_ref()?.attempt, run.sessions());
+        let attempt = &self.history.newest.as_ref()?.attempt;
+        let sessions = run.sessions();
         let saving = sessions.iter().filter(|hosted| hosted.session.storage.config.saves());
         let mut running = saving.filter_map(|hosted| hosted.session.running());
         match running.find(|(record, _)| record.attempt == *attempt) {
@@ -296,7 +299,8 @@ impl Evidence {
             let is_on_disk = here.sealed && !here.deleted && here.manifests.contains(&Rank(rank));
             return Ok(if is_on_disk { reason.min(Reason::OnDisk) } else { reason });
         };
-        let (members, me) = (peers.members(), peers.network.me());
+        let members = peers.members();
+        let me = peers.network.me();
         let keepers = [source, self.runs_on.get(&rank).map(String::as_str)];
         for (node, tier) in inventory.copies_of(key, Rank(rank)) {
             if members.leaving.contains(node) {

@@ -137,7 +137,8 @@ impl RunMemory {
     /// Finds what the run holds, with its places in the eviction order. Without `requester` the run is idle.
     pub(super) fn assess(&self, scope: Scope, requester: Option<&Requester>) -> Result<Assessment> {
         self.act_as_user()?;
-        let (replicas, history) = (&self.replicas, self.history());
+        let replicas = &self.replicas;
+        let history = self.history();
         let number = history.number();
         self.hand_over(|attempt| attempt < number);
         let (live, gone): (Vec<_>, Vec<_>) =
@@ -181,7 +182,8 @@ impl RunMemory {
         let wants_replicas = live.iter().any(|hosted| hosted.session.storage.replicas() > 0);
         let savers = evidence.history.newest.as_ref().map_or(&[][..], |newest| &newest.savers);
         for (rank, store) in stores {
-            let (owner, source) = (store.owner(), store.source());
+            let owner = store.owner();
+            let source = store.source();
             let protects = |owner: &ReplicaOwner| {
                 is_current(owner) && (!live.is_empty() || evidence.may_be_alive(&owner.node, rank))
             };
@@ -219,11 +221,11 @@ impl RunMemory {
                 if (is_own && is_newest) || is_needed {
                     continue;
                 }
-                let reason = match is_protection && evidence.history.relies_on(&key) {
-                    true if reason != Reason::Deleted => {
-                        evidence.place_of_protection(&key, Some(rank))
-                    }
-                    _ => reason,
+                let protects = is_protection && evidence.history.relies_on(&key);
+                let reason = if protects && reason != Reason::Deleted {
+                    evidence.place_of_protection(&key, Some(rank))
+                } else {
+                    reason
                 };
                 found.holdings.push(Allocation { reason, key: Some(key), holder: holder.clone() });
             }
@@ -253,7 +255,8 @@ impl RunMemory {
 
         // The ranks of a new start fetch their shards, and the leader of a dead one writes them to disk.
         let has = |reason: Reason| found.holdings.iter().any(|held| held.reason == reason);
-        let (has_last, has_duplicate) = (has(Reason::LastCopy), has(Reason::Duplicate));
+        let has_last = has(Reason::LastCopy);
+        let has_duplicate = has(Reason::Duplicate);
         let is_flushed = live.is_empty() && (has_last || has_duplicate) && evidence.ask_to_flush();
         let is_fetched = |held: &Allocation| held.reason == Reason::LastCopy && held.key == parent;
         let is_starting = evidence.may_be_led() && found.holdings.iter().any(is_fetched);
@@ -271,7 +274,8 @@ impl RunMemory {
         found: &mut Assessment,
     ) -> Result<()> {
         let Some((record, persister)) = hosted.session.running() else { return Ok(()) };
-        let (pool, rank) = (&hosted.session.storage.pool, hosted.session.storage.config.rank);
+        let pool = &hosted.session.storage.pool;
+        let rank = hosted.session.storage.config.rank;
         // Some steps were never due for disk. Nobody will save a newer one, so the newest goes there now.
         persister.flush_now();
         let is_durable = hosted.may_free_slots();
@@ -329,7 +333,8 @@ impl RunMemory {
             hosted.session.running().is_none_or(|(_, persister)| persister.is_restoring())
         };
         let reads_own_shard = || {
-            let (newest, parent) = (history.newest.as_ref()?, history.parent()?);
+            let newest = history.newest.as_ref()?;
+            let parent = history.parent()?;
             let before = Attempts::load(&[&self.ram()]).ok()?.find_or_rebuild(&parent.attempt)?;
             let all_save = live.iter().all(|hosted| hosted.session.storage.config.saves());
             Some(all_save && before.savers == newest.savers && !before.replicated)
@@ -356,7 +361,8 @@ impl RunMemory {
     /// Frees `holding`, unless it has come into use since it was assessed. If it has to go to disk first and
     /// cannot, returns why it stays.
     pub(super) fn evict(&self, holding: &Allocation) -> Result<Eviction> {
-        let (key, mut reason) = (holding.key.as_ref(), holding.reason);
+        let key = holding.key.as_ref();
+        let mut reason = holding.reason;
         // The session itself decides about its slots.
         if reason.needs_disk() && !matches!(holding.holder, Holder::Session(_)) {
             let Ok(_writing) = self.writing.try_lock() else { return Ok(Eviction::Writing) };
@@ -404,7 +410,8 @@ impl RunMemory {
                 "parity data is stored in RAM only, and cannot be written to disk",
             ));
         };
-        let (home, rank) = (self.node.home(&self.location), Rank(*rank));
+        let home = self.node.home(&self.location);
+        let rank = Rank(*rank);
         // A write would create the directory of a deleted run again.
         if self.location.destination.to_str().is_some_and(is_url) || !home.exists() {
             return Err(Error::invalid("the run has no directory on this node's disk"));

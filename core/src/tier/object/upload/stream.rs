@@ -112,9 +112,10 @@ impl Upload<'_> {
                 }
                 Ok(()) => {
                     drop(feed);
-                    match self.wire.collects() {
-                        true => task.answer(None),
-                        false => task.answer(Some(self.stalled)),
+                    if self.wire.collects() {
+                        task.answer(None)
+                    } else {
+                        task.answer(Some(self.stalled))
                     }
                 }
                 Err(e) => {
@@ -149,7 +150,8 @@ impl Upload<'_> {
             return Ok(Digest::Crc32(crc));
         }
         let _room = wait(room_to_upload(self.address.bucket(), self.payload.block_bytes()));
-        let (mut md5, mut scratch) = (Md5::new(), AlignedBuf::new(1));
+        let mut md5 = Md5::new();
+        let mut scratch = AlignedBuf::new(1);
         let hashed = self.blocks(offset, len, &mut scratch, &mut |bytes| {
             md5.update(bytes);
             Ok(ControlFlow::Continue(()))

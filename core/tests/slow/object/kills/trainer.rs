@@ -37,8 +37,10 @@ fn bucket() -> Place {
 }
 
 pub(super) fn live(place: &Path) {
-    let (rank, world) = (number("TIERKEEP_TEST_RANK") as u32, number("TIERKEEP_TEST_WORLD") as u32);
-    let (steps, back) = (number("TIERKEEP_TEST_STEPS"), number("TIERKEEP_TEST_BACK_TO"));
+    let rank = number("TIERKEEP_TEST_RANK") as u32;
+    let world = number("TIERKEEP_TEST_WORLD") as u32;
+    let steps = number("TIERKEEP_TEST_STEPS");
+    let back = number("TIERKEEP_TEST_BACK_TO");
     let lockstep = number("TIERKEEP_TEST_LOCKSTEP") == 1;
     let pause = Duration::from_micros(number("TIERKEEP_TEST_STEP_MICROS"));
     let sizes = [number("TIERKEEP_TEST_BYTES") as usize, 13, 0];
@@ -98,16 +100,14 @@ fn is_open(save: &mut Save, place: &Path, rank: u32) -> bool {
 
 /// Collects in the bucket for as long as it lives.
 pub(super) fn collect(keep_last: &str) {
-    let (place, policy) = (
-        bucket(),
-        Policy {
-            keep_last: keep_last.parse().expect("keep_last"),
-            every: 1,
-            keep_every: None,
-            keep_hours: None,
-            abandoned: number("TIERKEEP_TEST_ABANDONED") == 1,
-        },
-    );
+    let place = bucket();
+    let policy = Policy {
+        keep_last: keep_last.parse().expect("keep_last"),
+        every: 1,
+        keep_every: None,
+        keep_hours: None,
+        abandoned: number("TIERKEEP_TEST_ABANDONED") == 1,
+    };
     loop {
         let elsewhere = Path::new("/nowhere");
         let opened = Reader::open_with(Path::new(&place.url), Some(elsewhere), &place.options);

@@ -37,8 +37,8 @@ use crate::{
 
 impl Access {
     pub(super) fn remove_here(&self, run: &Path, dry_run: bool, force: bool) -> Result<Removed> {
-        let (home, ram_dir) =
-            (config::home(&self.ram_root, run), config::ram_dir(&self.ram_root, run));
+        let home = config::home(&self.ram_root, run);
+        let ram_dir = config::ram_dir(&self.ram_root, run);
         check_path(run, &home, &ram_dir).map_err(|e| Error::invalid(e.chain()))?;
         // An unreadable folder would hide the run and its locks.
         DiskTier::reader(&home).list("_locks")?;
