@@ -437,7 +437,10 @@ impl PeerLane {
                 // The next save needs the slot of this step, so it must not wait for nodes
                 // that are not there.
                 if self.is_superseded(key) {
-                    let why = format!("a newer step was saved; {}", who());
+                    let why = format!(
+                        "it has too few replicas, and a newer step needs its turn: {}",
+                        who()
+                    );
                     return Err(Error::unavailable(why));
                 }
                 self.context.clock.pause(AGAIN);

@@ -215,9 +215,9 @@ impl Planner<'_> {
         is_due
     }
 
-    /// Once the step that the job stops after is complete in RAM, no save needs a slot any more. So the bucket
-    /// takes the steps `on_way_to_disk` without waiting for the disk, which may outlast the grace period.
-    /// Returns whether that has happened now.
+    /// Once the step that the job stops after is complete in RAM, no save needs a slot any more. So the
+    /// bucket takes the steps `on_way_to_disk` without waiting for the disk, which may outlast the grace
+    /// period. Returns whether that has happened now.
     pub(super) fn read_slots_at_stop(self, ledger: &mut Ledger, on_way_to_disk: &[u64]) -> bool {
         let is_stopping = self.schedule.last().is_some_and(|last| ledger.in_ram >= Some(last));
         let has_both = self.config.bucket.is_some() && !self.config.is_bucket_only();

@@ -408,7 +408,7 @@ mod tests {
 
     /// A job that resumes on it would wait for an answer from the lost one.
     #[tokio::test]
-    async fn new_agent_is_not_told_of_one_that_gossip_has_missed() {
+    async fn new_agent_does_not_learn_of_one_that_gossip_has_missed() {
         let first = settings("a", &[]);
         let a = Cluster::join(first.clone(), BTreeMap::new()).await.unwrap();
         let lost = tokio::runtime::Runtime::new().unwrap();

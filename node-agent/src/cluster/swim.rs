@@ -39,7 +39,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tierkeep::util::backoff::Backoff;
 
-use super::{FORGET, live::key};
+use super::FORGET;
 
 /// How long a probe may take before other agents are asked to probe the same one.
 const PROBE_RTT: Duration = Duration::from_millis(400);
@@ -349,8 +349,8 @@ impl Swim {
         let known = self.foca.iter_membership_state();
         let mut members: Vec<&SwimMember> = known.filter(differs).collect();
         if !self.missed.is_empty() {
-            let is_missed = |known: &SwimMember| self.missed.contains(&key(&known.id().agent));
-            members.retain(|known| known.state() == State::Down || !is_missed(known));
+            let is_missed = |agent: &Agent| self.missed.contains(&(agent.name.clone(), agent.life));
+            members.retain(|known| known.state() == State::Down || !is_missed(&known.id().agent));
         }
         if members.len() > ANSWER_MAX {
             // Whole parts, from any one on: a part is asked for until none of its members is missing.

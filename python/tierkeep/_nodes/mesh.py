@@ -213,11 +213,13 @@ class Mesh:
             otherwise = "Or do not ask for agents or replicas, because the nodes share the folder"
         else:
             otherwise = "Or save to a folder that all nodes share"
+        ports = "open some ports for TCP and UDP and name them, as in TIERKEEP_JOB_PORTS=9180-9189"
+        if given := os.environ.get("TIERKEEP_JOB_PORTS"):
+            ports = f"open the ports of TIERKEEP_JOB_PORTS={given} for TCP and UDP"
         return UnavailableError(
             f"{self._identity['name']} ({self._identity['address']}) cannot reach the job's agent "
-            f"on {node['name']} at {_endpoint(node)} by {how}. If a firewall is between them, open "
-            "some ports for TCP and UDP and name them, as in TIERKEEP_JOB_PORTS=9180-9189. If that "
-            f"is the wrong network, set TIERKEEP_SOCKET_IFNAME. {otherwise}"
+            f"on {node['name']} at {_endpoint(node)} by {how}. If a firewall is between them, "
+            f"{ports}. If that is the wrong network, set TIERKEEP_SOCKET_IFNAME. {otherwise}"
         )
 
 

@@ -6,7 +6,7 @@
 //! - Runs without any checkpoint on disk go first, because they have the most to lose.
 //! - A run whose disk hangs does not keep the others waiting. Each run has its share of the time.
 //! - A checkpoint is reported as durable only if it is sealed.
-//! - A drain beside a job that trains on waits for the step that was newest at the call, and for no later one.
+//! - A drain beside a job that trains on waits for the step that was newest at the call, not for later ones.
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 

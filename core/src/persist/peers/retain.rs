@@ -102,7 +102,7 @@ impl PeerLane {
             };
             let ask = Ask::Release(release);
             let answer = self.peers.ask_batched(&node, "release".into(), BatchWait::NONE, ask);
-            // A node frees nothing if it does not answer, or if it has the resumed step from an earlier start.
+            // A node frees nothing if it does not answer, or has the resumed step from an earlier start.
             // It is asked again after the next step.
             if answer.is_ok() && self.context.is_own(key) {
                 locked(&self.state).holders.remove(&node);
