@@ -76,7 +76,7 @@ impl Persister {
     pub(crate) fn skip(&self, save: &Save, why: &SkipReason) {
         let log = &self.context.event_log;
         let step = save.step();
-        let text = format!("step {step}: {why}");
+        let text = format!("step {step} is not saved: {why}");
         let mut probe = locked(&self.probe);
         add(&log.counters.saves_skipped, 1);
         save.skip(why);

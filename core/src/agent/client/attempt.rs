@@ -87,7 +87,11 @@ impl AgentAttempt {
         let why = SkipReason::NoAgent;
         let event_log = &self.shared.context.event_log;
         add(&event_log.counters.saves_skipped, 1);
-        event_log.warn("skipped", Some(save.step()), format!("step {}: {why}", save.step()));
+        event_log.warn(
+            "skipped",
+            Some(save.step()),
+            format!("step {} is not saved: {why}", save.step()),
+        );
         save.skip(&why);
     }
 }
