@@ -25,7 +25,7 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    /// `step` is sealed in the bucket.
+    /// The round of `step` has sealed it in the bucket.
     pub(super) fn arrive_in_bucket(&mut self, step: u64) {
         self.bucket.arrive(step);
         if Some(step) > self.disk.sealed {

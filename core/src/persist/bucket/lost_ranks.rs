@@ -58,7 +58,7 @@ impl BucketLane {
         }
         tracing::info!("a node of the job is gone; {key} is in the bucket now");
         context.outcomes().set_upload(step, Outcome::Reached);
-        context.ledger().arrive_in_bucket(step);
+        context.ledger().bucket.arrive(step);
         state.rescue = Rescue { sealed: Some(step), ..Rescue::default() };
         context.notifier.notify();
     }
