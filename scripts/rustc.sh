@@ -5,6 +5,10 @@ case " $* " in
     # In the core's unit tests, the standard library checks the calls of unsafe code. cargo has no profile for them.
     set -- "$@" -C debug-assertions=on
     ;;
+*" --crate-name tierkeep "*)
+    # The other tests have no debug assertions, which would be too slow.
+    set -- "$@" --cfg check_invariants
+    ;;
 esac
 # The demo needs no clippy, and another version than the pinned one has other lints.
 pinned=$(sed -n 's/^channel = "1\.\([0-9]*\).*/\1/p' "$(dirname "$0")/../rust-toolchain.toml")

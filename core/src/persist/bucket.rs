@@ -34,7 +34,7 @@ use self::progress::{AGAIN, BucketProgress, BucketTransfer};
 use super::{
     activity,
     context::{PersistContext, Turn},
-    ledger::Stage,
+    ledger::Event,
     outcome::Outcome,
     plan::slots::{LaneState, Priority, Want},
     save::{Level, Save},
@@ -80,9 +80,11 @@ impl BucketLane {
         target: BucketTarget,
     ) -> Self {
         let BucketTarget { tier, settings, first, sealed } = target;
-        context.ledger().bucket.sealed = sealed;
+        if let Some(step) = sealed {
+            context.apply(Event::Arrived(Level::Object, step));
+        }
         if let Some(step) = first {
-            context.ledger().bucket.add(step);
+            context.apply(Event::ParentWaits(step));
         }
         let state = Mutex::default();
         Self { context, shards, tier, settings, state, failures: Failures::default() }
@@ -94,13 +96,13 @@ impl BucketLane {
         let chosen = decisions.chosen(Lane::Bucket)?;
         let outcome = chosen.map(|step| decisions.was_in_bucket(step)).transpose()?.flatten();
         if let Some(step) = chosen {
-            self.context.ledger().bucket.choose(step);
+            self.context.apply(Event::Began(Level::Object, step));
         }
-        let plan = self.context.plan();
         let found = survey(&[&*self.context.disk])?.into_iter();
         let own = found.filter(|found| self.context.is_own(&found.key) && found.sealed());
         let mut due = Vec::from_iter(
-            own.map(|found| found.key.step.0).filter(|step| plan.is_due_for_bucket(*step)),
+            own.map(|found| found.key.step.0)
+                .filter(|step| self.context.ask(|plan| plan.is_due_for_bucket(*step))),
         );
         if self.context.config.is_lone() {
             // No decision says how far the uploads were. The backlog has the kept steps.
@@ -108,23 +110,23 @@ impl BucketLane {
         }
         locked(&self.state).now =
             chosen.filter(|_| outcome.is_none()).map(|step| self.transfer(step));
+        let backlog = self.context.backlog_for_bucket();
         let mut ledger = self.context.ledger();
-        for step in self.context.backlog_for_bucket().into_iter().chain(due) {
-            plan.owe(&mut ledger, step);
+        for step in backlog.into_iter().chain(due) {
+            ledger.apply(Event::Owed(step));
         }
         match chosen.zip(outcome) {
             // The attempt's record shows the parent as it was before its upload.
-            Some((step, StepOutcome::Whole)) if self.context.is_parent(step) => {
-                ledger.bucket.arrive(step)
+            Some((step, StepOutcome::Whole)) if ledger.start.parent == Some(step) => {
+                ledger.apply(Event::Arrived(Level::Object, step));
             }
-            Some((step, StepOutcome::Whole)) => ledger.bucket.forget(step),
-            Some((step, StepOutcome::GivenUp(_))) => ledger.bucket.fail(step),
+            Some((step, StepOutcome::Whole)) => ledger.apply(Event::Found(step)),
+            Some((step, StepOutcome::GivenUp(_))) => {
+                ledger.apply(Event::Failed(Level::Object, step));
+            }
             None => {}
         }
-        plan.prune(&mut ledger);
-        if self.context.config.leads() && !ledger.bucket.steps_at(&[Stage::Passed]).is_empty() {
-            ledger.uploads.collect_after = chosen;
-        }
+        ledger.apply(Event::Resumed);
         Ok(())
     }
 
@@ -197,7 +199,7 @@ impl BucketLane {
             (self.chosen(), state.now.is_some(), state.trouble.is_some())
         };
         if !self.context.is_bucket_only()
-            || !self.context.plan().is_due_for_bucket(step)
+            || !self.context.ask(|plan| plan.is_due_for_bucket(step))
             || Some(step) <= chosen
         {
             return Want::Nothing;
@@ -216,7 +218,7 @@ impl BucketLane {
         let since = state.since_choice(self.context.clock.monotonic());
         state.now.is_some()
             || ledger.uploads.collect_after.is_some()
-            || self.context.plan().is_time_to_upload(&ledger, since)
+            || ledger.plan().is_time_to_upload(since)
     }
 
     /// The leader chooses the next step for the bucket, and the other ranks read its choice.
@@ -248,22 +250,20 @@ impl BucketLane {
             }
         }
         let mut state = locked(&self.state);
-        let mut ledger = self.context.ledger();
-        ledger.bucket.choose(step);
-        self.context.plan().prune(&mut ledger);
+        self.context.apply(Event::Began(Level::Object, step));
         state.chosen_at = Some(self.context.clock.monotonic());
-        ledger.uploads.saves.get(&step).iter().for_each(|save| save.set_due(Level::Object));
+        self.context.awaited.get(step).iter().for_each(|save| save.set_due(Level::Object));
         if let Some(old) = state.now.replace(self.transfer(step)) {
-            ledger.uploads.doubtful.insert(old.step);
+            self.context.awaited.lock().doubtful.insert(old.step);
         }
         Ok(true)
     }
 
     fn skip_round(&self, step: u64) {
         self.warn_too_slow(step);
-        let column = &mut self.context.ledger().bucket;
-        column.choose(step);
-        column.lose(step);
+        let mut ledger = self.context.ledger();
+        ledger.apply(Event::Began(Level::Object, step));
+        ledger.apply(Event::Lost(Level::Object, step));
     }
 
     /// Decides the saves of steps before the chosen one: the bucket has them, or they
@@ -273,8 +273,8 @@ impl BucketLane {
         let running = locked(&self.state).now.as_ref().map(|now| now.step);
         let mut older: Vec<Save> = self
             .context
-            .ledger()
-            .uploads
+            .awaited
+            .lock()
             .saves
             .range(..=chosen)
             .map(|(_, save)| save.clone())
@@ -283,15 +283,12 @@ impl BucketLane {
         for save in &older {
             let step = save.step();
             let outcome = self.outcome_of_older(step, chosen)?;
-            let mut ledger = self.context.ledger();
-            ledger.uploads.saves.remove(&step);
-            ledger.uploads.doubtful.remove(&step);
             match outcome {
-                Outcome::Reached => ledger.arrive_in_bucket(step),
+                Outcome::Reached => self.context.apply(Event::Uploaded(step)),
                 Outcome::Failed(_) => add(&self.context.event_log.counters.object_failed, 1),
                 _ => {}
             }
-            drop(ledger);
+            self.context.awaited.remove(step);
             self.context.outcomes().set(save, Level::Object, outcome);
         }
         Ok(!older.is_empty())
@@ -302,7 +299,7 @@ impl BucketLane {
         if recorded.is_some() {
             return Ok(Outcome::of(step, Some(chosen), recorded));
         }
-        let is_doubtful = self.context.ledger().uploads.doubtful.contains(&step);
+        let is_doubtful = self.context.awaited.lock().doubtful.contains(&step);
         let is_there = self.sealed() == Some(step) // A drain has uploaded it already.
             || (is_doubtful && TierListing::of(&*self.tier, &self.context.key_of(step))?.sealed);
         Ok(if is_there { Outcome::Reached } else { Outcome::Passed(chosen) })
@@ -387,15 +384,15 @@ impl BucketLane {
             let mut state = locked(&self.state);
             state.now.take_if(|now| now.step == step);
             let mut ledger = self.context.ledger();
-            ledger.uploads.collect_after = self.context.config.leads().then_some(step);
+            ledger.apply(Event::RoundEnded(step));
             if *outcome == StepOutcome::Whole {
-                ledger.arrive_in_bucket(step);
+                ledger.apply(Event::Uploaded(step));
                 state.trouble = None;
             } else {
-                ledger.bucket.fail(step);
-                self.context.plan().prune(&mut ledger);
+                ledger.apply(Event::Failed(Level::Object, step));
             }
-            ledger.uploads.saves.remove(&step)
+            drop(ledger);
+            self.context.awaited.remove(step)
         };
         let counters = &self.context.event_log.counters;
         match outcome {

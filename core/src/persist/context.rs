@@ -6,7 +6,7 @@
 use std::{
     path::PathBuf,
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -15,9 +15,9 @@ use std::{
 use super::{
     earlier::{EarlierSteps, ShardSources},
     kept::{KeptSteps, Reason},
-    ledger::{Ledger, Source},
+    ledger::{Event, LockedLedger, Schedule, SharedLedger, Source},
+    awaited::AwaitedUploads,
     plan::Planner,
-    schedule::Schedule,
     turns::{Thread, Turns},
     waits::Waits,
 };
@@ -34,7 +34,7 @@ use crate::{
         clock::{Deadline, SharedClock},
         events::EventLog,
         file_server::FileServer,
-        notify::{Notifier, locked},
+        notify::Notifier,
     },
 };
 
@@ -64,8 +64,8 @@ pub(crate) struct PersistContext {
     pub(crate) notifier: Arc<Notifier>,
     /// This is the trainer's own process, not an agent.
     pub(crate) is_embedded: bool,
-    pub(crate) ledger: Mutex<Ledger>,
-    pub(crate) schedule: Schedule,
+    pub(crate) ledger: SharedLedger,
+    pub(crate) awaited: AwaitedUploads,
     pub(crate) kept: KeptSteps,
     pub(crate) earlier: EarlierSteps,
     pub(crate) sources: ShardSources,
@@ -225,28 +225,31 @@ impl PersistContext {
         Ok(())
     }
 
-    pub(super) fn plan(&self) -> Planner<'_> {
-        Planner {
-            config: &self.config,
-            schedule: &self.schedule,
-            kept: &self.kept,
-            earlier: &self.earlier,
-            parent: self.record.parent.map(|parent| parent.step),
-            is_spread: self.decisions.is_spread(),
-            is_embedded: self.is_embedded,
-        }
+    /// Locks the ledger. Take no other lock meanwhile, and call no other method of this type.
+    pub(super) fn ledger(&self) -> LockedLedger<'_> {
+        self.ledger.lock()
     }
 
-    /// Locks the ledger. It follows the schedule, so a stop or a drain only has to change that.
-    pub(super) fn ledger(&self) -> MutexGuard<'_, Ledger> {
-        let mut ledger = locked(&self.ledger);
-        self.plan().follow_schedule(&mut ledger);
-        ledger
+    pub(super) fn apply(&self, event: Event) {
+        self.ledger().apply(event);
+    }
+
+    /// Asks the planner, while the ledger is locked.
+    pub(super) fn ask<T>(&self, question: impl FnOnce(Planner<'_>) -> T) -> T {
+        question(self.ledger().plan())
+    }
+
+    /// What a stop or a drain has added to the schedules so far.
+    pub(super) fn schedule(&self) -> Schedule {
+        self.ledger().schedule
     }
 
     /// Records that an upload could read `step`. Returns whether the bucket is owed it.
     pub(super) fn note_readable(&self, step: u64, source: Source) -> bool {
-        let is_owed = self.plan().note_readable(&mut self.ledger(), step, source);
+        let mut ledger = self.ledger();
+        ledger.apply(Event::Readable(step, source));
+        let is_owed = ledger.plan().is_wanted_in_bucket(step, source);
+        drop(ledger);
         if is_owed {
             self.notifier.notify();
         }
@@ -255,7 +258,7 @@ impl PersistContext {
 
     /// The checkpoints that must stay on disk for their upload or, without a disk, in RAM.
     pub(super) fn owed_to_bucket(&self) -> Vec<CheckpointKey> {
-        let steps = self.plan().owed(&self.ledger());
+        let steps = self.ask(|plan| plan.owed());
         steps.into_iter().map(|step| self.key_of(step)).collect()
     }
 

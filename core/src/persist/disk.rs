@@ -36,7 +36,7 @@ use super::{
     activity,
     context::PersistContext,
     disk_replicas::stand_in::StandIn,
-    ledger::{Source, Stage},
+    ledger::{Event, Source, Stage},
     outcome::Outcome,
     peers::PeerLane,
     save::Level,
@@ -159,17 +159,18 @@ impl DiskLane {
         };
         self.mark_sealed_shards(step);
         let mut state = locked(&self.state);
-        self.context.ledger().disk.chosen = Some(step);
+        self.context.apply(Event::Began(Level::Disk, step));
         // This node's mark does not show that the disks have all shards.
         state.parent_waits |= self.context.is_parent(step);
         if sealed || deleted == Some(step) {
-            self.context.ledger().disk.sealed = Some(step);
+            self.context.apply(Event::Arrived(Level::Disk, step));
         } else if gave_up {
-            self.context.ledger().disk.set(step, Stage::Failed);
+            self.context.apply(Event::Failed(Level::Disk, step));
         } else {
             state.now = Some(self.transfer(step));
         }
-        self.context.settle_backlog(|other| other < step || (other == step && state.now.is_none()));
+        let first_open = if state.now.is_none() { step.saturating_add(1) } else { step };
+        self.context.apply(Event::LeftBacklog(0..first_open));
         Ok(())
     }
 
@@ -506,12 +507,14 @@ impl DiskLane {
             let (before, chosen) = {
                 let mut state = locked(&self.state);
                 state.now.take_if(|now| now.step == step);
-                let column = &mut self.context.ledger().disk;
-                (column.sealed.replace(step), column.chosen)
+                let mut ledger = self.context.ledger();
+                let before = ledger.disk.sealed;
+                ledger.apply(Event::Arrived(Level::Disk, step));
+                (before, ledger.disk.chosen)
             };
             // Before the shards are unlocked: a close in between would find nothing left to wait for.
             self.context.note_readable(step, Source::Usual);
-            self.context.settle_backlog(|other| other <= step);
+            self.context.apply(Event::LeftBacklog(0..step.saturating_add(1)));
             // The thread that sends replicas still needs the shard that it is sending.
             let sent = self.peers.as_ref().and_then(|peers| peers.now()).unwrap_or(u64::MAX);
             let newest = shards.newest_step();

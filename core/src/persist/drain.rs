@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use super::Persister;
+use super::{Persister, ledger::Event};
 use crate::util::notify::locked;
 
 /// After a copy ahead of the schedule, the next one waits this many times as long as that copy took.
@@ -32,8 +32,8 @@ impl Persister {
         let shards = self.shards.lock(); // The step stays the newest one until the ledger has it.
         let Some(newest) = shards.newest.clone() else { return };
         let step = newest.step.0;
-        let is_new = self.context.schedule.expedite(step);
-        self.context.plan().follow_schedule(&mut self.context.ledger());
+        let is_new = !self.context.schedule().is_expedited(step);
+        self.context.apply(Event::Expedited(step));
         drop(shards);
         self.context.resuming.end();
         if let Some(older) = self.disk.protected_in_slot().filter(|key| key.step < newest.step) {
@@ -53,18 +53,13 @@ impl Persister {
     /// at once. Later ones pause in between: a node may stay cordoned for days, and must not slow down all
     /// the others.
     pub(crate) fn leave(&self, is_draining: bool) {
-        let before = self.context.schedule.set_draining(is_draining);
-        if !is_draining {
-            if before {
-                *locked(&self.pace) = Pace::default();
-                self.context.schedule.clear_expedited();
-                self.context.notifier.notify();
-            }
-            return;
-        }
-        if !before && let Some(step) = self.sealed() {
-            self.context.plan().catch_up_now(&mut self.context.ledger(), step);
+        if self.context.schedule().is_draining != is_draining {
+            *locked(&self.pace) = Pace::default();
+            self.context.apply(Event::Draining(is_draining));
             self.context.notifier.notify();
+        }
+        if !is_draining {
+            return;
         }
         let now = self.context.clock.monotonic();
         let (there, is_busy) = if self.context.is_bucket_only() {

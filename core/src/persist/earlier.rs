@@ -19,7 +19,6 @@ use crate::{
     cluster::{Peers, inventory::Inventory},
     format::paths::{AttemptDir, CheckpointKey},
     tier::Tier,
-    util::notify::locked,
 };
 
 /// What a rank knows about the checkpoints of earlier starts.
@@ -29,18 +28,11 @@ pub(crate) struct EarlierSteps {
     pub(super) parent_has_other_savers: bool,
     /// The saving ranks of earlier starts, as far as they were read.
     savers: Mutex<BTreeMap<AttemptDir, Arc<[u32]>>>,
-    /// After a restart of its agent, that of a single rank includes steps of this start.
-    backlog: Mutex<BTreeMap<u64, BacklogStep>>,
 }
 
 impl EarlierSteps {
     pub(crate) fn new(parent_has_other_savers: bool) -> Self {
         Self { parent_has_other_savers, ..Self::default() }
-    }
-
-    /// The entry of the backlog.
-    pub(super) fn get(&self, step: u64) -> Option<BacklogStep> {
-        locked(&self.backlog).get(&step).cloned()
     }
 }
 

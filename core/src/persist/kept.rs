@@ -1,7 +1,7 @@
 //! Kept steps: those that retention keeps whatever their age. A lane that is slower than the saves skips
 //! other steps, but not these, because retention can only keep what has arrived.
 //!
-//! `catalog::holds` says which steps those are, and `marking` tells the other ranks. This module has the
+//! `catalog::holds` says which steps those are, and `marking` tells the other ranks. The `ledger` has the
 //! marks. A step that is marked needlessly costs one copy, and nothing else.
 //!
 //! # Invariants
@@ -10,7 +10,7 @@
 //! - A kept step that waits for its lane holds its slot for half of `slot_wait` at most. So a tier that hangs
 //!   costs that step, and not the saves after it.
 //! - The leader warns of each kept step that a lane skips.
-//! - No other lock is taken while the marks are locked.
+//! - Only the ledger is locked while [`KeptSteps`] is.
 
 mod marking;
 
@@ -22,7 +22,6 @@ use crate::{
         holds::{Hold, Holds, holds_if_stored},
         notes,
     },
-    cluster::decisions::Lane,
     config::{
         best::KeepBest,
         retention::{Rules, Score},
@@ -33,8 +32,8 @@ use crate::{
     util::notify::locked,
 };
 
-/// How many of the newest marks a rank remembers, besides those that still keep their steps.
-const MARKS_MAX: usize = 1024;
+/// For so many steps a rank remembers since when saves have asked for their slots.
+const ASKED_MAX: usize = 1024;
 
 /// Why a step is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,7 +56,7 @@ pub(crate) enum Reason {
 }
 
 impl Reason {
-    const MARKED: [Self; 5] =
+    pub(super) const MARKED: [Self; 5] =
         [Self::Best, Self::LateBest, Self::LastFinite, Self::Pinned, Self::Promoted];
 
     /// The mark of a step with `hold`. Released agents know no other words, so a new hold is `Promoted`.
@@ -108,8 +107,6 @@ impl Reason {
 
 #[derive(Debug, Default)]
 struct KeptState {
-    /// False: the reason has ended, because the pin was removed or better steps came.
-    marks: BTreeMap<(u64, Reason), bool>,
     /// The steps of this start that have a hold.
     held: BTreeMap<CheckpointKey, Head>,
     /// When a save first asked for the slot of a kept step.
@@ -132,38 +129,21 @@ pub(crate) fn head_in(tiers: &[&dyn Tier], key: &CheckpointKey, rank: u32) -> He
     tiers.iter().find_map(read).map(|bytes| Head::of(&bytes)).unwrap_or_default()
 }
 
-/// The kept steps that one rank knows of.
+/// What one rank needs in order to mark steps, and to apply their marks.
 #[derive(Debug, Default)]
 pub(crate) struct KeptSteps(Mutex<KeptState>);
 
 impl KeptSteps {
-    /// Adds a mark, unless this rank knows it.
-    pub(super) fn add(&self, step: u64, reason: Reason) {
-        let KeptState { marks, newly_due, .. } = &mut *locked(&self.0);
-        if marks.contains_key(&(step, reason)) {
-            return;
-        }
-        if matches!(reason, Reason::Best | Reason::Promoted) {
-            newly_due.push(step);
-        }
-        marks.insert((step, reason), true);
-        if marks.len().is_multiple_of(MARKS_MAX)
-            && let Some(&last_old) = marks.keys().nth_back(MARKS_MAX)
-        {
-            marks.retain(|mark, holds| {
-                *mark > last_old || (*holds && Reason::MARKED.contains(&mark.1))
-            });
-        }
-    }
-
-    /// Says whether the reason of a known mark holds.
-    fn set(&self, step: u64, reason: Reason, holds: bool) {
-        locked(&self.0).marks.entry((step, reason)).and_modify(|mark| *mark = holds);
-    }
-
-    /// Adds a step of the start `record`, and returns the holds of that start's steps.
-    fn judge(&self, step: u64, head: Head, rules: &Rules, record: &AttemptRecord) -> Holds {
-        let KeptState { marks, held, .. } = &mut *locked(&self.0);
+    /// Adds a step of the start `record`. Returns the holds of that start's steps, and the steps that are no
+    /// longer among the best.
+    fn judge(
+        &self,
+        step: u64,
+        head: Head,
+        rules: &Rules,
+        record: &AttemptRecord,
+    ) -> (Holds, Vec<u64>) {
+        let held = &mut locked(&self.0).held;
         let known = held.entry(CheckpointKey::new(Step(step), &record.attempt)).or_default();
         known.has_non_finite |= head.has_non_finite;
         notes::add(&mut known.meta, head.meta);
@@ -173,32 +153,10 @@ impl KeptSteps {
         // The resumed step has no score here, so it keeps the mark from its own start.
         let is_ranked =
             |head: &Head| rules.best.iter().any(|it| it.score(&head.meta, false).is_some());
-        for (displaced, _) in held.iter().filter(|(key, head)| is_ranked(head) && !is_best(*key)) {
-            for reason in [Reason::Best, Reason::LateBest] {
-                marks.entry((displaced.step.0, reason)).and_modify(|holds| *holds = false);
-            }
-        }
+        let displaced = held.iter().filter(|(key, head)| is_ranked(head) && !is_best(*key));
+        let displaced = displaced.map(|(key, _)| key.step.0).collect();
         held.retain(|key, _| holds.contains_key(key));
-        holds
-    }
-
-    /// Whether `step` is due for `lane` even if the schedule leaves it out.
-    pub(super) fn is_due(&self, lane: Lane, step: u64) -> bool {
-        let marks = &locked(&self.0).marks;
-        marks.contains_key(&(step, Reason::Best))
-            || marks.contains_key(&(step, Reason::Promoted))
-            || (lane == Lane::Disk && marks.contains_key(&(step, Reason::LastFinite)))
-    }
-
-    pub(super) fn is_promoted(&self, step: u64) -> bool {
-        locked(&self.0).marks.contains_key(&(step, Reason::Promoted))
-    }
-
-    /// Whether the automatic schedule keeps `step` out of `lane`.
-    pub(super) fn is_left_out(&self, lane: Lane, step: u64) -> bool {
-        let marks = &locked(&self.0).marks;
-        marks.contains_key(&(step, Reason::OnlyRam))
-            || (lane == Lane::Bucket && marks.contains_key(&(step, Reason::NoUpload)))
+        (holds, displaced)
     }
 
     /// The scores of this start's held steps.
@@ -212,17 +170,11 @@ impl KeptSteps {
         std::mem::take(&mut locked(&self.0).newly_due)
     }
 
-    /// The first of the step's marks whose reason still holds.
-    pub(super) fn reason(&self, step: u64) -> Option<Reason> {
-        let marks = &locked(&self.0).marks;
-        Reason::MARKED.into_iter().find(|reason| marks.get(&(step, *reason)) == Some(&true))
-    }
-
     /// For how long saves have asked for the slot of `step`. The first call starts the count.
     pub(super) fn asked_for(&self, step: u64, now: Duration) -> Duration {
         let asked_at = &mut locked(&self.0).asked_at;
         let since = *asked_at.entry(step).or_insert(now);
-        if asked_at.len() > MARKS_MAX {
+        if asked_at.len() > ASKED_MAX {
             asked_at.pop_first();
         }
         now.saturating_sub(since)
@@ -235,18 +187,6 @@ mod tests {
     use crate::{catalog::attempt::tests::record, config::best::Mode};
 
     #[test]
-    fn best_step_stays_kept_however_many_saves_an_outage_lasts() {
-        let kept = KeptSteps::default();
-        kept.add(1, Reason::Best);
-        for step in 2..10_000 {
-            kept.add(step, Reason::OnlyRam);
-            assert!(kept.is_left_out(Lane::Disk, step));
-        }
-        assert_eq!(kept.reason(1), Some(Reason::Best));
-        assert!(locked(&kept.0).marks.len() < 2 * MARKS_MAX);
-    }
-
-    #[test]
     fn step_counts_among_the_n_best_unless_n_others_have_an_equal_or_better_metric() {
         for (mode, sign) in [(Mode::Min, 1.0), (Mode::Max, -1.0)] {
             let kept = KeptSteps::default();
@@ -256,7 +196,7 @@ mod tests {
             let good = (1..).zip(values).filter(|(step, v)| {
                 let mut head = Head::default();
                 head.meta.metrics.insert("m".into(), sign * v);
-                let holds = kept.judge(*step, head, &rules, &record(1, None, false));
+                let (holds, _) = kept.judge(*step, head, &rules, &record(1, None, false));
                 holds.last_key_value().unwrap().1.contains(&Hold::Best)
             });
             assert_eq!(good.map(|(step, _)| step).collect::<Vec<_>>(), [1, 3, 6, 8]);

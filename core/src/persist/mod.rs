@@ -35,6 +35,7 @@
 
 pub(crate) mod bucket;
 pub(crate) mod activity;
+mod awaited;
 pub(crate) mod context;
 mod disk;
 pub(crate) mod disk_replicas;
@@ -43,7 +44,7 @@ pub(crate) mod earlier;
 mod follower;
 mod idle;
 pub(crate) mod kept;
-mod ledger;
+pub(crate) mod ledger;
 pub(crate) mod only_slot;
 pub(crate) mod outage;
 pub(crate) mod peers;
@@ -52,7 +53,6 @@ mod plan;
 mod promotion;
 mod resume;
 pub mod save;
-mod schedule;
 pub(crate) mod shards;
 mod slot_reuse;
 pub(crate) mod slot_wait;
@@ -74,6 +74,7 @@ use self::{
     disk::DiskLane,
     disk_replicas::DiskReplicaTarget,
     earlier::BacklogStep,
+    ledger::Event,
     outcome::Outcome,
     peers::{PeerLane, PeerTarget},
     save::{Level, Save},
@@ -204,19 +205,19 @@ impl Persister {
     /// The job stops after `step`, which all ranks know or will learn from the same record. That step and
     /// any later one go to disk.
     pub(crate) fn stop_after(&self, step: u64) {
-        if !self.context.schedule.stop_after(step) {
+        if self.is_last(step) {
             return;
         }
+        self.context.apply(Event::Stop(step));
         for save in self.shards.lock().saves() {
             self.mark_due(save);
         }
-        self.context.plan().catch_up_now(&mut self.context.ledger(), step);
         self.context.notifier.notify();
     }
 
     /// True for the step that the job stops after, and for any later one.
     pub(crate) fn is_last(&self, step: u64) -> bool {
-        self.context.schedule.is_last(step)
+        self.context.schedule().is_last(step)
     }
 
     /// Marks in `save` the tiers that the step is due for, and fails the levels that it will never reach.
@@ -323,11 +324,8 @@ impl Persister {
         let has_moved = self.watch_ram()?;
         let mut shards = self.shards.lock(); // No step is sealed on disk while this is held.
         let steps = BTreeSet::from_iter(shards.complete_steps().chain(self.disk.now()));
-        if self
-            .context
-            .plan()
-            .read_slots_at_stop(&mut self.context.ledger(), &Vec::from_iter(steps))
-        {
+        if self.context.ask(|plan| plan.begins_to_read_slots()) {
+            self.context.apply(Event::InSlots(Vec::from_iter(steps)));
             self.context.notifier.notify();
         }
         if !shards.judged {
@@ -413,7 +411,7 @@ impl Persister {
             if !matches!(completeness, Completeness::Missing(_)) {
                 self.context.read_marks()?;
                 self.apply_new_marks()?;
-                if self.context.kept.is_due(Lane::Disk, step.0) {
+                if self.context.ledger().marks.is_due(Lane::Disk, step.0) {
                     self.mark_due(&shard.save); // The mark may be another rank's.
                 }
             }

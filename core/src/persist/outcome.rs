@@ -61,7 +61,7 @@ impl PersistContext {
 }
 
 impl Outcomes<'_> {
-    /// False if the level stays open. Takes neither the ledger's lock nor that of the shards.
+    /// False if the level stays open. The shards may be locked.
     pub(super) fn set(self, save: &Save, level: Level, outcome: Outcome<'_>) -> bool {
         let step = save.step();
         let skipped = |why: &str| Error::Skipped { step: Step(step), why: why.into() };
@@ -101,12 +101,12 @@ impl Outcomes<'_> {
     fn report_passed(self, save: &Save, level: Level, newer: u64) -> String {
         let Self(context) = self;
         let step = save.step();
-        let plan = context.plan();
+        let minutes = context.ask(|plan| plan.upload_minutes());
         let counters = &context.event_log.counters;
-        match (level, plan.upload_minutes()) {
-            (Level::Disk, _) if plan.is_due_for_disk(step) => {
+        match (level, minutes) {
+            (Level::Disk, _) if context.ask(|plan| plan.is_due_for_disk(step)) => {
                 add(&counters.disk_passed_over, 1);
-                if let Some(reason) = plan.why_kept(Lane::Disk, step) {
+                if let Some(reason) = context.ask(|plan| plan.why_kept(Lane::Disk, step)) {
                     let what = format!(
                         "the disk skips it, because step {newer} could not wait any longer: check the \
                          disk with `tierkeep doctor`"
@@ -117,7 +117,7 @@ impl Outcomes<'_> {
                     "skipped for disk because the disk is slower than the saves, and step {newer} is newer"
                 )
             }
-            (Level::Disk, _) if context.kept.is_left_out(Lane::Disk, step) => {
+            (Level::Disk, _) if context.ledger().marks.is_left_out(Lane::Disk, step) => {
                 "skipped for disk by every=\"auto\"".into()
             }
             (Level::Disk, _) => {
@@ -143,7 +143,7 @@ impl Outcomes<'_> {
             Some(0) => self.leave_out(save, Level::Peer, "because replicas = 0"),
             Some(_) => save.set_due(Level::Peer),
         }
-        if self.0.plan().is_due_for_disk(save.step()) {
+        if self.0.ask(|plan| plan.is_due_for_disk(save.step())) {
             save.set_due(Level::Disk);
         }
         if self.0.is_bucket_only() {
@@ -163,12 +163,15 @@ impl Outcomes<'_> {
             return self.leave_out(save, Level::Object, "because the run has none");
         };
         let step = save.step();
-        let plan = context.plan();
-        let is_final = plan.may_reopen_last() && context.schedule.is_last(step);
-        if is_final || context.kept.is_due(Lane::Bucket, step) {
+        let ledger = context.ledger();
+        let is_final = ledger.plan().may_reopen_last() && ledger.schedule.is_last(step);
+        let is_marked = ledger.marks.is_due(Lane::Bucket, step);
+        let is_due = ledger.plan().is_due_for_bucket(step);
+        let is_certain = ledger.plan().is_certain_for_bucket(step);
+        drop(ledger);
+        if is_final || is_marked {
             save.reopen_bucket(if context.is_bucket_only() { Level::Ram } else { Level::Disk });
         }
-        let is_due = plan.is_due_for_bucket(step);
         // The leader's metric is known here when the step is complete in RAM.
         let may_become_best = config.keep_best.is_some()
             && config.saves()
@@ -182,22 +185,19 @@ impl Outcomes<'_> {
             self.leave_out(save, Level::Object, &why);
         } else if save.is_pending(Level::Object) {
             // With a schedule by time, the leader's clock decides which step is due.
-            if plan.is_certain_for_bucket(step) || (is_due && is_final) {
+            if is_certain || (is_due && is_final) {
                 save.set_due(Level::Object);
             }
-            context.ledger().uploads.saves.insert(step, save.clone());
+            context.awaited.lock().saves.insert(step, save.clone());
         }
     }
 
     /// Called when `step` is complete in RAM, so that all ranks' marks of it are known.
     pub(super) fn apply_marks(self, step: u64) {
-        let mut ledger = self.0.ledger();
-        let undecided =
-            ledger.uploads.saves.get(&step).filter(|save| !save.is_due(Level::Object)).cloned();
-        if !self.0.plan().is_due_for_bucket(step) {
-            ledger.uploads.saves.remove(&step);
+        let undecided = self.0.awaited.get(step).filter(|save| !save.is_due(Level::Object));
+        if !self.0.ask(|plan| plan.is_due_for_bucket(step)) {
+            self.0.awaited.remove(step);
         }
-        drop(ledger);
         if let Some(save) = undecided {
             self.mark_due_for_bucket(&save);
         }
@@ -205,8 +205,7 @@ impl Outcomes<'_> {
 
     /// The same as [`set`](Self::set) for the save that waits for the upload of `step`, if one does.
     pub(super) fn set_upload(self, step: u64, outcome: Outcome<'_>) {
-        let save = self.0.ledger().uploads.saves.get(&step).cloned();
-        if let Some(save) = save {
+        if let Some(save) = self.0.awaited.get(step) {
             self.set(&save, Level::Object, outcome);
         }
     }
@@ -220,7 +219,7 @@ impl Outcomes<'_> {
         for save in in_slots {
             self.set(save, Level::Ram, Outcome::Ended(fenced));
         }
-        let uploads = std::mem::take(&mut self.0.ledger().uploads.saves);
+        let uploads = std::mem::take(&mut self.0.awaited.lock().saves);
         for save in uploads.values() {
             self.set(save, Level::Object, Outcome::Ended(fenced));
         }

@@ -41,6 +41,7 @@ use super::{
     activity,
     context::{PersistContext, Turn},
     disk_replicas::DiskReplicaTarget,
+    ledger::Event,
     outcome::Outcome,
     save::{Level, Save},
     shards::RamShards,
@@ -152,7 +153,9 @@ impl PeerLane {
         let marked = marked_on_peers(&[&*context.ram]).unwrap_or_default();
         let own = marked.into_iter().rfind(|key| context.is_own(key));
         let recorded = context.decisions.newest_on_peers().unwrap_or_default();
-        context.ledger().peers.sealed = recorded.max(own.map(|key| key.step.0));
+        if let Some(step) = recorded.max(own.map(|key| key.step.0)) {
+            context.apply(Event::Arrived(Level::Peer, step));
+        }
         let state = Mutex::new(ReplicaProgress { holders, ..ReplicaProgress::default() });
         Self {
             context,
@@ -299,7 +302,7 @@ impl PeerLane {
             self.first_to_send()?
         } else {
             let complete = Vec::from_iter(self.shards.lock().complete_steps());
-            self.context.plan().next(&self.context.ledger(), Level::Peer, &complete)
+            self.context.ask(|plan| plan.next(Level::Peer, &complete))
         };
         let Some(step) = next else { return Ok(false) };
         // The outcome of the older step may have arrived together with this choice.
@@ -314,7 +317,7 @@ impl PeerLane {
         let (old, older) = {
             let shards = self.shards.lock();
             let mut state = locked(&self.state);
-            self.context.ledger().peers.chosen = Some(step);
+            self.context.apply(Event::Began(Level::Peer, step));
             let old = state.now.replace(ReplicaTransfer { step, deadline, own_done: false });
             let older = shards.shards.range(..step).map(|(_, shard)| shard.save.clone());
             (old, older.collect::<Vec<Save>>())
@@ -587,7 +590,7 @@ impl PeerLane {
             (state.trouble, state.refusal) = (false, None);
             let parent = self.context.record.parent.map(|parent| parent.key());
             let before = self.complete().or(parent);
-            self.context.ledger().peers.sealed = Some(step);
+            self.context.apply(Event::Arrived(Level::Peer, step));
             // If an older step was still kept, it remains the one to keep: every holder was asked to keep it
             // until now.
             state.unsure.take().map(|(older, _)| older).or(before)

@@ -24,7 +24,7 @@ impl Persister {
             Some(Depth::Bucket) | None => return Ok(plan),
         };
         context.decisions.retention.record_mark(plan.step, reason.word())?;
-        context.kept.add(plan.step, reason);
+        context.add_mark(plan.step, reason);
         Ok(plan)
     }
 
@@ -46,7 +46,7 @@ impl Persister {
         } else {
             record()?;
         }
-        self.context.kept.add(step, Reason::Promoted);
+        self.context.add_mark(step, Reason::Promoted);
         self.apply_mark(step)
     }
 
@@ -54,8 +54,8 @@ impl Persister {
     pub(super) fn watch_promoted(&self) -> Result<bool> {
         let Some(step) = self.newest().map(|key| key.step.0) else { return Ok(false) };
         let is_due = match &self.bucket {
-            Some(_) => self.context.plan().is_certain_for_bucket(step),
-            None => self.context.plan().is_scheduled(step),
+            Some(_) => self.context.ask(|plan| plan.is_certain_for_bucket(step)),
+            None => self.context.ask(|plan| plan.is_scheduled(step)),
         };
         if self.context.config.leads() && !is_due {
             self.context.read_marks()?;

@@ -22,7 +22,7 @@ impl Persister {
         let step = save.step();
         let outcomes = self.context.outcomes();
         if self.bucket.is_some() {
-            self.context.ledger().uploads.doubtful.insert(step);
+            self.context.awaited.lock().doubtful.insert(step);
         }
         self.mark_due(save);
         let is_complete = self.shards.lock().shards.get_mut(&step).map(|shard| {

@@ -21,7 +21,7 @@ use std::{
 pub(super) use self::completeness::Completeness;
 use super::{
     context::PersistContext,
-    ledger::Source,
+    ledger::{Event, Source},
     outcome::Outcome,
     save::{Level, Save},
 };
@@ -152,7 +152,7 @@ impl RamShards {
         if self.context.is_bucket_only() {
             self.context.note_readable(step, Source::Usual);
         }
-        self.context.ledger().in_ram = Some(state.newest_step());
+        self.context.apply(Event::InRam(state.newest_step()));
     }
 
     /// Notes that `key` is complete in RAM.

@@ -43,7 +43,7 @@ impl Persister {
             return false;
         };
         let in_bucket = self.bucket.as_ref().and_then(|bucket| bucket.rescued()) == Some(step);
-        let is_due = || self.context.plan().is_due_for_bucket(step);
+        let is_due = || self.context.ask(|plan| plan.is_due_for_bucket(step));
         (in_bucket || (self.disk.rescued() == Some(step) && !is_due()))
             && self.peers.as_ref().is_some_and(|peers| peers.lost_node().is_some())
     }
@@ -87,7 +87,7 @@ impl Persister {
 
     /// Whether the job was asked to stop.
     pub(crate) fn is_stopping(&self) -> bool {
-        self.context.schedule.last().is_some()
+        self.context.schedule().last.is_some()
     }
 
     pub(crate) fn is_fenced_by_us(&self) -> bool {

@@ -14,8 +14,9 @@ use crate::{
     ids::Rank,
     persist::{
         kept::pin_follows_schedule,
-        ledger::{Source, Stage},
+        ledger::{Event, Source, Stage},
         plan::Claim,
+        save::Level,
     },
     util::notify::locked,
 };
@@ -35,7 +36,7 @@ impl BucketLane {
         let mut misses = 0;
         for key in self.passed().into_iter().rev() {
             if self.tier.open(&key.file(SEAL)).is_ok() {
-                self.context.ledger().bucket.arrive(key.step.0);
+                self.context.apply(Event::Arrived(Level::Object, key.step.0));
             } else {
                 misses += 1;
             }
@@ -61,7 +62,7 @@ impl BucketLane {
         keys.extend(self.passed());
         for key in keys.iter().rev().filter(|key| key.step.0 <= ended) {
             if is_there(key) {
-                self.context.ledger().bucket.forget(key.step.0);
+                self.context.apply(Event::Found(key.step.0));
             } else if lineage.contains(key)
                 && let Err(e) = self.catch_up_on(key)
             {
@@ -92,7 +93,7 @@ impl BucketLane {
         if source == Source::OtherDisk || (!here.deleted && (here.sealed || may_be_elsewhere)) {
             match self.send_all(key) {
                 Ok(()) => {
-                    self.context.ledger().bucket.forget(step);
+                    self.context.apply(Event::Found(step));
                     self.context.notifier.notify(); // The disk may delete it now.
                     return Ok(());
                 }
@@ -102,13 +103,14 @@ impl BucketLane {
                 Err(e) => return Err(e),
             }
         }
-        let has_expired = self.context.plan().claim(step, Stage::Passed) == Claim::WhileOnDisk
-            && !self.context.plan().is_left_to_leader(step)
+        let has_expired = self.context.ask(|plan| plan.claim(step, Stage::Passed))
+            == Claim::WhileOnDisk
+            && !self.context.ask(|plan| plan.is_left_to_leader(step))
             && !self.context.is_bucket_only();
         if !has_expired {
             self.warn_too_slow(step);
         }
-        self.context.ledger().bucket.lose(step);
+        self.context.apply(Event::Lost(Level::Object, step));
         Ok(())
     }
 

@@ -19,7 +19,9 @@ use crate::{
 impl BucketLane {
     /// For the leader: uploads the shards of `step` for those of the `missing` ranks that have closed.
     pub(super) fn send_for_closed(&self, step: u64, missing: &[u32]) -> Result<()> {
-        if self.settings.every_minutes.is_none() || self.context.plan().ignores_clock(step) {
+        if self.settings.every_minutes.is_none()
+            || self.context.ask(|plan| plan.ignores_clock(step))
+        {
             return Ok(());
         }
         let context = &self.context;

@@ -9,7 +9,7 @@
 
 use super::{BucketLane, is_worth_retrying};
 use crate::{
-    persist::{context::Turn, turns::Thread},
+    persist::{context::Turn, ledger::Event, turns::Thread},
     util::notify::locked,
 };
 
@@ -33,7 +33,7 @@ impl BucketLane {
                 }
             });
         });
-        self.context.ledger().uploads.collect_after = None;
+        self.context.apply(Event::Collected(u64::MAX));
     }
 
     /// For the end of a job: how to free the deleted steps, if they take more room than the newest ones.
@@ -77,7 +77,7 @@ impl BucketLane {
                 self.warn_away(step, "could not delete older checkpoints in the bucket", &e);
             }
         }
-        self.context.ledger().uploads.collect_after.take_if(|newest| *newest == step);
+        self.context.apply(Event::Collected(step));
         self.context.notifier.notify();
         Turn::Moved
     }

@@ -13,7 +13,7 @@ use crate::{
     error::Result,
     format::paths::{CheckpointKey, SEAL},
     ids::Rank,
-    persist::{earlier::in_charge::assign, outcome::Outcome},
+    persist::{earlier::in_charge::assign, ledger::Event, outcome::Outcome, save::Level},
     util::{backoff::Backoff, notify::locked},
 };
 
@@ -46,7 +46,7 @@ impl BucketLane {
         let later = Vec::from_iter(self.shards.lock().shards.range(step..).map(|it| *it.0));
         // A new rank has no slot with the step that it resumed from.
         let mut steps = later.into_iter().chain(context.is_parent(step).then_some(step));
-        let is_due = steps.any(|step| context.plan().is_due_for_bucket(step));
+        let is_due = steps.any(|step| context.ask(|plan| plan.is_due_for_bucket(step)));
         let Some(survivors) = is_due.then(survivors).flatten() else { return };
         let sent = self.send_with(&key, &survivors);
         let mut state = locked(&self.state);
@@ -58,7 +58,7 @@ impl BucketLane {
         }
         tracing::info!("a node of the job is gone; {key} is in the bucket now");
         context.outcomes().set_upload(step, Outcome::Reached);
-        context.ledger().bucket.arrive(step);
+        context.apply(Event::Arrived(Level::Object, step));
         state.rescue = Rescue { sealed: Some(step), ..Rescue::default() };
         context.notifier.notify();
     }

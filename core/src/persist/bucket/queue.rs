@@ -6,7 +6,7 @@ use crate::{
     error::Result,
     persist::{
         kept::Reason,
-        ledger::{Source, Stage},
+        ledger::{Event, Source},
         plan::Urgency,
         save::Level,
     },
@@ -16,7 +16,7 @@ use crate::{
 impl BucketLane {
     /// Why this lane must not skip `step`, if it must not.
     pub(super) fn why_kept(&self, step: u64) -> Option<Reason> {
-        self.context.plan().why_kept(Lane::Bucket, step)
+        self.context.ask(|plan| plan.why_kept(Lane::Bucket, step))
     }
 
     /// For the leader: reserves the step to upload now, if there is one.
@@ -25,15 +25,14 @@ impl BucketLane {
             return None; // Those steps are older, and may have to come here too.
         }
         let since = locked(&self.state).since_choice(self.context.clock.monotonic());
-        let plan = self.context.plan();
         let mut ledger = self.context.ledger();
-        if !plan.is_time_to_upload(&ledger, since) {
+        let plan = ledger.plan();
+        if !plan.is_time_to_upload(since) {
             return None;
         }
-        plan.prune(&mut ledger);
-        let next = plan.next(&ledger, Level::Object, &[])?;
+        let next = plan.next(Level::Object, &[])?;
         let urgency = plan.urgency(ledger.bucket.newest_waiting()?);
-        ledger.bucket.set(next, Stage::Reserved);
+        ledger.apply(Event::Reserved(next));
         let waiting = ledger.bucket.waiting();
         drop(ledger);
         for step in waiting.into_iter().take_while(|step| *step < next) {
@@ -41,7 +40,7 @@ impl BucketLane {
                 Urgency::Training | Urgency::Stopping => break,
                 Urgency::Draining => "it is not in the bucket yet, because the node",
                 Urgency::Exiting => {
-                    self.context.ledger().bucket.set(step, Stage::Postponed);
+                    self.context.apply(Event::Postponed(step));
                     "it stays on disk until the next start uploads it, because the job"
                 }
             };
@@ -62,9 +61,7 @@ impl BucketLane {
         let waiting = self.context.ledger().bucket.waiting();
         for step in waiting {
             if self.context.decisions.was_step_skipped(Lane::Bucket, step)? {
-                let mut ledger = self.context.ledger();
-                ledger.bucket.lose(step);
-                ledger.uploads.urgent.take_if(|urgent| *urgent == step);
+                self.context.apply(Event::Lost(Level::Object, step));
             }
         }
         Ok(())
@@ -74,9 +71,9 @@ impl BucketLane {
     pub(in crate::persist) fn warn_too_slow(&self, step: u64) {
         let Some(reason) = self.why_kept(step) else { return };
         let mut ledger = self.context.ledger();
-        if let Some(row) = ledger.bucket.row(step).filter(|row| !row.is_reported) {
-            row.is_reported = true;
-            let what = if row.source == Source::OtherDisk {
+        if ledger.bucket.is_unreported(step) {
+            ledger.apply(Event::Reported(step));
+            let what = if ledger.bucket.source(step) == Source::OtherDisk {
                 "it was deleted before its upload, because the disks had no room for new steps: free \
                  some space, and check the bucket with `tierkeep doctor`"
             } else {

@@ -124,7 +124,7 @@ impl BucketLane {
         let shard =
             if is_here { reader.shard(key, rank)? } else { self.context.find_shard(key, rank)? };
         let identity = &shard.manifest().identity;
-        let save = self.context.ledger().uploads.saves.get(&key.step.0).cloned();
+        let save = self.context.awaited.get(key.step.0);
         let full_payload = shard.payload();
         let packed = if self.settings.compress {
             let payload =

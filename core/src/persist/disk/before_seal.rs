@@ -20,7 +20,7 @@ use crate::{
     config::job::is_marked_as_shared,
     error::Result,
     format::paths::{CheckpointKey, ranks},
-    persist::activity::time_left,
+    persist::{activity::time_left, ledger::Event, save::Level},
     util::{clock::Deadline, notify::locked},
 };
 
@@ -95,7 +95,7 @@ impl DiskLane {
                 tracing::warn!("could not record that step {step} is on disk: {}", e.chain());
             }
         }
-        self.context.ledger().disk.arrive(step);
+        self.context.apply(Event::Arrived(Level::Disk, step));
     }
 
     /// Keeps evidence on other nodes that this attempt has steps.

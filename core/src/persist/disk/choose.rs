@@ -12,7 +12,7 @@ use crate::{
     cluster::decisions::Lane,
     error::Result,
     persist::{
-        ledger::Stage,
+        ledger::Event,
         outcome::Outcome,
         plan::slots::{LaneState, Priority, Want},
         save::{Level, Save},
@@ -23,8 +23,7 @@ use crate::{
 impl DiskLane {
     /// Whether the leader may still choose `step` for disk.
     pub(in crate::persist) fn may_be_chosen(&self, step: u64) -> bool {
-        self.context.plan().may_go_to_disk(&self.context.ledger(), step)
-            && !self.context.lifecycle.is_fenced()
+        self.context.ask(|plan| plan.may_go_to_disk(step)) && !self.context.lifecycle.is_fenced()
     }
 
     /// What this lane wants of `step`, which is in a slot and not being written.
@@ -42,7 +41,8 @@ impl DiskLane {
         } else {
             LaneState::Ready
         };
-        let is_kept = self.context.plan().why_kept(Lane::Disk, step).is_some() && may_wait();
+        let is_kept =
+            self.context.ask(|plan| plan.why_kept(Lane::Disk, step)).is_some() && may_wait();
         let priority = if !self.context.config.leads() && self.may_leader_ignore(step, is_kept) {
             Priority::Doubtful
         } else if is_kept {
@@ -55,7 +55,7 @@ impl DiskLane {
 
     fn may_leader_ignore(&self, step: u64, is_kept: bool) -> bool {
         let context = &self.context;
-        let is_own_proposal = !context.plan().is_scheduled(step);
+        let is_own_proposal = !context.ask(|plan| plan.is_scheduled(step));
         // A leader of an earlier release never chooses a multiple of `keep_every` outside the schedule.
         let is_extra =
             context.config.singles_out(step) && !step.is_multiple_of(context.config.disk_every);
@@ -79,7 +79,7 @@ impl DiskLane {
         };
         if is_stored {
             let mut state = locked(&self.state);
-            self.context.ledger().disk.lose(step);
+            self.context.apply(Event::Lost(Level::Disk, step));
             state.parent_waits = false;
         }
         self.choose()
@@ -101,7 +101,7 @@ impl DiskLane {
         // because the disks of other nodes may not.
         complete
             .extend(self.context.record.parent.filter(|_| self.parent_waits()).map(|it| it.step));
-        Ok(self.context.plan().next(&self.context.ledger(), Level::Disk, &complete))
+        Ok(self.context.ask(|plan| plan.next(Level::Disk, &complete)))
     }
 
     /// The leader chooses the next step for disk, and the other ranks read its choice. True if something
@@ -142,9 +142,9 @@ impl DiskLane {
         let (old, before) = {
             let mut state = locked(&self.state);
             state.retry = Default::default();
-            let column = &mut self.context.ledger().disk;
-            column.forget_if(|other, stage| stage == Stage::Lost && other <= step);
-            (state.now.replace(self.transfer(step)), column.chosen.replace(step))
+            let before = self.chosen();
+            self.context.apply(Event::Began(Level::Disk, step));
+            (state.now.replace(self.transfer(step)), before)
         };
         let old = old.map(|old| old.step);
         let is_skipped = |other: u64| before.is_none_or(|b| other > b) && old != Some(other);
@@ -196,7 +196,7 @@ impl DiskLane {
             let shards = self.shards.lock();
             let mut state = locked(&self.state);
             state.parent_waits &= !self.context.is_parent(step);
-            self.context.ledger().disk.lose(step);
+            self.context.apply(Event::Lost(Level::Disk, step));
             (shards.shards.get(&step).cloned(), shards.newest_step())
         };
         if let Some(shard) = in_slot {
@@ -209,7 +209,7 @@ impl DiskLane {
 
     /// A step of the backlog is not written, because `newer` cannot wait.
     fn skip_backlog(&self, step: u64, newer: u64) {
-        self.context.settle_backlog(|other| other == step);
+        self.context.apply(Event::LeftBacklog(step..step + 1));
         self.context.outcomes().set(&Save::new(step), Level::Disk, Outcome::Passed(newer));
     }
 }

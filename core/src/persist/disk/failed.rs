@@ -11,7 +11,7 @@ use crate::{
     cluster::decisions::Lane,
     error::Result,
     persist::{
-        ledger::{Source, Stage},
+        ledger::{Event, Source},
         outcome::Outcome,
         save::Level,
     },
@@ -30,7 +30,7 @@ impl DiskLane {
         }
         let mut state = locked(&self.state);
         state.now.take_if(|now| now.step == step);
-        self.context.ledger().disk.set(step, Stage::Failed);
+        self.context.apply(Event::Failed(Level::Disk, step));
         state.has_leftovers = true;
         let is_same_disk =
             !self.context.decisions.is_spread() || self.context.file_server.is_remote();
@@ -65,7 +65,7 @@ impl DiskLane {
             && !self.context.lifecycle.has_ended()
             && self.context.note_readable(step, Source::Substitute);
         let is_unnamed = self.is_logged_once() && !goes_on;
-        if let Some(reason) = self.context.plan().why_kept(Lane::Disk, step)
+        if let Some(reason) = self.context.ask(|plan| plan.why_kept(Lane::Disk, step))
             && (is_older || is_unnamed)
             && !self.has_failed(step)
         {

@@ -15,10 +15,11 @@ impl DiskLane {
             return Ok(false);
         };
         let step = key.step.0;
-        let is_stuck = || self.context.plan().is_due_for_disk(step) && peers.lost_node().is_some();
+        let is_stuck =
+            || self.context.ask(|plan| plan.is_due_for_disk(step)) && peers.lost_node().is_some();
         let is_rescued = self.context.is_own(&key)
             && self.sealed().max(self.rescued()) < Some(step)
-            && (self.context.schedule.is_expedited(step) || is_stuck())
+            && (self.context.schedule().is_expedited(step) || is_stuck())
             && self.has_seal(&key)?;
         if is_rescued {
             locked(&self.state).rescued = Some(step);

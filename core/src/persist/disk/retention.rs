@@ -28,7 +28,11 @@ use crate::{
     error::Result,
     format::{manifest::head::Head, paths::CheckpointKey},
     ids::Step,
-    persist::{ledger::Source, plan::Claim},
+    persist::{
+        ledger::{Event, Source},
+        plan::Claim,
+        save::Level,
+    },
     tier::fallback::is_broken,
     util::notify::locked,
 };
@@ -208,16 +212,18 @@ impl DiskLane {
     /// disk replicas then, or fail if the run has none.
     fn drop_owed(&self, candidates: &[CheckpointKey], count: usize) -> Vec<CheckpointKey> {
         let context = &self.context;
-        let plan = context.plan();
         let has_other_copy = self.has_disk_replicas();
+        let mut candidates = candidates.to_vec();
+        candidates.retain(|key| context.key_of(key.step.0) == *key);
         let mut ledger = context.ledger();
-        let mut steps = plan.droppable(&ledger);
-        steps.retain(|(_, step)| candidates.contains(&context.key_of(*step)));
+        let mut steps = ledger.plan().droppable();
+        steps.retain(|(_, step)| candidates.iter().any(|key| key.step.0 == *step));
         steps.truncate(count);
         for &(_, step) in &steps {
-            match ledger.bucket.row(step) {
-                Some(row) if has_other_copy => row.source = Source::OtherDisk,
-                _ => ledger.bucket.lose(step),
+            if has_other_copy {
+                ledger.apply(Event::OnlyOnOtherDisk(step));
+            } else {
+                ledger.apply(Event::Lost(Level::Object, step));
             }
         }
         drop(ledger);
@@ -227,7 +233,7 @@ impl DiskLane {
                     "this disk is full, so step {step} waits for the bucket on other disks"
                 );
             } else if let (Claim::UntilUploaded, Some(reason)) =
-                (claim, plan.why_kept(Lane::Bucket, step))
+                (claim, context.ask(|plan| plan.why_kept(Lane::Bucket, step)))
             {
                 let text = format!(
                     "step {step} {}, but it is deleted before the bucket has confirmed it, because {} has \

@@ -11,6 +11,7 @@ use std::time::Duration;
 use super::{DiskLane, DiskTransfer};
 use crate::{
     cluster::decisions::Lane,
+    persist::ledger::Event,
     util::{backoff::Backoff, clock::Deadline, notify::locked},
 };
 
@@ -48,12 +49,12 @@ impl DiskLane {
             let is_open = state.now.is_none() && !state.retry.is_over;
             (self.chosen().filter(|it| is_open && self.has_failed(*it))?, state.retry.is_asked_for)
         };
-        let is_asked_for = is_asked_for && self.context.schedule.is_expedited(step);
+        let is_asked_for = is_asked_for && self.context.schedule().is_expedited(step);
         (is_asked_for || !self.context.config.leads() || self.is_kept_in_ram(step)).then_some(step)
     }
 
     fn is_kept_in_ram(&self, step: u64) -> bool {
-        self.context.plan().why_kept(Lane::Disk, step).is_some()
+        self.context.ask(|plan| plan.why_kept(Lane::Disk, step)).is_some()
             && (self.context.is_earlier(step) || self.shards.get(step).is_some())
     }
 
@@ -89,7 +90,7 @@ impl DiskLane {
     pub(super) fn retry_before_next(&self) -> bool {
         let Some(step) = self.may_be_retried() else { return false };
         locked(&self.state).retry.is_over = true;
-        self.is_kept_in_ram(step) && !self.context.schedule.is_draining() && self.begin_try(step)
+        self.is_kept_in_ram(step) && !self.context.schedule().is_draining && self.begin_try(step)
     }
 
     fn begin_try(&self, step: u64) -> bool {
@@ -103,7 +104,7 @@ impl DiskLane {
             let wait = if state.retry.is_asked_for { Duration::MAX } else { RANKS_WITHIN };
             let deadline = Deadline::after(&*context.clock, wait.min(context.config.disk_wait));
             state.now = Some(DiskTransfer { deadline, ..self.transfer(step) });
-            context.ledger().disk.forget(step);
+            context.apply(Event::Retried(step));
         }
         may_begin
     }

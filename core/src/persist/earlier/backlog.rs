@@ -13,8 +13,7 @@ use crate::{
     error::Result,
     format::paths::{AttemptDir, CheckpointKey},
     ids::Step,
-    persist::{Persister, context::PersistContext, kept::Reason, ledger::Stage},
-    util::notify::locked,
+    persist::{Persister, context::PersistContext, kept::Reason, ledger::Event},
 };
 
 impl BacklogStep {
@@ -46,7 +45,7 @@ impl BacklogStep {
 impl Persister {
     /// The checkpoints of the backlog. A rank that does not save has not loaded it, and reads it now.
     pub(crate) fn backlog(&self) -> Result<Vec<CheckpointKey>> {
-        let mut steps = Vec::from_iter(locked(&self.context.earlier.backlog).values().cloned());
+        let mut steps = Vec::from_iter(self.context.ledger().backlog.values().cloned());
         if !self.context.config.saves() {
             steps.extend(
                 self.context.decisions.backlog.steps()?.into_iter().filter_map(BacklogStep::parse),
@@ -63,26 +62,22 @@ impl PersistContext {
         let recorded = self.decisions.backlog.steps()?.into_iter().filter_map(BacklogStep::parse);
         for step in found.into_iter().chain(recorded) {
             let number = step.key.step.0;
-            self.kept.add(number, step.reason);
+            self.add_mark(number, step.reason);
             if step.reason == Reason::Pinned {
-                self.kept.add(number, Reason::Promoted);
+                self.add_mark(number, Reason::Promoted);
             }
-            let for_disk = step.for_disk;
-            locked(&self.earlier.backlog).insert(number, step);
-            if for_disk {
-                self.ledger().disk.set(number, Stage::Waiting);
-            }
+            self.apply(Event::InBacklog(step));
         }
         Ok(())
     }
 
     pub(in crate::persist) fn in_backlog(&self, step: u64) -> Option<BacklogStep> {
-        self.earlier.get(step)
+        self.ledger().backlog.get(&step).cloned()
     }
 
     /// The steps of the backlog that the bucket lacked, oldest first.
     pub(in crate::persist) fn backlog_for_bucket(&self) -> Vec<u64> {
-        let backlog = locked(&self.earlier.backlog);
+        let backlog = self.ledger().backlog.clone();
         // A step of this start that the disk lacks is owed when it is sealed.
         let waits =
             |step: &&BacklogStep| step.for_bucket && !(step.for_disk && self.is_own(&step.key));
@@ -92,10 +87,5 @@ impl PersistContext {
     /// The steps of the backlog that wait for the disk or are being written, oldest first.
     pub(in crate::persist) fn backlog_for_disk(&self) -> Vec<u64> {
         self.ledger().disk.waiting()
-    }
-
-    /// The disk is done with the steps that `is_done` names: they are sealed, have failed or were skipped.
-    pub(in crate::persist) fn settle_backlog(&self, is_done: impl Fn(u64) -> bool) {
-        self.ledger().disk.forget_if(|step, stage| stage == Stage::Waiting && is_done(step));
     }
 }

@@ -14,16 +14,29 @@ use crate::{
     catalog::holds::Hold,
     error::Result,
     format::manifest::{Meta, head::Head},
-    persist::{Persister, context::PersistContext, shards::Shard},
+    persist::{Persister, context::PersistContext, ledger::Event, shards::Shard},
     util::notify::locked,
 };
 
 impl PersistContext {
+    /// Adds a mark, unless this rank knows it.
+    pub(in crate::persist) fn add_mark(&self, step: u64, reason: Reason) {
+        let mut kept = locked(&self.kept.0);
+        let mut ledger = self.ledger();
+        if ledger.marks.has(step, reason) {
+            return;
+        }
+        ledger.apply(Event::Marked(step, reason));
+        if matches!(reason, Reason::Best | Reason::Promoted) {
+            kept.newly_due.push(step);
+        }
+    }
+
     /// Reads the marks that other ranks have recorded.
     pub(in crate::persist) fn read_marks(&self) -> Result<()> {
         for (step, word) in self.decisions.retention.marks()? {
             if let Some(reason) = Reason::of(&word) {
-                self.kept.add(step, reason);
+                self.add_mark(step, reason);
             }
         }
         Ok(())
@@ -35,8 +48,8 @@ impl PersistContext {
             tracing::warn!("could not record that step {step} must not be skipped: {}", e.chain());
             return;
         }
-        self.kept.add(step, reason);
-        self.kept.set(step, reason, true);
+        self.add_mark(step, reason);
+        self.apply(Event::MarkHolds(step, reason, true));
         self.notifier.notify();
     }
 
@@ -46,7 +59,12 @@ impl PersistContext {
         rules.best.take_if(|_| !self.config.leads());
         rules.policy.keep_last = 1;
         rules.policy.keep_every = None; // All ranks know those steps without a mark.
-        let holds = self.kept.judge(step, head, &rules, &self.record).into_iter();
+        let (holds, displaced) = self.kept.judge(step, head, &rules, &self.record);
+        for step in displaced {
+            self.apply(Event::MarkHolds(step, Reason::Best, false));
+            self.apply(Event::MarkHolds(step, Reason::LateBest, false));
+        }
+        let holds = holds.into_iter();
         holds.flat_map(|(key, all)| all.into_iter().map(move |hold| (key.step.0, hold))).collect()
     }
 }
@@ -95,7 +113,7 @@ impl Persister {
     /// Called after the trainer has pinned `step`, or has removed the pin.
     pub(crate) fn was_pinned(&self, step: u64, pinned: bool) -> Result<()> {
         self.disk.share_pins();
-        self.context.kept.set(step, Reason::Pinned, pinned);
+        self.context.apply(Event::MarkHolds(step, Reason::Pinned, pinned));
         if pinned { self.keep_late(step, Reason::Pinned, Reason::Promoted) } else { Ok(()) }
     }
 
@@ -114,9 +132,9 @@ impl Persister {
         }
         let (was_due, chosen) = match &self.bucket {
             Some(bucket) if context.is_bucket_only() => {
-                (context.plan().is_due_for_bucket(step), bucket.chosen())
+                (context.ask(|plan| plan.is_due_for_bucket(step)), bucket.chosen())
             }
-            _ => (context.plan().is_due_for_disk(step), self.disk.chosen()),
+            _ => (context.ask(|plan| plan.is_due_for_disk(step)), self.disk.chosen()),
         };
         // Other ranks may be reusing their slots of it.
         let is_replaced = !is_only_saver && self.shards.lock().saves().any(|it| it.step() > step);

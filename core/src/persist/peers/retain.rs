@@ -134,7 +134,7 @@ impl PeerLane {
     /// The kept steps of this start that no durable tier has yet, oldest first.
     pub(super) fn kept_until_stored(&self) -> Vec<CheckpointKey> {
         let in_slots = Vec::from_iter(self.shards.lock().complete_steps());
-        let steps = self.context.plan().kept_only_in_ram(&self.context.ledger(), &in_slots);
+        let steps = self.context.ask(|plan| plan.kept_only_in_ram(&in_slots));
         steps.into_iter().map(|step| self.context.key_of(step)).collect()
     }
 

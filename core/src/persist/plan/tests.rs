@@ -3,83 +3,64 @@ use std::path::Path;
 use proptest::prelude::*;
 
 use super::*;
-use crate::config::bucket::Bucket;
+use crate::{
+    config::bucket::Bucket,
+    persist::ledger::{Event, Start},
+};
 
-/// What the planner of a single rank reads.
-struct Inputs {
-    config: Config,
-    schedule: Schedule,
-    kept: KeptSteps,
-    earlier: EarlierSteps,
+/// The settings of a single rank.
+pub(super) fn config(object_every: u64, object_keep_every: u64) -> Config {
+    let mut config = Config::new(Path::new("/ckpt/run")).unwrap();
+    let mut bucket = Bucket::new("s3://bucket/run", object_every).unwrap();
+    bucket.keep_every = Some(object_keep_every);
+    config.bucket = Some(bucket);
+    config.disk_every = 1;
+    config
 }
 
-impl Inputs {
-    fn new(object_every: u64, object_keep_every: u64) -> Self {
-        let mut config = Config::new(Path::new("/ckpt/run")).unwrap();
-        let mut bucket = Bucket::new("s3://bucket/run", object_every).unwrap();
-        bucket.keep_every = Some(object_keep_every);
-        config.bucket = Some(bucket);
-        config.disk_every = 1;
-        Self {
-            config,
-            schedule: Schedule::default(),
-            kept: KeptSteps::default(),
-            earlier: EarlierSteps::default(),
-        }
-    }
-
-    fn plan(&self) -> Planner<'_> {
-        let Self { config, schedule, kept, earlier } = self;
-        Planner {
-            config,
-            schedule,
-            kept,
-            earlier,
-            parent: None,
-            is_spread: false,
-            is_embedded: false,
-        }
-    }
+pub(super) fn ledger(config: Config) -> Ledger {
+    Ledger::new(Start { config: config.into(), parent: None, is_spread: false, is_embedded: false })
 }
 
 #[test]
 fn disk_takes_kept_steps_first_and_other_nodes_take_the_newest() {
-    let inputs = Inputs::new(1, 4);
-    let next = |ledger: &Ledger, tier| inputs.plan().next(ledger, tier, &[3, 4, 5, 6, 7]);
-    inputs.kept.add(5, Reason::Pinned);
-    let mut ledger = Ledger::default();
+    let next = |ledger: &Ledger, tier| ledger.plan().next(tier, &[3, 4, 5, 6, 7]);
+    let mut ledger = ledger(config(1, 4));
+    ledger.apply(Event::Marked(5, Reason::Pinned));
     assert_eq!(next(&ledger, Level::Peer), Some(7));
-    for step in [Some(4), Some(5), Some(7), None] {
-        assert_eq!(next(&ledger, Level::Disk), step);
-        ledger.disk.chosen = step;
+    let mut rounds = ledger.clone();
+    for step in [4, 5, 7] {
+        assert_eq!(next(&rounds, Level::Disk), Some(step));
+        rounds.apply(Event::Began(Level::Disk, step));
     }
-    ledger.disk.lose(4);
+    assert_eq!(next(&rounds, Level::Disk), None);
+    ledger.apply(Event::Lost(Level::Disk, 4));
     assert_eq!(next(&ledger, Level::Disk), Some(5));
-    inputs.schedule.set_draining(true);
+    ledger.apply(Event::Draining(true));
     assert_eq!(next(&ledger, Level::Disk), Some(7));
 }
 
 #[test]
 fn step_of_a_stop_goes_before_a_save_that_follows_it() {
-    let inputs = Inputs::new(1, 4);
-    inputs.schedule.stop_after(9);
-    inputs.kept.add(9, Reason::Promoted);
-    let exiting = Planner { is_embedded: true, ..inputs.plan() };
-    let next = |tier| exiting.next(&Ledger::default(), tier, &[8, 9, 30]);
-    assert_eq!(next(Level::Object), Some(9));
-    inputs.schedule.set_draining(true);
+    let mut ledger = ledger(config(1, 4));
+    ledger.start.is_embedded = true;
+    ledger.apply(Event::Stop(9));
+    ledger.apply(Event::Marked(9, Reason::Promoted));
+    assert_eq!(ledger.plan().next(Level::Object, &[8, 9, 30]), Some(9));
+    ledger.apply(Event::Draining(true));
+    let next = |tier| ledger.plan().next(tier, &[8, 9, 30]);
     assert_eq!([Level::Disk, Level::Object].map(next), [Some(9); 2]);
 }
 
 #[test]
 fn only_a_kept_or_last_step_goes_ahead_of_the_clock() {
-    let mut inputs = Inputs::new(1, 4);
-    inputs.config.bucket.as_mut().unwrap().every_minutes = Some(1);
-    inputs.schedule.stop_after(9);
+    let mut config = config(1, 4);
+    config.bucket.as_mut().unwrap().every_minutes = Some(1);
     let is_time = |step, seconds| {
-        let mut ledger = Ledger::default();
-        inputs.plan().note_readable(&mut ledger, step, Source::Usual);
-        inputs.plan().is_time_to_upload(&ledger, Some(Duration::from_secs(seconds)))
+        let mut ledger = ledger(config.clone());
+        ledger.apply(Event::Stop(9));
+        ledger.apply(Event::Readable(step, Source::Usual));
+        ledger.plan().is_time_to_upload(Some(Duration::from_secs(seconds)))
     };
     assert_eq!(
         [is_time(3, 59), is_time(3, 60), is_time(4, 0), is_time(9, 0)],
@@ -88,7 +69,7 @@ fn only_a_kept_or_last_step_goes_ahead_of_the_clock() {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Event {
+enum Action {
     Saves(u64),
     Choice,
     Success,
@@ -101,7 +82,6 @@ enum Event {
 }
 
 /// A leader, with the disk and the bucket as plain sets.
-#[derive(Default)]
 struct Model {
     ledger: Ledger,
     newest: u64,
@@ -112,71 +92,74 @@ struct Model {
 }
 
 impl Model {
+    fn new(config: Config) -> Self {
+        let (disk, bucket, dropped) = Default::default();
+        Self { ledger: ledger(config), newest: 0, running: None, disk, bucket, dropped }
+    }
+
     fn upload(&mut self, step: u64) {
         assert!(self.disk.contains(&step), "step {step} was deleted before its upload");
         assert!(self.bucket.insert(step), "step {step} is uploaded twice");
-        self.ledger.bucket.arrive(step);
+        self.ledger.apply(Event::Arrived(Level::Object, step));
     }
 
-    fn seal(&mut self, plan: Planner<'_>, step: u64) {
+    fn seal(&mut self, step: u64) {
         self.disk.insert(step);
-        self.ledger.disk.sealed = Some(step);
-        plan.note_readable(&mut self.ledger, step, Source::Usual);
+        self.ledger.apply(Event::Arrived(Level::Disk, step));
+        self.ledger.apply(Event::Readable(step, Source::Usual));
     }
 
-    fn apply(&mut self, plan: Planner<'_>, event: Event) {
-        match (event, self.running) {
-            (Event::Saves(count), _) => {
+    fn apply(&mut self, action: Action) {
+        match (action, self.running) {
+            (Action::Saves(count), _) => {
                 for _ in 0..count {
                     self.newest += 1;
-                    self.seal(plan, self.newest);
+                    self.seal(self.newest);
                 }
             }
-            (Event::Choice, None) => {
-                self.running = plan.next(&self.ledger, Level::Object, &[]);
+            (Action::Choice, None) => {
+                self.running = self.ledger.plan().next(Level::Object, &[]);
                 if let Some(step) = self.running {
                     assert!(Some(step) > self.ledger.bucket.chosen, "rounds ascend");
-                    self.ledger.bucket.choose(step);
+                    self.ledger.apply(Event::Began(Level::Object, step));
                 }
             }
-            (Event::Success, Some(step)) => {
+            (Action::Success, Some(step)) => {
                 self.upload(step);
                 self.running = None;
             }
-            (Event::Failure, Some(step)) => {
-                self.ledger.bucket.fail(step);
+            (Action::Failure, Some(step)) => {
+                self.ledger.apply(Event::Failed(Level::Object, step));
                 self.running = None;
             }
-            (Event::CatchUp, _) => {
+            (Action::CatchUp, _) => {
                 for step in self.ledger.bucket.steps_at(&[Stage::Passed]) {
                     self.upload(step);
                 }
             }
-            (Event::DiskFull, _) => {
-                if let Some(&(_, step)) = plan.droppable(&self.ledger).first() {
-                    self.ledger.bucket.lose(step);
+            (Action::DiskFull, _) => {
+                if let Some(&(_, step)) = self.ledger.plan().droppable().first() {
+                    self.ledger.apply(Event::Lost(Level::Object, step));
                     self.dropped.insert(step);
                 }
             }
-            (Event::Drain(is_draining), _) => _ = plan.schedule.set_draining(is_draining),
-            (Event::Restart, _) => {
-                self.ledger = Ledger::default();
+            (Action::Drain(is_draining), _) => self.ledger.apply(Event::Draining(is_draining)),
+            (Action::Restart, _) => {
+                self.ledger = Ledger::new(self.ledger.start.clone());
                 self.running = None;
                 for step in &(&self.disk - &self.bucket) - &self.dropped {
-                    self.seal(plan, step);
+                    self.seal(step);
                 }
             }
             _ => {}
         }
-        plan.follow_schedule(&mut self.ledger);
-        plan.prune(&mut self.ledger);
-        let owed = BTreeSet::from_iter(plan.owed(&self.ledger));
+        let owed = BTreeSet::from_iter(self.ledger.plan().owed());
         self.disk.retain(|step| *step == self.newest || owed.contains(step));
     }
 }
 
-fn event() -> impl Strategy<Value = Event> {
-    use Event::{CatchUp, Choice, DiskFull, Drain, Failure, Restart, Saves, Success};
+fn action() -> impl Strategy<Value = Action> {
+    use Action::{CatchUp, Choice, DiskFull, Drain, Failure, Restart, Saves, Success};
     let work = [Saves(1), Saves(2), Saves(140), Choice, Choice, Success, CatchUp];
     let faults = [Failure, DiskFull, Drain(true), Drain(false), Restart];
     prop::sample::select([&work[..], &faults].concat())
@@ -185,24 +168,22 @@ fn event() -> impl Strategy<Value = Event> {
 proptest! {
     #[test]
     fn last_step_and_every_kept_one_arrive_unless_the_disk_was_full(
-        events in prop::collection::vec(event(), 0..30),
+        actions in prop::collection::vec(action(), 0..30),
         every in 1_u64..4,
         keep_every in 2_u64..5,
     ) {
-        let inputs = Inputs::new(every, keep_every);
-        let plan = inputs.plan();
-        let mut model = Model::default();
-        for event in events.into_iter().chain([Event::Saves(1)]) {
-            model.apply(plan, event);
+        let mut model = Model::new(config(every, keep_every));
+        for action in actions.into_iter().chain([Action::Saves(1)]) {
+            model.apply(action);
             prop_assert!(model.disk.iter().filter(|step| !step.is_multiple_of(keep_every)).count() <= 3);
         }
-        inputs.schedule.stop_after(model.newest);
+        model.ledger.apply(Event::Stop(model.newest));
         for _ in 0..10 {
-            model.apply(plan, Event::Success);
-            model.apply(plan, Event::Choice);
+            model.apply(Action::Success);
+            model.apply(Action::Choice);
         }
         prop_assert!(model.bucket.contains(&model.newest), "old steps delay the newest");
-        model.apply(plan, Event::CatchUp);
+        model.apply(Action::CatchUp);
         for step in (1..=model.newest).filter(|step| step.is_multiple_of(keep_every)) {
             prop_assert!(model.bucket.contains(&step) != model.dropped.contains(&step));
         }

@@ -19,6 +19,7 @@ use crate::{
         context::{Lifecycle, PersistContext},
         earlier::{EarlierSteps, ShardSources},
         kept::KeptSteps,
+        ledger::{self, SharedLedger},
         peers::PeerTarget,
         shards::Shard,
         timeline::Recorder,
@@ -103,6 +104,12 @@ impl LocalSession {
         if storage.peers.is_some() {
             deleted::note_records(&storage.config, &record.attempt)?;
         }
+        let ledger = SharedLedger::new(ledger::Start {
+            config: storage.config.clone().into(),
+            parent: record.parent.map(|parent| parent.step),
+            is_spread: decisions.is_spread(),
+            is_embedded: !storage.is_hosted,
+        });
         let context = PersistContext {
             config: storage.config.clone(),
             record: record.clone(),
@@ -120,8 +127,8 @@ impl LocalSession {
             clock: storage.clock.clone(),
             notifier: storage.notifier.clone(),
             is_embedded: !storage.is_hosted,
-            ledger: Default::default(),
-            schedule: Default::default(),
+            ledger,
+            awaited: Default::default(),
             kept: KeptSteps::default(),
             earlier: EarlierSteps::new(found.parent_has_other_savers),
             sources: ShardSources::new(storage.peers.clone(), storage.bucket.clone()),

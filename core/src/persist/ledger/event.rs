@@ -1,0 +1,251 @@
+//! The facts that change a [`Ledger`], and what each one changes.
+
+use std::ops::Range;
+
+use super::{Column, Ledger, Source, Stage};
+use crate::persist::{earlier::BacklogStep, kept::Reason, plan::Claim, save::Level};
+
+/// More steps than a rank has slots. A disk that seals nothing would let the list grow for ever.
+const AHEAD_MAX: usize = 64;
+
+/// Each number is a step, and each level is `Peer`, `Disk` or `Object`.
+#[derive(Clone, Debug)]
+pub(in crate::persist) enum Event {
+    /// It is the newest one that is complete in RAM.
+    InRam(u64),
+    /// The job stops after it.
+    Stop(u64),
+    /// It goes ahead of the schedule, and no other one does.
+    Expedited(u64),
+    /// A node of the run is being drained, or stays after all.
+    Draining(bool),
+    Marked(u64, Reason),
+    /// Whether the reason of a known mark holds.
+    MarkHolds(u64, Reason, bool),
+    /// An earlier start has left this kept step.
+    InBacklog(BacklogStep),
+
+    /// Its round begins, and the tier passes all older steps.
+    Began(Level, u64),
+    /// The tier has all its shards.
+    Arrived(Level, u64),
+    /// Its round has failed.
+    Failed(Level, u64),
+    /// The tier will not get it, because its source is needed for a newer step.
+    Lost(Level, u64),
+
+    /// Its round on disk begins again after a failure.
+    Retried(u64),
+    /// These steps of the backlog are sealed on disk, have failed or were skipped.
+    LeftBacklog(Range<u64>),
+    /// This node's disk has deleted it for lack of space, and the upload has to read a disk replica.
+    OnlyOnOtherDisk(u64),
+
+    /// An upload could read it from now on.
+    Readable(u64, Source),
+    /// These steps are in slots, and on their way to disk.
+    InSlots(Vec<u64>),
+    /// The start has resumed from it, and the bucket lacks it.
+    ParentWaits(u64),
+    /// An earlier start or owner has left it due for the bucket.
+    Owed(u64),
+    /// A new owner has filled the bucket's column.
+    Resumed,
+    /// The leader is about to choose it for the bucket.
+    Reserved(u64),
+    /// The next start uploads it.
+    Postponed(u64),
+    /// Its round has sealed it in the bucket.
+    Uploaded(u64),
+    /// The bucket turns out to have it, although no round of this owner has brought it there.
+    Found(u64),
+    /// The log says that the bucket does not get it.
+    Reported(u64),
+    /// The leader has to catch up and to delete, because its round in the bucket has ended.
+    RoundEnded(u64),
+    /// The leader has done that for all rounds up to it.
+    Collected(u64),
+}
+
+impl Ledger {
+    pub(in crate::persist) fn apply(&mut self, event: Event) {
+        match event {
+            Event::InRam(step) => self.in_ram = Some(step),
+            Event::Stop(step) => {
+                self.schedule.last = Some(self.schedule.last.map_or(step, |last| last.min(step)));
+                self.catch_up_now(step);
+            }
+            Event::Expedited(step) => self.schedule.expedited = Some(step),
+            Event::Draining(is_draining) => self.set_draining(is_draining),
+            Event::Marked(step, reason) => self.marks.add(step, reason),
+            Event::MarkHolds(step, reason, holds) => self.marks.set(step, reason, holds),
+            Event::InBacklog(earlier) => self.add_to_backlog(earlier),
+            Event::Began(tier, step) => self.begin(tier, step),
+            Event::Arrived(tier, step) => self.column(tier).arrive(step),
+            Event::Failed(Level::Object, step) => {
+                self.bucket.fail(step);
+                self.prune();
+            }
+            Event::Failed(tier, step) => self.column(tier).set(step, Stage::Failed),
+            Event::Lost(tier, step) => self.lose(tier, step),
+            Event::Retried(step) => self.disk.forget(step),
+            Event::LeftBacklog(steps) => {
+                self.disk.forget_if(|step, stage| stage == Stage::Waiting && steps.contains(&step));
+            }
+            Event::OnlyOnOtherDisk(step) => self.set_source(step, Source::OtherDisk),
+            Event::Readable(step, source) => self.note_readable(step, source),
+            Event::InSlots(steps) => self.read_slots_at_stop(&steps),
+            Event::ParentWaits(step) => self.bucket.add(step),
+            Event::Owed(step) => self.owe(step),
+            Event::Resumed => {
+                self.prune();
+                if self.start.config.leads() && !self.bucket.steps_at(&[Stage::Passed]).is_empty() {
+                    self.uploads.collect_after = self.bucket.chosen;
+                }
+            }
+            Event::Reserved(step) => {
+                self.prune();
+                self.bucket.set(step, Stage::Reserved);
+            }
+            Event::Postponed(step) => self.bucket.set(step, Stage::Postponed),
+            Event::Uploaded(step) => self.note_upload(step),
+            Event::Found(step) => self.bucket.forget(step),
+            Event::Reported(step) => {
+                self.bucket.row(step).into_iter().for_each(|row| row.is_reported = true);
+            }
+            Event::RoundEnded(step) => {
+                self.uploads.collect_after = self.start.config.leads().then_some(step);
+            }
+            Event::Collected(step) => _ = self.uploads.collect_after.take_if(|it| *it <= step),
+        }
+        self.follow_schedule();
+        self.check_in_tests();
+    }
+
+    fn column(&mut self, tier: Level) -> &mut Column {
+        match tier {
+            Level::Disk => &mut self.disk,
+            Level::Object => &mut self.bucket,
+            Level::Staged | Level::Ram | Level::Peer => &mut self.peers,
+        }
+    }
+
+    fn set_draining(&mut self, is_draining: bool) {
+        let was_draining = std::mem::replace(&mut self.schedule.is_draining, is_draining);
+        if was_draining && !is_draining {
+            self.schedule.expedited = None;
+        }
+        if let Some(step) = self.disk.sealed.filter(|_| is_draining && !was_draining) {
+            self.catch_up_now(step);
+        }
+    }
+
+    fn add_to_backlog(&mut self, earlier: BacklogStep) {
+        let step = earlier.key.step.0;
+        if earlier.for_disk {
+            self.disk.set(step, Stage::Waiting);
+        }
+        self.backlog.insert(step, earlier);
+    }
+
+    fn begin(&mut self, tier: Level, step: u64) {
+        if tier == Level::Object {
+            self.bucket.choose(step);
+            self.prune();
+        } else {
+            let column = self.column(tier);
+            column.forget_if(|other, stage| stage == Stage::Lost && other <= step);
+            column.chosen = Some(step);
+        }
+    }
+
+    fn lose(&mut self, tier: Level, step: u64) {
+        self.column(tier).set(step, Stage::Lost);
+        if tier == Level::Object {
+            self.uploads.urgent.take_if(|urgent| *urgent == step);
+        }
+    }
+
+    fn note_upload(&mut self, step: u64) {
+        self.bucket.arrive(step);
+        if Some(step) > self.disk.sealed {
+            self.uploads.ahead_of_disk.insert(step);
+        }
+        while self.uploads.ahead_of_disk.len() > AHEAD_MAX {
+            self.uploads.ahead_of_disk.pop_first();
+        }
+    }
+
+    fn set_source(&mut self, step: u64, source: Source) {
+        self.bucket.row(step).into_iter().for_each(|row| row.source = source);
+    }
+
+    fn note_readable(&mut self, step: u64, source: Source) {
+        let is_there = self.uploads.ahead_of_disk.contains(&step);
+        if self.plan().is_wanted_in_bucket(step, source) && !is_there {
+            self.owe(step);
+        }
+        // A seal on the other nodes' disks does not bring the step to this one.
+        if source != Source::Usual || self.bucket.source(step) == Source::Slot {
+            self.set_source(step, source);
+        }
+    }
+
+    fn read_slots_at_stop(&mut self, on_way_to_disk: &[u64]) {
+        if !self.plan().begins_to_read_slots() {
+            return;
+        }
+        self.uploads.reads_slots = true;
+        for &step in on_way_to_disk {
+            let is_new = Some(step) > self.start.parent.max(self.disk.sealed);
+            if is_new && self.bucket.stage(step).is_none() {
+                self.note_readable(step, Source::Slot);
+            }
+        }
+    }
+
+    /// Owes the bucket the newest readable step, if a stop or a drain has made it due since it was noted.
+    fn follow_schedule(&mut self) {
+        if let Some(step) = self.plan().newly_due_for_bucket() {
+            self.owe(step);
+        }
+    }
+
+    /// Gives `step`, which is due and readable, its row for the bucket.
+    fn owe(&mut self, step: u64) {
+        self.uploads.due = self.uploads.due.max(Some(step));
+        if self.plan().is_left_to_leader(step) {
+            self.bucket.set(step, Stage::Passed);
+            return;
+        }
+        if self.plan().ignores_clock(step) {
+            self.uploads.urgent = self.uploads.urgent.max(Some(step));
+        }
+        self.bucket.add(step);
+        self.prune();
+        self.catch_up_now(step);
+    }
+
+    /// If the rounds have passed `step`, the leader catches up on it without waiting for another round.
+    fn catch_up_now(&mut self, step: u64) {
+        let needs_catch_up =
+            self.start.config.leads() && self.bucket.stage(step) == Some(Stage::Passed);
+        if needs_catch_up && self.bucket.steps_at(&[Stage::Running]).is_empty() {
+            self.uploads.collect_after = self.bucket.chosen;
+        }
+    }
+
+    /// Forgets the steps that the bucket is owed no more.
+    fn prune(&mut self) {
+        let plan = self.plan();
+        let newest = self.bucket.newest_waiting();
+        let is_done = |(step, stage): &(u64, Stage)| match stage {
+            Stage::Reserved | Stage::Running => false,
+            Stage::Lost => !plan.waited_at_start(*step), // Agents ask what became of those.
+            _ => Some(*step) != newest && plan.claim(*step, *stage) == Claim::None,
+        };
+        for (step, _) in Vec::from_iter(self.bucket.stages().filter(is_done)) {
+            self.bucket.forget(step);
+        }
+    }
+}

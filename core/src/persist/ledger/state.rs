@@ -1,0 +1,67 @@
+//! The facts in a ledger.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use super::{column::Column, marks::Marks, schedule::Schedule};
+use crate::{config::Config, persist::earlier::BacklogStep};
+
+/// What stays the same during one start of the job.
+#[derive(Clone, Debug)]
+pub(crate) struct Start {
+    pub(crate) config: Arc<Config>,
+    /// The step that this start resumed from.
+    pub(crate) parent: Option<u64>,
+    /// Agents keep the decisions, and each node may have its own disk.
+    pub(crate) is_spread: bool,
+    /// This is the trainer's own process, not an agent.
+    pub(crate) is_embedded: bool,
+}
+
+#[derive(Clone, Debug)]
+pub(in crate::persist) struct Ledger {
+    pub(in crate::persist) start: Start,
+    pub(in crate::persist) schedule: Schedule,
+    pub(in crate::persist) marks: Marks,
+    /// After a restart of its agent, that of a single rank includes steps of this start.
+    pub(in crate::persist) backlog: BTreeMap<u64, BacklogStep>,
+    /// The newest step that this rank has seen complete in RAM.
+    pub(in crate::persist) in_ram: Option<u64>,
+    pub(in crate::persist) peers: Column,
+    pub(in crate::persist) disk: Column,
+    pub(in crate::persist) bucket: Column,
+    pub(in crate::persist) uploads: Uploads,
+}
+
+impl Ledger {
+    pub(in crate::persist) fn new(start: Start) -> Self {
+        Self {
+            start,
+            schedule: Schedule::default(),
+            marks: Marks::default(),
+            backlog: BTreeMap::new(),
+            in_ram: None,
+            peers: Column::default(),
+            disk: Column::default(),
+            bucket: Column::default(),
+            uploads: Uploads::default(),
+        }
+    }
+}
+
+/// What only the bucket needs, because its copies outlast the steps' slots.
+#[derive(Clone, Debug, Default)]
+pub(in crate::persist) struct Uploads {
+    /// The newest step that was found due.
+    pub(in crate::persist) due: Option<u64>,
+    /// The newest one of those that does not wait for the clock.
+    pub(in crate::persist) urgent: Option<u64>,
+    /// They have arrived before the disk had sealed them, so that seal owes the bucket nothing.
+    pub(in crate::persist) ahead_of_disk: BTreeSet<u64>,
+    /// The steps in the slots were made readable, because the job stops.
+    pub(in crate::persist) reads_slots: bool,
+    /// The newest round that has ended, until the leader has caught up and deleted old checkpoints after it.
+    pub(in crate::persist) collect_after: Option<u64>,
+}
