@@ -36,7 +36,7 @@ use super::{
     context::{PersistContext, Turn},
     ledger::Event,
     outcome::Outcome,
-    plan::slots::{LaneState, Priority, Want},
+    plan::free::{LaneView, Round},
     save::{Level, Save},
     shards::RamShards,
     turns::Thread,
@@ -46,7 +46,7 @@ use crate::{
     cluster::decisions::{Lane, RankProgress, StepOutcome},
     config::bucket::Bucket,
     error::{Error, ErrorKind, Result},
-    format::paths::ranks,
+    format::paths::{CheckpointKey, ranks},
     tier::Tier,
     util::{clock::Deadline, events::add, failures::Failures, notify::locked},
 };
@@ -186,29 +186,15 @@ impl BucketLane {
         locked(&self.state).view(&self.context.ledger().bucket, self.context.clock.monotonic())
     }
 
-    /// The step that is being uploaded from its slot.
-    pub(super) fn slot_in_use(&self) -> Option<u64> {
-        let now = locked(&self.state).now.as_ref().map(|now| now.step);
-        now.filter(|step| self.holds_slot_of(*step))
-    }
-
-    /// What this lane wants of `step`, which is in a slot and not being uploaded.
-    pub(super) fn want(&self, step: u64, may_wait: impl Fn() -> bool) -> Want {
-        let (chosen, is_busy, is_away) = {
-            let state = locked(&self.state);
-            (self.chosen(), state.now.is_some(), state.trouble.is_some())
-        };
-        if !self.context.is_bucket_only()
-            || !self.context.ask(|plan| plan.is_due_for_bucket(step))
-            || Some(step) <= chosen
-        {
-            return Want::Nothing;
+    /// What this lane is doing, for the slot of `key`.
+    pub(super) fn view_of(&self, key: &CheckpointKey) -> LaneView {
+        let state = locked(&self.state);
+        let now = state.now.as_ref();
+        LaneView {
+            round: now.map(|now| if now.own_done { Round::Copied } else { Round::Reading }),
+            is_this_slot: now.is_some_and(|now| self.context.key_of(now.step) == *key),
+            is_away: state.trouble.is_some(),
         }
-        let is_kept = !is_away && self.why_kept(step).is_some() && may_wait();
-        let priority = if is_kept { Priority::Kept } else { Priority::Due };
-        // With a schedule by time, the leader takes the newest step when the time has come.
-        let is_behind = is_busy || self.settings.every_minutes.is_some();
-        Want::Candidate(priority, if is_behind { LaneState::Behind } else { LaneState::Ready })
     }
 
     /// True while something is uploaded or about to be, or while old checkpoints are deleted in the bucket.

@@ -13,10 +13,10 @@ use std::{
 };
 
 use super::{
+    awaited::AwaitedUploads,
     earlier::{EarlierSteps, ShardSources},
     kept::{KeptSteps, Reason},
     ledger::{Event, LockedLedger, Schedule, SharedLedger, Source},
-    awaited::AwaitedUploads,
     plan::Planner,
     turns::{Thread, Turns},
     waits::Waits,

@@ -21,7 +21,7 @@
 //! A rank that does not save has a `Persister` too. It copies nothing, and only follows what the saving
 //! ranks do (`persist::follower`).
 //!
-//! This module decides which slot may be reused (`persist::slot_reuse`), because that concerns all lanes. It
+//! This module decides which slot may be reused (`persist::plan::free`), because that concerns all lanes. It
 //! does not own how bytes are written (`tier`), when a checkpoint exists (`catalog::commit`) or what is
 //! deleted (`catalog::retention`).
 //!

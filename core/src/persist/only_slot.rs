@@ -1,4 +1,4 @@
-//! With `slots = 1`: decides when the newest complete step gives up its slot.
+//! With `slots = 1`: stores the newest complete step, so that `plan::free` can give up its slot.
 //!
 //! # Invariants
 //!
@@ -38,36 +38,20 @@ impl PersistContext {
         let is_later = self.record.parent.is_none_or(|parent| parent.step < key.step.0);
         self.config.slots == 1 && self.record.replaces && is_later && !self.is_own(key)
     }
+
+    /// Whether a restart would still resume from `key`, which this start replaces in its only slot.
+    pub(super) fn is_being_replaced(
+        &self,
+        key: &CheckpointKey,
+        newest: Option<&CheckpointKey>,
+    ) -> bool {
+        self.replaces_in_only_slot(key) && !newest.is_some_and(|newest| self.is_own(newest))
+    }
 }
 
 impl Persister {
-    /// Whether a restart would still resume from `key`, which this start replaces in its only slot.
     pub(crate) fn is_being_replaced(&self, key: &CheckpointKey) -> bool {
-        self.context.replaces_in_only_slot(key)
-            && !self.newest().is_some_and(|newest| self.context.is_own(&newest))
-    }
-
-    /// [`release`](Self::release) for the newest complete step.
-    pub(super) fn release_newest(&self, key: &CheckpointKey) -> bool {
-        let step = key.step.0;
-        let is_own = self.context.is_own(key);
-        self.was_read(); // The lanes wait for the end of a restore.
-        // The step that this start resumed from may never be chosen, and the lanes can read it from disk.
-        let is_needed = || {
-            self.peers.as_ref().is_some_and(|peers| peers.ask_for_only_slot(step, is_own))
-                || (is_own && self.disk.may_be_chosen(step))
-                || self.disk.now() == Some(step)
-        };
-        // A lane whose disk does not answer may never choose the step. Then the write fails this save.
-        if (is_needed() && self.disk.trouble().is_none()) || !self.ensure_stored(key) {
-            return false;
-        }
-        let mut shards = self.shards.lock(); // No step is chosen while this is held.
-        if is_needed() {
-            return false;
-        }
-        shards.shards.remove(&step);
-        true
+        self.context.is_being_replaced(key, self.newest().as_ref())
     }
 
     /// Whether the disk or the bucket has this rank's shard. If not, has it written in the background.

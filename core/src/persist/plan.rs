@@ -8,6 +8,7 @@
 //! - A kept step stays owed to the bucket until it is there, or its source is lost. No count drops one.
 //! - A step that is due on all ranks stays due, because they wait for it before they close.
 
+pub(super) mod free;
 pub(super) mod slots;
 #[cfg(test)]
 mod tests;
@@ -16,7 +17,10 @@ use std::{collections::BTreeSet, time::Duration};
 
 use super::{
     kept::Reason,
-    ledger::{column::{Source, Stage}, state::Ledger},
+    ledger::{
+        column::{Source, Stage},
+        state::Ledger,
+    },
     save::Level,
 };
 use crate::{

@@ -1,7 +1,7 @@
 //! This rank's shards in RAM: which ones there are, and which of their steps are complete.
 //!
 //! Owns the list of shards and the newest complete checkpoint. Does not own the memory of slots
-//! (`tier::memory::slots`), whether a slot may be reused (`persist::slot_reuse`) or copies on other tiers
+//! (`tier::memory::slots`), whether a slot may be reused (`persist::plan::free`) or copies on other tiers
 //! (the lanes).
 //!
 //! # Invariants

@@ -1,88 +1,138 @@
-//! Frees slots for the next save: asks each lane what it wants of a step, and follows `plan::slots`.
+//! Frees slots for the next save: gathers the facts that `plan::free` needs, and follows its answer.
 //!
 //! # Invariants
 //!
-//! - These slots are never reused: that of the newest complete checkpoint; that of a step which is being
-//!   copied to disk, to other nodes or, without a disk tier, to the bucket; and that of a step which the
-//!   leader is about to choose.
-//! - The newest step that other nodes hold also stays in this rank's slot, until they hold a newer one. The
-//!   reason is that each lost node takes a replica with it. While replicas fail, this node's disk takes the
-//!   place of that slot (`persist::disk::protected`), unless a node of the job is gone or has lost its RAM.
-//! - A kept step (`persist::kept`) holds its slot while it waits for its lane, but not for ever.
-//! - With one slot, the newest complete checkpoint has rules of its own (`persist::only_slot`).
+//! - The facts that free a slot are gathered under the same lock of the shards that removes its shard. So no
+//!   lane chooses the step in between.
 //! - No directory is read while the list of shards is locked.
+
+use std::sync::MutexGuard;
 
 use super::{
     Persister,
-    plan::slots::{self, MayFree, SlotUse, Want},
+    plan::{
+        free::{Age, Answers, Content, LaneView, NotFree, Question, Slot, TIERS, Why},
+        slots::{self, SlotUse, Want},
+    },
     save::{Level, Save},
-    shards::Completeness,
+    shards::{Completeness, ShardState},
 };
 use crate::{cluster::decisions::Lane, error::Result, format::paths::CheckpointKey};
-
-const TIERS: [Level; 3] = [Level::Disk, Level::Peer, Level::Object];
 
 impl Persister {
     /// Frees the slot that holds `key` for the next save, if that is allowed. The shard is then removed
     /// here, so nobody can choose it for another tier.
     pub(crate) fn release(&self, key: &CheckpointKey) -> bool {
-        if self.context.config.slots == 1 && self.newest().as_ref() == Some(key) {
-            return self.release_newest(key);
+        match self.check_free(key) {
+            Ok(shards) => {
+                self.remove_shard(shards, key);
+                true
+            }
+            Err(why) => {
+                if why == Why::LastWithReplicas {
+                    self.disk.want_slot_of(key.clone());
+                }
+                false
+            }
         }
-        if self.is_being_replaced(key) && !self.ensure_stored(key) {
-            return false;
-        }
-        let step = key.step.0;
-        let (shard, newest) = {
+    }
+
+    /// The locked shards, if the slot of `key` may be reused.
+    fn check_free(&self, key: &CheckpointKey) -> Result<MutexGuard<'_, ShardState>, Why> {
+        let mut answers = Answers::default();
+        loop {
             let shards = self.shards.lock();
-            if shards.newest.as_ref() == Some(key) || self.is_copied(key) {
-                return false;
+            let mut slot = self.slot(&shards, key);
+            if self.context.config.slots == 1 && slot.age == Age::Newest {
+                self.was_read(); // The lanes wait for the end of a restore.
+                let is_own = self.context.is_own(key);
+                let is_sent = self.peers.iter().any(|it| it.ask_for_only_slot(slot.step, is_own));
+                slot.peers = is_sent.then_some(Want::Reading);
             }
-            if self.disk.protected_in_slot().as_ref() == Some(key) {
-                self.disk.want_slot_of(key.clone());
-                return false;
+            match self.context.ask(|plan| plan.may_free(&slot, &answers)) {
+                Ok(()) => return Ok(shards),
+                Err(NotFree::Stays(why)) => return Err(why),
+                Err(NotFree::Ask(question)) => {
+                    // If a directory does not answer, this save waits, but not the callers that ask for this
+                    // rank's status.
+                    drop(shards);
+                    answers.add(question, self.answer(question, key));
+                }
             }
-            let Some(shard) = shards.shards.get(&step).filter(|s| s.key == *key) else {
-                drop(shards);
-                // The lanes may choose it while they are asked.
-                return self.withdraw_from_lanes(key) && !self.is_copied(key);
-            };
-            (shard.clone(), shards.newest_step())
+        }
+    }
+
+    fn slot(&self, shards: &ShardState, key: &CheckpointKey) -> Slot {
+        let context = &self.context;
+        let step = key.step.0;
+        let age = if shards.newest.as_ref() == Some(key) {
+            Age::Newest
+        } else if step >= shards.newest_step() {
+            Age::Newer
+        } else {
+            Age::Older
         };
-        if step >= newest {
-            return false;
-        }
-        // Nothing is locked here. If a directory does not answer, this save waits, but not the callers that
-        // ask for this rank's status.
-        let is_complete =
-            shard.complete || matches!(self.shards.completeness(key), Ok(Completeness::Complete));
-        // The leader may be choosing the step at this moment.
-        if is_complete && !self.withdraw_from_lanes(key) {
-            return false;
-        }
-        if self
-            .peers
-            .as_ref()
-            .is_some_and(|peers| peers.may_be_last_copy(key, self.outage().is_none()))
-        {
-            return false;
-        }
-        let removed = {
-            let mut shards = self.shards.lock();
-            if shards.newest.as_ref() == Some(key) || self.is_copied(key) {
-                return false;
-            }
-            let removed = shards.shards.remove(&step);
-            let is_open =
-                |save: &Save| self.disk.now() == Some(step) && save.is_pending(Level::Disk);
-            let open = removed.as_ref().map(|shard| shard.save.clone()).filter(is_open);
-            shards.watched.extend(open.map(|save| (step, save)));
-            removed
+        let content = match shards.shards.get(&step).filter(|shard| shard.key == *key) {
+            Some(shard) if shard.complete => Content::Complete,
+            Some(_) => Content::Incomplete,
+            None if context.in_backlog(step).is_some_and(|it| it.key == *key) => Content::Backlog,
+            None => Content::Other,
         };
-        if let Some(shard) = removed {
-            self.shards.report_removed(&shard, newest);
+        Slot {
+            step,
+            age,
+            content,
+            complete: shards.complete_steps().collect(),
+            is_replaced: context.is_being_replaced(key, shards.newest.as_ref()),
+            is_last_with_replicas: self.disk.protected_in_slot().as_ref() == Some(key),
+            is_fenced: self.is_fenced(),
+            peers: self.peers.as_ref().map(|peers| peers.want(key)),
+            disk: self.disk.view_of(key),
+            bucket: self.bucket.as_ref().map_or_else(LaneView::default, |it| it.view_of(key)),
         }
-        true
+    }
+
+    fn answer(&self, question: Question, key: &CheckpointKey) -> bool {
+        let step = key.step.0;
+        let decisions = &self.context.decisions;
+        let note_skip = |lane, is_skipped: Result<bool>| {
+            let is_skipped = is_skipped.unwrap_or(false);
+            if let Some(bucket) =
+                self.bucket.as_ref().filter(|_| is_skipped && lane == Lane::Bucket)
+            {
+                bucket.warn_too_slow(step);
+            }
+            is_skipped
+        };
+        match question {
+            Question::IsStored => self.ensure_stored(key),
+            Question::IsComplete => {
+                matches!(self.shards.completeness(key), Ok(Completeness::Complete))
+            }
+            Question::IsChosenForPeers => self.peers.iter().any(|it| it.is_chosen_unseen(key)),
+            Question::MayWait => self.context.holds_slot(step),
+            Question::Skips(lane) => note_skip(lane, decisions.skip_step(lane, step)),
+            Question::WasSkipped(lane) => note_skip(lane, decisions.was_step_skipped(lane, step)),
+            Question::IsLastCopy => {
+                self.peers.iter().any(|it| it.may_be_last_copy(key, self.outage().is_none()))
+            }
+        }
+    }
+
+    fn remove_shard(&self, mut shards: MutexGuard<'_, ShardState>, key: &CheckpointKey) {
+        let step = key.step.0;
+        let is_listed = shards.shards.get(&step).is_some_and(|shard| shard.key == *key);
+        let Some(shard) = is_listed.then(|| shards.shards.remove(&step)).flatten() else { return };
+        if shards.newest.as_ref() == Some(key) {
+            return; // All lanes are done with an only slot.
+        }
+        let is_open = |save: &Save| self.disk.now() == Some(step) && save.is_pending(Level::Disk);
+        if is_open(&shard.save) {
+            shards.watched.insert(step, shard.save.clone());
+        }
+        let newest = shards.newest_step();
+        drop(shards);
+        self.shards.report_removed(&shard, newest);
     }
 
     /// How many slots this rank needs while the tiers stay at their steps before `step`.
@@ -104,94 +154,48 @@ impl Persister {
 
     /// What the tiers want of the steps before `end`.
     fn slot_uses(&self, in_slots: &[CheckpointKey], end: u64) -> Vec<SlotUse> {
+        let shards = self.shards.lock();
         let mut uses = Vec::new();
         for key in in_slots.iter().filter(|key| key.step.0 < end) {
-            if self.shards.get(key.step.0).is_some_and(|shard| !shard.complete) {
+            let slot = self.slot(&shards, key);
+            if slot.content == Content::Incomplete {
                 continue; // It waits for other ranks.
             }
+            let ledger = self.context.ledger();
             for tier in TIERS {
-                uses.push(SlotUse { step: key.step.0, tier, want: self.want(tier, key, || true) });
+                let want = ledger.plan().want(tier, &slot, true);
+                uses.push(SlotUse { step: slot.step, tier, want });
             }
         }
         uses
     }
 
-    /// For messages: why no slot is free.
-    pub(crate) fn why_no_slot(&self) -> String {
-        let incomplete = self.shards.lock().shards.iter().find(|it| !it.1.complete).map(|it| *it.0);
-        let other = || match incomplete {
-            Some(step) => format!("not all ranks have saved step {step}"),
-            None => "the disk has not finished an older step".into(),
-        };
-        match self.peers.as_ref().and_then(|peers| peers.why_slot_stays()) {
-            Some(why) => format!("{why}: restart the job"),
-            None => self.disk.why_protected_stays().unwrap_or_else(other),
+    /// For messages: why none of these slots is free.
+    pub(crate) fn why_no_slot(&self, in_slots: &[CheckpointKey]) -> String {
+        if let Some(why) = self.peers.as_ref().and_then(|peers| peers.why_slot_stays()) {
+            return format!("{why}: restart the job");
         }
-    }
-
-    /// What the current work of `tier` needs of `key`. The shards may be locked.
-    fn current_want(&self, tier: Level, key: &CheckpointKey) -> Want {
-        let is_read =
-            |step: Option<u64>| step.is_some_and(|step| self.context.key_of(step) == *key);
-        match (tier, &self.peers, &self.bucket) {
-            (Level::Peer, Some(peers), _) => peers.want(key),
-            (Level::Disk, ..) if is_read(self.disk.slot_in_use()) => Want::Reading,
-            (Level::Object, _, Some(bucket)) if is_read(bucket.slot_in_use()) => Want::Reading,
-            _ => Want::Nothing,
-        }
-    }
-
-    fn is_copied(&self, key: &CheckpointKey) -> bool {
-        TIERS.into_iter().any(|tier| self.current_want(tier, key) != Want::Nothing)
-    }
-
-    /// The same with the work that `tier` may do next. `may_wait`: whether a kept step may still wait.
-    fn want(&self, tier: Level, key: &CheckpointKey, may_wait: impl Fn() -> bool) -> Want {
-        let step = key.step.0;
-        let current = self.current_want(tier, key);
-        if current != Want::Nothing {
-            return current;
-        }
-        let is_listed = self.shards.lock().shards.get(&step).is_some_and(|shard| shard.key == *key);
-        let earlier = self.context.in_backlog(step).filter(|earlier| earlier.key == *key);
-        let in_disk_backlog = earlier.is_some() && self.context.backlog_for_disk().contains(&step);
-        let in_bucket_backlog = earlier.is_some_and(|earlier| earlier.for_bucket);
-        match (tier, &self.bucket) {
-            (Level::Disk, _) if is_listed || in_disk_backlog => self.disk.want(step, may_wait),
-            (Level::Object, Some(bucket)) if is_listed || in_bucket_backlog => {
-                bucket.want(step, may_wait)
-            }
-            _ => Want::Nothing,
-        }
-    }
-
-    /// Makes sure that the leader chooses `key` for no tier any more. False if it has, or still may.
-    fn withdraw_from_lanes(&self, key: &CheckpointKey) -> bool {
-        let step = key.step.0;
-        let decisions = &self.context.decisions;
-        if self.peers.as_ref().is_some_and(|peers| peers.is_chosen_unseen(key)) {
-            return false;
-        }
-        for (tier, lane) in [(Level::Disk, Lane::Disk), (Level::Object, Lane::Bucket)] {
-            let want = self.want(tier, key, || self.context.holds_slot(step));
-            let is_skipped = match slots::may_free(want) {
-                MayFree::Yes => continue,
-                MayFree::AfterNotice => {
-                    let _ = decisions.skip_step(lane, step);
-                    true
+        let mut keys = in_slots.to_vec();
+        keys.sort();
+        let mut causes = Vec::new();
+        for key in keys {
+            let step = key.step;
+            causes.push(match self.check_free(&key).map(drop) {
+                Ok(()) | Err(Why::Newest) => continue,
+                Err(Why::Incomplete) => format!("not all ranks have saved {step}"),
+                Err(Why::Needed(tier)) => {
+                    format!("{step} has to stay for the copies to {}", tier.in_words())
                 }
-                MayFree::AfterSkip => decisions.skip_step(lane, step).unwrap_or(false),
-                MayFree::IfSkipped => decisions.was_step_skipped(lane, step).unwrap_or(false),
-                MayFree::No => false,
-            };
-            if !is_skipped {
-                return false;
-            }
-            if let (Lane::Bucket, Some(bucket)) = (lane, &self.bucket) {
-                bucket.warn_too_slow(step);
-            }
+                Err(Why::NotStored) => format!("{step} is not on this node's disk yet"),
+                Err(Why::LastWithReplicas) => {
+                    self.disk.why_protected_stays().unwrap_or_else(|| {
+                        format!("{step} is the last step with replicas, and is not on disk yet")
+                    })
+                }
+                Err(Why::LastCopy) => format!("no other node may have {step} any more"),
+            });
         }
-        true
+        if causes.is_empty() { "all are being filled".into() } else { causes.join("; ") }
     }
 
     /// Fails the oldest step that other ranks have not completed in RAM, so that its slot can be reused.

@@ -18,12 +18,6 @@ impl BucketLane {
         self.context.ledger().bucket.source(step)
     }
 
-    /// Whether the upload of `step` keeps its slot.
-    pub(super) fn holds_slot_of(&self, step: u64) -> bool {
-        let has_spare = self.context.config.slots >= SLOTS_TO_BUCKET;
-        self.context.is_bucket_only() || (has_spare && self.is_not_on_disk(step))
-    }
-
     /// The reason for a failed upload of `step`, if it had only a slot to read from and has lost that.
     pub(super) fn why_overtaken(&self, step: u64) -> Option<String> {
         (self.is_not_on_disk(step) && self.shards.get(step).is_none()).then(|| {

@@ -14,7 +14,6 @@ use crate::{
     persist::{
         ledger::Event,
         outcome::Outcome,
-        plan::slots::{LaneState, Priority, Want},
         save::{Level, Save},
     },
     util::notify::locked,
@@ -24,45 +23,6 @@ impl DiskLane {
     /// Whether the leader may still choose `step` for disk.
     pub(in crate::persist) fn may_be_chosen(&self, step: u64) -> bool {
         self.context.ask(|plan| plan.may_go_to_disk(step)) && !self.context.lifecycle.is_fenced()
-    }
-
-    /// What this lane wants of `step`, which is in a slot and not being written.
-    pub(in crate::persist) fn want(&self, step: u64, may_wait: impl Fn() -> bool) -> Want {
-        if !self.may_be_chosen(step) {
-            return Want::Nothing;
-        }
-        // Between two writes, the leader may be deleting for a long time. One step waits for it.
-        let older_waits =
-            self.shards.lock().complete_steps().any(|it| it < step && self.may_be_chosen(it));
-        let lane = if self.trouble().is_some() {
-            LaneState::Away
-        } else if self.now().is_some() || older_waits {
-            LaneState::Behind
-        } else {
-            LaneState::Ready
-        };
-        let is_kept =
-            self.context.ask(|plan| plan.why_kept(Lane::Disk, step)).is_some() && may_wait();
-        let priority = if !self.context.config.leads() && self.may_leader_ignore(step, is_kept) {
-            Priority::Doubtful
-        } else if is_kept {
-            Priority::Kept
-        } else {
-            Priority::Due
-        };
-        Want::Candidate(priority, lane)
-    }
-
-    fn may_leader_ignore(&self, step: u64, is_kept: bool) -> bool {
-        let context = &self.context;
-        let is_own_proposal = !context.ask(|plan| plan.is_scheduled(step));
-        // A leader of an earlier release never chooses a multiple of `keep_every` outside the schedule.
-        let is_extra =
-            context.config.singles_out(step) && !step.is_multiple_of(context.config.disk_every);
-        // The leader chooses the resumed step at once, or never if it has restored that step from its disk.
-        // Only a step of the backlog is certain to be chosen later, after the older ones.
-        let may_be_stored = context.is_parent(step) && !context.backlog_for_disk().contains(&step);
-        is_own_proposal || (is_extra && !is_kept) || may_be_stored
     }
 
     /// Chooses the resumed `step`, or reads that choice. If the disks of other nodes or the bucket have all

@@ -17,6 +17,7 @@ use crate::{
     cluster::decisions::RankProgress,
     config::job::is_marked_as_shared,
     error::{Error, Result},
+    format::paths::CheckpointKey,
     persist::activity::{meter, time_left},
     persist::{
         context::PersistContext,
@@ -26,6 +27,7 @@ use crate::{
             stand_in::StandIn,
         },
         peers::PeerLane,
+        plan::free::{LaneView, Round},
     },
     restore::probe::filesystem,
     util::{clock::Deadline, notify::locked},
@@ -73,13 +75,20 @@ impl DiskLane {
         Self { replica, ..self }
     }
 
-    /// The step whose slot this lane needs. A shard that is written needs none while it waits for the disk
-    /// replicas of all ranks, or for their replicas in RAM.
-    pub(in crate::persist) fn slot_in_use(&self) -> Option<u64> {
+    /// What this lane is doing, for the slot of `key`. A shard that is written needs no slot while it waits
+    /// for the disk replicas of all ranks, or for their replicas in RAM.
+    pub(in crate::persist) fn view_of(&self, key: &CheckpointKey) -> LaneView {
         let in_ram = self.peers.as_ref().is_some_and(|peers| peers.replicas() > 0);
         let has_replicas = in_ram || self.has_disk_replicas();
         let state = locked(&self.state);
-        state.now.as_ref().filter(|now| !(now.own_done && has_replicas)).map(|now| now.step)
+        let now = state.now.as_ref();
+        LaneView {
+            round: now.map(|now| {
+                if now.own_done && has_replicas { Round::Copied } else { Round::Reading }
+            }),
+            is_this_slot: now.is_some_and(|now| self.context.key_of(now.step) == *key),
+            is_away: state.trouble.is_some(),
+        }
     }
 
     /// Whether new steps get disk replicas.

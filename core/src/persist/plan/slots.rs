@@ -1,6 +1,5 @@
-//! Whether a tier lets go of a step's slot, and how many slots a rank needs so that no save waits for a tier.
-//! Both follow from what each tier wants of each step. Nothing here reads a lane, a clock or a decision:
-//! `slot_reuse` gathers the facts and acts on the answers.
+//! How many slots a rank needs so that no save waits for a tier. It follows from what each tier wants of each
+//! step (`plan::free`).
 
 use std::collections::BTreeSet;
 
@@ -41,28 +40,16 @@ pub(crate) enum LaneState {
     Away,
 }
 
-/// Whether a slot may be reused. A skip is a decision of all ranks: it fails if the leader chose first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum MayFree {
-    Yes,
-    /// This rank tries to skip the step, and goes on whatever the result.
-    AfterNotice,
-    /// If this rank succeeds in skipping the step.
-    AfterSkip,
-    /// Only if another rank has skipped it.
-    IfSkipped,
-    No,
-}
-
-pub(crate) fn may_free(want: Want) -> MayFree {
-    match want {
-        Want::Nothing => MayFree::Yes,
-        Want::Reading | Want::Protected => MayFree::No,
-        Want::Candidate(priority, lane) => match (priority, lane) {
-            (_, LaneState::Away) => MayFree::AfterNotice,
-            (Priority::Kept, _) | (Priority::Due, LaneState::Ready) => MayFree::IfSkipped,
-            (Priority::Doubtful, _) | (Priority::Due, LaneState::Behind) => MayFree::AfterSkip,
-        },
+impl Want {
+    /// Whether a save has to wait for the tier, and may not skip the step.
+    pub(super) fn blocks_save(self) -> bool {
+        match self {
+            Self::Nothing | Self::Candidate(_, LaneState::Away) => false,
+            Self::Reading | Self::Protected | Self::Candidate(Priority::Kept, _) => true,
+            Self::Candidate(priority, lane) => {
+                priority == Priority::Due && lane == LaneState::Ready
+            }
+        }
     }
 }
 
@@ -79,7 +66,7 @@ fn blocking(uses: &[SlotUse]) -> impl Iterator<Item = &SlotUse> {
     let is_reading = |tier| uses.iter().any(|it| it.tier == tier && it.want == Want::Reading);
     uses.iter().filter(move |it| match it.want {
         Want::Protected => is_reading(it.tier),
-        want => matches!(may_free(want), MayFree::No | MayFree::IfSkipped),
+        want => want.blocks_save(),
     })
 }
 

@@ -147,7 +147,7 @@ impl LocalSession {
             if is_over {
                 return Err(deadline.passed(
                     format!("a free slot (RAM buffer) for step {}", save.step()),
-                    persister.why_no_slot(),
+                    persister.why_no_slot(&storage.pool.holds()),
                 ));
             }
             wait.pause(seen, &storage.pool);
