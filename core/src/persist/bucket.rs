@@ -1,10 +1,10 @@
 //! Uploads this rank's shards to the bucket, in the background: one step at a time, the same step on every
 //! rank. It has its own thread.
 //!
-//! The leader records which step goes next: one that is sealed on disk (`persist::plan`), has failed there
-//! (`bucket::without_disk`), or is in RAM when the job stops. Every rank uploads its shard of that step and
-//! reports it. After all ranks have reported, the leader seals the checkpoint in the bucket. While the bucket
-//! does not answer, only the upload waits, until its deadline; saves and copies to disk go on.
+//! The leader records which step goes next: one that is sealed on disk (`persist::plan`), or one in RAM if the
+//! disk is slow or has failed (`bucket::without_disk`). Every rank uploads its shard of that step and reports
+//! it. After all ranks have reported, the leader seals the checkpoint in the bucket. While the bucket does
+//! not answer, only the upload waits, until its deadline; saves and copies to disk go on.
 //!
 //! Owns the step that is being uploaded. Does not own the files in the bucket that are not shards
 //! (`persist::bucket::commit`) or how bytes are sent (`tier::object`).
@@ -30,11 +30,14 @@ mod without_disk;
 use std::sync::{Arc, Mutex};
 
 pub use self::progress::ToBucket;
-use self::progress::{AGAIN, BucketProgress, BucketTransfer};
+use self::{
+    progress::{AGAIN, BucketProgress, BucketTransfer},
+    without_disk::OVERTAKEN,
+};
 use super::{
     activity,
     context::{PersistContext, Turn},
-    ledger::Event,
+    ledger::{Event, Source},
     outcome::Outcome,
     plan::free::{LaneView, Round},
     save::{Level, Save},
@@ -112,8 +115,11 @@ impl BucketLane {
             chosen.filter(|_| outcome.is_none()).map(|step| self.transfer(step));
         let backlog = self.context.backlog_for_bucket();
         let mut ledger = self.context.ledger();
-        for step in backlog.into_iter().chain(due) {
+        for step in backlog {
             ledger.apply(Event::Owed(step));
+        }
+        for step in due {
+            ledger.apply(Event::Readable(step, Source::Usual));
         }
         match chosen.zip(outcome) {
             // The attempt's record shows the parent as it was before its upload.
@@ -132,7 +138,11 @@ impl BucketLane {
 
     fn transfer(&self, step: u64) -> BucketTransfer {
         let deadline = Deadline::after(&*self.context.clock, self.settings.wait);
-        BucketTransfer::new(step, deadline, self.context.config.saves())
+        let began_in_slot = self.source(step) == Source::Slot;
+        BucketTransfer {
+            began_in_slot,
+            ..BucketTransfer::new(step, deadline, self.context.config.saves())
+        }
     }
 
     /// The loop of the thread that uploads. It returns after the `Persister` was stopped.
@@ -192,6 +202,7 @@ impl BucketLane {
         let now = state.now.as_ref();
         LaneView {
             round: now.map(|now| if now.own_done { Round::Copied } else { Round::Reading }),
+            has_reported: now.is_some_and(|now| now.reported),
             is_this_slot: now.is_some_and(|now| self.context.key_of(now.step) == *key),
             is_away: state.trouble.is_some(),
         }
@@ -362,14 +373,18 @@ impl BucketLane {
         match outcome {
             StepOutcome::Whole if self.context.config.leads() => {}
             StepOutcome::Whole => self.look_for_passed(),
+            StepOutcome::GivenUp(why) if why == OVERTAKEN => {}
             StepOutcome::GivenUp(why) => {
                 self.report_failure(step, &Level::Object.not_reached(step, why))
             }
         }
         let save = {
             let mut state = locked(&self.state);
-            state.now.take_if(|now| now.step == step);
+            let ended = state.now.take_if(|now| now.step == step);
             let mut ledger = self.context.ledger();
+            if ended.is_some_and(|it| it.began_in_slot) && state.trouble.is_none() {
+                ledger.apply(Event::ReadFromSlots(*outcome == StepOutcome::Whole));
+            }
             ledger.apply(Event::RoundEnded(step));
             if *outcome == StepOutcome::Whole {
                 ledger.apply(Event::Uploaded(step));
@@ -387,6 +402,7 @@ impl BucketLane {
                 self.failures.end(&self.context.event_log, step, "in the bucket");
                 tracing::info!("{} is committed in the bucket", self.context.key_of(step));
             }
+            StepOutcome::GivenUp(why) if why == OVERTAKEN => add(&counters.object_passed_over, 1),
             StepOutcome::GivenUp(_) => add(&counters.object_failed, 1),
         }
         if let Some(save) = save {
@@ -401,9 +417,12 @@ impl BucketLane {
             return;
         }
         let decisions = &self.context.decisions;
+        // A disk that is behind the bucket still needs the marks of older steps.
+        let on_disk = self.context.ledger().disk.chosen.unwrap_or(0);
+        let needed = if self.context.is_bucket_only() { step } else { step.min(on_disk) };
         let forgotten = decisions
             .forget_sent_before(step)
-            .and_then(|()| decisions.retention.forget_marks_before(step))
+            .and_then(|()| decisions.retention.forget_marks_before(needed))
             // Without a disk tier, nothing else deletes the decisions about steps in RAM.
             .and_then(|()| {
                 if self.context.is_bucket_only() { decisions.forget_before(step) } else { Ok(()) }

@@ -77,6 +77,8 @@ struct DiskTransfer {
     /// This rank has reported to the leader that its shard is on disk. Used only if the ranks run on several
     /// nodes.
     reported: bool,
+    /// It has begun to.
+    may_have_reported: bool,
     /// Since when the seal waits: for replicas on the leader, and for the leader on other ranks.
     written_at: Option<Duration>,
 }
@@ -194,6 +196,7 @@ impl DiskLane {
             own_done: false,
             has_non_finite: false,
             reported: false,
+            may_have_reported: false,
             written_at: None,
         }
     }
@@ -414,7 +417,10 @@ impl DiskLane {
     fn watch_spread(&self, step: u64, key: &CheckpointKey, deadline: &Deadline) -> Result<bool> {
         let decisions = &self.context.decisions;
         let config = &self.context.config;
-        let reported = locked(&self.state).now.as_ref().is_some_and(|now| now.reported);
+        let reported = locked(&self.state).now.as_mut().is_some_and(|now| {
+            now.may_have_reported = true;
+            now.reported
+        });
         if !reported {
             // Report only once, because this function runs many times a second.
             self.report_non_finite(step)?;

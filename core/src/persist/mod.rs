@@ -62,10 +62,7 @@ pub(crate) mod timeline;
 mod turns;
 mod waits;
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex},
-};
+use std::sync::{Arc, Mutex};
 
 pub(crate) use self::disk::RescueStage;
 use self::{
@@ -322,12 +319,7 @@ impl Persister {
             return Ok(Turn::after(has_moved, self.is_busy()));
         }
         let has_moved = self.watch_ram()?;
-        let mut shards = self.shards.lock(); // No step is sealed on disk while this is held.
-        let steps = BTreeSet::from_iter(shards.complete_steps().chain(self.disk.now()));
-        if self.context.ask(|plan| plan.begins_to_read_slots()) {
-            self.context.apply(Event::InSlots(Vec::from_iter(steps)));
-            self.context.notifier.notify();
-        }
+        let mut shards = self.shards.lock();
         if !shards.judged {
             shards.judged = true;
             self.context.notifier.notify();

@@ -78,7 +78,12 @@ impl Outcomes<'_> {
             Outcome::Passed(newer) => {
                 let has_level = level != Level::Disk || !self.0.is_bucket_only();
                 if has_level && save.is_pending(level) {
-                    save.fail(level, &skipped(&self.report_passed(save, level, newer)));
+                    let error = skipped(&self.report_passed(save, level, newer));
+                    if level == Level::Disk && self.0.ask(|plan| plan.is_being_uploaded(step)) {
+                        save.fail_on_disk_only(&error);
+                    } else {
+                        save.fail(level, &error);
+                    }
                 }
             }
             Outcome::Forgotten => {

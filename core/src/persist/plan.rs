@@ -6,6 +6,7 @@
 //!
 //! - A tier gets its kept steps, oldest first, and of the others only the newest.
 //! - A kept step stays owed to the bucket until it is there, or its source is lost. No count drops one.
+//! - A slow disk delays an upload by one save at most, if memory has room for another slot.
 //! - A step that is due on all ranks stays due, because they wait for it before they close.
 
 pub(super) mod free;
@@ -145,10 +146,13 @@ impl Planner<'_> {
 
 /// What a tier is owed.
 impl Planner<'_> {
-    /// Why `lane` must not skip `step`, if it must not. Steps for the bucket pass the disk first.
+    /// Why `lane` must not skip `step`, if it must not. The disk takes a step for the bucket's sake too,
+    /// unless the bucket has it already.
     pub(super) fn why_kept(self, lane: Lane, step: u64) -> Option<Reason> {
         let is_for_disk = self.stays_on_disk(step) || self.is_earlier_multiple(step);
-        if self.stays_in_bucket(step) || (lane == Lane::Disk && is_for_disk) {
+        let is_uploaded = lane == Lane::Disk && self.ledger.uploads.ahead_of_disk.contains(&step);
+        let is_for_bucket = self.stays_in_bucket(step) && !is_uploaded;
+        if is_for_bucket || (lane == Lane::Disk && is_for_disk) {
             return Some(Reason::Multiple);
         }
         let follows_clock = lane == Lane::Bucket && self.upload_minutes().is_some();
@@ -218,15 +222,6 @@ impl Planner<'_> {
         self.is_due_for_bucket(step) || (source == Source::Usual && self.is_disk_leaving())
     }
 
-    /// Once the step that the job stops after is complete in RAM, no save needs a slot any more. So the
-    /// bucket takes steps without waiting for the disk, which may outlast the grace period.
-    pub(super) fn begins_to_read_slots(self) -> bool {
-        let ledger = self.ledger;
-        let is_stopping = ledger.schedule.last.is_some_and(|last| ledger.in_ram >= Some(last));
-        let has_both = self.config.bucket.is_some() && !self.config.is_bucket_only();
-        is_stopping && has_both && !ledger.uploads.reads_slots
-    }
-
     /// A node that is being drained takes its disk with it, so the bucket has to take its place.
     fn is_disk_leaving(self) -> bool {
         self.ledger.schedule.is_draining
@@ -280,6 +275,61 @@ impl Planner<'_> {
         }
         steps.sort_unstable();
         steps
+    }
+}
+
+/// Where the bucket reads.
+impl Planner<'_> {
+    /// Whether `step` is one of this start that the disk has yet to seal, in a run that has a disk.
+    pub(super) fn lacks_disk(self, step: u64) -> bool {
+        let ledger = self.ledger;
+        let is_new = Some(step) > ledger.start.parent.max(ledger.disk.sealed);
+        is_new && !self.config.is_bucket_only()
+    }
+
+    /// Whether the disk is writing `step`, or may still choose it. All ranks have it then, in a slot or on
+    /// their disks.
+    pub(super) fn is_on_way_to_disk(self, step: u64) -> bool {
+        let disk = &self.ledger.disk;
+        let is_running = disk.chosen == Some(step) && disk.stage(step) != Some(Stage::Failed);
+        self.lacks_disk(step) && (is_running || self.may_go_to_disk(step))
+    }
+
+    /// Whether the disk has not sealed a step by the time that the next one was complete.
+    fn is_disk_behind(self) -> bool {
+        self.ledger.overdue > self.ledger.disk.sealed
+    }
+
+    /// Whether the bucket takes steps without waiting for the disk. That is not worth a slot while the disk
+    /// keeps up with the saves. After the step that the job stops after, no save needs a slot any more.
+    pub(super) fn reads_slots(self) -> bool {
+        let ledger = self.ledger;
+        let is_stopping = ledger.schedule.last.is_some_and(|last| ledger.in_ram >= Some(last));
+        let may_hold_slots = ledger.has_room && ledger.uploads.rounds_from_disk == 0;
+        is_stopping || (self.is_disk_behind() && may_hold_slots)
+    }
+
+    /// Whether a slow disk delays the uploads.
+    pub(super) fn do_uploads_wait_for_disk(self) -> bool {
+        let has_both = self.config.bucket.is_some() && !self.config.is_bucket_only();
+        has_both && self.config.leads() && self.is_disk_behind() && !self.reads_slots()
+    }
+
+    /// For the leader: the steps that the bucket may take before the disk has sealed them, if its slots have
+    /// the steps `complete`.
+    pub(super) fn to_upload_from_slots(self, complete: &[u64]) -> BTreeSet<u64> {
+        let ledger = self.ledger;
+        let mut steps = BTreeSet::from_iter(complete.iter().copied().chain(ledger.disk.chosen));
+        steps.retain(|step| {
+            let is_wanted = Some(*step) > ledger.bucket.chosen && self.is_due_for_bucket(*step);
+            self.reads_slots() && is_wanted && self.is_on_way_to_disk(*step)
+        });
+        steps
+    }
+
+    /// Whether the round of `step` in the bucket is about to begin or has begun.
+    pub(super) fn is_being_uploaded(self, step: u64) -> bool {
+        matches!(self.ledger.bucket.stage(step), Some(Stage::Reserved | Stage::Running))
     }
 }
 

@@ -10,6 +10,7 @@ use std::sync::MutexGuard;
 
 use super::{
     Persister,
+    ledger::Event,
     plan::{
         free::{Age, Answers, Content, LaneView, NotFree, Question, Slot, TIERS, Why},
         slots::{self, SlotUse, Want},
@@ -21,9 +22,9 @@ use crate::{cluster::decisions::Lane, error::Result, format::paths::CheckpointKe
 
 impl Persister {
     /// Frees the slot that holds `key` for the next save, if that is allowed. The shard is then removed
-    /// here, so nobody can choose it for another tier.
-    pub(crate) fn release(&self, key: &CheckpointKey) -> bool {
-        match self.check_free(key) {
+    /// here, so nobody can choose it for another tier. `is_memory_short`: no other slot can be had.
+    pub(crate) fn release(&self, key: &CheckpointKey, is_memory_short: bool) -> bool {
+        match self.check_free(key, is_memory_short) {
             Ok(shards) => {
                 self.remove_shard(shards, key);
                 true
@@ -38,11 +39,15 @@ impl Persister {
     }
 
     /// The locked shards, if the slot of `key` may be reused.
-    fn check_free(&self, key: &CheckpointKey) -> Result<MutexGuard<'_, ShardState>, Why> {
+    fn check_free(
+        &self,
+        key: &CheckpointKey,
+        is_memory_short: bool,
+    ) -> Result<MutexGuard<'_, ShardState>, Why> {
         let mut answers = Answers::default();
         loop {
             let shards = self.shards.lock();
-            let mut slot = self.slot(&shards, key);
+            let mut slot = Slot { is_memory_short, ..self.slot(&shards, key) };
             if self.context.config.slots == 1 && slot.age == Age::Newest {
                 self.was_read(); // The lanes wait for the end of a restore.
                 let is_own = self.context.is_own(key);
@@ -85,6 +90,7 @@ impl Persister {
             complete: shards.complete_steps().collect(),
             is_replaced: context.is_being_replaced(key, shards.newest.as_ref()),
             is_last_with_replicas: self.disk.protected_in_slot().as_ref() == Some(key),
+            is_memory_short: false,
             is_fenced: self.is_fenced(),
             peers: self.peers.as_ref().map(|peers| peers.want(key)),
             disk: self.disk.view_of(key),
@@ -111,6 +117,7 @@ impl Persister {
             }
             Question::IsChosenForPeers => self.peers.iter().any(|it| it.is_chosen_unseen(key)),
             Question::MayWait => self.context.holds_slot(step),
+            Question::ReadsMarks => self.context.read_marks().is_ok(),
             Question::Skips(lane) => note_skip(lane, decisions.skip_step(lane, step)),
             Question::WasSkipped(lane) => note_skip(lane, decisions.was_step_skipped(lane, step)),
             Question::IsLastCopy => {
@@ -133,6 +140,11 @@ impl Persister {
         let newest = shards.newest_step();
         drop(shards);
         self.shards.report_removed(&shard, newest);
+    }
+
+    /// Says whether memory has room for a slot that only an upload needs.
+    pub(crate) fn set_room(&self, has_room: bool) {
+        self.context.apply(Event::Room(has_room));
     }
 
     /// How many slots this rank needs while the tiers stay at their steps before `step`.
@@ -180,7 +192,7 @@ impl Persister {
         let mut causes = Vec::new();
         for key in keys {
             let step = key.step;
-            causes.push(match self.check_free(&key).map(drop) {
+            causes.push(match self.check_free(&key, false).map(drop) {
                 Ok(()) | Err(Why::Newest) => continue,
                 Err(Why::Incomplete) => format!("not all ranks have saved {step}"),
                 Err(Why::Needed(tier)) => {

@@ -166,6 +166,19 @@ impl Persister {
         }
     }
 
+    /// The kept checkpoints that wait in RAM for their first durable tier.
+    pub(crate) fn kept_only_in_ram(&self) -> Vec<CheckpointKey> {
+        let in_slots = Vec::from_iter(self.shards.lock().complete_steps());
+        let mut steps = self.context.backlog_for_disk();
+        steps.extend(self.context.ask(|plan| plan.kept_only_in_ram(&in_slots)));
+        steps.into_iter().map(|step| self.context.key_of(step)).collect()
+    }
+
+    /// Whether a slow disk delays the uploads. Only the leader knows.
+    pub(crate) fn do_uploads_wait_for_disk(&self) -> bool {
+        self.context.ask(|plan| plan.do_uploads_wait_for_disk())
+    }
+
     /// True while a step is being copied to disk or may be chosen for it, even if the trainer has ended.
     pub(crate) fn is_carrying(&self) -> bool {
         let shards = self.shards.lock(); // No step is chosen while this is held.

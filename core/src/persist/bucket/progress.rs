@@ -24,6 +24,8 @@ pub(super) struct BucketTransfer {
     /// The shard and the offset that the best try has reached. Only getting further renews the deadline, so
     /// an upload that always fails at the same place ends.
     pub(super) furthest: (u32, u64),
+    /// The disk had not sealed the step when the round began.
+    pub(super) began_in_slot: bool,
     pub(super) own_done: bool,
     /// This rank has reported to the leader that its shard is uploaded.
     pub(super) reported: bool,
@@ -41,6 +43,7 @@ impl BucketTransfer {
             step,
             deadline,
             furthest: (0, 0),
+            began_in_slot: false,
             own_done,
             reported,
             not_before: Duration::ZERO,

@@ -21,11 +21,13 @@ impl BucketLane {
 
     /// For the leader: reserves the step to upload now, if there is one.
     pub(super) fn next(&self) -> Option<u64> {
-        if !self.context.backlog_for_disk().is_empty() {
-            return None; // Those steps are older, and may have to come here too.
-        }
         let since = locked(&self.state).since_choice(self.context.clock.monotonic());
+        let shards = self.shards.lock(); // No slot is reused before the step is reserved.
         let mut ledger = self.context.ledger();
+        if !ledger.disk.waiting().is_empty() && !ledger.plan().reads_slots() {
+            return None; // The steps of the backlog are older, and may have to come here too.
+        }
+        ledger.apply(Event::InSlots(shards.complete_steps().collect()));
         let plan = ledger.plan();
         if !plan.is_time_to_upload(since) {
             return None;
@@ -35,6 +37,7 @@ impl BucketLane {
         ledger.apply(Event::Reserved(next));
         let waiting = ledger.bucket.waiting();
         drop(ledger);
+        drop(shards);
         for step in waiting.into_iter().take_while(|step| *step < next) {
             let what = match urgency {
                 Urgency::Training | Urgency::Stopping => break,

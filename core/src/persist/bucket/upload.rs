@@ -16,11 +16,8 @@ use crate::{
     format::paths::CheckpointKey,
     ids::Rank,
     persist::activity,
-    persist::{kept::Reason, ledger::Source, outcome::Outcome, save::Level},
-    restore::{
-        priority::{RESTORES, wait_within},
-        reader::Reader,
-    },
+    persist::{kept::Reason, outcome::Outcome, save::Level},
+    restore::priority::{RESTORES, wait_within},
     tier::{Payload, packed::writer::pack, payload::ObservedPayload},
     util::{clock::Deadline, events::add, notify::locked},
 };
@@ -57,8 +54,7 @@ impl BucketLane {
                 Ok(false)
             }
             Err(e) => {
-                let cause = self.why_overtaken(step).unwrap_or_else(|| e.chain());
-                let why = format!("{}: {cause}", Rank(self.context.config.rank));
+                let why = self.why_failed(step, &e);
                 let outcome = self.context.decisions.in_bucket(step, StepOutcome::GivenUp(why))?;
                 self.end_upload(step, &outcome);
                 Ok(true)
@@ -118,11 +114,7 @@ impl BucketLane {
             self.check_successor()?;
         }
         let begun = self.context.clock.monotonic();
-        let reader = Reader::of(vec![self.context.ram.clone(), self.context.disk.clone()]);
-        let is_own = self.context.is_own(key) && rank.0 == self.context.config.rank;
-        let is_here = is_own && matches!(self.source(key.step.0), Source::Usual | Source::Slot);
-        let shard =
-            if is_here { reader.shard(key, rank)? } else { self.context.find_shard(key, rank)? };
+        let shard = self.open_shard(key, rank)?;
         let identity = &shard.manifest().identity;
         let save = self.context.awaited.get(key.step.0);
         let full_payload = shard.payload();

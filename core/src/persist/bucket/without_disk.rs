@@ -1,13 +1,25 @@
-//! Uploads a step from RAM after its copy to disk has failed, so that a broken disk does not also cost the
-//! bucket.
+//! Uploads a step from RAM while the disk is slow, or after its copy to disk has failed, so that the disk
+//! does not also cost the bucket.
 //!
 //! # Invariants
 //!
-//! - No save waits for such an upload. It keeps its slot only if the rank has one to spare, and otherwise
+//! - No save waits for such an upload. It keeps its slot only if the rank can have another one, and otherwise
 //!   fails if a later save overtakes it. The check of each chunk notices that.
+//! - Once this node's disk has the shard, the upload lets go of the slot, and goes on from the disk.
 
 use super::BucketLane;
-use crate::{config::SLOTS_TO_BUCKET, error::Error, persist::ledger::Source};
+use crate::{
+    config::SLOTS_TO_BUCKET,
+    error::{Error, ErrorKind, Result},
+    format::paths::CheckpointKey,
+    ids::Rank,
+    persist::ledger::Source,
+    restore::{reader::Reader, shard::ShardReader, sources::MoreCopies},
+};
+
+/// The outcome of a round whose step the disk has skipped too. That is no failure.
+pub(super) const OVERTAKEN: &str =
+    "the disk is slower than the saves, and a newer step replaced this one in RAM";
 
 impl BucketLane {
     pub(super) fn is_not_on_disk(&self, step: u64) -> bool {
@@ -18,14 +30,37 @@ impl BucketLane {
         self.context.ledger().bucket.source(step)
     }
 
-    /// The reason for a failed upload of `step`, if it had only a slot to read from and has lost that.
-    pub(super) fn why_overtaken(&self, step: u64) -> Option<String> {
-        (self.is_not_on_disk(step) && self.shards.get(step).is_none()).then(|| {
-            format!(
-                "it is not on disk, and a newer step replaced it in RAM (with \
+    /// The nearest copies of a shard. If they go during the upload, it looks for others on this node.
+    pub(super) fn open_shard(&self, key: &CheckpointKey, rank: Rank) -> Result<ShardReader> {
+        let context = self.context.clone();
+        let is_own = context.is_own(key) && rank.0 == context.config.rank;
+        let mut shard = if is_own && matches!(self.source(key.step.0), Source::Usual | Source::Slot)
+        {
+            Reader::of(vec![context.ram.clone(), context.disk.clone()]).shard(key, rank)?
+        } else {
+            context.find_shard(key, rank)?
+        };
+        let key = key.clone();
+        shard.more_copies = Some(MoreCopies::new(move || {
+            let here = context.shard_here(&key, rank)?;
+            Ok(here.map(|shard| (shard.tiers, shard.copies)).unwrap_or_default())
+        }));
+        Ok(shard)
+    }
+
+    /// The outcome to record if this rank's upload of `step` has failed with `error`.
+    pub(super) fn why_failed(&self, step: u64, error: &Error) -> String {
+        let rank = Rank(self.context.config.rank);
+        let has_left_slot = self.shards.get(step).is_none();
+        let lacks_source = matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound);
+        match self.source(step) {
+            Source::Slot if lacks_source && has_left_slot => OVERTAKEN.into(),
+            Source::Substitute if has_left_slot => format!(
+                "{rank}: it is not on disk, and a newer step replaced it in RAM (with \
                  slots={SLOTS_TO_BUCKET} a step stays in RAM until it is uploaded)"
-            )
-        })
+            ),
+            _ => format!("{rank}: {}", error.chain()),
+        }
     }
 
     /// Reports a failed upload. While the disk fails too, each cause is logged once.

@@ -86,6 +86,7 @@ impl DiskLane {
             round: now.map(|now| {
                 if now.own_done && has_replicas { Round::Copied } else { Round::Reading }
             }),
+            has_reported: now.is_some_and(|now| now.may_have_reported),
             is_this_slot: now.is_some_and(|now| self.context.key_of(now.step) == *key),
             is_away: state.trouble.is_some(),
         }

@@ -103,7 +103,8 @@ impl DiskLane {
         if may_begin {
             let wait = if state.retry.is_asked_for { Duration::MAX } else { RANKS_WITHIN };
             let deadline = Deadline::after(&*context.clock, wait.min(context.config.disk_wait));
-            state.now = Some(DiskTransfer { deadline, ..self.transfer(step) });
+            let may_have_reported = true; // The report of an earlier try counts.
+            state.now = Some(DiskTransfer { deadline, may_have_reported, ..self.transfer(step) });
             context.apply(Event::Retried(step));
         }
         may_begin

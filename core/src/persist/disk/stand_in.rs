@@ -10,7 +10,7 @@ use super::{DiskLane, space::Room};
 use crate::{
     error::{Error, Result},
     format::paths::CheckpointKey,
-    persist::{outcome::Outcome, save::Level},
+    persist::{ledger::Event, outcome::Outcome, save::Level},
     tier::{Payload, disk::is_full, fallback::is_broken},
     util::notify::locked,
 };
@@ -26,6 +26,7 @@ impl DiskLane {
         }
         match written {
             Ok(()) => {
+                self.context.apply(Event::Written(step));
                 *locked(&self.stand_in) = None;
                 locked(&self.state).refusal = None;
                 Ok(())

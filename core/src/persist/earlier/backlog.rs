@@ -5,7 +5,7 @@
 //!
 //! - The leader records the backlog before any other rank can save, so no rank reuses the slot of such a
 //!   step, or deletes it on disk, before it knows of it.
-//! - A step of the backlog goes to the bucket only after the disk is done with it.
+//! - A step of the backlog goes to the bucket after the disk is done with it, unless that disk is slow.
 
 use super::BacklogStep;
 use crate::{

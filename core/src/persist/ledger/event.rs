@@ -8,6 +8,11 @@ use crate::persist::{earlier::BacklogStep, kept::Reason, plan::Claim, save::Leve
 /// More steps than a rank has slots. A disk that seals nothing would let the list grow for ever.
 const AHEAD_MAX: usize = 64;
 
+/// The fewest and the most rounds that read no slots after one that did has failed. A rank with little memory
+/// and an agent of an earlier release may fail every such round.
+const PAUSE_MIN: u32 = 2;
+const PAUSE_MAX: u32 = 256;
+
 /// Each number is a step, and each level is `Peer`, `Disk` or `Object`.
 #[derive(Clone, Debug)]
 pub(in crate::persist) enum Event {
@@ -22,6 +27,8 @@ pub(in crate::persist) enum Event {
     Marked(u64, Reason),
     /// Whether the reason of a known mark holds.
     MarkHolds(u64, Reason, bool),
+    /// Whether memory has room for a slot that only an upload needs.
+    Room(bool),
     /// An earlier start has left this kept step.
     InBacklog(BacklogStep),
 
@@ -34,6 +41,8 @@ pub(in crate::persist) enum Event {
     /// The tier will not get it, because its source is needed for a newer step.
     Lost(Level, u64),
 
+    /// This rank has written its shard to its own disk.
+    Written(u64),
     /// Its round on disk begins again after a failure.
     Retried(u64),
     /// These steps of the backlog are sealed on disk, have failed or were skipped.
@@ -43,8 +52,10 @@ pub(in crate::persist) enum Event {
 
     /// An upload could read it from now on.
     Readable(u64, Source),
-    /// These steps are in slots, and on their way to disk.
+    /// The leader is about to choose an upload, and these complete steps are in its slots.
     InSlots(Vec<u64>),
+    /// Whether a round that began to read slots has succeeded.
+    ReadFromSlots(bool),
     /// The start has resumed from it, and the bucket lacks it.
     ParentWaits(u64),
     /// An earlier start or owner has left it due for the bucket.
@@ -70,7 +81,7 @@ pub(in crate::persist) enum Event {
 impl Ledger {
     pub(in crate::persist) fn apply(&mut self, event: Event) {
         match event {
-            Event::InRam(step) => self.in_ram = Some(step),
+            Event::InRam(step) => self.note_in_ram(step),
             Event::Stop(step) => {
                 self.schedule.last = Some(self.schedule.last.map_or(step, |last| last.min(step)));
                 self.catch_up_now(step);
@@ -79,6 +90,7 @@ impl Ledger {
             Event::Draining(is_draining) => self.set_draining(is_draining),
             Event::Marked(step, reason) => self.marks.add(step, reason),
             Event::MarkHolds(step, reason, holds) => self.marks.set(step, reason, holds),
+            Event::Room(has_room) => self.has_room = has_room,
             Event::InBacklog(earlier) => self.add_to_backlog(earlier),
             Event::Began(tier, step) => self.begin(tier, step),
             Event::Arrived(tier, step) => self.column(tier).arrive(step),
@@ -88,13 +100,15 @@ impl Ledger {
             }
             Event::Failed(tier, step) => self.column(tier).set(step, Stage::Failed),
             Event::Lost(tier, step) => self.lose(tier, step),
+            Event::Written(step) => self.written = Some(step),
             Event::Retried(step) => self.disk.forget(step),
             Event::LeftBacklog(steps) => {
                 self.disk.forget_if(|step, stage| stage == Stage::Waiting && steps.contains(&step));
             }
             Event::OnlyOnOtherDisk(step) => self.set_source(step, Source::OtherDisk),
             Event::Readable(step, source) => self.note_readable(step, source),
-            Event::InSlots(steps) => self.read_slots_at_stop(&steps),
+            Event::InSlots(steps) => self.offer_slots(&steps),
+            Event::ReadFromSlots(has_succeeded) => self.note_read_from_slots(has_succeeded),
             Event::ParentWaits(step) => self.bucket.add(step),
             Event::Owed(step) => self.owe(step),
             Event::Resumed => {
@@ -130,6 +144,16 @@ impl Ledger {
         }
     }
 
+    fn note_in_ram(&mut self, step: u64) {
+        if let Some(before) = self.in_ram.replace(step)
+            && before < step
+            && Some(before) > self.start.parent
+            && self.plan().is_scheduled(before)
+        {
+            self.overdue = Some(before);
+        }
+    }
+
     fn set_draining(&mut self, is_draining: bool) {
         let was_draining = std::mem::replace(&mut self.schedule.is_draining, is_draining);
         if was_draining && !is_draining {
@@ -150,19 +174,27 @@ impl Ledger {
 
     fn begin(&mut self, tier: Level, step: u64) {
         if tier == Level::Object {
+            // Only the leader has a row before the disk has sealed the step.
+            let is_in_slot = self.bucket.stage(step).is_none() && self.plan().lacks_disk(step);
             self.bucket.choose(step);
-            self.prune();
+            if is_in_slot {
+                self.set_source(step, Source::Slot);
+            }
+            self.uploads.rounds_from_disk = self.uploads.rounds_from_disk.saturating_sub(1);
         } else {
             let column = self.column(tier);
             column.forget_if(|other, stage| stage == Stage::Lost && other <= step);
             column.chosen = Some(step);
         }
+        self.prune();
     }
 
     fn lose(&mut self, tier: Level, step: u64) {
         self.column(tier).set(step, Stage::Lost);
         if tier == Level::Object {
             self.uploads.urgent.take_if(|urgent| *urgent == step);
+        } else {
+            self.prune();
         }
     }
 
@@ -191,17 +223,26 @@ impl Ledger {
         }
     }
 
-    fn read_slots_at_stop(&mut self, on_way_to_disk: &[u64]) {
-        if !self.plan().begins_to_read_slots() {
-            return;
-        }
-        self.uploads.reads_slots = true;
-        for &step in on_way_to_disk {
-            let is_new = Some(step) > self.start.parent.max(self.disk.sealed);
-            if is_new && self.bucket.stage(step).is_none() {
-                self.note_readable(step, Source::Slot);
+    fn offer_slots(&mut self, complete: &[u64]) {
+        let offered = self.plan().to_upload_from_slots(complete);
+        for step in self.bucket.steps_at(&[Stage::Waiting]) {
+            if self.bucket.source(step) == Source::Slot && !offered.contains(&step) {
+                self.bucket.forget(step);
             }
         }
+        for step in offered {
+            if self.bucket.stage(step).is_none() {
+                self.add_upload(step);
+                self.set_source(step, Source::Slot);
+            }
+        }
+    }
+
+    fn note_read_from_slots(&mut self, has_succeeded: bool) {
+        let uploads = &mut self.uploads;
+        let longer = (2 * uploads.last_pause).clamp(PAUSE_MIN, PAUSE_MAX);
+        uploads.last_pause = if has_succeeded { 0 } else { longer };
+        uploads.rounds_from_disk = uploads.last_pause;
     }
 
     /// Owes the bucket the newest readable step, if a stop or a drain has made it due since it was noted.
@@ -218,12 +259,16 @@ impl Ledger {
             self.bucket.set(step, Stage::Passed);
             return;
         }
+        self.add_upload(step);
+        self.prune();
+        self.catch_up_now(step);
+    }
+
+    fn add_upload(&mut self, step: u64) {
         if self.plan().ignores_clock(step) {
             self.uploads.urgent = self.uploads.urgent.max(Some(step));
         }
         self.bucket.add(step);
-        self.prune();
-        self.catch_up_now(step);
     }
 
     /// If the rounds have passed `step`, the leader catches up on it without waiting for another round.
@@ -238,11 +283,16 @@ impl Ledger {
     /// Forgets the steps that the bucket is owed no more.
     fn prune(&mut self) {
         let plan = self.plan();
+        let is_in_slot = |step: &u64| self.bucket.source(*step) == Source::Slot;
         let newest = self.bucket.newest_waiting();
+        // A slot may be reused before its round, and then this one takes its place.
+        let on_disk = self.bucket.waiting().into_iter().rfind(|step| !is_in_slot(step));
         let is_done = |(step, stage): &(u64, Stage)| match stage {
             Stage::Reserved | Stage::Running => false,
+            _ if is_in_slot(step) && !plan.is_on_way_to_disk(*step) => true,
             Stage::Lost => !plan.waited_at_start(*step), // Agents ask what became of those.
-            _ => Some(*step) != newest && plan.claim(*step, *stage) == Claim::None,
+            _ if [newest, on_disk].contains(&Some(*step)) => false,
+            _ => plan.claim(*step, *stage) == Claim::None,
         };
         for (step, _) in Vec::from_iter(self.bucket.stages().filter(is_done)) {
             self.bucket.forget(step);

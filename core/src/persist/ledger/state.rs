@@ -29,6 +29,12 @@ pub(in crate::persist) struct Ledger {
     pub(in crate::persist) backlog: BTreeMap<u64, BacklogStep>,
     /// The newest step that this rank has seen complete in RAM.
     pub(in crate::persist) in_ram: Option<u64>,
+    /// The newest step that was due for disk when a newer one became complete.
+    pub(in crate::persist) overdue: Option<u64>,
+    /// The last step whose shard this rank has written to its own disk.
+    pub(in crate::persist) written: Option<u64>,
+    /// Memory has room for a slot that only an upload needs, as far as this rank knows.
+    pub(in crate::persist) has_room: bool,
     pub(in crate::persist) peers: Column,
     pub(in crate::persist) disk: Column,
     pub(in crate::persist) bucket: Column,
@@ -43,6 +49,9 @@ impl Ledger {
             marks: Marks::default(),
             backlog: BTreeMap::new(),
             in_ram: None,
+            overdue: None,
+            written: None,
+            has_room: false,
             peers: Column::default(),
             disk: Column::default(),
             bucket: Column::default(),
@@ -60,8 +69,10 @@ pub(in crate::persist) struct Uploads {
     pub(in crate::persist) urgent: Option<u64>,
     /// They have arrived before the disk had sealed them, so that seal owes the bucket nothing.
     pub(in crate::persist) ahead_of_disk: BTreeSet<u64>,
-    /// The steps in the slots were made readable, because the job stops.
-    pub(in crate::persist) reads_slots: bool,
+    /// So many rounds read no slots, because the last one that did has failed.
+    pub(in crate::persist) rounds_from_disk: u32,
+    /// The number that this began with.
+    pub(super) last_pause: u32,
     /// The newest round that has ended, until the leader has caught up and deleted old checkpoints after it.
     pub(in crate::persist) collect_after: Option<u64>,
 }

@@ -8,6 +8,7 @@
 //! - These slots are never reused: that of the newest complete checkpoint; that of a step which is being
 //!   copied to disk, to other nodes or, without a disk tier, to the bucket; and that of a step which the
 //!   leader is about to choose.
+//! - An upload that reads a slot in place of the disk keeps it, unless memory is short.
 //! - The newest step that other nodes hold also stays in this rank's slot, until they hold a newer one. The
 //!   reason is that each lost node takes a replica with it. While replicas fail, this node's disk takes the
 //!   place of that slot (`persist::disk::protected`), unless a node of the job is gone or has lost its RAM.
@@ -21,7 +22,10 @@ use super::{
 use crate::{
     cluster::decisions::Lane,
     config::SLOTS_TO_BUCKET,
-    persist::{ledger::column::Source, save::Level},
+    persist::{
+        ledger::column::{Source, Stage},
+        save::Level,
+    },
 };
 
 /// What the shards and the lanes say about one slot at one moment.
@@ -36,6 +40,8 @@ pub(in crate::persist) struct Slot {
     pub(in crate::persist) is_replaced: bool,
     /// It has the newest step with replicas, and neither this node's disk nor the bucket has that.
     pub(in crate::persist) is_last_with_replicas: bool,
+    /// No other slot can be had, so an upload has to let go of this one.
+    pub(in crate::persist) is_memory_short: bool,
     /// A newer start of the job has begun.
     pub(in crate::persist) is_fenced: bool,
     /// `None` without other nodes.
@@ -69,6 +75,8 @@ pub(in crate::persist) enum Content {
 pub(in crate::persist) struct LaneView {
     /// How far this rank is with the running round.
     pub(in crate::persist) round: Option<Round>,
+    /// The leader may have this rank's report, so that round may end at any moment.
+    pub(in crate::persist) has_reported: bool,
     /// That round is about the checkpoint in this slot.
     pub(in crate::persist) is_this_slot: bool,
     /// Its tier does not answer.
@@ -99,6 +107,8 @@ pub(in crate::persist) enum Question {
     IsChosenForPeers,
     /// A kept step has not yet held up saves for too long.
     MayWait,
+    /// This rank reads the newest marks, which may keep the step after all.
+    ReadsMarks,
     /// This rank records that the lane skips the step. That fails if the leader has chosen it first.
     Skips(Lane),
     /// Another rank has recorded that.
@@ -163,7 +173,11 @@ impl Planner<'_> {
         stays_if(slot.is_replaced && !answers.to(Question::IsStored)?, Why::NotStored)?;
         stays_if(slot.age == Age::Newest, Why::Newest)?;
         for tier in TIERS {
-            let is_in_use = matches!(self.want(tier, slot, true), Want::Reading | Want::Protected);
+            let is_in_use = match self.want(tier, slot, true) {
+                Want::Reading | Want::Protected => true,
+                Want::Borrowed => !slot.is_memory_short,
+                Want::Nothing | Want::Candidate(..) => false,
+            };
             stays_if(is_in_use, Why::Needed(tier))?;
         }
         stays_if(slot.is_last_with_replicas, Why::LastWithReplicas)?;
@@ -201,12 +215,14 @@ impl Planner<'_> {
         if matches!(want, Want::Candidate(Priority::Kept, _)) {
             want = self.want(tier, slot, answers.to(Question::MayWait)?);
         }
-        let Want::Candidate(_, state) = want else { return Ok(()) };
+        let Want::Candidate(priority, state) = want else { return Ok(()) };
         let is_skipped = if state == LaneState::Away {
             answers.to(Question::Skips(lane))?;
             true // The other ranks' decisions may not answer either.
         } else if want.blocks_save() {
             answers.to(Question::WasSkipped(lane))?
+        } else if priority == Priority::Superseded && answers.to(Question::ReadsMarks)? {
+            true
         } else {
             answers.to(Question::Skips(lane))?
         };
@@ -254,10 +270,23 @@ impl Planner<'_> {
             Priority::Doubtful
         } else if is_kept {
             Priority::Kept
+        } else if self.is_superseded(slot) {
+            Priority::Superseded
         } else {
             Priority::Due
         };
         Want::Candidate(priority, state)
+    }
+
+    /// The leader chooses again only after this rank's report, and it has told this rank that a newer step is
+    /// complete. So it will choose that one, and a save need not wait for a request over a busy network.
+    fn is_superseded(self, slot: &Slot) -> bool {
+        let follows_agent = self.ledger.start.is_spread && !self.config.leads();
+        let has_yet_to_report = slot.disk.round.is_some() && !slot.disk.has_reported;
+        let is_newer = |step: &u64| {
+            *step > slot.step && self.is_scheduled(*step) && self.may_go_to_disk(*step)
+        };
+        follows_agent && has_yet_to_report && slot.complete.iter().any(is_newer)
     }
 
     fn may_leader_ignore(self, step: u64, is_kept: bool) -> bool {
@@ -271,13 +300,30 @@ impl Planner<'_> {
         is_own_proposal || (is_extra && !is_kept) || may_be_stored
     }
 
+    fn want_of_upload_beside_disk(self, slot: &Slot) -> Want {
+        let step = slot.step;
+        let source = self.ledger.bucket.source(step);
+        let is_on_this_disk = match source {
+            Source::Usual | Source::OtherDisk => true,
+            Source::Slot => self.ledger.written == Some(step),
+            Source::Substitute => false,
+        };
+        let is_reserved = self.ledger.bucket.stage(step) == Some(Stage::Reserved);
+        let is_read =
+            slot.bucket.reads_slot() || (is_reserved && slot.content == Content::Complete);
+        if is_on_this_disk || !is_read {
+            Want::Nothing
+        } else if source == Source::Substitute && self.config.slots >= SLOTS_TO_BUCKET {
+            Want::Reading
+        } else {
+            Want::Borrowed
+        }
+    }
+
     fn want_of_bucket(self, slot: &Slot, may_wait: bool) -> Want {
         let step = slot.step;
         if !self.config.is_bucket_only() {
-            let has_spare = self.config.slots >= SLOTS_TO_BUCKET;
-            let is_not_on_disk = self.ledger.bucket.source(step) == Source::Substitute;
-            let is_read = slot.bucket.is_this_slot && has_spare && is_not_on_disk;
-            return if is_read { Want::Reading } else { Want::Nothing };
+            return self.want_of_upload_beside_disk(slot);
         }
         if slot.bucket.is_this_slot {
             return Want::Reading;

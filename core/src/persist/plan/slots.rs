@@ -17,6 +17,8 @@ pub(crate) enum Want {
     /// The leader may still choose the step.
     Candidate(Priority, LaneState),
     Reading,
+    /// An upload reads it in place of the disk. If memory is short, the upload fails, and no save waits.
+    Borrowed,
     /// The tier's newest step survives the loss of a node only together with this slot.
     Protected,
 }
@@ -25,6 +27,8 @@ pub(crate) enum Want {
 pub(crate) enum Priority {
     /// It is due on this rank, but perhaps not on the leader.
     Doubtful,
+    /// The leader will choose a newer step, so this rank need not ask.
+    Superseded,
     /// A newer step can take its place.
     Due,
     Kept,
@@ -45,7 +49,8 @@ impl Want {
     pub(super) fn blocks_save(self) -> bool {
         match self {
             Self::Nothing | Self::Candidate(_, LaneState::Away) => false,
-            Self::Reading | Self::Protected | Self::Candidate(Priority::Kept, _) => true,
+            Self::Reading | Self::Borrowed | Self::Protected => true,
+            Self::Candidate(Priority::Kept, _) => true,
             Self::Candidate(priority, lane) => {
                 priority == Priority::Due && lane == LaneState::Ready
             }

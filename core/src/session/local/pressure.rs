@@ -108,7 +108,7 @@ impl LocalSession {
         let may_go = move |key: &CheckpointKey| {
             slots > 1
                 && (key.attempt.number == attempt || parent.is_some_and(|it| key.step.0 <= it.step))
-                && persister.upgrade().is_some_and(|persister| persister.release(key))
+                && persister.upgrade().is_some_and(|persister| persister.release(key, true))
         };
         let (stop, stopped) = mpsc::channel();
         let work = move || {

@@ -13,6 +13,7 @@ use super::LocalSession;
 use crate::{
     catalog::commit::publish_shard,
     cluster::decisions::Saving,
+    config::SLOTS_TO_BUCKET,
     error::{Error, Result},
     format::{
         manifest::{SlotDescription, replicated::NOTHING},
@@ -82,8 +83,13 @@ impl LocalSession {
             let away = persister.outage().filter(|_| may_skip).ok_or(e)?;
             return skip(SkipReason::Outage(away));
         }
-        let may_go = |key: &CheckpointKey| persister.release(key);
         let acquire = || {
+            let pool = &storage.pool;
+            let may_grow = pool.further().may_grow(storage.clock.monotonic());
+            persister.set_room(may_grow || pool.count() > SLOTS_TO_BUCKET);
+            let is_short =
+                !may_grow && pool.count() < persister.slots_needed(&pool.holds(), save.step());
+            let may_go = |key: &CheckpointKey| persister.release(key, is_short);
             while let Some(slot) =
                 storage.pool.acquire_within_budget(len, Memory::InPlace, &may_go)?
             {

@@ -163,8 +163,15 @@ impl Situation<'_> {
     pub(super) fn findings(&self) -> Vec<Finding> {
         let causes = [self.unrestorable(), of_silent_nodes(self.silent), self.damage()];
         let failures = Stage::ALL.map(|stage| self.failed_saves(stage));
-        let risks =
-            [self.non_finite(), self.node(), self.power(), self.older_lost(), self.one_disk()];
+        let risks = [
+            self.non_finite(),
+            self.node(),
+            self.kept_step(),
+            self.power(),
+            self.older_lost(),
+            self.one_disk(),
+            self.slow_disk(),
+        ];
         let mut all: Vec<_> = causes.into_iter().chain(failures).chain(risks).flatten().collect();
         all.sort_by_key(|finding| Reverse(finding.level));
         all
@@ -326,6 +333,37 @@ impl Situation<'_> {
             "set replicas=1, or upload to a bucket more often".into()
         };
         finding(Warning, "node_loss", format!("losing {nodes} would {}", cost(left)), advice)
+    }
+
+    /// For a kept step that is less safe than a newer one, which the claims are about.
+    fn kept_step(&self) -> Option<Finding> {
+        let safe = self.run.survives.node?.step;
+        let mut exposed = Vec::new();
+        for key in &self.report.kept_in_ram {
+            let Some(exposure) = self.located.checkpoints.get(key) else { continue };
+            let needs_a_node = exposure.missing.is_empty() && !exposure.needs.is_empty();
+            if key.step.0 < safe && needs_a_node && !self.report.uploads.contains_key(key) {
+                exposed.push((key.step.0, exposure));
+            }
+        }
+        exposed.first()?;
+        let nodes = any_of(exposed.iter().flat_map(|it| &it.1.needs));
+        let text = format!(
+            "losing {nodes} would lose the kept {}, which no disk or bucket has yet",
+            steps(&exposed)
+        );
+        let advice = "do not remove a node until this ends. If it recurs, check the speed of the disks and \
+                      of the network, give the nodes more RAM, or keep fewer steps";
+        finding(Warning, "kept_step", text, advice)
+    }
+
+    fn slow_disk(&self) -> Option<Finding> {
+        self.report.do_uploads_wait_for_disk.then_some(())?;
+        let text =
+            "uploads wait for a slow disk, because a node cannot keep a step in RAM for them";
+        let advice = "to upload from RAM, leave `slots` unset, give the nodes room for one more copy of \
+                      their state, and run the same version of tierkeep on all of them";
+        finding(Level::Ok, "slow_disk", text.into(), advice)
     }
 
     fn power(&self) -> Option<Finding> {

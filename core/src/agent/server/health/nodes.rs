@@ -2,7 +2,10 @@
 //!
 //! The reports travel as JSON. An older agent refuses the request. Its shards count all the same.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tierkeep_proto::peer::{self as wire, reply::Answer};
@@ -48,6 +51,9 @@ pub(super) struct RunReport {
     /// Checkpoints that were seen sealed there, and when they were saved.
     pub(super) uploads: BTreeMap<CheckpointKey, Option<u64>>,
     pub(super) failures: Vec<Failure>,
+    /// Kept checkpoints that wait for their first durable tier.
+    pub(super) kept_in_ram: BTreeSet<CheckpointKey>,
+    pub(super) do_uploads_wait_for_disk: bool,
 }
 
 /// The saves of one rank that failed at one stage.
@@ -69,6 +75,8 @@ impl RunReport {
             all.is_running |= report.is_running;
             all.is_on_file_server &= report.is_on_file_server || report.started_unix_ms == 0;
             all.failures.extend(report.failures);
+            all.kept_in_ram.extend(report.kept_in_ram);
+            all.do_uploads_wait_for_disk |= report.do_uploads_wait_for_disk;
             for (key, time) in report.uploads.into_iter().filter(|_| report.bucket == all.bucket) {
                 let known = all.uploads.entry(key).or_default();
                 *known = time.max(*known);
@@ -157,7 +165,10 @@ fn run_report(run: LocalRun<'_>) -> RunReport {
     for hosted in hosted_of(run) {
         run.node.health.known.note(&hosted);
         report.is_running |= hosted.has_live_trainer();
-        let Some((record, _)) = hosted.session.running() else { continue };
+        let Some((record, persister)) = hosted.session.running() else { continue };
+        report.kept_in_ram.extend(persister.kept_only_in_ram());
+        report.do_uploads_wait_for_disk |=
+            hosted.has_live_trainer() && persister.do_uploads_wait_for_disk();
         let rank = hosted.session.storage.config.rank;
         let attempt = record.attempt.number;
         let failure = |(stage, saves)| Failure { node: node.clone(), rank, attempt, stage, saves };

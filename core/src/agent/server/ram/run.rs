@@ -433,7 +433,7 @@ impl RunMemory {
         let Some((_, persister)) = hosted.session.running() else { return Ok(false) };
         // A rank whose leader is gone may never learn that its newest step is on disk.
         let is_durable = reason <= Reason::Durable && !persister.is_carrying();
-        if key.is_some_and(|key| !is_durable && !persister.release(key)) {
+        if key.is_some_and(|key| !is_durable && !persister.release(key, true)) {
             return Ok(false);
         }
         hosted.session.storage.pool.give_back_if(|held| held == key)
