@@ -1,10 +1,10 @@
 //! Uploads this rank's shards to the bucket, in the background: one step at a time, the same step on every
 //! rank. It has its own thread.
 //!
-//! The leader records which step goes next: one that is sealed on disk (`persist::plan`), or one in RAM if the
-//! disk is slow or has failed (`bucket::without_disk`). Every rank uploads its shard of that step and reports
-//! it. After all ranks have reported, the leader seals the checkpoint in the bucket. While the bucket does
-//! not answer, only the upload waits, until its deadline; saves and copies to disk go on.
+//! The leader records which step goes next: one that is sealed on disk (`persist::plan`), or one in RAM if
+//! the disk is slow or has failed (`bucket::without_disk`). Every rank uploads its shard of that step and
+//! reports it. After all ranks have reported, the leader seals the checkpoint in the bucket. While the bucket
+//! does not answer, only the upload waits, until its deadline; saves and copies to disk go on.
 //!
 //! Owns the step that is being uploaded. Does not own the files in the bucket that are not shards
 //! (`persist::bucket::commit`) or how bytes are sent (`tier::object`).

@@ -213,12 +213,16 @@ impl Ledger {
     }
 
     fn note_readable(&mut self, step: u64, source: Source) {
+        // This comes first, because a row that reads a slot ends when the disk is done with its step.
+        if self.bucket.source(step) == Source::Slot {
+            self.set_source(step, source);
+        }
         let is_there = self.uploads.ahead_of_disk.contains(&step);
         if self.plan().is_wanted_in_bucket(step, source) && !is_there {
             self.owe(step);
         }
         // A seal on the other nodes' disks does not bring the step to this one.
-        if source != Source::Usual || self.bucket.source(step) == Source::Slot {
+        if source != Source::Usual {
             self.set_source(step, source);
         }
     }

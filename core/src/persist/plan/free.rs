@@ -15,6 +15,9 @@
 //! - A kept step (`persist::kept`) holds its slot while it waits for its lane, but not for ever.
 //! - With one slot, the newest complete checkpoint goes once it is stored (`persist::only_slot`).
 
+#[cfg(test)]
+mod tests;
+
 use super::{
     Planner,
     slots::{LaneState, Priority, Want},
