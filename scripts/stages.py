@@ -87,13 +87,11 @@ def cases() -> Iterator[ElementTree.Element]:
 
 
 def skips() -> Counter[str]:
-    """How many tests were skipped, or have failed as expected, for each reason."""
+    """How many tests were skipped for each reason."""
     reasons: Counter[str] = Counter()
     for case in cases():
         for skip in case.iter("skipped"):
             reasons[skip.get("message", "no reason")] += 1
-        if "known_bugs::" in case.get("name", "") and case.find("failure") is None:
-            reasons["expected failure: a known bug (docs/contributing/simulation.md)"] += 1
     # Rust has no skipped tests. Those that return early call `tierkeep::testing::skip`.
     for report in REPORTS.glob("*.skips"):
         reasons.update(report.read_text().splitlines())

@@ -243,32 +243,10 @@ fn drain_beside_a_running_job_ends_when_the_step_of_its_call_is_on_disk() {
 
 #[test]
 fn kept_step_is_uploaded_from_other_disks_after_a_full_one_has_deleted_it() {
-    seeds::check(3, 3, |cluster, seed| {
-        assert_eq!(requeue::retention::fill_a_disk_during_an_outage(cluster, seed)?, []);
-        Ok(())
-    });
+    seeds::check(3, 3, requeue::retention::fill_a_disk_during_an_outage);
 }
 
-/// These tests assert a wrong outcome. docs/contributing/simulation.md describes each bug.
-mod known_bugs {
-    use super::*;
-    use crate::requeue::retention::{self, KnownBug};
-
-    fn expect_bug(found: &[KnownBug], bug: KnownBug) -> Outcome<()> {
-        if found.is_empty() {
-            return Err(
-                "the bug is fixed: make this an ordinary test, and remove its KnownBug".into()
-            );
-        }
-        assert_eq!(found, [bug]);
-        Ok(())
-    }
-
-    #[test]
-    fn rest_of_a_deleted_step_stays_on_disk_after_a_restart_with_keep_best() {
-        seeds::check(1, 1, |cluster, seed| {
-            let found = retention::restart_after_a_missed_deletion(cluster, seed)?;
-            expect_bug(&found, KnownBug::LeftoverShards(10))
-        });
-    }
+#[test]
+fn restart_with_keep_best_deletes_the_rest_of_a_deleted_step() {
+    seeds::check(1, 1, requeue::retention::restart_after_a_missed_deletion);
 }

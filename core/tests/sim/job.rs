@@ -57,6 +57,8 @@ pub struct Job {
     pub is_strict: bool,
     /// The other ranks report the negative of rank 0's loss.
     pub has_loss_by_rank: bool,
+    /// The user has set `slots`, so the ranks get no further ones.
+    pub has_fixed_slots: bool,
     shard_bytes: usize,
     pub ranks: Vec<Rank>,
 }
@@ -143,6 +145,7 @@ impl Job {
             config,
             is_strict: false,
             has_loss_by_rank: false,
+            has_fixed_slots: false,
             shard_bytes,
             ranks: Vec::new(),
         }
@@ -165,7 +168,7 @@ impl Job {
     pub fn add(&mut self, number: u32, node: usize) -> &Rank {
         let config = self.config_of(number, node);
         let mut extra = ExtraConfig::default();
-        extra.further_slots = config.slots > 1;
+        extra.further_slots = config.slots > 1 && !self.has_fixed_slots;
         let open = || Checkpointer::open_with(config, extra).map_err(|e| e.chain());
         let trainer = Process::spawn(node, open);
         let bytes = self.shard_bytes;

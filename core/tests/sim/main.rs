@@ -102,6 +102,12 @@ mod slow {
     }
 
     #[test]
+    fn job_with_one_more_tier_is_no_less_safe() {
+        use requeue::one_more_tier::{judge, run};
+        seeds::check_pairs(FIRST, 4, run, judge);
+    }
+
+    #[test]
     fn step_that_status_shows_as_recoverable_can_really_be_resumed() {
         seeds::check_from(FIRST, 3, usize::MAX, claims::run);
     }

@@ -23,9 +23,6 @@ const CHILD: &str = "TIERKEEP_SIM_CHILD";
 /// The last line of a story in which all guarantees held.
 const PASSED: &str = "all guarantees held\n";
 
-/// Begins a line about a known bug that the scenario has recognised. The seed still passes.
-pub const EXPECTED_FAILURE: &str = "expected failure: ";
-
 /// A child that takes so many real seconds is stuck.
 const STUCK: u32 = 1800;
 
@@ -56,6 +53,32 @@ pub fn check(count: u64, at_once: usize, trial: Scenario) {
 /// The same, beginning with the seed `first`.
 pub fn check_from(first: u64, count: u64, at_once: usize, trial: Scenario) {
     run_if_child(trial);
+    check_stories(first, count, at_once, &story);
+}
+
+/// The same for a scenario that compares two runs. The seed `n` runs `trial` with `2n` and with `2n + 1`, and
+/// `judge` gets both stories.
+pub fn check_pairs(first: u64, count: u64, trial: Scenario, judge: fn(&str, &str) -> Outcome<()>) {
+    run_if_child(trial);
+    check_stories(first, count, usize::MAX, &|seed, worker| {
+        let one = story(2 * seed, worker);
+        if !one.ends_with(PASSED) {
+            return one;
+        }
+        let other = story(2 * seed + 1, worker);
+        match other.ends_with(PASSED).then(|| judge(&one, &other)) {
+            Some(Err(why)) => format!("{one}{other}violation: {why}\n"),
+            _ => one + &other,
+        }
+    });
+}
+
+fn check_stories(
+    first: u64,
+    count: u64,
+    at_once: usize,
+    story: &(dyn Fn(u64, usize) -> String + Sync),
+) {
     let (first, count) = match number("TIERKEEP_SIM_SEED") {
         Some(seed) => (seed, 1),
         None => (
@@ -78,8 +101,6 @@ pub fn check_from(first: u64, count: u64, at_once: usize, trial: Scenario) {
                     println!("{line}");
                 } else if let Some(figures) = line.strip_prefix("measured: ") {
                     println!("seed {seed}: {figures}");
-                } else if line.starts_with(EXPECTED_FAILURE) {
-                    println!("seed {seed}: {line}");
                 }
             }
             if !story.ends_with(PASSED) {

@@ -53,7 +53,12 @@ impl DiskLane {
             }
         }
         facts.partial.clone_from(&remote.partial);
-        facts.hold(Hold::Unknown, remote.unknown.clone());
+        // The other disks have deleted their shards of such a step, and this start finishes that.
+        let was_ranked_out = |key| self.replica.iter().any(|it| it.was_ranked_out(key));
+        facts.hold(
+            Hold::Unknown,
+            remote.unknown.iter().filter(|key| !was_ranked_out(*key)).cloned(),
+        );
         locked(&self.state).elsewhere = Some(remote);
         Ok(())
     }

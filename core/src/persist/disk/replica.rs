@@ -150,7 +150,12 @@ impl DiskReplica {
         let why_off = self.why_off();
         let config = &context.config;
         let attempt = context.record.attempt;
-        let rules = self.rules(why_off.is_none());
+        let mut rules = self.rules(why_off.is_none());
+        if let Some(best) = &mut rules.best
+            && let Some(earlier) = self.best_of_earlier_start(best.count)
+        {
+            *best = earlier;
+        }
         let run = self.target.run.clone();
         let id = (attempt, config.rank);
         match SavingRank::join(run, id, rules.clone(), context.notifier.clone()) {
@@ -160,6 +165,22 @@ impl DiskReplica {
             }
             Err(e) => tracing::debug!("could not set up disk replicas: {}", e.chain()),
         }
+    }
+
+    /// The last decision about the best checkpoints, if it still holds: this start continues after the steps
+    /// that it covers, and keeps as many.
+    fn best_of_earlier_start(&self, count: usize) -> Option<Best> {
+        let record = &self.context.record;
+        let resumed = record.parent.filter(|_| !record.rollback)?;
+        let best = self.target.run.recorded_best()?;
+        (best.count == count && best.upto <= resumed.step).then_some(best)
+    }
+
+    /// Whether an earlier start has decided that `key` is not among the best.
+    pub(super) fn was_ranked_out(&self, key: &CheckpointKey) -> bool {
+        let joined = self.joined.get().and_then(Option::as_ref);
+        let best = joined.and_then(|(_, rules)| rules.best.as_ref());
+        best.is_some_and(|best| key.step.0 < best.upto && !best.keys.contains(key))
     }
 
     fn rules(&self, is_on: bool) -> Rules {

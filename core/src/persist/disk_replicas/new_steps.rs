@@ -14,7 +14,7 @@ use super::{
     spawn,
 };
 use crate::{
-    catalog::disk_replicas::Rules,
+    catalog::disk_replicas::{Best, Rules},
     error::Result,
     format::paths::CheckpointKey,
     ids::AttemptRef,
@@ -64,6 +64,11 @@ impl NewSteps {
 }
 
 impl RunReplicas {
+    /// The last decision about the best checkpoints that this node has recorded.
+    pub(in crate::persist) fn recorded_best(&self) -> Option<Best> {
+        self.folder.record().ok()??.rules.best
+    }
+
     /// Whether the first holder sees a file that this node creates. Call it before joining: on a mount with
     /// caches, nodes that all write and delete one record make each other fail.
     pub(in crate::persist) fn is_folder_shared(&self, attempt: AttemptRef) -> Result<bool> {

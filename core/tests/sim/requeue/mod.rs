@@ -2,10 +2,12 @@
 //! on whichever nodes are free. Nobody intervenes.
 
 mod ledger;
+pub mod one_more_tier;
 mod policy;
 pub mod retention;
 mod scheduler;
 mod setup;
+pub mod slow_disk;
 pub mod speeds;
 
 use std::{collections::BTreeSet, sync::Arc, thread::JoinHandle, time::Duration};

@@ -7,7 +7,7 @@ use tierkeep::{
     checkpointer::Checkpointer,
     config::best::Mode,
     format::paths::{SEAL, step_dir},
-    ids::{Rank, Step},
+    ids::Step,
     persist::save::Level,
     tier::{Tier, disk::DiskTier},
 };
@@ -24,7 +24,6 @@ use crate::{
     loss,
     os::{self, disk},
     run::SAVE_WITHIN,
-    seeds::EXPECTED_FAILURE,
 };
 
 /// Neither fits the schedules.
@@ -57,27 +56,14 @@ fn kept_at_any_age(saves: &[Saved], keep_every: u64, keep_best: usize) -> BTreeS
     ranked.into_iter().take(keep_best).chain(for_ever).map(|it| it.step).collect()
 }
 
-/// A wrong outcome that the scenario expects, and its step. See docs/contributing/simulation.md.
-#[derive(Debug, PartialEq, Eq)]
-pub enum KnownBug {
-    LeftoverShards(u64),
-}
-
-/// A save that the disk of one node has refused.
-struct Refusal {
-    node: usize,
-    step: u64,
-    /// The number of the job's start.
-    start: u64,
-}
-
 struct Run {
     trial: Trial,
     keep_best: usize,
     saves: Vec<Saved>,
     /// So many of the saves were on disks that are lost.
     lost_on_disk: usize,
-    refusals: Vec<Refusal>,
+    /// The nodes whose disks have been full.
+    full_disks: BTreeSet<usize>,
     /// The steps that have lost a shard before their upload, with a warning that the disks have no room.
     dropped: BTreeSet<u64>,
 }
@@ -91,19 +77,11 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     let mut run = Run::new(trial, keep_best);
     let outcome = run.live();
     run.note_events();
-    let bugs =
-        outcome.map_err(|violation| loss::report(violation, || run.check_no_data_is_lost()))?;
-    for bug in bugs {
-        println!("{EXPECTED_FAILURE}{bug:?}");
-    }
-    Ok(())
+    outcome.map_err(|violation| loss::report(violation, || run.check_no_data_is_lost()))
 }
 
 /// A script: the job restarts after one node has missed a deletion, because its disk refused the newer step.
-pub fn restart_after_a_missed_deletion(
-    cluster: &'static Cluster,
-    seed: u64,
-) -> Outcome<Vec<KnownBug>> {
+pub fn restart_after_a_missed_deletion(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     let mut run = Run::on_three_nodes(cluster, seed)?;
     run.save_to_all_tiers()?;
     run.save_to_all_tiers()?;
@@ -114,10 +92,7 @@ pub fn restart_after_a_missed_deletion(
 }
 
 /// A script: one disk is full for one save, while a kept step waits for the bucket on all three.
-pub fn fill_a_disk_during_an_outage(
-    cluster: &'static Cluster,
-    seed: u64,
-) -> Outcome<Vec<KnownBug>> {
+pub fn fill_a_disk_during_an_outage(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     let mut run = Run::on_three_nodes(cluster, seed)?;
     run.save_to_all_tiers()?;
     run.trial.bucket.set_health(Health { down_until: NEVER, refusals: 0 });
@@ -147,7 +122,7 @@ impl Run {
             keep_best,
             saves: Vec::new(),
             lost_on_disk: 0,
-            refusals: Vec::new(),
+            full_disks: BTreeSet::new(),
             dropped: BTreeSet::new(),
         }
     }
@@ -159,7 +134,7 @@ impl Run {
         Ok(run)
     }
 
-    fn live(&mut self) -> Outcome<Vec<KnownBug>> {
+    fn live(&mut self) -> Outcome<()> {
         self.start_on_new_nodes()?;
         let first = self.save_to_all_tiers()?;
         let read_only = self.trial.dice.once_in(4).then_some(first);
@@ -181,7 +156,7 @@ impl Run {
     }
 
     /// `read_only` is a step that the bucket refuses to delete.
-    fn close_and_check(&mut self, read_only: Option<u64>) -> Outcome<Vec<KnownBug>> {
+    fn close_and_check(&mut self, read_only: Option<u64>) -> Outcome<()> {
         (0..2).try_for_each(|_| self.save_to_all_tiers().map(drop))?;
         let last = self.next(|_| true);
         self.save(last, None, Level::Ram)?;
@@ -194,12 +169,11 @@ impl Run {
         self.note_events();
 
         self.check_bucket(read_only)?;
-        let mut bugs = Vec::new();
         if self.trial.setup.disks != Disks::None {
             os::sleep(Duration::from_millis(200)); // Agents delete after the trainer has closed.
-            self.check_disks(&mut bugs)?;
+            self.check_disks()?;
         }
-        Ok(bugs)
+        Ok(())
     }
 
     fn check_bucket(&self, read_only: Option<u64>) -> Outcome<()> {
@@ -209,39 +183,14 @@ impl Run {
         compare("the bucket", &found, &(&expected - &self.dropped))
     }
 
-    fn check_disks(&self, bugs: &mut Vec<KnownBug>) -> Outcome<()> {
+    fn check_disks(&self) -> Outcome<()> {
         let disks = Vec::from_iter(self.trial.up.iter().map(|node| self.disk(*node)));
         let disks = Vec::from_iter(disks.iter().map(|disk| disk as &dyn Tier));
         let expected = kept(&self.saves[self.lost_on_disk..], KEEP_EVERY, self.keep_best);
-        let mut found = Vec::new();
-        for (step, is_complete) in stored_steps(&disks, self.trial.nodes.len()) {
-            let is_extra = !expected.contains(&step);
-            if is_extra && self.dropped.contains(&step) {
-                continue; // The other nodes still keep it for the upload.
-            }
-            if is_extra && !is_complete && self.has_missed_deletion(step) {
-                bugs.push(KnownBug::LeftoverShards(step));
-            } else {
-                found.push((step, is_complete));
-            }
-        }
+        let mut found = Vec::from_iter(stored_steps(&disks, self.trial.nodes.len()));
+        // The other nodes still keep a dropped step for its upload.
+        found.retain(|(step, _)| expected.contains(step) || !self.dropped.contains(step));
         compare("the disks", &found, &expected)
-    }
-
-    /// Whether no disk has rank 0's shard of the step, and other shards are on a disk that has refused a
-    /// newer step before a restart.
-    fn has_missed_deletion(&self, step: u64) -> bool {
-        let mut holders = BTreeSet::new();
-        for &node in &self.trial.up {
-            let found = survey(&[&self.disk(node)]).unwrap();
-            let Some(found) = found.iter().find(|it| it.key.step.0 == step) else { continue };
-            if found.listings[0].manifests.contains(&Rank(0)) {
-                return false;
-            }
-            holders.insert(node);
-        }
-        let mut before_restart = self.refusals.iter().filter(|it| it.start < self.trial.starts);
-        before_restart.any(|it| it.step > step && holders.contains(&it.node))
     }
 
     fn disk(&self, node: usize) -> DiskTier {
@@ -253,8 +202,7 @@ impl Run {
             note!("  {}: {}", event.kind, event.text);
             let is_dropped =
                 event.kind == "not_kept" && event.text.contains("no room for new steps");
-            let full_disks = BTreeSet::from_iter(self.refusals.iter().map(|it| it.node));
-            if is_dropped && full_disks.len() > self.trial.setup.disk_replicas() {
+            if is_dropped && self.full_disks.len() > self.trial.setup.disk_replicas() {
                 self.dropped.extend(event.step);
             }
         }
@@ -355,7 +303,7 @@ impl Run {
     fn save_with_full_disk(&mut self, node: usize) -> Outcome<()> {
         disk::set_health(node, disk::Health::Full);
         let step = self.next(|step| step % KEEP_EVERY == 0);
-        self.refusals.push(Refusal { node, step, start: self.trial.starts });
+        self.full_disks.insert(node);
         self.save(step, None, Level::Ram)?;
         self.trial.job.wait(Level::Disk, SAVE_WITHIN).within(SAVE_WITHIN);
         disk::set_health(node, disk::Health::Good);

@@ -76,10 +76,40 @@ impl Trial {
             self.cluster.state().machines[*node].job = Some(self.starts);
             self.cluster.start_agent(*node);
         }
-        // The ranks start when their agents answer.
+        self.wait_for_agents();
+    }
+
+    /// The ranks start when their agents answer.
+    fn wait_for_agents(&self) {
         for node in self.nodes.iter().filter(|_| self.setup.agents != Agents::None) {
             self.cluster.agent(*node).call(|_| ()).until(os::now() + SAVE_WITHIN).unwrap();
         }
+    }
+
+    /// The nodes of these ranks are lost with their disks. The job dies, and gets new nodes in their place.
+    pub(super) fn replace_nodes(&mut self, ranks: &[usize]) {
+        for &rank in ranks {
+            self.up.remove(&self.nodes[rank]);
+            self.cluster.power_off(self.nodes[rank]);
+        }
+        self.job.kill();
+        for &rank in ranks {
+            self.add_node();
+            self.nodes[rank] = *self.up.last().unwrap();
+            if self.setup.has_own_agents() {
+                self.cluster.state().machines[self.nodes[rank]].job = Some(self.starts);
+                self.cluster.start_agent(self.nodes[rank]);
+            }
+        }
+        self.wait_for_gossip();
+        self.wait_for_agents();
+    }
+
+    /// All nodes lose power, and come back with their disks.
+    pub(super) fn cut_power(&mut self) {
+        let nodes = self.up.clone();
+        nodes.iter().for_each(|node| self.power_off(*node));
+        nodes.iter().for_each(|node| self.boot(*node));
     }
 
     /// Ends the job, and prepares the nodes of the next one.
@@ -98,11 +128,7 @@ impl Trial {
         match end {
             Stop => self.stop()?,
             NodesFail => self.fail_nodes(),
-            PowerCut => {
-                let nodes = self.up.clone();
-                nodes.iter().for_each(|node| self.power_off(*node));
-                nodes.iter().for_each(|node| self.boot(*node));
-            }
+            PowerCut => self.cut_power(),
             Freeze => self.freeze(),
             Crash | Kill | Sigterm => {}
         }

@@ -2,7 +2,8 @@
 //! job is killed inside it. With enough memory and disk:
 //!
 //! 1. No save waits.
-//! 2. The age of a tier's newest step depends only on the tiers that the step has to pass.
+//! 2. The age of a tier's newest step depends on no other tier, except that a step counts as on disk only
+//!    with its disk replica.
 //! 3. Every kept step arrives, and no warning says otherwise.
 //! 4. After a clean end, each tier has exactly the steps that the policy keeps.
 //! 5. After a stop, the bucket has the last step as soon as it would without a disk and without replicas.
@@ -31,7 +32,7 @@ use crate::{
 };
 
 /// The time between two saves, and the unit of all other times.
-const INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const INTERVAL: Duration = Duration::from_millis(250);
 const SAVES: u64 = 100;
 const KEEP_LAST: usize = 2;
 
@@ -40,10 +41,10 @@ const SLACK: u64 = 8;
 
 /// The intervals that each tier takes for one shard.
 #[derive(Clone, Copy, Debug, Default)]
-struct Speeds {
-    network: u64,
-    disk: u64,
-    bucket: u64,
+pub(super) struct Speeds {
+    pub(super) network: u64,
+    pub(super) disk: u64,
+    pub(super) bucket: u64,
 }
 
 impl Speeds {
@@ -56,8 +57,15 @@ impl Speeds {
         }
     }
 
+    /// Without `only_slow_node`, all disks are slow.
+    pub(super) fn set(self, trial: &Trial, only_slow_node: Option<usize>) {
+        trial.cluster.state().weather.chunk_time = INTERVAL * self.network as u32;
+        disk::set_payload_time(INTERVAL * self.disk as u32, only_slow_node);
+        trial.bucket.set_payload_time(INTERVAL * self.bucket as u32);
+    }
+
     /// The longest time for one step on disk. Its seal waits for the copy on another node's disk.
-    fn disk_round(self, setup: &Setup) -> u64 {
+    pub(super) fn disk_round(self, setup: &Setup) -> u64 {
         match (setup.disks, setup.agents) {
             (Disks::None, _) => 0,
             (_, Agents::None) => self.disk,
@@ -156,18 +164,8 @@ impl Run {
             os::sleep(INTERVAL);
             self.save(Level::Peer)?;
         }
-        let trial = &mut self.trial;
-        let rank = trial.dice.below(trial.nodes.len());
-        trial.up.remove(&trial.nodes[rank]);
-        trial.cluster.power_off(trial.nodes[rank]);
-        trial.job.kill();
-        trial.add_node();
-        trial.nodes[rank] = *trial.up.last().unwrap();
-        if trial.setup.has_own_agents() {
-            trial.cluster.state().machines[trial.nodes[rank]].job = Some(trial.starts);
-            trial.cluster.start_agent(trial.nodes[rank]);
-        }
-        trial.wait_for_gossip();
+        let rank = self.trial.dice.below(self.trial.nodes.len());
+        self.trial.replace_nodes(&[rank]);
         self.set_speeds(Speeds::default());
         self.start()?;
         self.save(Level::Object)
@@ -202,16 +200,8 @@ impl Run {
             }
             return Ok(());
         }
-        for node in std::mem::take(&mut self.trial.up) {
-            self.trial.cluster.power_off(node);
-        }
+        self.trial.replace_nodes(&Vec::from_iter(0..self.trial.nodes.len()));
         self.set_speeds(Speeds::default());
-        for _ in 0..self.trial.setup.job_size {
-            self.trial.add_node();
-        }
-        self.trial.nodes = self.trial.up.iter().copied().collect();
-        self.trial.wait_for_gossip();
-        self.trial.start_own_agents();
         self.start()
     }
 
@@ -242,9 +232,7 @@ impl Run {
     fn set_speeds(&mut self, speeds: Speeds) {
         let Trial { dice, nodes, .. } = &mut self.trial;
         let only_slow_node = dice.once_in(3).then(|| *dice.pick(nodes));
-        self.trial.cluster.state().weather.chunk_time = INTERVAL * speeds.network as u32;
-        disk::set_payload_time(INTERVAL * speeds.disk as u32, only_slow_node);
-        self.trial.bucket.set_payload_time(INTERVAL * speeds.bucket as u32);
+        speeds.set(&self.trial, only_slow_node);
     }
 
     fn check_no_data_is_lost(&mut self) -> Outcome<()> {
@@ -290,16 +278,15 @@ impl Run {
     /// A tier's newest step is replaced after two rounds, or three if a kept step comes between.
     fn check_ages(&self, is_bucket_up: bool) -> Outcome<()> {
         let setup = &self.trial.setup;
-        let on_disk = 3 * self.speeds.disk_round(setup);
         if setup.agents != Agents::None {
             self.check_age(Level::Peer, 2 * self.speeds.network)?;
         }
         if setup.disks != Disks::None {
-            self.check_age(Level::Disk, on_disk)?;
+            self.check_age(Level::Disk, 3 * self.speeds.disk_round(setup))?;
         }
         let keeps_up = self.keep_every > 2 * self.speeds.bucket;
         if is_bucket_up && keeps_up {
-            self.check_age(Level::Object, on_disk + 3 * self.speeds.bucket)?;
+            self.check_age(Level::Object, 3 * self.speeds.bucket)?;
         }
         Ok(())
     }
