@@ -28,14 +28,14 @@ STORE_VARIABLES = {
 @contextlib.contextmanager
 def disk(job: Job, seconds: float | None, **settings: object) -> Iterator[None]:
     """A FUSE folder."""
-    with job.new_run(_mount_folder(job, seconds), **settings):
+    with job.new_run(mount_folder(job, seconds), **settings):
         yield
 
 
 @contextlib.contextmanager
 def ext4(job: Job, seconds: float | None, **settings: object) -> Iterator[None]:
     """A local file system on a slow device."""
-    below = _mount_folder(job, seconds)
+    below = mount_folder(job, seconds)
     name, folder = uuid.uuid4().hex, f"{below}-ext4"
     for node in job.lab.nodes:
         size = f"{2**20 + 64 * job.node_bytes // 1024}k"
@@ -49,14 +49,14 @@ def ext4(job: Job, seconds: float | None, **settings: object) -> Iterator[None]:
 
 @contextlib.contextmanager
 def network(job: Job, seconds: float | None) -> Iterator[None]:
-    with job.new_run(job.disk), _slow_links(job, seconds, [node.address for node in job.lab.nodes]):
+    with job.new_run(job.disk), slow_links(job, seconds, [node.address for node in job.lab.nodes]):
         yield
 
 
 @contextlib.contextmanager
 def bucket(job: Job, seconds: float | None) -> Iterator[None]:
     """Needs `start_store`."""
-    with job.new_run("s3://bucket"), _slow_links(job, seconds, [HUB]):
+    with job.new_run("s3://bucket"), slow_links(job, seconds, [HUB]):
         yield
 
 
@@ -67,7 +67,7 @@ def start_store(lab: Lab) -> Iterator[Remote]:
         yield store
 
 
-def _mount_folder(job: Job, seconds: float | None) -> str:
+def mount_folder(job: Job, seconds: float | None) -> str:
     copies = 2 if job.layout.agents and not job.layout.shares_folder else 1  # Disk replicas.
     limit = [f"--write-rate={copies * job.node_bytes / seconds:.0f}"] if seconds else []
     folder = f"{job.lab.here}/{uuid.uuid4().hex}"
@@ -78,7 +78,7 @@ def _mount_folder(job: Job, seconds: float | None) -> str:
 
 
 @contextlib.contextmanager
-def _slow_links(job: Job, seconds: float | None, addresses: list[str]) -> Iterator[None]:
+def slow_links(job: Job, seconds: float | None, addresses: list[str]) -> Iterator[None]:
     """Limits what each node sends to `addresses`. `Lab.limit` would slow two tiers at once."""
     if seconds is None:
         yield

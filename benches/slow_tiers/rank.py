@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import statistics
 import sys
 import time
@@ -52,6 +53,20 @@ class Rank:
         if level:
             self.saves[-1].wait(level, 120)
         return time.perf_counter() - begun
+
+    def terminate(self) -> None:
+        self.ckpt.stop_requested()  # Installs the handler.
+        signal.raise_signal(signal.SIGTERM)
+
+    def step(self, step: int) -> bool:
+        """Returns whether the job stops after this step."""
+        save = self.ckpt.step(step, self.state)
+        assert save is not None
+        self.saves.append(save)
+        return self.ckpt.stop_requested()
+
+    def wait(self, level: str) -> None:
+        self.saves[-1].wait(level, 120)
 
     def steps_in(self, level: str) -> int:
         return sum(getattr(save.progress(), level) for save in self.saves)

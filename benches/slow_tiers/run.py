@@ -15,11 +15,12 @@ import bucket_requests
 import replica
 import resume
 import stall
+import stop
 from lab import LabUnavailableError
 from layouts import LAYOUTS, start_job
 from limits import STORE_VARIABLES, start_store
 
-ROWS = ["stall", "replica", "resume", "requests"]
+ROWS = ["stall", "replica", "stop", "resume", "requests"]
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -29,9 +30,9 @@ def parse_arguments() -> argparse.Namespace:
     add, tiers = parser.add_argument, ["disk", "network", "bucket"]
     local = [name for name, layout in LAYOUTS.items() if not layout.shares_folder]
     add("--rows", nargs="+", choices=ROWS, default=ROWS, help="what to measure")
-    add("--layouts", nargs="+", choices=LAYOUTS, default=local, help="for stall and replica")
-    add("--tiers", nargs="+", choices=stall.TIERS, default=tiers, help="for stall and replica")
-    add("--rounds", type=int, default=3, help="for stall and resume")
+    add("--layouts", nargs="+", choices=LAYOUTS, default=local, help="for the first three rows")
+    add("--tiers", nargs="+", choices=stall.TIERS, default=tiers, help="for the first three rows")
+    add("--rounds", type=int, default=3, help="for stall, stop and resume")
     add("--saves", type=int, default=24, help="saves in a round")
     add("--interval-s", type=float, default=0.15, help="training time between saves")
     add("--mib", type=int, default=8, help="the state of a rank")
@@ -49,6 +50,9 @@ def measure_layout(name: str, args: argparse.Namespace) -> None:
             if "replica" in args.rows and job.layout.agents and tier in replica.DISKS:
                 print(f"{name}, {tier}: time to a replica during a write / without", flush=True)
                 replica.measure(job, tier, args)
+            if "stop" in args.rows and tier in stop.TIERS:
+                print(f"{name}, {tier}: stop with a disk / without one", flush=True)
+                stop.measure(job, tier, args)
 
 
 def main() -> None:
@@ -59,7 +63,7 @@ def main() -> None:
         if is_setting and name != "TIERKEEP_LOG":
             del os.environ[name]
     os.environ.update(STORE_VARIABLES, TORCH_CPP_LOG_LEVEL="ERROR")
-    if "stall" in args.rows or "replica" in args.rows:
+    if {"stall", "replica", "stop"} & set(args.rows):
         if not shutil.which("bindfs"):
             raise LabUnavailableError("bindfs not found")
         for name in args.layouts:
