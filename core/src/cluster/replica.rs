@@ -236,7 +236,8 @@ impl ReplicaStore {
             let over = old.attempt.number < attempt || old.step < key.step;
             over && keep.is_some_and(|keep| !keep.contains(old))
         };
-        if keep.is_some_and(|keep| keep.contains(&extension::one_slot_mark(key))) {
+        let has_one_slot = keep.is_some_and(|keep| keep.contains(&extension::one_slot_mark(key)));
+        if has_one_slot {
             self.pool.keep_one_free(&may_go)?;
         }
         let len = described.payload.length;
@@ -245,7 +246,11 @@ impl ReplicaStore {
             may_go(old) && keep.is_some_and(|it| it.contains(&extension::spare_mark(old)))
         });
         spare.sort();
-        let Some(filling) = self.acquire(len, &may_go, spare, promised)? else {
+        // One replica that must stay fits the usual slots. Others are kept steps of an earlier start.
+        let mut staying = self.pool.holds();
+        staying.retain(|old| !has_one_slot && keep.is_some_and(|it| it.contains(old)));
+        let extra = SPARE_MAX.min(spare.len() + staying.len().saturating_sub(1));
+        let Some(filling) = self.acquire(len, &may_go, (spare, extra), promised)? else {
             let why = format!("both RAM buffers for the replicas of {} are in use", self.rank);
             return Err(Error::unavailable(why));
         };
@@ -257,26 +262,26 @@ impl ReplicaStore {
         Ok(OfferResult::Wanted(incoming))
     }
 
-    /// Takes a slot of a replica that `may_go`. It spares the oldest ones of `spare` if extra slots fit.
+    /// Takes a slot of a replica that `may_go`. It spares the oldest ones of `spare` if `extra` slots fit.
     fn acquire(
         &self,
         len: u64,
         may_go: &dyn Fn(&CheckpointKey) -> bool,
-        mut spare: Vec<CheckpointKey>,
+        (mut spare, extra): (Vec<CheckpointKey>, usize),
         promised: u64,
     ) -> Result<Option<SlotGuard>> {
         locked(&self.spare).clone_from(&spare);
         spare.truncate(SPARE_MAX);
-        if spare.is_empty() && self.pool.count() > SLOTS {
+        if extra == 0 && self.pool.count() > SLOTS {
             self.pool.forbid_further();
             self.pool.trim_if(may_go)?;
         }
         let is_unwanted = |old: &CheckpointKey| may_go(old) && !spare.contains(old);
         let filling = self.pool.acquire(len, Memory::AsWritten, &is_unwanted)?;
-        if filling.is_some() || spare.is_empty() {
+        if filling.is_some() || extra == 0 {
             return Ok(filling);
         }
-        if self.pool.count() < SLOTS + spare.len() {
+        if self.pool.count() < SLOTS + extra {
             self.pool.add_further(len, promised, Memory::AsWritten);
         }
         self.pool.acquire(len, Memory::AsWritten, may_go) // It prefers a free slot.

@@ -115,6 +115,10 @@ class Saves:
                     _wait(save, level, end)
         if newest is None or not self.is_expected(newest):
             return
+        if level == "object":
+            # An upload may overtake a slow disk. If the disk fails, the bucket takes its place.
+            with contextlib.suppress(UnavailableError):
+                _wait(newest, "disk", end)
         try:
             _wait(newest, level, end)
         except UnavailableError:

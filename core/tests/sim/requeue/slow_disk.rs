@@ -80,6 +80,10 @@ impl Script {
     }
 }
 
+fn keep_on_disk(job: &mut Job) {
+    job.config.keep_every = Some(KEEP_EVERY);
+}
+
 fn keep_in_bucket(job: &mut Job) {
     job.config.bucket.as_mut().unwrap().keep_every = Some(KEEP_EVERY);
 }
@@ -138,9 +142,7 @@ fn uploads_wait_for_the_disk_if_the_slots_are_fixed_and_status_reports_it() {
 fn status_names_a_kept_step_that_a_slow_network_has_skipped() {
     seeds::check(1, 1, |cluster, _| {
         let speeds = Speeds { disk: 100, network: 3, ..Speeds::default() };
-        let mut script = Script::begin(cluster, speeds, |job| {
-            job.config.keep_every = Some(KEEP_EVERY);
-        })?;
+        let mut script = Script::begin(cluster, speeds, keep_on_disk)?;
         script.save_up_to(KEEP_EVERY + 2)?;
         all(script.trial.job.wait(Level::Peer, SAVE_WITHIN))?;
         assert!(script.findings().contains(&"kept_step".into()));
@@ -179,5 +181,23 @@ fn rollback_abandons_a_step_that_is_being_uploaded_from_ram() {
         trial.job = trial.setup.job(cluster, 2);
         assert_eq!(launch(&mut trial.job, &trial.nodes).result()?, Ok(3));
         Ok(())
+    });
+}
+
+#[test]
+fn new_steps_get_replicas_while_a_kept_step_of_an_earlier_start_waits_for_the_disk() {
+    seeds::check(1, 1, |cluster, _| {
+        let speeds = Speeds { disk: 100, ..Speeds::default() };
+        let mut script = Script::begin(cluster, speeds, keep_on_disk)?;
+        script.save_up_to(KEEP_EVERY + 2)?;
+        all(script.trial.job.wait(Level::Peer, SAVE_WITHIN))?;
+        let trial = &mut script.trial;
+        trial.job.kill();
+        trial.job = trial.setup.job(cluster, 2);
+        keep_on_disk(&mut trial.job);
+        launch(&mut trial.job, &trial.nodes).result()??;
+        script.step = 2 * KEEP_EVERY;
+        script.save()?;
+        all(script.trial.job.wait(Level::Peer, 4 * INTERVAL))
     });
 }

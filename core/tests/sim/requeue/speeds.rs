@@ -316,6 +316,9 @@ impl Run {
         self.set_speeds(Speeds::default());
         for _ in 0..KEEP_LAST {
             self.save(Level::Object)?;
+            if self.trial.setup.disks != Disks::None {
+                all(self.trial.job.wait(Level::Disk, 500 * INTERVAL))?;
+            }
             os::sleep(SLACK as u32 * INTERVAL);
         }
         all(self.trial.job.close(SAVE_WITHIN))?;
