@@ -70,6 +70,19 @@ def test_own_disks_behind_fuse_get_disk_replicas(lab):
     assert len(list(lab.root.glob("server/*/gpt/0*/*/rank-*.safetensors"))) == 4
 
 
+def test_upload_overtakes_a_slow_disk_and_wait_all_waits_for_both(lab):
+    node = lab.nodes[0]
+    node.run("bindfs", "--write-rate=1M", str(lab.root / "server"), f"{lab.here}/disk")
+    job = Job([node], NUMBERS=str(2**18))
+    assert job.restore(f"file://{lab.root}/bucket/gpt", disk=f"{lab.here}/disk") == 0
+    job.save(1, "ram")
+    job.each("(last := ckpt.save(2, state)).wait('object', 60).step")
+    assert job.each("last.progress().disk") == [False]
+    job.each("ckpt.wait_all()")
+    assert job.each("last.progress().disk") == [True]
+    job.close()
+
+
 def test_gc_on_another_node_leaves_the_file_that_a_rank_is_writing(lab):
     mount(lab, "negative_timeout=0")
     job = Job(lab.nodes[:1])
