@@ -247,7 +247,6 @@ fn no_last_copy_goes_and_every_slot_becomes_free_in_all_small_ledgers() {
                 world.check_end();
             }
         }
-        println!("{} states", seen.len());
         assert!(was_ahead_of_disk && seen.len() > 500, "only {} states", seen.len());
     }
 }
