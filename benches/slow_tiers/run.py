@@ -50,9 +50,10 @@ def measure_layout(name: str, args: argparse.Namespace) -> None:
             if "replica" in args.rows and job.layout.agents and tier in replica.DISKS:
                 print(f"{name}, {tier}: time to a replica during a write / without", flush=True)
                 replica.measure(job, tier, args)
-            if "stop" in args.rows and tier in stop.TIERS:
-                print(f"{name}, {tier}: stop with a disk / without one", flush=True)
-                stop.measure(job, tier, args)
+    for tier in args.tiers:
+        if "stop" in args.rows and stop.applies(LAYOUTS[name], tier):
+            print(f"{name}, {tier}: stop with a disk / without one", flush=True)
+            stop.measure(LAYOUTS[name], tier, args)
 
 
 def main() -> None:

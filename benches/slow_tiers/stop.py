@@ -9,17 +9,19 @@ from collections.abc import Iterator
 
 import limits
 from figures import print_ratio
-from layouts import Job
-
-TIERS = ["disk", "network"]
+from layouts import Job, Layout, start_job
 
 
-def measure(job: Job, tier: str, args: Namespace) -> None:
+def applies(layout: Layout, tier: str) -> bool:
+    return tier == "disk" or (tier == "network" and layout.agents is not None)
+
+
+def measure(layout: Layout, tier: str, args: Namespace) -> None:
     from_signal: dict[bool, list[float]] = {True: [], False: []}
     from_save: dict[bool, list[float]] = {True: [], False: []}
     for number in range(args.rounds):
         for has_disk in (False, True) if number % 2 else (True, False):
-            with _new_run(job, tier, has_disk, limits.SLOWDOWN * args.interval_s):
+            with _new_job(layout, tier, has_disk, args) as job:
                 job.train(range(1, args.saves + 1), args.interval_s)
                 signalled = time.monotonic()
                 _train_until_stopped(job, args.saves + 1, args.interval_s)
@@ -32,16 +34,19 @@ def measure(job: Job, tier: str, args: Namespace) -> None:
 
 
 @contextlib.contextmanager
-def _new_run(job: Job, tier: str, has_disk: bool, seconds: float) -> Iterator[None]:
-    settings = {}
-    if has_disk:
-        settings["disk"] = limits.mount_folder(job, seconds if tier == "disk" else None)
-    nodes = [node.address for node in job.lab.nodes]
-    with (
-        job.new_run("s3://bucket", **settings),
-        limits.slow_links(job, seconds if tier == "network" else None, nodes),
-    ):
-        yield
+def _new_job(layout: Layout, tier: str, has_disk: bool, args: Namespace) -> Iterator[Job]:
+    """A process stops only once, so each round needs new ranks."""
+    seconds = limits.SLOWDOWN * args.interval_s
+    with start_job(layout, args.mib) as job, limits.start_store(job.lab):
+        settings = {}
+        if has_disk:
+            settings["disk"] = limits.mount_folder(job, seconds if tier == "disk" else None)
+        nodes = [node.address for node in job.lab.nodes]
+        with (
+            job.new_run("s3://bucket", **settings),
+            limits.slow_links(job, seconds if tier == "network" else None, nodes),
+        ):
+            yield job
 
 
 def _train_until_stopped(job: Job, step: int, interval_s: float) -> None:
