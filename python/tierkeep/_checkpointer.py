@@ -730,10 +730,12 @@ class Checkpointer:
 
     def pin(self, step: int) -> None:
         """Pins the checkpoint of `step`, so that tierkeep never removes it when it deletes old
-        checkpoints. You may call this on one rank or on all ranks.
+        checkpoints. You may call this on one rank or on all ranks. If other ranks are still saving
+        the step, the call waits up to 30 seconds for them.
 
         Raises:
             CheckpointNotFoundError: There is no complete checkpoint of that step.
+            UnavailableError: The pin could not be stored.
         """
         count("step", step)
         self._session.handle.pin(step, True)
@@ -749,7 +751,8 @@ class Checkpointer:
         """Waits until all saves are done, and the newest one has reached the tier `level`.
 
         `level` is `"ram"`, `"peer"`, `"disk"` or `"object"`. By default, the method waits for the
-        most durable tier that the newest save goes to.
+        most durable tier that the newest save goes to. If the run has a disk, `"object"` includes
+        the wait for that disk, even if the upload ends first.
 
         Raises:
             DeadlineError: The wait took longer than `timeout_s` seconds.

@@ -51,7 +51,7 @@ use crate::{
     error::{Error, Result},
     format::{layout::Layout, manifest::Meta},
     ids::Id,
-    persist::save::Save,
+    persist::save::{Level, Save},
     restore::{reader::Reader, shard::ShardReader, sources::RestoreEnd},
     session::{
         RunningAttempt, Session,
@@ -73,6 +73,9 @@ use crate::{
         notify::locked,
     },
 };
+
+/// How long a pin waits for the other ranks to save its step.
+const PIN_WAIT: Duration = Duration::from_secs(30);
 
 /// The arguments of one save.
 pub struct SaveRequest {
@@ -551,6 +554,10 @@ impl Checkpointer {
                  and pin a step before the next save"
             );
             self.inner.context().event_log.warn("pin_in_memory", Some(step), text);
+        }
+        if let Some(save) = saves.first().filter(|save| pinned && save.step() == step) {
+            // Other ranks may still be saving the step. If it stays incomplete, the next call reports that.
+            let _ = save.poll(Level::Ram, false, PIN_WAIT);
         }
         self.inner.owner.pin(step, pinned)
     }

@@ -5,6 +5,7 @@
 //!
 //! - A call on any rank reaches all nodes of the job, and all others that have shards of the step.
 //! - Only the leader sends to those nodes, so a call on all ranks costs a few requests for each node.
+//! - A disk that refuses the pin fails the call only if the bucket cannot keep the step without that disk.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +25,7 @@ use crate::{
     format::paths::CheckpointKey,
     ids::Step,
     restore::reader::Reader,
-    tier::{Tier, TierKind},
+    tier::{Tier, TierKind, fallback::is_broken},
     util::notify::locked,
 };
 
@@ -38,7 +39,14 @@ impl LocalSession {
         };
         let before = pin_here()?;
         if !(is_pinned && self.pin_among_nodes(step)?) {
-            Reader::of(self.tiers()).pin(step, None, is_pinned)?;
+            let pin_in = |tiers| Reader::of(tiers).pin(step, None, is_pinned);
+            match (pin_in(self.tiers()), &storage.bucket) {
+                // This succeeds only if the bucket has the step already.
+                (Err(e), Some(bucket)) if is_pinned && is_broken(&e) => {
+                    pin_in(vec![bucket.clone()]).map_err(|_| e)?;
+                }
+                (result, _) => result?,
+            }
         }
         self.running().iter().try_for_each(|(_, it)| it.was_pinned(step.0, is_pinned))?;
         let after = pin_here()?;
@@ -60,14 +68,21 @@ impl LocalSession {
     fn pin_among_nodes(&self, step: Step) -> Result<bool> {
         let storage = &self.storage;
         let Some((record, persister)) = self.running() else { return Ok(false) };
+        let in_ram = persister.complete_in_ram(step.0);
         let pin = |key: Option<CheckpointKey>| {
             let Some(key) = key else { return Ok(false) };
-            let mut tiers = std::iter::once(&storage.disk).chain(&storage.bucket);
-            tiers.try_for_each(|tier| retention::pin(&**tier, &key)).map(|()| true)
+            let is_uploaded_from_slot =
+                storage.bucket.is_some() && in_ram.is_some() && key.attempt.is(&record.attempt);
+            match retention::pin(&*storage.disk, &key) {
+                Err(e) if is_broken(&e) && is_uploaded_from_slot => {
+                    tracing::info!("only the bucket has the pin of {key}: {}", e.chain());
+                }
+                on_disk => on_disk?,
+            }
+            storage.bucket.iter().try_for_each(|it| retention::pin(&**it, &key)).map(|()| true)
         };
-        let in_ram = persister.complete_in_ram(step.0);
         let (Some(peers), true) = (&storage.peers, storage.is_spread()) else {
-            return pin(in_ram); // Nodes that only share a folder do not see each other's RAM.
+            return pin(in_ram.clone()); // Nodes that only share a folder do not see each other's RAM.
         };
         let lineage = Attempts::load(&[&*storage.disk, &*storage.ram])?.lineage_of(&record.attempt);
         let sealed_in = |disk: &dyn Tier| -> Result<Option<CheckpointKey>> {
@@ -76,11 +91,12 @@ impl LocalSession {
             };
             Ok(survey(&[disk])?.into_iter().rfind(is_meant).map(|found| found.key))
         };
-        let key = match in_ram.map_or_else(|| sealed_in(&*storage.disk), |key| Ok(Some(key)))? {
-            Some(key) => Some(key),
-            // This node may have joined the job after that step.
-            None => sealed_in(&PeersTier::both(&Inventory::of_others(peers).0)[1])?,
-        };
+        let key =
+            match in_ram.clone().map_or_else(|| sealed_in(&*storage.disk), |key| Ok(Some(key)))? {
+                Some(key) => Some(key),
+                // This node may have joined the job after that step.
+                None => sealed_in(&PeersTier::both(&Inventory::of_others(peers).0)[1])?,
+            };
         pin(key)
     }
 
