@@ -197,6 +197,13 @@ impl Persister {
         self.disk.trouble().or_else(|| self.disk.refusal())
     }
 
+    /// Whether this node's disk has refused the newest shard, and the bucket lacks it. The node whose disk has
+    /// it may hold its replica too, so the slot may be the only copy on a second node.
+    pub(crate) fn is_only_on_other_disk(&self) -> bool {
+        let newest = self.newest().map(|key| key.step.0);
+        self.disk.refusal().is_some() && self.in_bucket() < newest
+    }
+
     /// True while something is uploaded or about to be, or while old checkpoints are deleted in the bucket.
     pub(crate) fn is_sending(&self) -> bool {
         self.bucket.as_ref().is_some_and(|bucket| bucket.is_busy())

@@ -250,3 +250,18 @@ fn kept_step_is_uploaded_from_other_disks_after_a_full_one_has_deleted_it() {
 fn restart_with_keep_best_deletes_the_rest_of_a_deleted_step() {
     seeds::check(1, 1, requeue::retention::restart_after_a_missed_deletion);
 }
+
+/// Node 1 has both the replica and the only disk copy of rank 0's shard.
+#[test]
+fn clean_end_keeps_the_slot_of_a_shard_that_its_own_disk_has_refused() {
+    seeds::check(1, 1, |cluster, seed| {
+        let setup = Setup { has_older_agents: true, is_strict: true, ..plain_setup(2) };
+        let mut trial = start(cluster, seed, setup)?;
+        disk::set_health(0, disk::Health::ReadOnly);
+        trial.run.oracle.disk_fails();
+        assert!(trial.run.save(Level::Peer)?);
+        trial.run.close()?;
+        trial.lose(1);
+        trial.restart()
+    });
+}

@@ -181,7 +181,8 @@ impl LocalSession {
             }
             let mut replaced = self.storage.pool.holds();
             replaced.retain(|key| persister.is_being_replaced(key));
-            let durable = persister.newest().filter(|_| persister.is_durable());
+            let is_safe = persister.is_durable() && !persister.is_only_on_other_disk();
+            let durable = persister.newest().filter(|_| is_safe);
             // Its older shards are those of kept steps.
             let is_only_copy = |key: &CheckpointKey| {
                 let is_kept =
