@@ -150,7 +150,7 @@ impl Planner<'_> {
     /// unless the bucket has it already.
     pub(super) fn why_kept(self, lane: Lane, step: u64) -> Option<Reason> {
         let is_for_disk = self.stays_on_disk(step) || self.is_earlier_multiple(step);
-        let is_uploaded = lane == Lane::Disk && self.ledger.uploads.ahead_of_disk.contains(&step);
+        let is_uploaded = lane == Lane::Disk && self.is_uploaded_before_disk(step);
         let is_for_bucket = self.stays_in_bucket(step) && !is_uploaded;
         if is_for_bucket || (lane == Lane::Disk && is_for_disk) {
             return Some(Reason::Multiple);
@@ -160,6 +160,13 @@ impl Planner<'_> {
             .marks
             .reason(step)
             .filter(|reason| !(follows_clock && *reason == Reason::LastFinite))
+    }
+
+    fn is_uploaded_before_disk(self, step: u64) -> bool {
+        let bucket = &self.ledger.bucket;
+        let is_parent_there =
+            self.is_parent(step) && bucket.sealed >= Some(step) && bucket.stage(step).is_none();
+        is_parent_there || self.ledger.uploads.ahead_of_disk.contains(&step)
     }
 
     /// The kept steps of this start that the first durable tier has yet to seal, oldest first. The step that

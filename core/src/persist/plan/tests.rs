@@ -41,6 +41,15 @@ fn disk_takes_kept_steps_first_and_other_nodes_take_the_newest() {
 }
 
 #[test]
+fn disk_does_not_owe_the_bucket_a_resumed_step_that_it_has() {
+    let mut ledger = ledger(config(1, 4));
+    ledger.start.parent = Some(4);
+    assert_eq!(ledger.plan().why_kept(Lane::Disk, 4), Some(Reason::Multiple));
+    ledger.apply(Event::Arrived(Level::Object, 4));
+    assert_eq!(ledger.plan().why_kept(Lane::Disk, 4), None);
+}
+
+#[test]
 fn step_of_a_stop_goes_before_a_save_that_follows_it() {
     let mut ledger = ledger(config(1, 4));
     ledger.start.is_embedded = true;
