@@ -148,6 +148,9 @@ impl BucketLane {
     /// The loop of the thread that uploads. It returns after the `Persister` was stopped.
     pub(super) fn run(&self, before_turn: impl Fn()) {
         let report = |text| self.context.event_log.warn("object_away", None, text);
+        if !self.context.is_bucket_only() {
+            let _ = self.read_records(); // After an error, the first upload tries again.
+        }
         self.with_collector(|collect| {
             self.context.run(Thread::Bucket, report, || {
                 collect();

@@ -316,6 +316,11 @@ impl Planner<'_> {
         is_stopping || (self.is_disk_behind() && may_hold_slots)
     }
 
+    /// Whether the upload of `step` reads its slot while the disk is behind.
+    pub(super) fn overtakes_disk(self, step: u64) -> bool {
+        self.ledger.bucket.source(step) == Source::Slot && self.is_disk_behind()
+    }
+
     /// Whether a slow disk delays the uploads.
     pub(super) fn do_uploads_wait_for_disk(self) -> bool {
         let has_both = self.config.bucket.is_some() && !self.config.is_bucket_only();

@@ -19,6 +19,8 @@ from chart import ROOT
 from lab import COMMAND, Lab
 from nodes_job import Job, cluster
 
+import tierkeep
+
 pytestmark = pytest.mark.system
 
 
@@ -199,6 +201,25 @@ def test_steps_reach_other_nodes_while_the_file_server_hangs(lab):
     job.save(9, "disk")
     assert job.each("[line for line in logged if 'disk replica' in line]") == [[]] * 2
     job.close()
+
+
+@pytest.mark.parametrize(("nodes", "first_tier"), [(1, "object"), (2, "disk")])
+def test_steps_reach_the_bucket_while_one_disk_hangs(lab, nodes, first_tier):
+    last = lab.nodes[nodes - 1]
+    disk = f"{lab.here}/disk"
+    last.run("bindfs", "-o", "attr_timeout=60,entry_timeout=60", f"{lab.root}/server", disk)
+    job = Job(lab.nodes[:nodes])
+    url = f"file://{lab.root}/gpt"
+    options = {"object_every": 1 if first_tier == "object" else 2, "object_keep_every": 6}
+    assert job.restore(url, disk=disk, object_compress=True, **options) == 0
+    job.save(1, first_tier)
+    job.each("ckpt.wait_all()")
+    with outage(lab, only=nodes - 1):
+        job.save(3, "ram")  # The next save shows that the disk is behind.
+        for step in range(4, 12, 2):
+            job.save(step, "object")
+    job.close()
+    assert {6, 10} <= {info.step for info in tierkeep.steps(url)}
 
 
 def long(*values: object) -> object:

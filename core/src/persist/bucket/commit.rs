@@ -40,18 +40,30 @@ impl BucketLane {
         if locked(&self.state).has_records {
             return Ok(());
         }
-        let here: [&dyn Tier; 2] = [&*self.context.disk, &*self.context.ram];
-        let attempts = Attempts::load(&here)?;
+        let attempts = self.read_records()?;
         if attempts.contradict(&*self.tier)? {
             let why = "another start has continued this run in the bucket, which did not answer when this \
                        job began: start the job again to resume from that one";
             return Err(self.fence(why));
         }
         if self.context.config.leads() {
+            let here: [&dyn Tier; 2] = [&*self.context.ram, &*self.context.disk];
             attempt::keep_missing(&attempts, &here, &*self.tier)?;
         }
-        locked(&self.state).has_records = true;
+        let mut state = locked(&self.state);
+        state.has_records = true;
+        state.records = None;
         Ok(())
+    }
+
+    /// The records of all starts. They are read only once, because the disk may hang by the first upload.
+    pub(super) fn read_records(&self) -> Result<Attempts> {
+        if let Some(records) = &locked(&self.state).records {
+            return Ok(records.clone());
+        }
+        let records = Attempts::load(&[&*self.context.disk, &*self.context.ram])?;
+        locked(&self.state).records = Some(records.clone());
+        Ok(records)
     }
 
     /// Ends this rank's work if another job has taken over through the bucket.

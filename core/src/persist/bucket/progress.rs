@@ -80,6 +80,8 @@ pub(super) struct Rescue {
 pub(super) struct BucketProgress {
     pub(super) now: Option<BucketTransfer>,
     pub(super) rescue: Rescue,
+    /// The records of all starts, from when they were read until the bucket has them.
+    pub(super) records: Option<crate::catalog::attempt::Attempts>,
     /// The records of all starts have been copied to the bucket.
     pub(super) has_records: bool,
     /// Metrics and tags of the checkpoints in the bucket, as far as they were read.

@@ -118,7 +118,9 @@ impl BucketLane {
         let identity = &shard.manifest().identity;
         let save = self.context.awaited.get(key.step.0);
         let full_payload = shard.payload();
-        let packed = if self.settings.compress {
+        // The compressed file would have to wait for that disk.
+        let overtakes_disk = self.context.ask(|plan| plan.overtakes_disk(key.step.0));
+        let packed = if self.settings.compress && !overtakes_disk {
             let payload =
                 ObservedPayload::new(&full_payload, |_, _| self.context.lifecycle.check());
             match pack(&payload, shard.manifest(), shard.manifest_bytes(), &self.room()) {

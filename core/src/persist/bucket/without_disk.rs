@@ -6,6 +6,7 @@
 //! - No save waits for such an upload. It keeps its slot only if the rank can have another one, and otherwise
 //!   fails if a later save overtakes it. The check of each chunk notices that.
 //! - Once this node's disk has the shard, the upload lets go of the slot, and goes on from the disk.
+//! - Until then it makes no call to the disk, which may hang.
 
 use super::BucketLane;
 use crate::{
@@ -34,11 +35,12 @@ impl BucketLane {
     pub(super) fn open_shard(&self, key: &CheckpointKey, rank: Rank) -> Result<ShardReader> {
         let context = self.context.clone();
         let is_own = context.is_own(key) && rank.0 == context.config.rank;
-        let mut shard = if is_own && matches!(self.source(key.step.0), Source::Usual | Source::Slot)
-        {
-            Reader::of(vec![context.ram.clone(), context.disk.clone()]).shard(key, rank)?
-        } else {
-            context.find_shard(key, rank)?
+        let here = || Reader::of(vec![context.ram.clone(), context.disk.clone()]).shard(key, rank);
+        let in_slot = || context.shard_in([context.ram.clone()], key, rank).ok().flatten();
+        let mut shard = match self.source(key.step.0) {
+            Source::Usual if is_own => here()?,
+            Source::Slot if is_own => in_slot().map_or_else(here, Ok)?,
+            _ => context.find_shard(key, rank)?,
         };
         let key = key.clone();
         shard.more_copies = Some(MoreCopies::new(move || {

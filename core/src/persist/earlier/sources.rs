@@ -31,7 +31,7 @@ use crate::{
 
 impl PersistContext {
     /// The good copies of a shard in `tiers`. Tiers that do not answer count only if no other has one.
-    fn shard_in(
+    pub(in crate::persist) fn shard_in(
         &self,
         tiers: impl IntoIterator<Item = Arc<dyn Tier>>,
         key: &CheckpointKey,
