@@ -181,6 +181,7 @@ impl Planner<'_> {
         let mut steps = BTreeSet::from_iter(in_slots.iter().copied().chain(column.chosen));
         steps.retain(|step| Some(*step) > self.ledger.start.parent.max(column.sealed));
         steps.retain(|step| !matches!(column.stage(*step), Some(Stage::Failed | Stage::Lost)));
+        steps.retain(|step| !self.is_uploaded_before_disk(*step));
         steps.into_iter().filter(|step| self.why_kept(lane, *step).is_some()).collect()
     }
 
@@ -389,8 +390,13 @@ impl Planner<'_> {
             self.ledger.schedule.is_last(*step) && self.ledger.marks.has(*step, Reason::Promoted)
         };
         let stop = steps.iter().copied().rfind(is_stop);
-        let kept = steps.into_iter().rev().take(rounds_before_newest(tier, self.urgency(newest)));
-        Some(kept.chain(stop).min().unwrap_or(newest))
+        let urgency = self.urgency(newest);
+        // A job that exits leaves kept steps on its disk, but uploads those in slots, as it would without one.
+        let is_in_slot = |step: &u64| ledger.bucket.source(*step) == Source::Slot;
+        let may_postpone = tier == Level::Object && urgency == Urgency::Exiting;
+        let in_slot = steps.iter().copied().find(|step| may_postpone && is_in_slot(step));
+        let kept = steps.into_iter().rev().take(rounds_before_newest(tier, urgency));
+        Some(kept.chain(stop).chain(in_slot).min().unwrap_or(newest))
     }
 
     /// Whether a step waits for the bucket, and its time has come. `since`: the age of the last round.

@@ -50,6 +50,25 @@ fn disk_does_not_owe_the_bucket_a_resumed_step_that_it_has() {
 }
 
 #[test]
+fn pinned_step_that_the_bucket_has_is_not_only_in_ram() {
+    let mut ledger = ledger(config(1, 100));
+    ledger.apply(Event::Marked(7, Reason::Pinned));
+    assert_eq!(ledger.plan().kept_only_in_ram(&[7, 8]), [7]);
+    ledger.apply(Event::Uploaded(7));
+    assert_eq!(ledger.plan().kept_only_in_ram(&[7, 8]), [] as [u64; 0]);
+}
+
+#[test]
+fn job_that_exits_uploads_the_kept_steps_that_its_disk_lacks() {
+    let mut ledger = ledger(config(1, 7));
+    ledger.start.is_embedded = true;
+    for event in [Event::InRam(7), Event::Stop(8), Event::InRam(8), Event::InSlots(vec![7, 8])] {
+        ledger.apply(event);
+    }
+    assert_eq!(ledger.plan().next(Level::Object, &[]), Some(7));
+}
+
+#[test]
 fn step_of_a_stop_goes_before_a_save_that_follows_it() {
     let mut ledger = ledger(config(1, 4));
     ledger.start.is_embedded = true;
