@@ -731,11 +731,12 @@ class Checkpointer:
     def pin(self, step: int) -> None:
         """Pins the checkpoint of `step`, so that tierkeep never removes it when it deletes old
         checkpoints. You may call this on one rank or on all ranks. If other ranks are still saving
-        the step, the call waits up to 30 seconds for them.
+        the step, the call waits up to 30 seconds for them. It does not wait until the checkpoint is
+        on disk or in the bucket: use `Save.wait` for that.
 
         Raises:
             CheckpointNotFoundError: There is no complete checkpoint of that step.
-            UnavailableError: The pin could not be stored.
+            UnavailableError: No tier that can keep the checkpoint has stored the pin.
         """
         count("step", step)
         self._session.handle.pin(step, True)

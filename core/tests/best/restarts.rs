@@ -262,3 +262,33 @@ fn startup_does_not_wait_for_a_hanging_bucket_to_list_pinned_checkpoints() {
     assert!(second.begin(&StartOptions::default()).unwrap().is_some());
     assert!(!has_answered.load(Ordering::SeqCst));
 }
+
+#[test]
+fn pin_that_the_bucket_misses_in_an_outage_gets_there_from_the_disk() {
+    let Some(_time) = simulated_time() else { return };
+    let places = Places::new();
+    let config = Config { bucket: Some(bucket(&places)), ..places.config_of(0, 1) };
+    let is_away = Arc::new(AtomicBool::new(false));
+    let failing = |tier: Arc<dyn Tier>| -> Arc<dyn Tier> {
+        let is_away = is_away.clone();
+        Arc::new(Hooked::before(tier, move |call| {
+            if call.kind == TierKind::Object && is_away.load(Ordering::SeqCst) {
+                let kind = tierkeep::error::ErrorKind::Unavailable;
+                return Err(tierkeep::Error::Shared { kind, message: "no answer".into() });
+            }
+            Ok(())
+        }))
+    };
+    let ckpt = Checkpointer::open_wrapped(config, &failing).unwrap();
+    for step in 1..=8 {
+        wait(&Weights::of(1.0).save(&ckpt, step, &[], &[]).unwrap(), Level::Object);
+        if step == 1 {
+            is_away.store(true, Ordering::SeqCst);
+            ckpt.pin(step, true).unwrap();
+            is_away.store(false, Ordering::SeqCst);
+        }
+    }
+    close(&ckpt);
+    let in_bucket = Reader::open(Path::new(&bucket(&places).url), None).unwrap().steps().unwrap();
+    assert!(in_bucket.iter().any(|info| info.key.step.0 == 1 && info.pinned), "{in_bucket:?}");
+}

@@ -5,9 +5,12 @@
 //!
 //! - A call on any rank reaches all nodes of the job, and all others that have shards of the step.
 //! - Only the leader sends to those nodes, so a call on all ranks costs a few requests for each node.
-//! - A disk that refuses the pin fails the call only if the bucket cannot keep the step without that disk.
+//! - With a disk and a bucket, one that fails does not fail the call, if the other can keep the step alone.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, mpsc},
+};
 
 use super::LocalSession;
 use crate::{
@@ -21,12 +24,12 @@ use crate::{
         inventory::{Inventory, PeersTier},
         notice::Notice,
     },
-    error::Result,
+    error::{Context, ErrorKind, Result},
     format::paths::CheckpointKey,
     ids::Step,
     restore::reader::Reader,
     tier::{Tier, TierKind, fallback::is_broken},
-    util::notify::locked,
+    util::{file_server::PATIENCE, notify::locked},
 };
 
 impl LocalSession {
@@ -71,15 +74,8 @@ impl LocalSession {
         let in_ram = persister.complete_in_ram(step.0);
         let pin = |key: Option<CheckpointKey>| {
             let Some(key) = key else { return Ok(false) };
-            let is_uploaded_from_slot =
-                storage.bucket.is_some() && in_ram.is_some() && key.attempt.is(&record.attempt);
-            match retention::pin(&*storage.disk, &key) {
-                Err(e) if is_broken(&e) && is_uploaded_from_slot => {
-                    tracing::info!("only the bucket has the pin of {key}: {}", e.chain());
-                }
-                on_disk => on_disk?,
-            }
-            storage.bucket.iter().try_for_each(|it| retention::pin(&**it, &key)).map(|()| true)
+            let is_in_slot = in_ram.is_some() && key.attempt.is(&record.attempt);
+            self.store_pin(&key, is_in_slot).map(|()| true)
         };
         let (Some(peers), true) = (&storage.peers, storage.is_spread()) else {
             return pin(in_ram.clone()); // Nodes that only share a folder do not see each other's RAM.
@@ -98,6 +94,26 @@ impl LocalSession {
                 None => sealed_in(&PeersTier::both(&Inventory::of_others(peers).0)[1])?,
             };
         pin(key)
+    }
+
+    /// Stores the pin on the disk and in the bucket. `is_in_slot`: the upload can do without the disk.
+    fn store_pin(&self, key: &CheckpointKey, is_in_slot: bool) -> Result<()> {
+        let storage = &self.storage;
+        let Some(bucket) = &storage.bucket else { return retention::pin(&*storage.disk, key) };
+        let has_disk = !storage.config.is_bucket_only();
+        let is_on_disk = if has_disk && is_in_slot {
+            pin_unless_failing(storage.disk.clone(), key.clone())?
+        } else {
+            retention::pin(&*storage.disk, key).map(|()| has_disk)?
+        };
+        match retention::pin(&**bucket, key) {
+            // The leader copies the pins of its disk before it deletes anything in the bucket.
+            Err(e) if is_on_disk && e.kind() == ErrorKind::Unavailable => {
+                tracing::info!("the bucket gets the pin of {key} later: {}", e.chain());
+                Ok(())
+            }
+            in_bucket => in_bucket,
+        }
     }
 
     /// If this rank is the leader: sends a changed pin to the other nodes, unless it has done so. `key` is
@@ -153,5 +169,18 @@ impl LocalSession {
             );
             self.storage.event_log.warn("not_kept", Some(step.0), text);
         }
+    }
+}
+
+/// False: the disk has refused the pin, or hangs. A write that hangs may still take effect.
+fn pin_unless_failing(disk: Arc<dyn Tier>, key: CheckpointKey) -> Result<bool> {
+    let (sender, answer) = mpsc::sync_channel(1);
+    let thread = std::thread::Builder::new().name("tierkeep-pin".into());
+    let write = move || sender.send(retention::pin(&*disk, &key));
+    thread.spawn(write).with_context(|| "start a thread".into())?;
+    match answer.recv_timeout(PATIENCE) {
+        Ok(Ok(())) => Ok(true),
+        Ok(Err(e)) if !is_broken(&e) => Err(e),
+        Ok(Err(_)) | Err(_) => Ok(false),
     }
 }
