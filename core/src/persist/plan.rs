@@ -181,7 +181,10 @@ impl Planner<'_> {
         let mut steps = BTreeSet::from_iter(in_slots.iter().copied().chain(column.chosen));
         steps.retain(|step| Some(*step) > self.ledger.start.parent.max(column.sealed));
         steps.retain(|step| !matches!(column.stage(*step), Some(Stage::Failed | Stage::Lost)));
-        steps.retain(|step| !self.is_uploaded_before_disk(*step));
+        let is_kept_in_bucket = |step| {
+            self.is_uploaded_before_disk(step) && self.why_kept(Lane::Bucket, step).is_some()
+        };
+        steps.retain(|step| !is_kept_in_bucket(*step));
         steps.into_iter().filter(|step| self.why_kept(lane, *step).is_some()).collect()
     }
 
@@ -391,7 +394,7 @@ impl Planner<'_> {
         };
         let stop = steps.iter().copied().rfind(is_stop);
         let urgency = self.urgency(newest);
-        // A job that exits leaves kept steps on its disk, but uploads those in slots, as it would without one.
+        // A job that exits leaves kept steps on its disk. It uploads those in slots, as without a disk.
         let is_in_slot = |step: &u64| ledger.bucket.source(*step) == Source::Slot;
         let may_postpone = tier == Level::Object && urgency == Urgency::Exiting;
         let in_slot = steps.iter().copied().find(|step| may_postpone && is_in_slot(step));

@@ -197,8 +197,8 @@ impl Persister {
         self.disk.trouble().or_else(|| self.disk.refusal())
     }
 
-    /// Whether this node's disk has refused the newest shard, and the bucket lacks it. The node whose disk has
-    /// it may hold its replica too, so the slot may be the only copy on a second node.
+    /// Whether this node's disk has refused the newest shard, and the bucket lacks it. The node whose disk
+    /// has it may hold its replica too, so the slot may be the only copy on a second node.
     pub(crate) fn is_only_on_other_disk(&self) -> bool {
         let newest = self.newest().map(|key| key.step.0);
         self.disk.refusal().is_some() && self.in_bucket() < newest
