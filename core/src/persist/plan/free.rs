@@ -281,7 +281,7 @@ impl Planner<'_> {
         Want::Candidate(priority, state)
     }
 
-    /// The leader chooses again only after this rank's report, and it has told this rank that a newer step is
+    /// The leader chooses again only after this rank's report, and it has recorded that a newer step is
     /// complete. So it will choose that one, and a save need not wait for a request over a busy network.
     fn is_superseded(self, slot: &Slot) -> bool {
         let follows_agent = self.ledger.start.is_spread && !self.config.leads();
