@@ -193,6 +193,25 @@ impl Decisions {
         Ok(self.store.get(&Topic::Sealed.at(step))?.is_some())
     }
 
+    /// For the leader: records that all ranks have `step` on their own disks, and that it waits for its disk
+    /// replicas while newer steps are written.
+    pub(crate) fn record_unreplicated(&self, step: u64) -> Result<()> {
+        self.store.record(&Topic::Unreplicated.at(step), COMPLETE).map(drop)
+    }
+
+    /// For the leader: records that `step` does not wait for them any more, and gets no seal.
+    pub(crate) fn drop_unreplicated(&self, step: u64) -> Result<()> {
+        self.store.remove(&Topic::Unreplicated.at(step))
+    }
+
+    /// The steps that were recorded and not dropped, oldest first. They may be sealed or have failed since.
+    pub(crate) fn unreplicated(&self) -> Result<Vec<u64>> {
+        if !self.is_spread() {
+            return Ok(Vec::new());
+        }
+        self.store.steps(Topic::Unreplicated)
+    }
+
     /// Whether all ranks save `step`. The first rank that asks decides, by its `proposal`.
     ///
     /// # Errors

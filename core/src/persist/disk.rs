@@ -24,14 +24,16 @@ mod retention;
 mod retry;
 mod space;
 mod stand_in;
+mod unreplicated;
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 pub(crate) use self::lost_ranks::RescueStage;
-use self::{checksum::ChunkCheck, replica::DiskReplica};
+use self::{checksum::ChunkCheck, replica::DiskReplica, unreplicated::OwnReport};
 use super::{
     activity,
     context::PersistContext,
@@ -58,7 +60,7 @@ use crate::{
     },
     ids::{Rank, Step},
     restore::priority::RESTORES,
-    tier::{Access, Payload, payload::ObservedPayload},
+    tier::{Access, Payload, fallback::is_broken, payload::ObservedPayload},
     util::{clock::Deadline, events::add, failed_saves::blame, failures::Failures, notify::locked},
 };
 
@@ -71,7 +73,10 @@ const READ_WITHIN: Duration = Duration::from_secs(60);
 struct DiskTransfer {
     step: u64,
     deadline: Deadline,
-    own_done: bool,
+    begun_at: Duration,
+    /// Set once this rank has written its shard.
+    own_write: Option<OwnWrite>,
+    own_report: OwnReport,
     /// This rank's weights have NaN or infinity. Noted here because the slot may be reused before the report.
     has_non_finite: bool,
     /// This rank has reported to the leader that its shard is on disk. Used only if the ranks run on several
@@ -83,9 +88,17 @@ struct DiskTransfer {
     written_at: Option<Duration>,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct OwnWrite {
+    ended_at: Duration,
+    took: Duration,
+}
+
 #[derive(Debug, Default)]
 struct DiskState {
     now: Option<DiskTransfer>,
+    /// Older steps that wait for their disk replicas (`unreplicated`).
+    unreplicated: BTreeMap<u64, DiskTransfer>,
     /// The last step that the agents have sealed without a lost rank.
     rescued: Option<u64>,
     rescue: RescueStage,
@@ -173,7 +186,8 @@ impl DiskLane {
         }
         let first_open = if state.now.is_none() { step.saturating_add(1) } else { step };
         self.context.apply(Event::LeftBacklog(0..first_open));
-        Ok(())
+        drop(state);
+        self.follow_unreplicated().map(drop)
     }
 
     /// Marks the shards in slots that the earlier owner has sealed on disk, up to step `chosen`. Otherwise
@@ -193,7 +207,9 @@ impl DiskLane {
         DiskTransfer {
             step,
             deadline,
-            own_done: false,
+            begun_at: self.context.clock.monotonic(),
+            own_write: None,
+            own_report: OwnReport::NotYet,
             has_non_finite: false,
             reported: false,
             may_have_reported: false,
@@ -208,7 +224,7 @@ impl DiskLane {
 
     /// True until this rank has written its shard of that step.
     pub(super) fn is_writing(&self) -> bool {
-        locked(&self.state).now.as_ref().is_some_and(|now| !now.own_done)
+        locked(&self.state).now.as_ref().is_some_and(|now| now.own_write.is_none())
     }
 
     /// The newest step that was ever chosen for disk.
@@ -252,7 +268,7 @@ impl DiskLane {
     pub(super) fn write_own_shard(&self) -> Result<bool> {
         let step = {
             let state = locked(&self.state);
-            let Some(now) = state.now.as_ref().filter(|now| !now.own_done) else {
+            let Some(now) = state.now.as_ref().filter(|now| now.own_write.is_none()) else {
                 return Ok(false);
             };
             let is_read = self.context.resuming.delays(&*self.context.clock, READ_WITHIN);
@@ -264,9 +280,12 @@ impl DiskLane {
         match self.write_to_any_disk(step) {
             Ok(()) => {
                 let has_non_finite = self.has_non_finite(step);
-                if let Some(now) = locked(&self.state).now.as_mut().filter(|now| now.step == step) {
-                    (now.own_done, now.has_non_finite) = (true, has_non_finite);
-                }
+                let ended_at = self.context.clock.monotonic();
+                self.with_transfer(step, |now| {
+                    let took = ended_at.saturating_sub(now.begun_at);
+                    now.own_write = Some(OwnWrite { ended_at, took });
+                    now.has_non_finite = has_non_finite;
+                });
             }
             // The next owner writes the shard again.
             Err(_) if self.context.lifecycle.is_handed_over() => return Ok(false),
@@ -360,28 +379,44 @@ impl DiskLane {
         Ok(())
     }
 
-    /// Seals the chosen step if every rank has written its shard, or notices that the step was sealed or has
-    /// failed.
+    /// Seals the oldest open step if every rank has written its shard, or notices that a step was sealed or
+    /// has failed.
     pub(super) fn watch(&self) -> Result<bool> {
-        let (step, done, deadline) = {
-            let state = locked(&self.state);
-            let Some(now) = &state.now else { return Ok(false) };
-            (now.step, now.own_done, now.deadline)
-        };
-        let decisions = &self.context.decisions;
-        if let Some(why) = decisions.gave_up(step)? {
-            self.fail(step, &why);
-            return Ok(true);
+        let has_followed = self.follow_unreplicated()?;
+        for step in self.unreplicated().into_iter().chain(self.now()) {
+            if let Some(why) = self.context.decisions.gave_up(step)? {
+                self.fail(step, &why);
+                return Ok(true);
+            }
         }
-        let replica = self.replica.as_ref().filter(|_| self.refusal().is_none());
-        if !done || replica.is_some_and(|other| other.is_pending(step, &deadline)) {
+        let Some(step) = self.next_to_seal() else { return Ok(has_followed) };
+        let has_ended = match self.watch_seal(step) {
+            // Otherwise every later round would fail in its place.
+            Err(e) if is_broken(&e) && self.is_unreplicated(step) => {
+                self.give_up(step, &blame(Rank(self.context.config.rank), &e))?
+            }
+            other => other?,
+        };
+        Ok(has_ended || self.leave_replicas_behind()? || has_followed)
+    }
+
+    /// Whether another node's disk has this rank's shard of `step`, in place of this one.
+    fn was_refused(&self, step: u64) -> bool {
+        self.refusal().is_some() && !self.is_unreplicated(step)
+    }
+
+    fn watch_seal(&self, step: u64) -> Result<bool> {
+        let transfer = self.with_transfer(step, |it| (it.own_write, it.deadline));
+        let Some((Some(own_write), deadline)) = transfer else { return Ok(false) };
+        let replica = self.replica.as_ref().filter(|_| !self.was_refused(step));
+        if replica.is_some_and(|other| other.is_pending(step, own_write.took, &deadline)) {
             return Ok(false);
         }
         let key = self.context.key_of(step);
-        if decisions.is_spread() {
+        if self.context.decisions.is_spread() {
             return self.watch_spread(step, &key, &deadline);
         }
-        if self.refusal().is_some() {
+        if self.was_refused(step) {
             return self.seal_by_mark(step, &key); // This is the only rank.
         }
         if self.waits_for_leader(step, &deadline)? {
@@ -417,18 +452,16 @@ impl DiskLane {
     fn watch_spread(&self, step: u64, key: &CheckpointKey, deadline: &Deadline) -> Result<bool> {
         let decisions = &self.context.decisions;
         let config = &self.context.config;
-        let reported = locked(&self.state).now.as_mut().is_some_and(|now| {
-            now.may_have_reported = true;
-            now.reported
+        let reported = self.with_transfer(step, |it| {
+            it.may_have_reported = true;
+            it.reported
         });
-        if !reported {
+        if reported != Some(true) {
             // Report only once, because this function runs many times a second.
             self.report_non_finite(step)?;
             self.keep_roster();
             self.context.report_copied(step, RankProgress::OnDisk, None)?;
-            if let Some(now) = locked(&self.state).now.as_mut().filter(|now| now.step == step) {
-                now.reported = true;
-            }
+            self.with_transfer(step, |it| it.reported = true);
         }
         // The checkpoint that the leader resumed from may be complete on its own disk, but not on the disk
         // of a node that replaced another one. So the leader relies on the record for all nodes, not on its
@@ -498,7 +531,11 @@ impl DiskLane {
         } else if config.leads() {
             let _ = decisions.seal(step); // Without it, other nodes find the seal later.
         }
-        if self.refusal().is_none() {
+        let was_unreplicated = self.is_unreplicated(step);
+        if was_unreplicated {
+            self.note_seal(key);
+            self.renew_deadlines();
+        } else if self.refusal().is_none() {
             self.note_seal(key);
             self.failures.end(&self.context.event_log, step, "on disk");
         } else if !self.context.lifecycle.has_ended() {
@@ -513,10 +550,11 @@ impl DiskLane {
             let (before, chosen) = {
                 let mut state = locked(&self.state);
                 state.now.take_if(|now| now.step == step);
+                state.unreplicated.remove(&step);
                 let mut ledger = self.context.ledger();
                 let before = ledger.disk.sealed;
                 ledger.apply(Event::Arrived(Level::Disk, step));
-                (before, ledger.disk.chosen)
+                (before, if was_unreplicated { Some(step) } else { ledger.disk.chosen })
             };
             // Before the shards are unlocked: a close in between would find nothing left to wait for.
             self.context.note_readable(step, Source::Usual);

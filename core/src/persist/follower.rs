@@ -158,6 +158,7 @@ impl Persister {
             return Ok(Outcome::Passed(self.newest().map_or(step, |newest| newest.step.0)));
         }
         match carried {
+            _ if self.context.decisions.unreplicated()?.contains(&step) => {}
             Some(newer) if newer > step => return Ok(Outcome::Passed(newer)),
             Some(same)
                 if same == step && !self.context.decisions.topology.relies_on_leader()? =>

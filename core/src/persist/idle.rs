@@ -44,7 +44,7 @@ impl Persister {
                 return Some(format!("step {} is waiting for {missing}", save.step()));
             }
         }
-        if let Some(step) = self.disk.now() {
+        if let Some(step) = self.carrying() {
             return Some(format!("step {step} is being written to disk"));
         }
         if self.is_sending() {

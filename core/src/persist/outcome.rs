@@ -79,7 +79,9 @@ impl Outcomes<'_> {
                 let has_level = level != Level::Disk || !self.0.is_bucket_only();
                 if has_level && save.is_pending(level) {
                     let error = skipped(&self.report_passed(save, level, newer));
-                    if level == Level::Disk && self.0.ask(|plan| plan.is_being_uploaded(step)) {
+                    if level == Level::Disk
+                        && self.0.ask(|plan| plan.is_uploaded_without_seal(step))
+                    {
                         save.fail_on_disk_only(&error);
                     } else {
                         save.fail(level, &error);

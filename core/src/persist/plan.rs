@@ -29,6 +29,10 @@ use crate::{
     config::{Config, retention::singles_out},
 };
 
+/// So many steps may wait on disk for their replicas. If kept steps come faster than the network takes them,
+/// the newest step on two disks would otherwise fall behind without limit.
+const UNREPLICATED_MAX: usize = 64;
+
 /// How much the bucket needs a step that is not the newest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Claim {
@@ -179,6 +183,7 @@ impl Planner<'_> {
             (Lane::Disk, &ledger.disk)
         };
         let mut steps = BTreeSet::from_iter(in_slots.iter().copied().chain(column.chosen));
+        steps.extend(column.steps_at(&[Stage::Unreplicated]));
         steps.retain(|step| Some(*step) > self.ledger.start.parent.max(column.sealed));
         steps.retain(|step| !matches!(column.stage(*step), Some(Stage::Failed | Stage::Lost)));
         let is_kept_in_bucket = |step| {
@@ -262,7 +267,7 @@ impl Planner<'_> {
         match stage {
             Stage::Waiting | Stage::Reserved | Stage::Running => true,
             Stage::Passed | Stage::Postponed => self.claim(step, stage) == Claim::UntilUploaded,
-            Stage::Failed | Stage::Lost => false,
+            Stage::Unreplicated | Stage::Failed | Stage::Lost => false,
         }
     }
 
@@ -343,9 +348,13 @@ impl Planner<'_> {
         steps
     }
 
-    /// Whether the round of `step` in the bucket is about to begin or has begun.
-    pub(super) fn is_being_uploaded(self, step: u64) -> bool {
-        matches!(self.ledger.bucket.stage(step), Some(Stage::Reserved | Stage::Running))
+    /// Whether `step` may reach the bucket although the disk has passed it.
+    pub(super) fn is_uploaded_without_seal(self, step: u64) -> bool {
+        match self.ledger.bucket.stage(step) {
+            Some(Stage::Reserved | Stage::Running) => true,
+            Some(Stage::Waiting) => self.ledger.bucket.source(step) == Source::Usual,
+            _ => false,
+        }
     }
 }
 
@@ -357,6 +366,22 @@ impl Planner<'_> {
         self.is_due_for_disk(step)
             && Some(step) > ledger.disk.chosen
             && ledger.disk.stage(step) != Some(Stage::Lost)
+    }
+
+    /// Whether the disk's round should end without its replicas, because one of `complete` waits.
+    pub(super) fn may_leave_replicas_behind(self, complete: &[u64]) -> bool {
+        let waiting = self.ledger.disk.steps_at(&[Stage::Unreplicated]).len();
+        waiting < UNREPLICATED_MAX && self.next(Level::Disk, complete).is_some()
+    }
+
+    /// The unreplicated steps that need no replicas any more. Those of the oldest are on their way.
+    pub(super) fn superseded_on_disk(self) -> Vec<u64> {
+        let mut steps = self.ledger.disk.steps_at(&[Stage::Unreplicated]);
+        steps.pop();
+        let is_needed = |step: u64| {
+            Some(step) <= self.ledger.start.parent || self.why_kept(Lane::Disk, step).is_some()
+        };
+        steps.into_iter().skip(1).filter(|step| !is_needed(*step)).collect()
     }
 
     pub(super) fn urgency(self, newest: u64) -> Urgency {

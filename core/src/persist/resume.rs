@@ -29,7 +29,9 @@ impl Persister {
             shard.save = save.clone();
             shard.complete
         });
-        let chosen = self.disk.chosen().filter(|_| self.disk.now() != Some(step));
+        let is_unreplicated = self.watch_if_unreplicated(save);
+        let is_open = is_unreplicated || self.disk.now() == Some(step);
+        let chosen = self.disk.chosen().filter(|_| !is_open);
         let is_sealed = self.disk.is_sealed(&self.context.key_of(step))?;
         if is_sealed {
             outcomes.set(save, Level::Ram, Outcome::Reached);
@@ -49,7 +51,7 @@ impl Persister {
             }
             outcomes.set(save, Level::Disk, Outcome::of(step, chosen, None));
             self.context.notifier.notify();
-        } else if !is_sealed {
+        } else if !is_sealed && !is_unreplicated {
             // Its slot was reused, so the step was complete before, or had failed.
             let implied = (self.context.config.savers.len() == 1).then_some(StepOutcome::Whole);
             let recorded = self.context.decisions.was_in_ram(step)?.or(implied);
@@ -57,6 +59,17 @@ impl Persister {
             outcomes.set(save, Level::Ram, Outcome::Forgotten);
         }
         Ok(())
+    }
+
+    /// Such a step may have left its slot, and still gets its seal.
+    fn watch_if_unreplicated(&self, save: &Save) -> bool {
+        let mut shards = self.shards.lock();
+        let is_unreplicated = self.disk.is_unreplicated(save.step());
+        if is_unreplicated {
+            shards.watched.insert(save.step(), save.clone());
+            self.context.outcomes().set(save, Level::Ram, Outcome::Reached);
+        }
+        is_unreplicated
     }
 
     fn outcome_on_peers(&self, save: &Save, has_shard: bool) -> Result<Outcome<'static>> {

@@ -29,7 +29,7 @@ impl Persister {
         let shards = self.shards.lock();
         shards.shards.values().any(waits)
             || shards.watched.values().any(Save::is_open)
-            || self.disk.now().is_some()
+            || self.carrying().is_some()
             || !self.context.backlog_for_disk().is_empty()
             || self.is_sending()
             || peers.is_some_and(|peers| peers.is_busy())
@@ -184,12 +184,12 @@ impl Persister {
         let shards = self.shards.lock(); // No step is chosen while this is held.
         let may_be_chosen = |step| self.disk.may_be_chosen(step);
         !self.is_fenced()
-            && (self.disk.now().is_some() || shards.complete_steps().any(may_be_chosen))
+            && (self.carrying().is_some() || shards.complete_steps().any(may_be_chosen))
     }
 
-    /// The step that is being copied to disk.
+    /// The newest step that is being copied to disk, or waits there for its replicas.
     pub(crate) fn carrying(&self) -> Option<u64> {
-        self.disk.now()
+        self.disk.now().or_else(|| self.disk.unreplicated().pop())
     }
 
     /// Why the disk tier does not answer, if it does not.

@@ -108,6 +108,12 @@ mod slow {
     }
 
     #[test]
+    fn job_whose_replicas_are_slow_is_no_less_safe_than_one_without() {
+        use requeue::one_more_tier::{judge, run_replicas};
+        seeds::check_pairs(FIRST, 2, run_replicas, judge);
+    }
+
+    #[test]
     fn step_that_status_shows_as_recoverable_can_really_be_resumed() {
         seeds::check_from(FIRST, 3, usize::MAX, claims::run);
     }

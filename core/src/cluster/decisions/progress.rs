@@ -15,10 +15,16 @@ use super::{
     store::{Backend, Store},
     topic::{Name, Topic, step_of},
 };
-use crate::{error::Result, format::ranks};
+use crate::{config::Config, error::Result, format::ranks};
 
 /// Ends a report about a step that other ranks saved: it covers the adopted shards too (`persist::earlier`).
 const ADOPTED: &str = "+adopted";
+
+/// The topic of the reports that a rank's own disk has a step. Agents of earlier releases take it for a kind
+/// of report that they know, so they pass it on and delete it in time, but do not count it.
+fn on_own_disk(step: u64) -> Name {
+    Topic::Report(RankProgress::OnDisk).at(step).with("own")
+}
 
 #[derive(Debug)]
 pub(crate) struct Progress {
@@ -41,6 +47,19 @@ impl Progress {
     /// Reports to the leader how far the shard of `rank` is at `step`.
     pub(crate) fn report(&self, step: u64, rank: u32, what: RankProgress) -> Result<()> {
         self.send(rank, vec![(Topic::Report(what).at(step), COMPLETE.into())])
+    }
+
+    /// Reports that the disk of `rank` has its shard, which may still lack its disk replica.
+    pub(crate) fn report_on_own_disk(&self, step: u64, rank: u32) -> Result<()> {
+        self.send(rank, vec![(on_own_disk(step), COMPLETE.into())])
+    }
+
+    /// For the leader, after its own report: whether all saving ranks have reported that.
+    pub(crate) fn all_on_own_disks(&self, step: u64, config: &Config) -> Result<bool> {
+        let Some(local) = self.store.kept_here() else { return Ok(config.is_lone()) };
+        local.topic(&on_own_disk(step), |recorded| {
+            config.savers.iter().all(|rank| recorded.text(*rank).is_some())
+        })
     }
 
     /// Reports that the shard is in RAM, with the digest of the rank's replicated tensors.

@@ -26,6 +26,8 @@ pub(super) enum Topic {
     Chosen(Lane),
     ChosenForPeers,
     Sealed,
+    /// All ranks have a step on their own disks, and it waits for its disk replicas.
+    Unreplicated,
     FailedOnDisk,
     /// Whether a step became complete on other nodes.
     OnPeers,
@@ -79,7 +81,7 @@ pub(super) enum Expiry {
 }
 
 /// Each topic with the first word of its names.
-const TOPICS: [(Topic, &str, Expiry); 33] = [
+const TOPICS: [(Topic, &str, Expiry); 34] = [
     (Topic::Due, "due", Expiry::Disk),
     (Topic::Saving, "save", Expiry::Disk),
     (Topic::Report(RankProgress::InRam), "inram", Expiry::Disk),
@@ -113,6 +115,7 @@ const TOPICS: [(Topic, &str, Expiry); 33] = [
     (Topic::Refusal, "refusal", Expiry::Attempt),
     (Topic::LostWork, "lostwork", Expiry::Attempt),
     (Topic::Loss, "loss", Expiry::Attempt),
+    (Topic::Unreplicated, "unreplicated", Expiry::Seal),
 ];
 
 /// The name of a decision or report: `<topic>[-<step>][-<detail>]`.
@@ -183,7 +186,8 @@ mod tests {
         let words = TOPICS.map(|row| row.0.name().0).join(" ");
         let released = "due save inram alike ram carry ondisk gaveup sealed nonfinite stays copy held peers \
                         send inbucket bucket keep backlog bye stop init nodes writing replicating \
-                        uploading queued source plan intervals refusal lostwork loss";
+                        uploading queued source plan intervals refusal lostwork loss \
+                        unreplicated";
         assert_eq!(words, released);
         let name = Topic::Report(RankProgress::Held).at(7).with(3);
         assert_eq!((&*name, step_of(&name)), ("held-00000000000000000007-3", Some((7, "3"))));

@@ -56,12 +56,18 @@ impl DiskLane {
         if self.now().is_some() {
             return Ok(None);
         }
+        let candidates = self.candidates();
+        Ok(self.context.ask(|plan| plan.next(Level::Disk, &candidates)))
+    }
+
+    /// The steps that a round could read, besides those of the backlog.
+    pub(super) fn candidates(&self) -> Vec<u64> {
         let mut complete = Vec::from_iter(self.shards.lock().complete_steps());
         // The checkpoint that this start resumed from is chosen even if the leader's own disk has it,
         // because the disks of other nodes may not.
         complete
             .extend(self.context.record.parent.filter(|_| self.parent_waits()).map(|it| it.step));
-        Ok(self.context.ask(|plan| plan.next(Level::Disk, &complete)))
+        complete
     }
 
     /// The leader chooses the next step for disk, and the other ranks read its choice. True if something
@@ -82,6 +88,7 @@ impl DiskLane {
             self.make_room(step); // Before other ranks write their shards to the same disk.
         } else {
             self.context.read_marks()?;
+            self.follow_unreplicated()?; // The last round may have ended that way.
         }
         if leads && !decisions.choose(Lane::Disk, step)? {
             self.was_skipped(step);

@@ -30,6 +30,7 @@ impl DiskLane {
         }
         let mut state = locked(&self.state);
         state.now.take_if(|now| now.step == step);
+        state.unreplicated.remove(&step);
         self.context.apply(Event::Failed(Level::Disk, step));
         state.has_leftovers = true;
         let is_same_disk =

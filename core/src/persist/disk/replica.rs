@@ -4,7 +4,7 @@
 //!
 //! - A step is sealed only after every shard has its disk replica, or its rank has warned that it has none.
 //! - The rank waits for the replica in the holder's RAM first, so that the shard crosses the network once.
-//! - The wait needs no slot, so it delays no save.
+//! - The wait needs no slot, so it delays no save. If it is long, it delays no write either (`unreplicated`).
 
 use std::{
     sync::{Arc, Mutex, OnceLock},
@@ -84,7 +84,7 @@ impl DiskLane {
         let now = state.now.as_ref();
         LaneView {
             round: now.map(|now| {
-                if now.own_done && has_replicas { Round::Copied } else { Round::Reading }
+                if now.own_write.is_some() && has_replicas { Round::Copied } else { Round::Reading }
             }),
             has_reported: now.is_some_and(|now| now.may_have_reported),
             is_this_slot: now.is_some_and(|now| self.context.key_of(now.step) == *key),
@@ -219,9 +219,9 @@ impl DiskReplica {
         (rules.is_on && !locked(&self.state).is_shared).then_some(rank)
     }
 
-    /// Called after this rank has written `step` to its own disk; true while the seal has to wait. `limit` is
-    /// the deadline of the whole step.
-    pub(super) fn is_pending(&self, step: u64, limit: &Deadline) -> bool {
+    /// Called after this rank has written `step` to its own disk; true while the seal has to wait. That write
+    /// `took` so long, and `limit` is the deadline of the whole step.
+    pub(super) fn is_pending(&self, step: u64, took: Duration, limit: &Deadline) -> bool {
         let Some(rank) = self.active() else { return false };
         let clock = &*self.context.clock;
         let config = &self.context.config;
@@ -230,8 +230,7 @@ impl DiskReplica {
             state.wait.take_if(|wait| wait.step != step);
             *state.wait.get_or_insert_with(|| {
                 // The holder's disk writes for two nodes, and may be slower than this one.
-                let left = limit.left(clock).unwrap_or_default();
-                let allowed = config.peer_wait + 4 * config.disk_wait.saturating_sub(left);
+                let allowed = config.peer_wait + 4 * took;
                 let left =
                     time_left(&self.context, step, RankProgress::OnDisk, limit).unwrap_or_default();
                 let deadline = Deadline::after(clock, allowed.min(left / 2));
@@ -287,7 +286,7 @@ impl DiskReplica {
         }
     }
 
-    /// Retention has run. `current` is the step that the lane is copying now.
+    /// Retention has run. `current` is the step that the lane seals next.
     pub(super) fn was_retained(&self, current: Option<u64>) {
         locked(&self.state).wait.take_if(|wait| Some(wait.step) != current);
         let current = current.map(|step| self.context.key_of(step));

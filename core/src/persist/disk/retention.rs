@@ -78,17 +78,23 @@ impl DiskLane {
         if self.mark_on_other_disk(key) {
             return Ok(());
         }
-        if self.context.decisions.retention.is_non_finite(key.step.0)? {
-            mark_non_finite(disk, key, &[])?;
+        let mark = || {
+            if self.context.decisions.retention.is_non_finite(key.step.0)? {
+                mark_non_finite(disk, key, &[])?;
+            }
+            mark_complete(disk, key)
+        };
+        match mark() {
+            // It has no slot for another try. The disk copies the marks from its peers when it has room.
+            Err(e) if is_broken(&e) && self.is_unreplicated(key.step.0) => Ok(()),
+            marked => marked,
         }
-        mark_complete(disk, key)
     }
 
     /// If each node has only its own ranks' shards: reports to the leader that this rank's weights have NaN
     /// or infinity, if they do.
     pub(super) fn report_non_finite(&self, step: u64) -> Result<()> {
-        let has_non_finite = locked(&self.state).now.as_ref().is_some_and(|now| now.has_non_finite);
-        if has_non_finite {
+        if self.with_transfer(step, |it| it.has_non_finite) == Some(true) {
             self.context.decisions.retention.record_non_finite(step)
         } else {
             Ok(())
@@ -122,7 +128,7 @@ impl DiskLane {
         if failure.is_none() && self.has_spared_too_much() {
             failure = self.retain_here().err(); // The last upload has ended meanwhile, and the job may close.
         }
-        self.replica.iter().for_each(|replica| replica.was_retained(self.now()));
+        self.replica.iter().for_each(|replica| replica.was_retained(self.next_to_seal()));
         let is_logged = self.failures.is_failing() && failure.as_ref().is_some_and(is_broken);
         let cannot_delete = &mut locked(&self.state).cannot_delete;
         *cannot_delete |= is_logged;
@@ -157,7 +163,7 @@ impl DiskLane {
         let lineage = lineage_of(&[disk], &found, &attempts)?;
         let mut facts = Facts::new(&found, &lineage, &attempts);
         let written = self.now().into_iter().chain(self.context.backlog_for_disk());
-        let written = written.chain(self.may_be_retried());
+        let written = written.chain(self.may_be_retried()).chain(self.unreplicated());
         facts.hold(Hold::Copying, written.map(|step| self.context.key_of(step)));
         facts.hold(Hold::Owed, self.context.owed_to_bucket());
         facts.hold(Hold::Protected, self.to_spare());
@@ -169,6 +175,7 @@ impl DiskLane {
                 facts.failed.insert(self.context.key_of(step));
             }
         }
+        facts.failed.extend(self.dropped_among(&found));
         let rules = attempts.with_earlier(self.context.config.disk_rules(), disk.kind());
         facts.read_stop(&[&*self.context.ram, disk])?;
         self.add_ranking(&rules, &mut facts)?;

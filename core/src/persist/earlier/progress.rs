@@ -48,7 +48,8 @@ impl Persister {
         let parent_waits = context.is_parent(step) && disk.parent_waits();
         let for_disk = (parent_waits && disk.may_be_chosen(step))
             || context.backlog_for_disk().contains(&step)
-            || disk.now() == Some(step);
+            || disk.now() == Some(step)
+            || disk.is_unreplicated(step);
         let for_bucket = context.owed_to_bucket().contains(&key);
         let is_on_disk = !for_disk && !context.is_bucket_only() && disk.is_sealed(&key)?;
         let is_in_bucket = !for_bucket

@@ -31,7 +31,10 @@ impl Ledger {
                 Some("only a step of the backlog waits for the disk in a row")
             }
             Stage::Failed if Some(step) > self.disk.chosen => Some("only a round can fail"),
-            Stage::Waiting | Stage::Failed | Stage::Lost => None,
+            Stage::Unreplicated if Some(step) > self.disk.chosen => {
+                Some("only a round can leave its replicas behind")
+            }
+            Stage::Waiting | Stage::Unreplicated | Stage::Failed | Stage::Lost => None,
             _ => Some("the disk has no catch-up, and its lane has the running round"),
         }
     }
@@ -52,6 +55,7 @@ impl Ledger {
                 Some("only the newest round runs")
             }
             Stage::Failed => Some("a failed upload is left to a catch-up"),
+            Stage::Unreplicated => Some("an upload has no replicas"),
             _ => None,
         }
     }

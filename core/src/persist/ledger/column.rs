@@ -15,6 +15,8 @@ pub(in crate::persist) enum Stage {
     Passed,
     /// The next start copies it.
     Postponed,
+    /// All ranks have it on their own disks, and its seal waits for the disk replicas.
+    Unreplicated,
     /// It has failed on disk. Retention deletes what it left there.
     Failed,
     /// Its source was needed for a newer step.

@@ -43,6 +43,10 @@ pub(in crate::persist) enum Event {
 
     /// This rank has written its shard to its own disk.
     Written(u64),
+    /// Its round on disk has ended before its disk replicas.
+    Unreplicated(u64),
+    /// It was unreplicated, and gets no seal because all disks have a newer step.
+    Superseded(u64),
     /// Its round on disk begins again after a failure.
     Retried(u64),
     /// These steps of the backlog are sealed on disk, have failed or were skipped.
@@ -101,7 +105,8 @@ impl Ledger {
             Event::Failed(tier, step) => self.column(tier).set(step, Stage::Failed),
             Event::Lost(tier, step) => self.lose(tier, step),
             Event::Written(step) => self.written = Some(step),
-            Event::Retried(step) => self.disk.forget(step),
+            Event::Unreplicated(step) => self.disk.set(step, Stage::Unreplicated),
+            Event::Superseded(step) | Event::Retried(step) => self.disk.forget(step),
             Event::LeftBacklog(steps) => {
                 self.disk.forget_if(|step, stage| stage == Stage::Waiting && steps.contains(&step));
             }

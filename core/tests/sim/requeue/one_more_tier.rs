@@ -1,5 +1,5 @@
 //! Two jobs with default settings and enough memory meet the same events: slow tiers, a disk that is full for
-//! a while, and in the end a loss. One job has a disk or a bucket that the other lacks.
+//! a while, and in the end a loss. One job has a disk, a bucket or replicas that the other lacks.
 //!
 //! 1. The job with the further tier resumes from no older step, and loses no further kept step. It gets one
 //!    save interval for timing, except after a stop.
@@ -77,6 +77,20 @@ impl Events {
             victim: dice.below(setup.job_size),
         }
     }
+
+    /// Replicas come with disk replicas, so slow or full disks would have twice as much to write. What is
+    /// left to compare is a slow network, and a power cut.
+    fn for_replicas(dice: &mut Dice, setup: &Setup) -> Self {
+        let network = *dice.pick(&[1, 3, 10, 30]);
+        Self {
+            further_tier: Level::Peer,
+            speeds: Speeds { network, ..Speeds::default() },
+            keep_every: *dice.pick(&[5, 7, 11]),
+            full: 0..0,
+            end: End::PowerCut,
+            ..Self::choose(dice, setup)
+        }
+    }
 }
 
 struct Run {
@@ -89,14 +103,28 @@ struct Run {
 
 /// An odd seed has the further tier, and the even one before it has not.
 pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
+    run_with(cluster, seed, Events::choose)
+}
+
+/// The same, and the further tier is the replicas.
+pub fn run_replicas(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
+    run_with(cluster, seed, Events::for_replicas)
+}
+
+fn run_with(
+    cluster: &'static Cluster,
+    seed: u64,
+    choose: fn(&mut Dice, &Setup) -> Events,
+) -> Outcome<()> {
     let mut dice = Dice::new(seed / 2);
     let mut setup = Setup {
         agents: *dice.pick(&[Agents::Installed, Agents::OfJob(RUN)]),
         ..Setup::on_local_disks(2 + dice.below(2))
     };
-    let events = Events::choose(&mut dice, &setup);
+    let events = choose(&mut dice, &setup);
     note!("{events:?}");
     let has_further_tier = seed % 2 == 1;
+    setup.has_bucket = events.further_tier != Level::Peer;
     match events.further_tier {
         _ if has_further_tier => happens!("{:?}", events.end),
         Level::Disk => setup.disks = Disks::None,
@@ -155,6 +183,9 @@ impl Run {
         let config = &mut trial.job.config;
         config.disk_every = 1;
         config.peer_wait = Duration::from_secs(120);
+        if self.events.further_tier == Level::Peer && !self.has_further_tier {
+            config.replicas = Some(0);
+        }
         if let Some(bucket) = &mut config.bucket {
             bucket.every = 1;
         }
@@ -170,7 +201,9 @@ impl Run {
     fn train(&mut self) -> Outcome<()> {
         let Self { trial, events, .. } = self;
         trial.job.save(1, None, Level::Ram, SAVE_WITHIN).within(SAVE_WITHIN);
-        for level in trial.setup.levels(0) {
+        let mut levels = trial.setup.levels(0);
+        levels.retain(|level| *level != Level::Peer || trial.job.config.replicas != Some(0));
+        for level in levels {
             all(trial.job.wait(level, SAVE_WITHIN))?;
         }
         events.speeds.set(trial, events.only_slow_node);
