@@ -1,6 +1,7 @@
 //! Puts a deadline on calls to a network file system, which the kernel would block for a whole outage.
 //!
-//! A thread that training waits for opens a [`Scope`]. Its [`call`]s then run on a worker thread.
+//! A thread that training waits for opens a [`Scope`]. Its [`call`]s then run on a worker thread. A
+//! [`WatchedDisk`] does the same for the few writes to a local disk that must not hang with it.
 //!
 //! # Invariants
 //!
@@ -14,12 +15,12 @@
 use std::{
     cell::RefCell,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, mpsc},
+    sync::{Arc, Mutex, OnceLock, mpsc},
     time::Duration,
 };
 
 use super::{
-    clock::SharedClock,
+    clock::{SharedClock, SystemClock},
     events::EventLog,
     mount::is_local,
     notify::{Notifier, locked},
@@ -89,10 +90,51 @@ pub(crate) fn call<T: Send + 'static>(
     server.wait(limit, || answer.try_recv().ok())?
 }
 
+/// A local disk for writes that have another place to go if it hangs.
+#[derive(Default)]
+pub(crate) struct WatchedDisk(OnceLock<Arc<FileServer>>);
+
+impl std::fmt::Debug for WatchedDisk {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("WatchedDisk").finish_non_exhaustive()
+    }
+}
+
+impl WatchedDisk {
+    /// Runs `write` on `path`. `None`: the disk has not answered this call, or an earlier one, in time.
+    pub(crate) fn call<T: Send + 'static>(
+        &self,
+        path: &Path,
+        write: impl FnOnce(&Path) -> Result<T> + Send + 'static,
+    ) -> Result<Option<T>> {
+        let server = match self.0.get() {
+            Some(server) => server,
+            None => {
+                let clock = Arc::new(SystemClock);
+                let started = FileServer::start(PathBuf::new(), true, clock, EventLog::default())?;
+                self.0.get_or_init(|| started)
+            }
+        };
+        let _scope = server.within(PATIENCE);
+        // The outer error is the timeout.
+        call(path, |path| Ok(write(path))).ok().transpose()
+    }
+}
+
 impl FileServer {
     pub(crate) fn new(root: PathBuf, clock: SharedClock, event_log: EventLog) -> Result<Arc<Self>> {
+        let is_remote = !is_local(&root);
+        Self::start(root, is_remote, clock, event_log)
+    }
+
+    fn start(
+        root: PathBuf,
+        has_worker: bool,
+        clock: SharedClock,
+        event_log: EventLog,
+    ) -> Result<Arc<Self>> {
         let (worker, tasks) = mpsc::channel::<Task>();
-        let worker = (!is_local(&root)).then_some(worker);
+        let worker = has_worker.then_some(worker);
         if worker.is_some() {
             let thread = std::thread::Builder::new().name("tierkeep-folder".into());
             thread

@@ -33,7 +33,7 @@ def frozen(node, disk):
         thaw()
 
 
-@pytest.mark.parametrize(("nodes", "victim"), [(1, 0), (2, 1)])
+@pytest.mark.parametrize(("nodes", "victim"), [(1, 0), (2, 0), (2, 1)])
 def test_job_trains_pins_and_uploads_while_a_disk_is_frozen(lab, nodes, victim):
     node, url, disk = lab.nodes[victim], f"file://{lab.root}/gpt", f"{lab.here}/disk"
     node.run("mkfs.ext4", "-q", f"{lab.root}/image", "32m")

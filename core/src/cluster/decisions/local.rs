@@ -7,8 +7,8 @@
 //!
 //! - A listener receives every change in order, or all decisions again.
 //! - If only this process writes to the directory, the decisions in its memory count, and the links are for
-//!   the next agent. A link that the disk refuses goes to RAM, so a broken disk stops no decision. Nor does a
-//!   file server that is down: it gets none of these links.
+//!   the next agent. A link that the disk refuses or does not take in time goes to RAM, so a disk that is
+//!   broken or hangs stops no decision. Nor does a file server that is down: it gets none of these links.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -30,7 +30,7 @@ use crate::{
     tier::fallback::is_broken,
     util::{
         clock::{Clock, Deadline},
-        file_server::call,
+        file_server::{WatchedDisk, call},
         files::{make_dirs, remove},
         mount::{entries, is_local, uncached},
         notify::{Notifier, locked},
@@ -70,6 +70,7 @@ pub(crate) struct LocalDecisions {
 struct SingleWriter {
     /// The directory in RAM for links that the disk refuses.
     fallback: PathBuf,
+    disk: Arc<WatchedDisk>,
     /// The texts by name, once both directories were read. Locked while a link is created or deleted.
     known: Mutex<Option<BTreeMap<String, String>>>,
 }
@@ -156,8 +157,10 @@ impl LocalDecisions {
         let roots = if uses_disk { roots } else { [roots[1]; 2] };
         let reports = roots.map(|root| Self::journals(root, attempt));
         let [dir, fallback] = roots.map(|root| Self::dir(root, attempt));
-        let sole = Some(SingleWriter { fallback, known: Mutex::default() });
-        Self { sole, reports: Some((Reports::new(reports), savers)), ..Self::new(dir) }
+        let disk = Arc::<WatchedDisk>::default();
+        let reports = Some((Reports::new(reports, disk.clone()), savers));
+        let sole = Some(SingleWriter { fallback, disk, known: Mutex::default() });
+        Self { sole, reports, ..Self::new(dir) }
     }
 
     fn reports(&self) -> Result<&(Reports, usize)> {
@@ -230,20 +233,22 @@ impl LocalDecisions {
 
     /// Records `text`, and returns the text that counts: if somebody recorded another one before, that one.
     pub(crate) fn record(&self, name: &str, text: &str) -> Result<String> {
+        let create = {
+            let name = name.to_owned();
+            let text = text.to_owned();
+            move |dir: &Path| link(dir, &name, &text)
+        };
         let earlier = match &self.sole {
-            None => {
-                let name = name.to_owned();
-                let text = text.to_owned();
-                call(&self.dir, move |dir| link(dir, &name, &text))?
-            }
+            None => call(&self.dir, create)?,
             Some(sole) => sole.with(&self.dir, |known| {
                 if let Some(earlier) = known.get(name) {
                     return Ok(Some(earlier.clone()));
                 }
                 // A thread that an earlier session left behind may have recorded it since it was read.
-                let earlier = match link(&self.dir, name, text) {
-                    Err(e) if is_broken(&e) => link(&sole.fallback, name, text).unwrap_or_default(),
-                    other => other?,
+                let earlier = match sole.disk.call(&self.dir, create) {
+                    Ok(Some(earlier)) => earlier,
+                    Err(e) if !is_broken(&e) => return Err(e),
+                    Ok(None) | Err(_) => link(&sole.fallback, name, text).unwrap_or_default(),
                 };
                 known.insert(name.into(), earlier.as_deref().unwrap_or(text).into());
                 Ok(earlier)
@@ -273,7 +278,7 @@ impl LocalDecisions {
     fn delete(&self, name: &str) -> Result<()> {
         let Some(sole) = &self.sole else { return call(&self.dir.join(name), remove) };
         sole.with(&self.dir, |known| {
-            remove(&self.dir.join(name)).or_else(unless_broken)?;
+            sole.disk.call(&self.dir.join(name), remove).map(drop).or_else(unless_broken)?;
             known.remove(name);
             remove(&sole.fallback.join(name))
         })

@@ -5,8 +5,9 @@
 //!
 //! # Invariants
 //!
-//! - A report is in the journal before it is acknowledged: on disk, or in RAM if the disk refuses it. If both
-//!   do, the report counts all the same, because that must not stop the saves to other nodes.
+//! - A report is in the journal before it is acknowledged: on disk, or in RAM if the disk refuses it or
+//!   hangs. If both fail, the report counts all the same, because that must not stop the saves to other
+//!   nodes.
 //! - Journals are not synced: if this node loses power, its leader dies and the attempt is over.
 //! - A line that was cut off is skipped, and harms no other line.
 
@@ -23,6 +24,7 @@ use crate::{
     error::{Context, Error, Result},
     tier::fallback::is_broken,
     util::{
+        file_server::WatchedDisk,
         files::{make_dirs, remove},
         notify::locked,
         recent::Recent,
@@ -80,12 +82,13 @@ impl Topic {
 pub(super) struct Reports {
     /// On disk and in RAM.
     dirs: [PathBuf; 2],
+    disk: Arc<WatchedDisk>,
     topics: Mutex<Recent<String, Option<Topic>, 16>>,
 }
 
 impl Reports {
-    pub(super) fn new(dirs: [PathBuf; 2]) -> Self {
-        Self { dirs, topics: Mutex::default() }
+    pub(super) fn new(dirs: [PathBuf; 2], disk: Arc<WatchedDisk>) -> Self {
+        Self { dirs, disk, topics: Mutex::default() }
     }
 
     /// Lets `work` read or change a topic. `earlier` returns the reports that are older than its journal.
@@ -140,21 +143,31 @@ impl Reports {
     }
 
     fn append(&self, name: &str, lines: &str) -> Result<()> {
-        let append = |dir: &Path| {
+        let name = name.to_owned();
+        let lines = lines.to_owned();
+        let append = move |dir: &Path| {
             make_dirs(dir, false)?;
-            let path = dir.join(name);
+            let path = dir.join(&name);
             open(&path, true)
                 .and_then(|mut file| file.write_all(lines.as_bytes()))
                 .at("write", &path)
         };
-        append(&self.dirs[0]).or_else(|_| append(&self.dirs[1]))
+        match self.disk.call(&self.dirs[0], append.clone()) {
+            Ok(Some(())) => Ok(()),
+            Ok(None) | Err(_) => append(&self.dirs[1]),
+        }
     }
 
     pub(super) fn forget(&self, is_old: impl Fn(&str) -> bool) -> Result<()> {
         locked(&self.topics).retain(|name, _| !is_old(name));
-        let journals = self.dirs.iter().flat_map(fs::read_dir).flatten().flatten();
-        let mut old = journals.filter(|file| file.file_name().to_str().is_some_and(&is_old));
-        old.try_for_each(|file| remove(&file.path()).or_else(unless_broken))
+        let old_in = |dir: &Path| {
+            let journals = fs::read_dir(dir).into_iter().flatten().flatten();
+            journals.filter(|file| file.file_name().to_str().is_some_and(&is_old))
+        };
+        for file in old_in(&self.dirs[0]) {
+            self.disk.call(&file.path(), remove).map(drop).or_else(unless_broken)?;
+        }
+        old_in(&self.dirs[1]).try_for_each(|file| remove(&file.path()).or_else(unless_broken))
     }
 }
 
@@ -178,12 +191,12 @@ mod tests {
     fn restarted_agent_reloads_the_rank_progress_log_and_skips_a_truncated_line() {
         let dir = tempfile::tempdir().unwrap();
         let dirs = ["disk", "ram"].map(|name| dir.path().join(name));
-        let reports = Reports::new(dirs.clone());
+        let reports = Reports::new(dirs.clone(), Arc::default());
         reports.with("held-1", || Ok(vec![]), |topic| topic.add(&[1, 2], "a\nb")).unwrap();
         reports.append("held-1", "\n[\"3-4\",\"wh").unwrap();
         reports.with("held-1", || Ok(vec![]), |topic| topic.add(&[2, 9], "c")).unwrap();
 
-        let next = Reports::new(dirs);
+        let next = Reports::new(dirs, Arc::default());
         let check = |topic: &mut Topic| {
             assert_eq!(
                 Vec::from_iter(topic.iter()),

@@ -7,10 +7,7 @@
 //! - Only the leader sends to those nodes, so a call on all ranks costs a few requests for each node.
 //! - With a disk and a bucket, one that fails does not fail the call, if the other can keep the step alone.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, mpsc},
-};
+use std::collections::BTreeMap;
 
 use super::LocalSession;
 use crate::{
@@ -24,12 +21,12 @@ use crate::{
         inventory::{Inventory, PeersTier},
         notice::Notice,
     },
-    error::{Context, ErrorKind, Result},
+    error::{ErrorKind, Result},
     format::paths::CheckpointKey,
     ids::Step,
     restore::reader::Reader,
     tier::{Tier, TierKind, fallback::is_broken},
-    util::{file_server::PATIENCE, notify::locked},
+    util::{file_server::WatchedDisk, notify::locked},
 };
 
 impl LocalSession {
@@ -102,7 +99,7 @@ impl LocalSession {
         let Some(bucket) = &storage.bucket else { return retention::pin(&*storage.disk, key) };
         let has_disk = !storage.config.is_bucket_only();
         let is_on_disk = if has_disk && is_in_slot {
-            pin_unless_failing(storage.disk.clone(), key.clone())?
+            self.pin_unless_failing(key)?
         } else {
             retention::pin(&*storage.disk, key).map(|()| has_disk)?
         };
@@ -114,6 +111,28 @@ impl LocalSession {
             }
             in_bucket => in_bucket,
         }
+    }
+
+    /// False: the disk has refused the pin, or hangs. A write that hangs may still take effect.
+    fn pin_unless_failing(&self, key: &CheckpointKey) -> Result<bool> {
+        let storage = &self.storage;
+        let disk = storage.disk.clone();
+        let pinned = key.clone();
+        let home = storage.config.home();
+        let why = match WatchedDisk::default().call(&home, move |_| retention::pin(&*disk, &pinned))
+        {
+            Ok(Some(())) => return Ok(true),
+            Ok(None) => format!("{} does not answer", home.display()),
+            Err(e) if is_broken(&e) => e.chain(),
+            Err(e) => return Err(e),
+        };
+        let text = format!(
+            "{} is pinned only in the bucket, because this node's disk did not take the pin: {why}. \
+             Wait until the bucket has the step, or pin it again when the disk works",
+            key.step
+        );
+        storage.event_log.warn("disk_failed", Some(key.step.0), text);
+        Ok(false)
     }
 
     /// If this rank is the leader: sends a changed pin to the other nodes, unless it has done so. `key` is
@@ -169,18 +188,5 @@ impl LocalSession {
             );
             self.storage.event_log.warn("not_kept", Some(step.0), text);
         }
-    }
-}
-
-/// False: the disk has refused the pin, or hangs. A write that hangs may still take effect.
-fn pin_unless_failing(disk: Arc<dyn Tier>, key: CheckpointKey) -> Result<bool> {
-    let (sender, answer) = mpsc::sync_channel(1);
-    let thread = std::thread::Builder::new().name("tierkeep-pin".into());
-    let write = move || sender.send(retention::pin(&*disk, &key));
-    thread.spawn(write).with_context(|| "start a thread".into())?;
-    match answer.recv_timeout(PATIENCE) {
-        Ok(Ok(())) => Ok(true),
-        Ok(Err(e)) if !is_broken(&e) => Err(e),
-        Ok(Err(_)) | Err(_) => Ok(false),
     }
 }
