@@ -284,7 +284,8 @@ impl Planner<'_> {
         let newest = ledger.bucket.newest_waiting();
         let mut steps = Vec::new();
         for (step, stage) in ledger.bucket.stages() {
-            let is_next = Some(step) == newest || matches!(stage, Stage::Reserved | Stage::Running);
+            let is_next = [newest, ledger.uploads.catching_up].contains(&Some(step))
+                || matches!(stage, Stage::Reserved | Stage::Running);
             if self.is_owed(step, stage) && !is_next {
                 steps.push((self.claim(step, stage), step));
             }

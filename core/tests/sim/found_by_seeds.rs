@@ -247,6 +247,16 @@ fn kept_step_is_uploaded_from_other_disks_after_a_full_one_has_deleted_it() {
 }
 
 #[test]
+fn full_disk_does_not_drop_the_step_that_is_being_caught_up_on() {
+    seeds::check(1, 1, requeue::retention::fill_the_disk_during_a_catch_up);
+}
+
+#[test]
+fn start_that_has_lost_all_ram_waits_shortly_for_unknown_nodes() {
+    seeds::check(1, 1, requeue::cut_power_before_the_first_upload);
+}
+
+#[test]
 fn restart_with_keep_best_deletes_the_rest_of_a_deleted_step() {
     seeds::check(1, 1, requeue::retention::restart_after_a_missed_deletion);
 }

@@ -102,6 +102,11 @@ mod slow {
     }
 
     #[test]
+    fn step_on_disk_has_two_copies_although_newer_ones_have_one() {
+        seeds::check_from(FIRST, 2, usize::MAX, requeue::speeds::run_slow_replicas);
+    }
+
+    #[test]
     fn job_with_one_more_tier_is_no_less_safe() {
         use requeue::one_more_tier::{judge, run};
         seeds::check_pairs(FIRST, 4, run, judge);

@@ -91,9 +91,16 @@ impl BucketLane {
         // An earlier start may have run on other nodes.
         let may_be_elsewhere = !self.context.is_own(key) && stage == Some(Stage::Passed);
         if source == Source::OtherDisk || (!here.deleted && (here.sealed || may_be_elsewhere)) {
-            match self.send_all(key) {
+            // A full disk would call the step lost, and the upload would go on reading the deleted file.
+            let may_succeed = locked(&self.state).trouble.is_none();
+            self.context.apply(Event::CatchingUp(may_succeed.then_some(step)));
+            let sent = self.send_all(key);
+            if sent.is_ok() {
+                self.context.apply(Event::Found(step));
+            }
+            self.context.apply(Event::CatchingUp(None));
+            match sent {
                 Ok(()) => {
-                    self.context.apply(Event::Found(step));
                     self.context.notifier.notify(); // The disk may delete it now.
                     return Ok(());
                 }

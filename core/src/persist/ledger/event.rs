@@ -72,6 +72,8 @@ pub(in crate::persist) enum Event {
     Postponed(u64),
     /// Its round has sealed it in the bucket.
     Uploaded(u64),
+    /// The leader begins to catch up on it, or has ended that.
+    CatchingUp(Option<u64>),
     /// The bucket turns out to have it, although no round of this owner has brought it there.
     Found(u64),
     /// The log says that the bucket does not get it.
@@ -128,6 +130,7 @@ impl Ledger {
             }
             Event::Postponed(step) => self.bucket.set(step, Stage::Postponed),
             Event::Uploaded(step) => self.note_upload(step),
+            Event::CatchingUp(step) => self.uploads.catching_up = step,
             Event::Found(step) => self.bucket.forget(step),
             Event::Reported(step) => {
                 self.bucket.row(step).into_iter().for_each(|row| row.is_reported = true);

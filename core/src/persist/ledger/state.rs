@@ -73,6 +73,8 @@ pub(in crate::persist) struct Uploads {
     pub(in crate::persist) rounds_from_disk: u32,
     /// The number that this began with.
     pub(super) last_pause: u32,
+    /// The step that the leader is catching up on, in a bucket that answers.
+    pub(in crate::persist) catching_up: Option<u64>,
     /// The newest round that has ended, until the leader has caught up and deleted old checkpoints after it.
     pub(in crate::persist) collect_after: Option<u64>,
 }

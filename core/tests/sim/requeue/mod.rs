@@ -106,6 +106,23 @@ pub fn complete_a_step_after_a_reader(cluster: &'static Cluster, seed: u64) -> O
     trial.check_reader(read, step)
 }
 
+/// A script: a run without disks resumes from RAM, and loses power before the bucket has any step.
+pub fn cut_power_before_the_first_upload(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
+    let setup = Setup { disks: Disks::None, ..Setup::on_local_disks(2) };
+    let mut trial = Trial::new(cluster, Dice::new(seed), setup);
+    trial.begin()?;
+    trial.bucket.set_payload_time(ATTEMPT_WAIT);
+    trial.save(1)?;
+    trial.job.kill();
+    trial.start(Health::default())?;
+    trial.cut_power();
+    trial.wait_for_gossip();
+    let begun = os::now();
+    trial.start(Health::default())?;
+    assert!(os::now() > begun + Duration::from_secs(1), "the start has not waited");
+    Ok(())
+}
+
 impl Trial {
     fn new(cluster: &'static Cluster, dice: Dice, setup: Setup) -> Self {
         note!("{setup:?}");
@@ -200,6 +217,16 @@ impl Trial {
                 .map_err(|e| format!("the kept step {step} cannot be read: {e}"))?;
         }
         Ok(())
+    }
+
+    /// Without disks, no node knows after a power cut where the last start ran. That looks the same as a
+    /// restart of all agents, in which those with the last step in their RAM have yet to join. So a start may
+    /// give them the short wait before it gives up the only step of the run.
+    fn may_miss_nodes(&self, start: &Start) -> bool {
+        let is_short = start.ranks.iter().all(|(_, took)| *took < ATTEMPT_WAIT / 4);
+        let has_lost_all = start.ranks[0].0 == Ok(0) && self.ledger.head > 0;
+        let setup = &self.setup;
+        setup.agents == Agents::Installed && setup.disks == Disks::None && has_lost_all && is_short
     }
 
     /// The bucket, and the disks of these nodes.
@@ -326,7 +353,7 @@ impl Trial {
         }
         // A rank waits for a lease before it has events.
         if !(self.frozen.is_some() && self.setup.has_leases()) {
-            start.check_wait(is_down || may_boot)?;
+            start.check_wait(is_down || may_boot || self.may_miss_nodes(&start))?;
         }
         let step = result.clone().unwrap_or(0);
         if let Some(read) = read {

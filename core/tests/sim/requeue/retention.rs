@@ -115,6 +115,29 @@ pub fn fill_a_disk_during_an_outage(cluster: &'static Cluster, seed: u64) -> Out
     run.close_and_check(None)
 }
 
+/// A script: the only disk is full for one save, while the leader catches up on a kept step.
+pub fn fill_the_disk_during_a_catch_up(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
+    let setup = Setup { agents: Agents::None, ..Setup::on_local_disks(1) };
+    let mut run = Run::new(Trial::new(cluster, Dice::new(seed), setup), 1);
+    run.start_on_new_nodes()?;
+    run.save_to_all_tiers()?;
+    run.trial.bucket.set_health(Health { down_until: NEVER, refusals: 0 });
+    run.save(2 * OBJECT_KEEP_EVERY, None, Level::Ram)?;
+    os::sleep(4 * UPLOAD_WAIT + 2 * RETRIED_FOR); // The upload and the first catch-up fail.
+    run.trial.bucket.set_health(Health::default());
+    let upload = Duration::from_millis(500);
+    run.trial.bucket.set_payload_time(upload);
+    run.save(25, None, Level::Disk)?;
+    run.save_to_all_tiers()?;
+    os::sleep(upload / 2); // The catch-up has opened its file.
+    run.save_with_full_disk(0)?;
+    run.trial.bucket.set_payload_time(Duration::ZERO);
+    os::sleep(8 * upload);
+    run.note_events();
+    assert_eq!(run.dropped, BTreeSet::new());
+    run.close_and_check(None)
+}
+
 impl Run {
     fn new(trial: Trial, keep_best: usize) -> Self {
         Self {
