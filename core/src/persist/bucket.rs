@@ -421,7 +421,7 @@ impl BucketLane {
         }
         let decisions = &self.context.decisions;
         // A disk that is behind the bucket still needs the marks of older steps.
-        let on_disk = self.context.ledger().disk.chosen.unwrap_or(0);
+        let on_disk = self.context.ask(|plan| plan.oldest_open_on_disk()).unwrap_or(0);
         let needed = if self.context.is_bucket_only() { step } else { step.min(on_disk) };
         let forgotten = decisions
             .forget_sent_before(step)

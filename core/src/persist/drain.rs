@@ -65,7 +65,7 @@ impl Persister {
         let (there, is_busy) = if self.context.is_bucket_only() {
             (self.in_bucket(), self.is_sending())
         } else {
-            (self.sealed(), self.carrying().is_some())
+            (self.sealed(), self.is_in_round())
         };
         let Some(newest) = self.newest().map(|key| key.step.0) else { return };
         let mut pace = locked(&self.pace);

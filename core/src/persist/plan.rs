@@ -375,6 +375,17 @@ impl Planner<'_> {
         waiting < UNREPLICATED_MAX && self.next(Level::Disk, complete).is_some()
     }
 
+    /// The disk is done with all steps before this one.
+    pub(super) fn oldest_open_on_disk(self) -> Option<u64> {
+        let disk = &self.ledger.disk;
+        disk.steps_at(&[Stage::Unreplicated]).first().copied().or(disk.chosen)
+    }
+
+    /// Whether all ranks have written `step` to their own disks, and keep it there without a seal.
+    pub(super) fn is_on_disks_unsealed(self, step: u64) -> bool {
+        matches!(self.ledger.disk.stage(step), Some(Stage::Unreplicated | Stage::Postponed))
+    }
+
     /// The unreplicated steps that need no replicas any more. Those of the oldest are on their way.
     pub(super) fn superseded_on_disk(self) -> Vec<u64> {
         let mut steps = self.ledger.disk.steps_at(&[Stage::Unreplicated]);

@@ -192,6 +192,18 @@ impl Persister {
         self.disk.now().or_else(|| self.disk.unreplicated().pop())
     }
 
+    /// Whether the disk has begun a round that has not ended.
+    pub(crate) fn is_in_round(&self) -> bool {
+        self.disk.now().is_some()
+    }
+
+    /// The checkpoint of `step`, if it is complete and waits for its seal outside this start's slots.
+    pub(crate) fn waiting_for_seal(&self, step: u64) -> Option<CheckpointKey> {
+        let is_there = self.context.backlog_for_disk().contains(&step)
+            || self.context.ask(|plan| plan.is_on_disks_unsealed(step));
+        is_there.then(|| self.context.key_of(step))
+    }
+
     /// Why the disk tier does not answer, if it does not.
     pub(crate) fn trouble(&self) -> Option<String> {
         self.disk.trouble().or_else(|| self.disk.refusal())

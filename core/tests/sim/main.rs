@@ -102,8 +102,8 @@ mod slow {
     }
 
     #[test]
-    fn step_on_disk_has_two_copies_although_newer_ones_have_one() {
-        seeds::check_from(FIRST, 2, usize::MAX, requeue::speeds::run_slow_replicas);
+    fn steps_that_wait_for_slow_disk_replicas_are_not_lost() {
+        seeds::check_from(FIRST, 4, usize::MAX, requeue::slow_replicas::run);
     }
 
     #[test]

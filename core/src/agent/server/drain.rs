@@ -84,7 +84,7 @@ pub(super) fn flush(hosted_ranks: &[Arc<HostedRank>]) {
     let request = waiting.filter_map(|hosted| {
         let (record, persister) = hosted.session.running()?;
         let storage = &hosted.session.storage;
-        let peers = storage.peers.as_ref().filter(|_| persister.carrying().is_none())?;
+        let peers = storage.peers.as_ref().filter(|_| !persister.is_in_round())?;
         Some((peers, record.attempt))
     });
     for (peers, attempt) in request.take(1) {

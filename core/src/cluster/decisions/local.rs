@@ -71,11 +71,29 @@ struct SingleWriter {
     /// The directory in RAM for links that the disk refuses.
     fallback: PathBuf,
     disk: Arc<WatchedDisk>,
+    /// The links that are still on disk, because it hung when their decisions were deleted.
+    undeleted: Mutex<Vec<PathBuf>>,
     /// The texts by name, once both directories were read. Locked while a link is created or deleted.
     known: Mutex<Option<BTreeMap<String, String>>>,
 }
 
 impl SingleWriter {
+    /// Deletes the links that are due for it. False if some are left, because the disk hangs.
+    fn delete_links(&self) -> Result<bool> {
+        let mut undeleted = locked(&self.undeleted);
+        while let Some(path) = undeleted.pop() {
+            match self.disk.call(&path, remove) {
+                Ok(Some(())) => {}
+                Ok(None) => {
+                    undeleted.push(path);
+                    return Ok(false);
+                }
+                Err(e) => unless_broken(e)?,
+            }
+        }
+        Ok(true)
+    }
+
     /// Lets `work` read or change the decisions. `dir` is their directory on disk.
     fn with<T>(
         &self,
@@ -159,7 +177,8 @@ impl LocalDecisions {
         let [dir, fallback] = roots.map(|root| Self::dir(root, attempt));
         let disk = Arc::<WatchedDisk>::default();
         let reports = Some((Reports::new(reports, disk.clone()), savers));
-        let sole = Some(SingleWriter { fallback, disk, known: Mutex::default() });
+        let (undeleted, known) = Default::default();
+        let sole = Some(SingleWriter { fallback, disk, undeleted, known });
         Self { sole, reports, ..Self::new(dir) }
     }
 
@@ -179,7 +198,8 @@ impl LocalDecisions {
         let earlier = || {
             let mut found = Vec::new();
             for link in self.names(&format!("{name}-"))? {
-                found.extend(as_report(&link).map(|(_, rank)| vec![rank]).zip(self.get(&link)?));
+                let report = as_report(&link).filter(|(topic, _)| *topic == name);
+                found.extend(report.map(|(_, rank)| vec![rank]).zip(self.get(&link)?));
             }
             Ok(found)
         };
@@ -245,7 +265,10 @@ impl LocalDecisions {
                     return Ok(Some(earlier.clone()));
                 }
                 // A thread that an earlier session left behind may have recorded it since it was read.
-                let earlier = match sole.disk.call(&self.dir, create) {
+                let is_up_to_date = sole.delete_links()?;
+                let on_disk =
+                    if is_up_to_date { sole.disk.call(&self.dir, create) } else { Ok(None) };
+                let earlier = match on_disk {
                     Ok(Some(earlier)) => earlier,
                     Err(e) if !is_broken(&e) => return Err(e),
                     Ok(None) | Err(_) => link(&sole.fallback, name, text).unwrap_or_default(),
@@ -278,7 +301,8 @@ impl LocalDecisions {
     fn delete(&self, name: &str) -> Result<()> {
         let Some(sole) = &self.sole else { return call(&self.dir.join(name), remove) };
         sole.with(&self.dir, |known| {
-            sole.disk.call(&self.dir.join(name), remove).map(drop).or_else(unless_broken)?;
+            locked(&sole.undeleted).push(self.dir.join(name));
+            sole.delete_links()?;
             known.remove(name);
             remove(&sole.fallback.join(name))
         })

@@ -87,10 +87,13 @@ impl BucketLane {
         if stage == Some(Stage::Postponed) || source == Source::Slot {
             return Ok(());
         }
+        // Asked before the listing, because the step may get its seal at any moment.
+        let lacks_only_seal = self.context.ask(|plan| plan.is_on_disks_unsealed(step));
         let here = TierListing::of(&*self.context.disk, key)?;
         // An earlier start may have run on other nodes.
         let may_be_elsewhere = !self.context.is_own(key) && stage == Some(Stage::Passed);
-        if source == Source::OtherDisk || (!here.deleted && (here.sealed || may_be_elsewhere)) {
+        let is_on_disks = here.sealed || lacks_only_seal;
+        if source == Source::OtherDisk || (!here.deleted && (is_on_disks || may_be_elsewhere)) {
             // A full disk would call the step lost, and the upload would go on reading the deleted file.
             let may_succeed = locked(&self.state).trouble.is_none();
             self.context.apply(Event::CatchingUp(may_succeed.then_some(step)));

@@ -41,6 +41,7 @@ impl DiskLane {
         let old = self.failed_steps().into_iter().nth_back(FAILED_KEPT);
         drop(state);
         self.context.notifier.notify();
+        self.forget_unreplicated(step);
         // Else only a seal deletes decisions, and a job may run for days without one.
         if let Some(old) = old.filter(|_| self.context.config.leads())
             && self.context.decisions.is_spread()

@@ -29,7 +29,7 @@ use crate::{
     format::{manifest::head::Head, paths::CheckpointKey},
     ids::Step,
     persist::{
-        ledger::{Event, Source},
+        ledger::{Event, Source, Stage},
         plan::Claim,
         save::Level,
     },
@@ -163,7 +163,10 @@ impl DiskLane {
         let lineage = lineage_of(&[disk], &found, &attempts)?;
         let mut facts = Facts::new(&found, &lineage, &attempts);
         let written = self.now().into_iter().chain(self.context.backlog_for_disk());
-        let written = written.chain(self.may_be_retried()).chain(self.unreplicated());
+        let written = written.chain(self.may_be_retried());
+        let unsealed =
+            self.context.ledger().disk.steps_at(&[Stage::Unreplicated, Stage::Postponed]);
+        let written = written.chain(unsealed);
         facts.hold(Hold::Copying, written.map(|step| self.context.key_of(step)));
         facts.hold(Hold::Owed, self.context.owed_to_bucket());
         facts.hold(Hold::Protected, self.to_spare());

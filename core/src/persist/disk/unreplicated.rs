@@ -124,16 +124,19 @@ impl DiskLane {
             return Ok(false); // Only a single rank has such steps then, and it records nothing.
         }
         let recorded = decisions.unreplicated()?;
+        let has_ended = |step| -> Result<bool> {
+            Ok(decisions.was_sealed(step)? || decisions.gave_up(step)?.is_some())
+        };
         let mut has_moved = false;
         for &step in &recorded {
             let is_new = !self.is_unreplicated(step) && Some(step) > self.sealed();
-            if is_new && !decisions.was_sealed(step)? && decisions.gave_up(step)?.is_none() {
+            if is_new && !has_ended(step)? {
                 self.add_unreplicated(step)?;
                 has_moved = true;
             }
         }
         for step in self.unreplicated() {
-            if !recorded.contains(&step) && !decisions.was_sealed(step)? {
+            if !recorded.contains(&step) && !has_ended(step)? {
                 self.drop_unreplicated(step);
                 has_moved = true;
             }
@@ -164,6 +167,15 @@ impl DiskLane {
         context.note_readable(step, Source::Usual);
         context.notifier.notify();
         Ok(())
+    }
+
+    /// `step` has failed. The record of that may be deleted before the next seal, so this one goes first.
+    pub(super) fn forget_unreplicated(&self, step: u64) {
+        let decisions = &self.context.decisions;
+        let is_recorded = || decisions.unreplicated().is_ok_and(|all| all.contains(&step));
+        if self.context.config.leads() && is_recorded() {
+            let _ = decisions.drop_unreplicated(step); // The next seal deletes it too.
+        }
     }
 
     fn has_own_shards(&self, key: &CheckpointKey) -> Result<bool> {

@@ -31,10 +31,14 @@ impl Ledger {
                 Some("only a step of the backlog waits for the disk in a row")
             }
             Stage::Failed if Some(step) > self.disk.chosen => Some("only a round can fail"),
-            Stage::Unreplicated if Some(step) > self.disk.chosen => {
+            Stage::Unreplicated | Stage::Postponed if Some(step) > self.disk.chosen => {
                 Some("only a round can leave its replicas behind")
             }
-            Stage::Waiting | Stage::Unreplicated | Stage::Failed | Stage::Lost => None,
+            Stage::Waiting
+            | Stage::Unreplicated
+            | Stage::Postponed
+            | Stage::Failed
+            | Stage::Lost => None,
             _ => Some("the disk has no catch-up, and its lane has the running round"),
         }
     }

@@ -3,7 +3,10 @@
 use std::ops::Range;
 
 use super::{Column, Ledger, Source, Stage};
-use crate::persist::{earlier::BacklogStep, kept::Reason, plan::Claim, save::Level};
+use crate::{
+    cluster::decisions::Lane,
+    persist::{earlier::BacklogStep, kept::Reason, plan::Claim, save::Level},
+};
 
 /// More steps than a rank has slots. A disk that seals nothing would let the list grow for ever.
 const AHEAD_MAX: usize = 64;
@@ -104,6 +107,7 @@ impl Ledger {
                 self.bucket.fail(step);
                 self.prune();
             }
+            Event::Failed(Level::Disk, step) => self.fail_on_disk(step),
             Event::Failed(tier, step) => self.column(tier).set(step, Stage::Failed),
             Event::Lost(tier, step) => self.lose(tier, step),
             Event::Written(step) => self.written = Some(step),
@@ -195,6 +199,13 @@ impl Ledger {
             column.chosen = Some(step);
         }
         self.prune();
+    }
+
+    /// A kept step that lacks only its seal stays on disk, where the next start finds it.
+    fn fail_on_disk(&mut self, step: u64) {
+        let plan = self.plan();
+        let stays = plan.is_on_disks_unsealed(step) && plan.why_kept(Lane::Disk, step).is_some();
+        self.disk.set(step, if stays { Stage::Postponed } else { Stage::Failed });
     }
 
     fn lose(&mut self, tier: Level, step: u64) {

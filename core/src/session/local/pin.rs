@@ -74,8 +74,9 @@ impl LocalSession {
             let is_in_slot = in_ram.is_some() && key.attempt.is(&record.attempt);
             self.store_pin(&key, is_in_slot).map(|()| true)
         };
+        let known = in_ram.clone().or_else(|| persister.waiting_for_seal(step.0));
         let (Some(peers), true) = (&storage.peers, storage.is_spread()) else {
-            return pin(in_ram.clone()); // Nodes that only share a folder do not see each other's RAM.
+            return pin(known); // Nodes that only share a folder do not see each other's RAM.
         };
         let lineage = Attempts::load(&[&*storage.disk, &*storage.ram])?.lineage_of(&record.attempt);
         let sealed_in = |disk: &dyn Tier| -> Result<Option<CheckpointKey>> {
@@ -84,12 +85,11 @@ impl LocalSession {
             };
             Ok(survey(&[disk])?.into_iter().rfind(is_meant).map(|found| found.key))
         };
-        let key =
-            match in_ram.clone().map_or_else(|| sealed_in(&*storage.disk), |key| Ok(Some(key)))? {
-                Some(key) => Some(key),
-                // This node may have joined the job after that step.
-                None => sealed_in(&PeersTier::both(&Inventory::of_others(peers).0)[1])?,
-            };
+        let key = match known.map_or_else(|| sealed_in(&*storage.disk), |key| Ok(Some(key)))? {
+            Some(key) => Some(key),
+            // This node may have joined the job after that step.
+            None => sealed_in(&PeersTier::both(&Inventory::of_others(peers).0)[1])?,
+        };
         pin(key)
     }
 

@@ -8,6 +8,7 @@ pub mod retention;
 mod scheduler;
 mod setup;
 pub mod slow_disk;
+pub mod slow_replicas;
 pub mod speeds;
 
 use std::{collections::BTreeSet, sync::Arc, thread::JoinHandle, time::Duration};

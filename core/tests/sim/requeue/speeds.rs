@@ -8,13 +8,10 @@
 //! 4. After a clean end, each tier has exactly the steps that the policy keeps.
 //! 5. After a stop, the bucket has the last step as soon as it would without a disk and without replicas.
 //! 6. A kept step that has had its replicas survives the loss of a node, however long it waits for the disk.
-//! 7. While the disk replicas are slow, the disks hold few steps without a seal. A step that was reported as
-//!    on disk survives a power cut together with the loss of a node, and the job resumes by itself.
 
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use tierkeep::{
-    catalog::survey::survey,
     persist::save::{Level, Save},
     tier::{Tier, disk::DiskTier},
 };
@@ -129,19 +126,6 @@ pub fn run_loss(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     run.check_warnings()
 }
 
-/// The trial of property 7. Agents are killed on the way, and the bucket gets no step after the first.
-pub fn run_slow_replicas(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
-    let mut dice = Dice::new(seed);
-    let setup = Setup::on_local_disks(2 + dice.below(2));
-    let speeds = Speeds { network: *dice.pick(&[3, 10]), ..Speeds::default() };
-    let last = 20 + dice.below(40) as u64;
-    note!("{speeds:?}, last step {last}");
-    let trial = Trial::new(cluster, dice, setup);
-    let keep_every = 1000;
-    let mut run = Run { trial, speeds, keep_every, saves: Vec::new(), step: 0, acknowledged: 0 };
-    run.lose_power_and_node_after(last)
-}
-
 /// Runs the trial of a seed.
 pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     let mut dice = Dice::new(seed);
@@ -185,47 +169,6 @@ impl Run {
         self.set_speeds(Speeds::default());
         self.start()?;
         self.save(Level::Object)
-    }
-
-    fn lose_power_and_node_after(&mut self, last: u64) -> Outcome<()> {
-        self.begin()?;
-        self.trial.bucket.set_health(Health { down_until: NEVER, refusals: 0 });
-        while self.step < last {
-            os::sleep(INTERVAL);
-            if self.trial.dice.once_in(25) {
-                happens!("AgentKilled");
-                let node = *self.trial.dice.pick(&self.trial.nodes);
-                self.trial.cluster.kill_agent(node);
-                self.trial.boot(node);
-            }
-            self.save(Level::Ram)?;
-            self.check_unsealed_steps()?;
-        }
-        let is_on_disk =
-            |save: &&Save| save.poll(Level::Disk, false, Duration::ZERO).unwrap_or(false);
-        self.acknowledged = self.saves.iter().rfind(is_on_disk).map_or(1, Save::step);
-        note!("step {} is on disk", self.acknowledged);
-        self.trial.cut_power();
-        let rank = self.trial.dice.below(self.trial.nodes.len());
-        self.trial.replace_nodes(&[rank]);
-        self.set_speeds(Speeds::default());
-        self.trial.bucket.set_health(Health::default());
-        self.start()
-    }
-
-    /// One step waits for its replicas, one is the newest on all disks, one is being written, and one is
-    /// about to be deleted. Two more may be held for each of the bucket and the replicas in RAM.
-    fn check_unsealed_steps(&self) -> Outcome<()> {
-        for node in &self.trial.nodes {
-            let disk = DiskTier::reader(&self.trial.cluster.destination(*node, RUN));
-            let mut found = survey(&[&disk]).unwrap();
-            found.retain(|it| !it.sealed() && !it.deleted());
-            if found.len() > 8 {
-                let steps = Vec::from_iter(found.iter().map(|it| it.key.step.0));
-                return Err(format!("property 7, node {node} has {steps:?} without a seal"));
-            }
-        }
-        Ok(())
     }
 
     fn stop_after(&mut self, last: u64) -> Outcome<()> {
