@@ -103,6 +103,11 @@ for tool; do
         once build/tools/maxtext/.created scripts/conda-create.sh build/tools/maxtext python=3.12
         trainer maxtext
         ;;
+    megatron)
+        once build/tools/megatron/.created scripts/conda-create.sh build/tools/megatron python=3.12
+        uv_install --python build/tools/megatron --requirement python/tests/labs/tools/megatron.txt \
+            "$(grep -o '^torch==[^ ]*' $constraints)"
+        ;;
     torchtitan)
         scripts/uv.sh "$venv" venv --quiet --allow-existing --python "$venv/bin/python" build/tools/torchtitan
         trainer torchtitan "$(grep -o '^torch==[^ ]*' $constraints)"

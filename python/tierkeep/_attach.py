@@ -19,6 +19,7 @@ _ENTRY_POINTS = (
     ("_managers.orbax.v0", "orbax._attach.v0", "construct"),
     ("_managers.orbax.v1", "orbax._attach.v1", "construct"),
     ("_managers.maxtext", "_maxtext", "patch"),
+    ("_managers.megatron", "_megatron.trainer", "patch"),
     ("_managers.torchtitan", "_torchtitan", "patch"),
 )
 

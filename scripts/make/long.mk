@@ -33,8 +33,8 @@
 #+   make test-tools
 #+                 interrupt LLaMA-Factory, TRL and Ray Train, and compare the weights; ten minutes, as root
 #+   make test-pretraining
-#+                 interrupt MaxText and torchtitan on three nodes, and compare losses and weights; as root,
-#+                 with micromamba or conda; PYTEST_ARGS="-k maxtext" runs one of them
+#+                 interrupt MaxText, torchtitan and Megatron-LM on several nodes, and compare losses and
+#+                 weights; as root, with micromamba or conda; PYTEST_ARGS="-k maxtext" runs one of them
 #+   make zoo      resume hundreds of real optimizers, schedulers and modules, and compare with torch.load;
 #+                 minutes; OBJECTS='timm/*' runs some of them
 #+
@@ -107,10 +107,10 @@ test-tools: $(SETUP) develop lab-tools
 	@$(INSTALL_TOOLS) llamafactory trl ray
 	$(BIN)/pytest --capture=no $(TOOL_TESTS) --junitxml $(REPORTS)/python-tools.xml $(PYTEST_ARGS)
 
-PRETRAINING_TESTS := $(call test-files,attach_torchtitan pretraining_trainers)
+PRETRAINING_TESTS := $(call test-files,attach_megatron attach_torchtitan contract_of_megatron pretraining_trainers)
 
 test-pretraining: $(SETUP) develop lab-tools
-	@$(INSTALL_TOOLS) maxtext torchtitan
+	@$(INSTALL_TOOLS) maxtext megatron torchtitan
 	TIERKEEP_LAB=require $(BIN)/pytest --capture=no $(PRETRAINING_TESTS) \
 		--junitxml $(REPORTS)/python-pretraining.xml $(PYTEST_ARGS)
 

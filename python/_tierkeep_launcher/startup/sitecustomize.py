@@ -79,6 +79,10 @@ def _wrap_torchtitan(module: Any) -> None:
     _attach("_managers.torchtitan").patch()
 
 
+def _wrap_megatron(module: Any) -> None:
+    _attach("_managers.megatron").patch()
+
+
 _HOOKS = {
     "torch.optim.optimizer": _watch_optimizers,
     "transformers.trainer": _wrap_transformers,
@@ -92,6 +96,7 @@ _HOOKS = {
     "torchtitan.components.checkpointer": _wrap_torchtitan,
     # This one raises if a release has neither of the two.
     "torchtitan.trainer": _wrap_torchtitan,
+    "megatron.training.training": _wrap_megatron,
 }
 
 

@@ -1,4 +1,4 @@
-"""Unmodified MaxText and torchtitan on three nodes without agents: `make test-pretraining`.
+"""Unmodified MaxText, torchtitan and Megatron-LM on nodes without agents: `make test-pretraining`.
 
 `labs/tools/*_job.py` have the configurations, and name the stand-ins that CPUs need. A shared
 folder stands in for the bucket. Steps have the numbers of the trainer's own checkpoints.
@@ -28,14 +28,25 @@ pytestmark = pytest.mark.long
 
 NODES = 3
 DURABLE_EVERY = 10
-FIRST_STEP = {"torchtitan": 1, "maxtext": 0}
+FIRST_STEP = {"torchtitan": 1, "maxtext": 0, "megatron": 1}
+#: Each case's trainer, number of nodes, and flags.
+CASES = {
+    "torchtitan": ("torchtitan", NODES, ""),
+    "maxtext": ("maxtext", NODES, ""),
+    "megatron-data": ("megatron", 2, "--swiglu --overlap-grad-reduce --overlap-param-gather"),
+    "megatron-tensor": ("megatron", 2, "--tensor-model-parallel-size 2"),
+    "megatron-pipeline": ("megatron", 2, "--pipeline-model-parallel-size 2"),
+    "megatron-expert": (
+        "megatron", 2, "--num-experts 2 --expert-model-parallel-size 2 --disable-bias-linear",
+    ),
+}  # fmt: skip
 #: Only ends a hang.
 TIMEOUT_S = 900
 
 
 @dataclass
 class Result:
-    trainer: str
+    case: str
     losses: dict[int, float]
     weights: dict[str, str]
 
@@ -43,7 +54,8 @@ class Result:
 class Job:
     """A trainer with one process on each node. All nodes share `folder`, which keeps the logs."""
 
-    def __init__(self, trainer: str, lab: Lab, folder: Path) -> None:
+    def __init__(self, case: str, lab: Lab, folder: Path) -> None:
+        trainer, _, self.flags = CASES[case]
         self.trainer = trainer
         self.lab = lab
         self.folder = folder
@@ -65,7 +77,7 @@ class Job:
         variables = os.environ | {
             "PYTHONPATH": os.pathsep.join(filter(None, paths)), "PYTHONUNBUFFERED": "1",
             "PYTHONDONTWRITEBYTECODE": "", "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "",
-            "HF_HUB_OFFLINE": "1", "DECOUPLE_GCLOUD": "TRUE",
+            "HF_HUB_OFFLINE": "1", "DECOUPLE_GCLOUD": "TRUE", "CUDA_DEVICE_MAX_CONNECTIONS": "1",
             # Compiles faster. Without any flags, MaxText would also dump its programs into /tmp.
             "XLA_FLAGS": "--xla_backend_optimization_level=0",
             "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": str(TIMEOUT_S),
@@ -84,10 +96,13 @@ class Job:
         assert code == 0, log.read_text()[-4000:]
 
     def _command(self, rank: int, launcher: tuple[str, ...]) -> list[str]:
+        place = [f"--nnodes={len(self.lab.nodes)}", f"--node-rank={rank}", "--master-addr=n0"]
+        torchrun = [*launcher, f"{self.bin}/torchrun", *place]
+        if self.trainer == "megatron":
+            return [*torchrun, "-m", "megatron_job", *self.flags.split()]
         if self.trainer == "torchtitan":
             return [
-                *launcher, f"{self.bin}/torchrun", f"--nnodes={NODES}", f"--node-rank={rank}",
-                "--master-addr=n0",
+                *torchrun,
                 "-m", "torchtitan.train", "--module", "torchtitan_job", "--config", "tiny",
             ]  # fmt: skip
         metrics = "losses.jsonl" if rank == 0 else f"losses-{rank}.jsonl"
@@ -102,7 +117,7 @@ class Job:
         return self.folder / f"start-{self.starts}-rank-{rank}.log"
 
     def _log_ends(self) -> str:
-        logs = [self.log(rank) for rank in range(NODES)]
+        logs = [self.log(rank) for rank in range(len(self.lab.nodes))]
         return "".join(f"\n--- {log}\n{log.read_text()[-3000:]}" for log in logs)
 
     def _codes(self) -> set[int | None]:
@@ -188,13 +203,13 @@ class Job:
         return json.loads((self.folder / "weights.json").read_text())
 
 
-@pytest.fixture(scope="session", params=list(FIRST_STEP))
+@pytest.fixture(scope="session", params=list(CASES))
 def undisturbed(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Result:
-    with cluster(NODES) as lab:
+    with cluster(CASES[request.param][1]) as lab:
         job = Job(request.param, lab, tmp_path_factory.mktemp(request.param))
         job.start()
         job.wait_for_exit(0)
-        result = Result(job.trainer, job.losses(), job.weights())
+        result = Result(request.param, job.losses(), job.weights())
     assert list(result.losses) == list(range(FIRST_STEP[job.trainer], LAST_STEP + 1))
     assert len(set(result.losses.values())) == len(result.losses)
     assert result.weights
@@ -216,8 +231,8 @@ def check_start(job: Job, undisturbed: Result, resumed: int | None) -> None:
 def test_interrupted_trainer_ends_with_undisturbed_losses_and_weights(
     undisturbed: Result, tmp_path: Path
 ) -> None:
-    with cluster(NODES) as lab:
-        job = Job(undisturbed.trainer, lab, tmp_path)
+    with cluster(CASES[undisturbed.case][1]) as lab:
+        job = Job(undisturbed.case, lab, tmp_path)
         launcher = (COMMAND, "run", "--disk", f"{lab.here}/disk", job.run, "--")
 
         job.start(*launcher, hold=12)

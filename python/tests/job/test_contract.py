@@ -62,6 +62,10 @@ def assert_resumes(result: Result, step: int) -> None:
     ],
 )
 def test_job_meets_each_event(run, monkeypatch, way, is_launched, ranks):
+    check_contract(run, monkeypatch, way, is_launched, ranks)
+
+
+def check_contract(run, monkeypatch, way, is_launched, ranks):
     monkeypatch.setenv("TIERKEEP_KEEP_EVERY", "5")
     job = Starts(way, run, is_launched=is_launched, ranks=ranks)
     stops = UNDER_RUN if is_launched else STOPS[way]

@@ -15,6 +15,7 @@ from typing import NamedTuple
 import launching
 import ports
 import processes
+from megatron_server import megatron_server
 
 _HEAD = """
 import os, signal, sys
@@ -158,6 +159,35 @@ with ocp.CheckpointManager(os.path.abspath("orbax"), options=options) as manager
 report(state["weight"][0])
 """
 
+_MEGATRON = """
+import megatron_job, megatron_on_cpus
+from megatron.core.utils import unwrap_model
+from megatron.training import get_train_state, training
+
+set_up = training.setup_model_and_optimizer
+
+def set_up_and_find_weight(*args, **kwargs):
+    global bias
+    parts = set_up(*args, **kwargs)
+    bias = unwrap_model(parts[0][0]).decoder.final_layernorm.bias
+    return parts
+
+def forward(*_, **__):
+    loss = -bias[0] * in_step(get_train_state().iteration + 1, bias[0])
+    return loss, lambda loss: (loss, {"lm loss": loss.detach()})
+
+training.setup_model_and_optimizer = set_up_and_find_weight
+flags = f'''
+    --train-iters {TOTAL} --save out --load out --save-interval 1000000 --use-distributed-optimizer
+    --lr 1 --adam-beta1 0 --adam-beta2 0 --weight-decay 0 --lr-decay-style constant --lr-decay-iters 1
+    --override-opt-param-scheduler --no-check-for-nan-in-loss-and-grad --clip-grad 0 --num-layers 1
+    --hidden-size 8 --num-attention-heads 1 --vocab-size 8 --seq-length 4
+    --max-position-embeddings 4 --micro-batch-size 1
+'''
+megatron_on_cpus.pretrain(flags.split(), megatron_job.data, forward)
+report(bias[0].detach())
+"""
+
 SCRIPTS = {
     "own adapter": _OWN_ADAPTER,
     "loop": _LOOP,
@@ -165,6 +195,7 @@ SCRIPTS = {
     "Lightning": "STOPS = False" + _LIGHTNING,
     "Lightning with stop_on_sigterm": "STOPS = True" + _LIGHTNING,
     "Orbax": _ORBAX,
+    "Megatron": _MEGATRON,
 }
 
 
@@ -176,24 +207,6 @@ class Result(NamedTuple):
     weight: int | None
     #: Standard error of all ranks and of the launcher.
     log: str
-
-
-class _Ranks:
-    """The processes of one start, as one process. Its output is that of the first rank."""
-
-    def __init__(self, ranks: list[processes.Process]) -> None:
-        self._ranks = ranks
-
-    def communicate(self, timeout: float) -> tuple[str, str]:
-        ended = [processes.ended(rank, timeout) for rank in self._ranks]
-        return ended[0][1], "".join(log for _, _, log in ended)
-
-    def kill(self) -> None:
-        for rank in self._ranks:
-            rank.kill()
-
-    def wait(self) -> int:
-        return max((rank.wait() for rank in self._ranks), key=abs)
 
 
 @functools.cache
@@ -224,17 +237,20 @@ class Starts:
         lines = [line.split() for line in out.splitlines() if line.startswith(("STEP", "WEIGHT"))]
         steps = [int(number) for word, number in lines if word == "STEP"]
         weight = next((int(number) for word, number in lines if word == "WEIGHT"), None)
+        if self._way == "Megatron":  # It sends all log records to standard output.
+            log += out
         return Result(code, steps, weight, log)
 
-    def _fork(self, variables: dict[str, str], link: str) -> _Ranks:
+    def _fork(self, variables: dict[str, str], link: str) -> processes.Ranks:
         script = _HEAD + SCRIPTS[self._way]
-        python = _orbax_server().python if self._way == "Orbax" else processes.python
-        if self._ranks == 1:
-            return _Ranks([python(script, LINK=link, **variables)])
+        server = {"Orbax": _orbax_server, "Megatron": megatron_server}.get(self._way)
+        python = server().python if server else processes.python
+        if self._ranks == 1 and self._way != "Megatron":  # That one always has a process group.
+            return processes.Ranks([python(script, LINK=link, **variables)])
         size = str(self._ranks)
         group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(ports.reserve())}
         group |= {"WORLD_SIZE": size, "LOCAL_WORLD_SIZE": size, "GLOO_SOCKET_IFNAME": "lo"}
-        return _Ranks([
+        return processes.Ranks([
             python(script, LINK=link, RANK=rank, LOCAL_RANK=rank, **group, **variables)
             for rank in map(str, range(self._ranks))
         ])  # fmt: skip

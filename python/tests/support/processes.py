@@ -279,6 +279,24 @@ def start(world: int, script: str, *arguments: object) -> list[Process]:
     ]  # fmt: skip
 
 
+class Ranks:
+    """The processes of one start, as one process. Its output is that of the first rank."""
+
+    def __init__(self, ranks: list[Process]) -> None:
+        self._ranks = ranks
+
+    def communicate(self, timeout: float) -> tuple[str, str]:
+        results = [ended(rank, timeout) for rank in self._ranks]
+        return results[0][1], "".join(log for _, _, log in results)
+
+    def kill(self) -> None:
+        for rank in self._ranks:
+            rank.kill()
+
+    def wait(self) -> int:
+        return max((rank.wait() for rank in self._ranks), key=abs)
+
+
 def ended(process: Process, seconds: float = 120) -> tuple[int, str, str]:
     """Its exit code, output and errors. It is killed if it has not ended in time."""
     try:

@@ -8,7 +8,7 @@ import sys
 from typing import Any
 
 from tierkeep import _jax
-from tierkeep._state import _tree, _types
+from tierkeep._state import _sharded, _tree, _types
 
 
 def may_be_in(state: Any) -> bool:
@@ -24,6 +24,8 @@ def may_be_in(state: Any) -> bool:
 
 
 def _sums(leaf: Any) -> list[Any]:
+    if type(leaf) is _sharded.Pieces:
+        return [one for box in leaf.boxes for one in _sums(box.local)]
     torch = _types.torch_if_imported()
     if torch is not None and isinstance(leaf, torch.Tensor):
         local = leaf.to_local() if hasattr(leaf, "to_local") else leaf

@@ -13,6 +13,8 @@ class Manager(ABC):
 
     #: Whether it keeps steps by a metric. A job does not resume a part of its state from those.
     keeps_best = False
+    #: Whether the folder of a native step is of use without the files beside it.
+    has_portable_steps = True
 
     def __init__(self, name: str, folder: str) -> None:
         self.name = name

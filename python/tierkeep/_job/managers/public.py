@@ -19,8 +19,9 @@ def attach(
     folder: str | os.PathLike[str] | None = None,
     **options: Any,
 ) -> None:
-    """Makes the checkpoint manager of torchtitan or Orbax also save to all of tierkeep's tiers. The
-    command `tierkeep run` does the same without a change to the script.
+    """Makes the checkpoint manager of torchtitan or Orbax, or the trainer of Megatron-LM, also save
+    to all of tierkeep's tiers. The command `tierkeep run` does the same without a change to the
+    script.
 
         import orbax.checkpoint as ocp
 
@@ -41,15 +42,23 @@ def attach(
             by default.
 
     Raises:
-        InvalidError: Neither torchtitan nor Orbax has been imported, or tierkeep does not support
-            the imported version.
+        InvalidError: None of these frameworks has been imported, or tierkeep does not support the
+            imported version.
     """
     from tierkeep._job.managers import plan
 
     has_titan = "torchtitan" in sys.modules
     has_orbax = "orbax.checkpoint" in sys.modules or "maxtext" in sys.modules
-    if not (has_titan or has_orbax):
-        raise InvalidError("import torchtitan or orbax.checkpoint before you call tierkeep.attach")
+    has_megatron = "megatron.training.training" in sys.modules
+    if not (has_titan or has_orbax or has_megatron):
+        raise InvalidError(
+            "import torchtitan or orbax.checkpoint before you call tierkeep.attach, or "
+            "megatron.training for Megatron-LM"
+        )
+    if has_megatron:
+        from tierkeep._megatron import trainer
+
+        trainer.patch()
     if has_titan:
         _patch_torchtitan()
     if has_orbax:

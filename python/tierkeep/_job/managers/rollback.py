@@ -71,6 +71,12 @@ class ManagerSteps:
         return self._manager.newest_native()
 
 
+def was_moved_aside(manager: Manager, name: str) -> bool:
+    """Whether a rollback has taken the native step of this name out of the manager's folder."""
+    is_in_place = os.path.lexists(os.path.join(manager.folder, name))
+    return not is_in_place and os.path.lexists(os.path.join(manager.folder, _ASIDE, name))
+
+
 def _move_aside(manager: Manager, name: str) -> None:
     target = os.path.join(manager.folder, _ASIDE, name)
     while os.path.lexists(target):

@@ -150,6 +150,10 @@ class Run:
         """The checkpoint that `manager` presents as its newest, until training has passed it."""
         return self._found if self._is_shown and manager.folder == self._folder else None
 
+    def found(self, manager: Manager) -> Found | None:
+        """Our newest checkpoint of `manager` at this start, even if a native one is newer."""
+        return self._found if manager.folder == self._folder else None
+
     def note_deletion(self, manager: Manager, step: int) -> None:
         """If the script deletes its newest step, whatever it trains next replaces ours."""
         if manager.folder == self._folder and self._newest is not None and step >= self._newest:
@@ -225,6 +229,14 @@ class Run:
         """Stores the job's last step, after the framework has. A restart then trains nothing."""
         if self._accepts(manager, step):
             self._abandoned.discard(step)
+            self._store(step, state, is_native=True)
+
+    def save_before_exit(
+        self, manager: Manager, step: int, state: Callable[[], dict[str, Any]]
+    ) -> None:
+        """After `save`, if the framework ends an unfinished job by itself."""
+        has_step = self._stored is not None and self._stored.step == step
+        if not has_step and self._accepts(manager, step):
             self._store(step, state, is_native=True)
 
     def _store_if_non_finite(self, step: int, state: dict[str, Any]) -> None:
@@ -392,7 +404,8 @@ class Run:
 
     def _may_be_only_here(self, manager: Manager) -> bool:
         """Several hosts need a shared folder, which outlives them."""
-        return launcher.is_launched() and self.ckpt.world_size == 1 and not is_url(manager.folder)
+        is_local = self.ckpt.world_size == 1 and not is_url(manager.folder)
+        return launcher.is_launched() and is_local and manager.has_portable_steps
 
     def _note_native(self, manager: Manager, step: int) -> None:
         self._local_native = step, Path(manager.folder, manager.name_of(step))

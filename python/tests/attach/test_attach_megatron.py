@@ -1,0 +1,217 @@
+"""Jobs of Megatron-LM whose flags change between starts. Needs build/tools/megatron.
+
+The independent answer is the loss of each step in a job that ran without tierkeep.
+"""
+
+import json
+import shutil
+import signal
+from typing import NamedTuple
+
+import launching
+import ports
+import processes
+import pytest
+from megatron_server import megatron_server
+
+import tierkeep
+
+pytestmark = pytest.mark.long
+
+#: Megatron saves every tenth step itself.
+FLAGS = "--train-iters 24 --save-interval 10 --hidden-size 256 --global-batch-size 4"
+
+SCRIPT = """
+import os, signal, sys
+os.chdir(os.environ["FOLDER"])
+if link := os.environ["LINK"]:
+    import launching
+    launching.enter(link)
+import megatron_job, pretraining_job
+
+def hold(step):
+    if step == int(os.environ["AT"]):
+        signal.raise_signal(int(os.environ["SIGNAL"]))
+
+pretraining_job.hold = hold
+exec(os.environ["PATCH"])
+megatron_job.main(sys.argv[1:])
+"""
+
+
+class Start(NamedTuple):
+    code: int
+    losses: dict[int, float]
+    log: str
+
+
+class Starts:
+    def __init__(self, folder):
+        self.folder = folder
+        self.run = folder / "run"
+
+    def __call__(
+        self, flags="", *, at=-1, number=signal.SIGKILL, launcher=(), ranks=1, patch="", every=1
+    ):  # fmt: skip
+        """The first rank gets the signal `number` after the step `at`. `launcher=None` runs the job
+        without tierkeep.
+        """
+        (self.folder / "losses.jsonl").write_text("")
+        variables = {
+            "FOLDER": str(self.folder), "AT": str(at), "SIGNAL": str(int(number)), "PATCH": patch,
+            "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(ports.reserve()),
+            "WORLD_SIZE": str(ranks), "LOCAL_WORLD_SIZE": str(ranks), "TIERKEEP_EVERY": str(every),
+        }  # fmt: skip
+
+        def fork(link):
+            return processes.Ranks([
+                megatron_server().python(
+                    SCRIPT, *FLAGS.split(), *flags.split(), LINK=link, RANK=rank, LOCAL_RANK=rank,
+                    **variables,
+                )
+                for rank in map(str, range(ranks))
+            ])  # fmt: skip
+
+        if launcher is None:
+            code, out, log = processes.ended(fork(""), 300)
+        else:
+            code, out, log = launching.run([str(self.run), *launcher], fork, self.folder)
+        rows = map(json.loads, (self.folder / "losses.jsonl").read_text().splitlines())
+        return Start(code, {row["step"]: row["learning/loss"] for row in rows}, log + out)
+
+
+@pytest.fixture(scope="module")
+def undisturbed(tmp_path_factory):
+    start = Starts(tmp_path_factory.mktemp("undisturbed"))
+    result = start(launcher=None)
+    assert result.code == 0 and len(set(result.losses.values())) == 24, result.log
+    return start.folder, result.losses
+
+
+@pytest.fixture
+def start(tmp_path):
+    return Starts(tmp_path)
+
+
+@pytest.fixture
+def assert_continues(undisturbed):
+    def check(result, after, last=24):
+        expected = {step: undisturbed[1][step] for step in range(after + 1, last + 1)}
+        assert result.losses == expected, result.log
+
+    return check
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--without=--save --without=--load",
+        "--no-save-optim --no-save-rng --no-load-optim --no-load-rng",
+        "--dist-ckpt-optim-fully-reshardable",
+        "--ckpt-format torch",
+        "--non-persistent-ckpt-type global --non-persistent-save-interval 4",
+    ],
+)
+def test_job_resumes_exactly_whatever_its_own_checkpoints_are(start, assert_continues, flags):
+    assert_continues(start(flags, at=13), 0, 13)
+    result = start(flags)
+    assert_continues(result, 13)
+    assert result.code == 0 and "WARNING:tierkeep" not in result.log, result.log
+    assert tierkeep.latest_step(start.run) == 24
+
+
+def test_newer_step_of_megatron_wins(start, assert_continues):
+    start(at=13, every=7)
+    assert_continues(start(at=11, every=7), 10, 11)
+    flags = "--non-persistent-ckpt-type global --non-persistent-save-interval 4"
+    start(flags, at=17, every=7)
+    assert_continues(start(flags), 16)
+
+
+def test_requested_step_wins_and_the_run_continues_from_it(start, assert_continues, monkeypatch):
+    monkeypatch.setenv("TIERKEEP_KEEP_EVERY", "7")
+    start(at=23)
+    assert_continues(start("--ckpt-step 14", at=16), 14, 16)  # Only tierkeep has it.
+    assert_continues(start("--ckpt-step 10", at=12), 10, 12)
+    assert_continues(start(), 12)
+
+
+def test_megatron_alone_continues_after_a_rollback(start, assert_continues, monkeypatch):
+    monkeypatch.setenv("TIERKEEP_KEEP_EVERY", "7")
+    start(at=23)
+    assert_continues(start(launcher=["--rollback-to", "14"], at=16), 14, 16)
+    assert_continues(start(launcher=None), 10)
+
+
+def test_fine_tuning_resumes_until_it_gets_other_first_weights(start, undisturbed):
+    flags = f"--finetune --load {undisturbed[0]}/out --no-load-optim --no-load-rng"
+    expected = start(f"{flags} --save plain", launcher=None).losses
+    start(flags, at=5)
+    resumed = start(flags, at=8)
+    assert resumed.losses == {step: expected[step] for step in (6, 7, 8)}, resumed.log
+    other = start(f"{flags} --ckpt-step 10", at=3)
+    assert list(other.losses) == [1, 2, 3] and other.losses[1] != expected[1], other.log
+    assert list(start(f"{flags} --ckpt-step 10", at=5).losses) == [4, 5]
+
+
+@pytest.mark.parametrize(
+    ("flags", "ranks"), [("", 2), ("--overlap-grad-reduce --ddp-bucket-size 100000", 1)]
+)
+def test_job_with_other_shards_resumes_from_the_step_of_megatron(start, flags, ranks):
+    reshardable = "--dist-ckpt-optim-fully-reshardable"
+    start(reshardable, at=13)
+    result = start(f"{reshardable} {flags} --exit-interval 12", ranks=ranks)
+    assert (result.code, list(result.losses)) == (0, [11, 12]), result.log
+    assert result.log.count("resumes from Megatron's own step 10, because its ranks") == 1
+
+
+def test_any_step_can_be_written_in_the_format_of_megatron(start, assert_continues):
+    start(at=13)
+    result = start("--ckpt-convert-format torch_dist --ckpt-convert-save converted")
+    assert (result.code, result.losses) == (0, {}), result.log
+    assert_continues(start("--load converted/torch_dist --save other", launcher=None), 13)
+    assert_continues(start(), 13)
+
+
+def test_job_that_handles_sigterm_itself_does_not_look_finished(start, assert_continues):
+    result = start("--exit-signal-handler", at=12, number=signal.SIGTERM, every=100)
+    assert result.code == 143, result.log
+    assert tierkeep.latest_step(start.run) == 13
+    assert (start.folder / "out/iter_0000013/train_state.pt").exists()
+    shutil.rmtree(start.folder / "out")
+    assert_continues(start("--exit-signal-handler"), 13)
+
+
+def test_job_that_is_killed_in_its_last_native_save_repeats_it(start, assert_continues):
+    patch = """
+from megatron.training import training
+save = training.save_checkpoint
+def save_or_die(iteration, *args, **kwargs):
+    if iteration == 24 and not kwargs["non_persistent_ckpt"]:
+        signal.raise_signal(signal.SIGKILL)
+    save(iteration, *args, **kwargs)
+training.save_checkpoint = save_or_die
+"""
+    assert start(patch=patch).code != 0
+    assert_continues(start(), 23)
+    assert (start.folder / "out/iter_0000024/train_state.pt").exists()
+
+
+@pytest.mark.parametrize(
+    ("patch", "message"),
+    [
+        (
+            "from megatron.training import checkpointing; del checkpointing._load_base_checkpoint",
+            "this release of Megatron-LM, which has no function checkpointing._load_base",
+        ),
+        (
+            "from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler as S\n"
+            "S.state_dict = lambda _: {'command': os.system}",
+            "cannot read without running their code (posix.system)",
+        ),
+    ],
+)
+def test_job_that_could_not_be_resumed_fails_at_once(start, patch, message):
+    result = start(patch=patch)
+    assert result.code == 1 and message in result.log, result.log
+    assert len(result.losses) <= 1
