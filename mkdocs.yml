@@ -53,6 +53,7 @@ nav:
       - JAX: docs/guides/jax.md
       - Fine-tuning commands: docs/guides/run.md
       - Pretraining: docs/guides/pretraining.md
+      - Megatron-LM: docs/guides/megatron.md
       - Checkpoint folders: docs/guides/folder.md
       - Transformers and TRL: docs/guides/transformers.md
       - Lightning: docs/guides/lightning.md

@@ -67,7 +67,7 @@ pub(crate) enum Command {
     /// Run a training command, store its checkpoints, and resume it from the newest one
     ///
     /// Without --folder, tierkeep saves the training state from inside the command. This works if the command
-    /// uses the Transformers Trainer, Lightning, torchtitan or Orbax (as MaxText does).
+    /// uses the Transformers Trainer, Lightning, Megatron-LM, torchtitan or Orbax (as MaxText does).
     ///
     /// With --folder, tierkeep stores the checkpoints, models and logs that the command writes to that
     /// folder. At the next start, it first puts them back, and sets TIERKEEP_RESUME_FROM to the path of the

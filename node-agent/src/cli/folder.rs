@@ -9,8 +9,8 @@ pub(crate) struct Run {
     #[command(flatten)]
     pub(crate) job: FolderJob,
     /// The folder to which the trainer writes its checkpoints, models and logs. You can leave it out if the
-    /// command uses the Transformers Trainer, Lightning, torchtitan or Orbax (MaxText), because tierkeep then
-    /// saves the training state itself
+    /// command uses the Transformers Trainer, Lightning, Megatron-LM, torchtitan or Orbax (MaxText), because
+    /// tierkeep then saves the training state itself
     #[arg(long, value_name = "DIR")]
     pub(crate) folder: Option<PathBuf>,
     /// How the trainer names its checkpoints in --folder, as in 'step-{step}' or weights/last.pt. `*` and `?`

@@ -48,9 +48,9 @@ use crate::{
 /// How long a command may load its model and data without a warning, in units of `--warn-after`.
 const LOADING: u32 = 15;
 const PAUSE: Duration = Duration::from_millis(50);
-const ADVICE: &str = "tierkeep attaches to Trainer.train of Transformers, Trainer.fit of Lightning, and the \
-    checkpoint managers of torchtitan and Orbax, in processes on this node that inherit PYTHONPATH. For \
-    any other command, pass --folder with the folder of its checkpoints";
+const ADVICE: &str = "tierkeep attaches to Trainer.train of Transformers, Trainer.fit of Lightning, the \
+    trainer of Megatron-LM, and the checkpoint managers of torchtitan and Orbax, in processes on this node \
+    that inherit PYTHONPATH. For any other command, pass --folder with the folder of its checkpoints";
 
 pub(crate) fn run_attached(cli: &Cli, args: &Run, export: Export) -> Result<i32> {
     let job = &args.job;
