@@ -54,6 +54,20 @@ def _outline(node: Any) -> Any:
     return {str(key): _outline(child) for key, child in children}
 
 
+def _sequences(tree: Any) -> list[Path]:
+    """The paths of the nodes without keys. The outline has a dict for each, and Orbax a list."""
+    found = set()
+    for path, _ in jax.tree_util.tree_leaves_with_path(tree, is_leaf=_is_empty):
+        for depth, entry in enumerate(path):
+            if isinstance(entry, jax.tree_util.FlattenedIndexKey):
+                found.add(tuple(str(_jax.path_key(above)) for above in path[:depth]))
+    return sorted(found)
+
+
+def _is_empty(node: Any) -> bool:
+    return _jax.children(node) == []
+
+
 class Encoder:
     """Encodes one item at each save. Describes it again only if its form has changed."""
 
@@ -69,7 +83,12 @@ class Encoder:
         if form != self._form:
             stored, keys = _trees.without_keys(tree)
             shardings = _shardings.rows(_shardings.of(stored))
-            description = {"outline": _outline(tree), "keys": keys, "shardings": shardings}
+            description = {
+                "outline": _outline(tree),
+                "sequences": _sequences(tree),
+                "keys": keys,
+                "shardings": shardings,
+            }
             self._description = json.dumps(description, default=str)
             self._paths = list(_flatten(tree))
             self._form = form
