@@ -491,8 +491,9 @@ pub(crate) struct Export {
     /// Write the training state, with the optimizer, to resume without tierkeep: a .pt file, or a folder
     #[arg(long, conflicts_with_all = ["merge", "dtype", "rename", "prefix"])]
     pub(crate) state: bool,
-    /// With --state: the tool that will resume from the exported folder [default: trainer for a run of the
-    /// Transformers Trainer, orbax for JAX, else dcp]
+    /// With --state: the tool that will resume from the exported folder. `native` is the torchtitan, MaxText
+    /// or Orbax job that tierkeep was attached to [default: trainer for a run of the Transformers Trainer,
+    /// orbax for JAX, else dcp]
     #[arg(long, value_name = "TOOL", requires = "state")]
     pub(crate) format: Option<StateFormat>,
     /// From the Python package: the file in which it expects a task that needs Python

@@ -38,6 +38,7 @@ pub(crate) enum StateFormat {
     Dcp,
     Trainer,
     Orbax,
+    Native,
 }
 
 #[derive(Debug, clap::Args)]

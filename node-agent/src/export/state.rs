@@ -36,6 +36,9 @@ pub(super) fn write(
             "end the name in .pt for torch.load, or in / for a folder",
         ));
     }
+    if args.format == Some(StateFormat::Native) {
+        return native(export);
+    }
     let mut plan = export.plan(&TensorSelection { keep_names: true, ..export.wanted() }, false)?;
     let tree = if args.rank.is_some() || sources.len() == 1 {
         packed::unpacked_tree(&sources[0])?
@@ -72,6 +75,7 @@ pub(super) fn write(
         }
         StateFormat::Dcp => "dcp",
         StateFormat::Orbax => "orbax",
+        StateFormat::Native => return native(export),
     };
     if card.is_some() {
         return Err(Failure::own(
@@ -83,7 +87,25 @@ pub(super) fn write(
     if !plan.differences.is_empty() {
         print_line(&format!("note: {}", gather::in_words(sources.len(), &plan.differences)));
     }
-    Ok(Outcome::ForPython(Task { kind, details: json!({}) }))
+    Ok(Outcome::ForPython(Task { kind, details: json!({ "is_default": args.format.is_none() }) }))
+}
+
+/// If ranks have different values at one path, the frameworks store one of them, so that is no error here.
+fn native(export: &Export<'_>) -> Result<Outcome, Failure> {
+    let args = export.args;
+    let flags = [
+        ("--include", !args.include.is_empty()),
+        ("--rank", args.rank.is_some()),
+        ("--config", args.config.is_some()),
+    ];
+    if let Some((flag, _)) = flags.iter().find(|(_, is_given)| *is_given) {
+        return Err(Failure::own(
+            USAGE,
+            "--format native writes exactly what the framework would have saved",
+            format!("leave out {flag}"),
+        ));
+    }
+    Ok(Outcome::ForPython(Task { kind: "native", details: json!({}) }))
 }
 
 fn usual_format(tree: &Value) -> StateFormat {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import io
 import warnings
 from pathlib import Path
@@ -11,6 +12,7 @@ import torch
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
 from torch.distributed.checkpoint.filesystem import FileSystemWriter
+from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from torch.distributed.checkpoint.state_dict_saver import save
 
 from tierkeep._export._stored import TaskCheckpoint, Unread
@@ -20,17 +22,31 @@ from tierkeep._torch import _wrappers
 from tierkeep.errors import InvalidError
 from tierkeep.torch._items import is_pickled
 
+#: The entry of a torchtitan state that has the weights.
+TORCHTITAN_MODEL = "model"
+
 
 def write(stored: TaskCheckpoint, folder: Path, task: dict[str, Any]) -> None:
     """Writes the state with the names that `get_state_dict` uses."""
-    planner = _Planner(stored, task["keep_names"])
+    planner = Planner(stored, task["keep_names"])
     state = planner.value(stored.tree, ())
     if not isinstance(state, dict):
         raise InvalidError("DCP needs a state that is a dict: export this one to a .pt file")
-    # The writer keeps all tensors of one file in memory.
-    writer = FileSystemWriter(
-        folder, single_file_per_rank=False, sync_files=False, per_thread_copy_ahead=0
+    is_for_torchtitan = stored.manager == "torchtitan" and task["details"]["is_default"]
+    write_state(
+        state, planner, folder, _WithPlainWeights if is_for_torchtitan else FileSystemWriter
     )
+
+
+def write_state(
+    state: dict[str, Any],
+    planner: Planner,
+    folder: Path,
+    kind: type[FileSystemWriter] = FileSystemWriter,
+) -> None:
+    """Writes a state whose tensors come from `planner`."""
+    # The writer keeps all tensors of one file in memory.
+    writer = kind(folder, single_file_per_rank=False, sync_files=False, per_thread_copy_ahead=0)
     try:
         with warnings.catch_warnings():  # That there is no process group.
             warnings.simplefilter("ignore")
@@ -39,7 +55,31 @@ def write(stored: TaskCheckpoint, folder: Path, task: dict[str, Any]) -> None:
         raise error.failures[0][0] from None
 
 
-class _Planner(DefaultSavePlanner):
+class _WithPlainWeights(FileSystemWriter):
+    """Lists each weight a second time, under the name that torchtitan loads: without `model.`.
+
+    Both names have the same bytes, and the same path in the state. So a program that loads the
+    folder without naming its keys gets each weight once.
+    """
+
+    def finish(self, metadata: Any, results: Any) -> None:
+        added = []
+        for result in results[0]:
+            full = result.index.fqn
+            path = metadata.planner_data[full]
+            described = metadata.state_dict_metadata[full]
+            if path[0] != TORCHTITAN_MODEL or not isinstance(described, TensorStorageMetadata):
+                continue
+            plain = full.removeprefix(f"{TORCHTITAN_MODEL}.")
+            if plain not in metadata.state_dict_metadata:
+                metadata.state_dict_metadata[plain] = described
+                metadata.planner_data[plain] = path
+                index = dataclasses.replace(result.index, fqn=plain)
+                added.append(dataclasses.replace(result, index=index))
+        super().finish(metadata, [*results, added])
+
+
+class Planner(DefaultSavePlanner):
     """Plans with tensors without data, and reads each when the writer asks for it."""
 
     def __init__(self, stored: TaskCheckpoint, keep_names: bool) -> None:

@@ -22,29 +22,39 @@ _LEAVES = (int, float, str, np.number, jax.Array)
 
 def write(stored: TaskCheckpoint, folder: Path, task: dict[str, Any]) -> None:
     """Writes the state as `manager.save(step, args=StandardSave(state))` does."""
+    use_cpu()
+    options = ocp.CheckpointManagerOptions(enable_async_checkpointing=False)
+    with ocp.CheckpointManager(folder, options=options, item_handlers=tree_handler()) as manager:
+        manager.save(task["step"], args=ocp.args.PyTreeSave(value_of(stored, stored.tree, ())))
+
+
+def use_cpu() -> None:
+    """A job may be using the accelerators."""
     config: Any = jax.config
-    config.update("jax_platforms", "cpu")  # A job may be using the accelerators.
+    config.update("jax_platforms", "cpu")
+
+
+def tree_handler(**options: Any) -> Any:
+    """A handler that can save a tree with `Unread` arrays."""
     types = ocp.type_handlers
     registry = types.create_type_handler_registry(
         (Unread, _OneAtATime(**_without_copies())),
         *((kind, types.get_type_handler(kind)) for kind in _LEAVES),
     )
-    handler = ocp.PyTreeCheckpointHandler(type_handler_registry=registry)
-    options = ocp.CheckpointManagerOptions(enable_async_checkpointing=False)
-    with ocp.CheckpointManager(folder, options=options, item_handlers=handler) as manager:
-        manager.save(task["step"], args=ocp.args.PyTreeSave(_value(stored, stored.tree, ())))
+    return ocp.PyTreeCheckpointHandler(type_handler_registry=registry, **options)
 
 
-def _value(stored: TaskCheckpoint, saved: Any, keys: Keys) -> Any:
+def value_of(stored: TaskCheckpoint, saved: Any, keys: Keys) -> Any:
+    """The value to give Orbax."""
     if isinstance(saved, _markers.Object):
-        return _value(stored, saved.tree, keys)
+        return value_of(stored, saved.tree, keys)
     if _encoded.kind_of(saved) is _encoded.Key:
-        data = _value(stored, saved.fields["data"], keys).read("numpy")
+        data = value_of(stored, saved.fields["data"], keys).read("numpy")
         return jax.random.wrap_key_data(data, impl=saved.fields["impl"])
     if isinstance(saved, _markers.Dataclass):
         saved = _markers.Mapping("dict", list(saved.fields.items()), None)
     value = stored.make(
-        saved, keys, below=lambda child, _, path: lambda: _value(stored, child, path)
+        saved, keys, below=lambda child, _, path: lambda: value_of(stored, child, path)
     )()
     if jax.tree_util.all_leaves([value]) and not isinstance(value, (Unread, *_LEAVES)):
         raise InvalidError(

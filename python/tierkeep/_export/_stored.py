@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Any
+from typing import Any, Literal
 
-from tierkeep._restore._builder import Builder, Key, Make, Source, empty, key_of
+from tierkeep._job.managers.run import RECORD
+from tierkeep._restore._builder import Builder, Key, Make, Part, Source, empty, key_of
 from tierkeep._run._load import _prune, _reader
 from tierkeep._state import _markers
 from tierkeep._state._paths import Include, Keys
@@ -30,6 +31,15 @@ class Unread:
         self.source.read([[(self.key, memory)]])
         return memory
 
+    def read_box(self, lib: str, offset: tuple[int, ...], size: tuple[int, ...]) -> Any:
+        """The same for a part of it."""
+        whole = self.key
+        if isinstance(whole, str):
+            whole = Part(whole, self.shape, offset, size, None)
+        memory = empty(lib, self.type_name, size, self.keys)
+        self.source.read([[(whole._replace(offset=offset, size=size), memory)]])
+        return memory
+
 
 class TaskCheckpoint(Builder):
     """The checkpoint that a task names. `make` returns an `Unread` for each tensor."""
@@ -38,16 +48,26 @@ class TaskCheckpoint(Builder):
         reader = _reader(task["run"], task["ram_dir"], dict(task["options"]))
         if task["rank"] is None:
             gathered = Gathered(reader, task["step"], task["attempt"])
-            super().__init__(gathered.found, (), gathered.others)
+            self.shard = gathered.found
+            super().__init__(self.shard, (), gathered.others)
             tree = gathered.tree
         else:
-            ((_, found),), _ = reader.choose(task["step"], task["attempt"], [task["rank"]])
-            super().__init__(found, ())
-            tree = found.tree
+            ((_, self.shard),), _ = reader.choose(task["step"], task["attempt"], [task["rank"]])
+            super().__init__(self.shard, ())
+            tree = self.shard.tree
         self.tree, self.record = split_record(tree)
+        #: Whose checkpoint manager tierkeep was attached to.
+        self.manager = _manager_of(self.tree)
+        self.has_second_manager = bool(_markers.at(self.tree, RECORD, "needs_native"))
         if task["include"]:
             self.tree = _prune(self.tree, (), Include(task["include"]), self)
 
     def make_tensor(self, saved: _markers.Tensor, keys: Keys) -> Make:
         dtype, shape = self.entry(saved, keys)
         return lambda: Unread(self.found, key_of(saved, shape), dtype, shape, keys)
+
+
+def _manager_of(tree: Any) -> Literal["orbax", "torchtitan"] | None:
+    if _markers.at(tree, RECORD) is None:
+        return None
+    return "torchtitan" if _markers.at(tree, _markers.ORBAX) is None else "orbax"

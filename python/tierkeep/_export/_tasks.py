@@ -74,16 +74,23 @@ def _write(task: dict[str, Any]) -> None:
         signal.signal(number, lambda number, _: sys.exit(128 + number))
     with _staged(Path(task["to"])) as folder:
         writer = importlib.import_module(f"tierkeep._export._{task['kind']}")
-        writer.write(TaskCheckpoint(task), folder, task)
+        stored = TaskCheckpoint(task)
+        writer.write(stored, folder, task)
         files = sorted(os.listdir(folder))
         size = sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
+    if stored.manager is not None and task["details"].get("is_default"):
+        print(
+            "note: to resume the job without tierkeep, export with --format native",
+            file=sys.stderr,
+        )
     is_model = task["kind"] == "merge"
     if task["json"]:
         data = {key: task[key] for key in ("step", "attempt", "to")}
         data.update(format="safetensors" if is_model else task["kind"], bytes=size, files=files)
         print(json.dumps(data, indent=2))
     else:
-        what = "the merged model" if is_model else f"the state for {task['kind']}"
+        tool = stored.manager if task["kind"] == "native" else task["kind"]
+        what = "the merged model" if is_model else f"the state for {tool}"
         to = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in task["to"])
         line = f"step {task['step']} of attempt {task['attempt']}: {what} written to {to}"
         print(line, *(files if is_model else ()), sep="\n  ")

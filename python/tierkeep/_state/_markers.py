@@ -19,6 +19,8 @@ SCRIPT = "tierkeep:script"
 SCRIPT_FIELD = "tierkeep_script_"
 #: The key of the files that `BestModels` has added to a state. A restore skips it.
 BEST_FILES = "tierkeep:best"
+#: The key, in a step of an attached Orbax manager, of all that is no array.
+ORBAX = "tierkeep:orbax"
 
 
 @dataclass(slots=True, eq=False)

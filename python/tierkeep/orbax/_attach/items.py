@@ -26,9 +26,6 @@ from tierkeep._tierkeep import Found
 from tierkeep.errors import CorruptError
 from tierkeep.orbax._attach import trees
 
-#: The key of all that is no array.
-_RECORD = "tierkeep:orbax"
-
 
 class Tree(NamedTuple):
     value: Any
@@ -63,7 +60,7 @@ class Writer:
                 state[name], descriptions[name] = self._encoders[name].encode(item.value)
             else:
                 files |= _written(name, item)
-        state[_RECORD] = {
+        state[_markers.ORBAX] = {
             "handlers": json.dumps({name: item.handler for name, item in items.items()}),
             "arguments": json.dumps(arguments, default=_plain),
             "files": json.dumps(files),
@@ -88,7 +85,7 @@ def _written(name: str, item: Files) -> dict[str, str]:
 
 
 def _recorded(found: Found, key: str) -> dict[str, Any]:
-    value: dict[str, Any] = json.loads(_markers.at(found.tree, _RECORD, key))
+    value: dict[str, Any] = json.loads(_markers.at(found.tree, _markers.ORBAX, key))
     return value
 
 
@@ -111,7 +108,9 @@ class Step:
         #: Maps the names of all items to their handlers.
         self.handlers: dict[str, str] = _recorded(found, "handlers")
         self.arguments = _recorded(found, "arguments")
-        self._descriptions = _markers.children(_markers.at(found.tree, _RECORD, "trees")) or {}
+        self._descriptions = (
+            _markers.children(_markers.at(found.tree, _markers.ORBAX, "trees")) or {}
+        )
         #: Looks like the step's native folder, without the arrays.
         self.folder = epath.Path(tempfile.mkdtemp(prefix="tierkeep-"))
         weakref.finalize(self, _remove, str(self.folder), os.getpid())
@@ -133,6 +132,16 @@ class Step:
         if name not in self.handlers:
             raise KeyError(f"step {self.number} has no item {name!r}, only {list(self.handlers)}")
         return name in self._descriptions
+
+    @property
+    def is_v1(self) -> bool:
+        """A `Checkpointer` of v1 records names with dots only, and a manager `module:Class`."""
+        return not any(":" in handler for handler in self.handlers.values())
+
+    def description(self, name: str) -> dict[str, Any]:
+        """What `trees.Encoder` has recorded about a tree."""
+        known: dict[str, Any] = json.loads(self._descriptions[name])
+        return known
 
     def _tree(self, name: str) -> trees.Saved:
         return trees.Saved(self.found, name, self._descriptions[name])

@@ -120,7 +120,8 @@ def _by_name(theirs: Any, args: Any, items: Any, extra: Any, *, saves: bool) -> 
     return named
 
 
-def _name_of(cls: type) -> str:
+def name_of(cls: type) -> str:
+    """What a step records for an item that arguments of this class have saved."""
     return f"{cls.__module__}:{cls.__qualname__}"
 
 
@@ -157,7 +158,7 @@ def _save(
 
 
 def _item(theirs: Any, name: str, args: Any) -> Item:
-    kind = _name_of(type(args))
+    kind = name_of(type(args))
     if isinstance(args, Save):
         raise common.UsesAdapterError
     if type(args) in _TREES:
@@ -212,7 +213,7 @@ def _restore(
     wanted = {name: _wanted(theirs, ours, name, named.get(name)) for name in named or ours.handlers}
     restored = manager.load(ours, wanted, save_natively)
     for name, value in restored.items():
-        if ours.handlers[name] == _name_of(ocp.args.NumpyRandomKeySave) and isinstance(value, list):
+        if ours.handlers[name] == name_of(ocp.args.NumpyRandomKeySave) and isinstance(value, list):
             restored[name] = tuple(value)
     return _joined(restored)
 
@@ -229,7 +230,7 @@ def _wanted(theirs: Any, step: Step, name: str, args: Any) -> Wanted:
             getattr(args, "partial_restore", False) or getattr(args, "transforms", None) == {}
         )
         return Target(tree, getattr(args, "restore_args", tree), is_partial)
-    if step.handlers[name] == _name_of(ocp.args.JsonSave):
+    if step.handlers[name] == name_of(ocp.args.JsonSave):
         return lambda folder: json.loads((folder / _JSON_FILE).read_text())
     if args is None:
         handler = ocp.args.get_registered_handler_cls(_save_class(step, name))
