@@ -107,7 +107,7 @@ test-tools: $(SETUP) develop lab-tools
 	@$(INSTALL_TOOLS) llamafactory trl ray
 	$(BIN)/pytest --capture=no $(TOOL_TESTS) --junitxml $(REPORTS)/python-tools.xml $(PYTEST_ARGS)
 
-PRETRAINING_TESTS := $(call test-files,attach_torchtitan pretraining_trainers)
+PRETRAINING_TESTS := $(call test-files,attach_torchtitan pretraining_trainers pretraining_export pretraining_replicator)
 
 test-pretraining: $(SETUP) develop lab-tools
 	@$(INSTALL_TOOLS) maxtext torchtitan
