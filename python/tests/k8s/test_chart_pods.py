@@ -302,7 +302,9 @@ def pods_of(found: Object) -> Iterator[tuple[Object, dict[str, Any]]]:
 
 
 @pytest.mark.parametrize(
-    "path", [*MANIFESTS, *sorted(EXAMPLES.parent.glob("*/jobset.yaml"))], ids=lambda path: path.name
+    "path",
+    [*MANIFESTS, *sorted(EXAMPLES.parent.glob("*/jobset*.yaml"))],
+    ids=lambda path: path.name,
 )
 def test_example_manifests_are_valid_and_documented(path: Path) -> None:
     wrong: list[str] = []
