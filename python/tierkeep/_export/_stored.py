@@ -33,11 +33,11 @@ class Unread:
 
     def read_box(self, lib: str, offset: tuple[int, ...], size: tuple[int, ...]) -> Any:
         """The same for a part of it."""
-        whole = self.key
-        if isinstance(whole, str):
-            whole = Part(whole, self.shape, offset, size, None)
+        key = self.key
+        if isinstance(key, str):
+            key = Part(key, self.shape, offset, size, None)
         memory = empty(lib, self.type_name, size, self.keys)
-        self.source.read([[(whole._replace(offset=offset, size=size), memory)]])
+        self.source.read([[(key._replace(offset=offset, size=size), memory)]])
         return memory
 
 
