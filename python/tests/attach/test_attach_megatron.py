@@ -4,17 +4,21 @@ The independent answer is the loss of each step in a job that ran without tierke
 """
 
 import json
+import re
 import shutil
 import signal
+import subprocess
 from typing import NamedTuple
 
 import launching
 import ports
 import processes
 import pytest
+from agents import COMMAND
 from megatron_server import megatron_server
 
 import tierkeep
+from tierkeep._tierkeep import Reader
 
 pytestmark = pytest.mark.long
 
@@ -120,6 +124,17 @@ def test_job_resumes_exactly_whatever_its_own_checkpoints_are(start, assert_cont
     assert tierkeep.latest_step(start.run) == 24
 
 
+@pytest.mark.parametrize("flags", ["", "--without=--bf16", "--without=--use-distributed-optimizer"])
+def test_weights_that_two_ranks_hold_are_stored_once_and_restored_on_both(start, flags):
+    flags += " --train-iters 8"
+    expected = start(f"{flags} --save plain", launcher=None, ranks=2).losses
+    start(f"{flags} --without=--save --exit-interval 5", ranks=2)
+    result = start(f"{flags} --without=--save", ranks=2)
+    assert result.losses == {step: expected[step] for step in (6, 7, 8)}, result.log
+    shard = Reader(str(start.run), None, {}).choose_for(0, 8)
+    assert 1 in shard.elsewhere.values()
+
+
 def test_newer_step_of_megatron_wins(start, assert_continues):
     start(at=13, every=7)
     assert_continues(start(at=11, every=7), 10, 11)
@@ -167,7 +182,11 @@ def test_job_with_other_shards_resumes_from_the_step_of_megatron(start, flags, r
 
 def test_any_step_can_be_written_in_the_format_of_megatron(start, assert_continues):
     start(at=13)
-    result = start("--ckpt-convert-format torch_dist --ckpt-convert-save converted")
+    export = [COMMAND, "export", start.run, "--state", "--format", "native", "--to", "exported/"]
+    refusal = subprocess.run(export, cwd=start.folder, capture_output=True, text=True).stderr
+    advice = re.search(r"the job under tierkeep with (.*) FOLDER", refusal)
+    assert advice, refusal
+    result = start(f"{advice[1]} converted")
     assert (result.code, result.losses) == (0, {}), result.log
     assert_continues(start("--load converted/torch_dist --save other", launcher=None), 13)
     assert_continues(start(), 13)

@@ -18,6 +18,12 @@ def write(stored: TaskCheckpoint, folder: Path, task: dict[str, Any]) -> None:
             f"{step} was not saved beside a checkpoint manager of torchtitan, MaxText or Orbax, so "
             "it has no native format: leave out --format native"
         )
+    if stored.manager == "megatron":
+        raise InvalidError(
+            f"{step} has the shards of Megatron-LM, and only Megatron can put them together: start "
+            f"the job under tierkeep with --ckpt-step {task['step']} --ckpt-convert-format "
+            "torch_dist --ckpt-convert-save FOLDER"
+        )
     if stored.manager == "orbax":
         from tierkeep._export import _native_orbax
 

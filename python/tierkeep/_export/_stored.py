@@ -67,7 +67,9 @@ class TaskCheckpoint(Builder):
         return lambda: Unread(self.found, key_of(saved, shape), dtype, shape, keys)
 
 
-def _manager_of(tree: Any) -> Literal["orbax", "torchtitan"] | None:
+def _manager_of(tree: Any) -> Literal["megatron", "orbax", "torchtitan"] | None:
     if _markers.at(tree, RECORD) is None:
         return None
+    if _markers.at(tree, _markers.MEGATRON) is not None:
+        return "megatron"
     return "torchtitan" if _markers.at(tree, _markers.ORBAX) is None else "orbax"

@@ -23,19 +23,17 @@ from typing import Any
 
 from tierkeep._checkpointer import driver
 from tierkeep._job.managers import plan, run
-from tierkeep._job.managers.entries import fill_entries
 from tierkeep._job.patches import replaced, wrapped
 from tierkeep._megatron import _compat, choice
 from tierkeep._megatron.choice import Asked
+from tierkeep._restore._request import Request
+from tierkeep._run._driver import Driver
 from tierkeep._settings._address import run_key
 from tierkeep._state import _markers
 from tierkeep._tierkeep import Found, join_path
 from tierkeep.errors import InvalidError
 
 MODULE = "megatron.training.training"
-
-#: The key, in each saved state, of the job's layout and of its `choice.source`.
-RECORD = "tierkeep:megatron"
 
 #: The arguments that decide which shards a rank holds.
 _LAYOUT = (
@@ -176,7 +174,7 @@ class _Trainer:
         return loaded
 
     def _resume(self, opened: run.Run, newest: Found, load: Callable[..., Any]) -> Any:
-        recorded_source = _markers.at(newest.tree, RECORD, "source")
+        recorded_source = _markers.at(newest.tree, _markers.MEGATRON, "source")
         asked = choice.asked(self._flags, recorded_source)
         if asked is Asked.OTHER:
             return load()
@@ -191,7 +189,7 @@ class _Trainer:
                 return self._load_ours(opened, found, load)
             raise InvalidError(
                 f"--ckpt-step {step} names a step that only tierkeep has, and the job that saved it "
-                f"had other shards ({_markers.at(found.tree, RECORD, 'layout')}): start that job "
+                f"had other shards ({_markers.at(found.tree, _markers.MEGATRON, 'layout')}): start that job "
                 "with --ckpt-convert-format torch_dist to get the step in Megatron's own format"
             )
         if opened.shown(self.manager) is not None:
@@ -210,14 +208,14 @@ class _Trainer:
         opened.warn(
             f"the job {start}, because its ranks hold other shards than those that saved step "
             f"{found.step}. The parallelism or the model has changed. That step was saved with "
-            f"{_markers.at(found.tree, RECORD, 'layout')}. To keep it next time, let Megatron save "
+            f"{_markers.at(found.tree, _markers.MEGATRON, 'layout')}. To keep it next time, let Megatron save "
             "before you change the job, for example with --exit-interval 1"
         )
 
     def _load_ours(self, opened: run.Run, found: Found, load: Callable[..., Any]) -> Any:
         """Raises `_OtherShardsError` before anything has changed."""
         state = self._state
-        if _markers.at(found.tree, RECORD, "layout") != self._layout():
+        if _markers.at(found.tree, _markers.MEGATRON, "layout") != self._layout():
             raise _OtherShardsError
         ours = driver(opened.ckpt)
         saved = {state.OBJECTS: b""}
@@ -236,12 +234,9 @@ class _Trainer:
             fits = has_tensors and shards.objects.keys() <= objects.sharded.keys()
             if not ours.decide(lambda: fits, all):
                 raise _OtherShardsError
+            _fill(ours, found, state.TENSORS, state.without_overlaps(shards.tensors))
             holders = state.holders_of(shards, self._data_parallel_group())
-            first, *others = state.without_overlaps(shards.tensors)
-            fill_entries(ours, found, {state.TENSORS: state.marked(first, holders)}, cast=True)
-            for group in others:
-                paths = [glob.escape(join_path((state.TENSORS, name))) for name in group]
-                ours.fill_part(found, {state.TENSORS: state.marked(group, holders)}, paths)
+            ours.prepare({state.TENSORS: state.marked(shards.tensors, holders), **saved})
             return template.loaded(objects), name, False, kind
 
         settings = replaced(self._config.checkpoint, **_SETTINGS, override_ckpt_iteration=None)
@@ -318,7 +313,7 @@ class _Trainer:
         return {
             state.TENSORS: state.marked(shards.tensors, self._holders),
             state.OBJECTS: objects,
-            RECORD: {"layout": self._layout(), "source": self._source},
+            _markers.MEGATRON: {"layout": self._layout(), "source": self._source},
         }
 
 
@@ -333,6 +328,16 @@ def _check_settings(config: Any) -> None:
             f"tierkeep cannot attach to a Megatron job with {why}: start the job with `tierkeep "
             "run --folder`, which stores Megatron's own checkpoints"
         )
+
+
+def _fill(ours: Driver, found: Found, entry: str, groups: list[dict[str, Any]]) -> None:
+    """Fills the tensors in place. Only the first group is there on all ranks."""
+    first, *others = groups
+    request = Request(strict="state", include=[entry], cast=True)
+    ours.fill(found, {entry: first}, request, internal=[entry])
+    for group in others:
+        paths = [glob.escape(join_path((entry, name))) for name in group]
+        ours.fill_part(found, {entry: group}, paths)
 
 
 def _names_in(found: Found, entry: str) -> set[str]:

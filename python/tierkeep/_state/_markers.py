@@ -21,6 +21,8 @@ SCRIPT_FIELD = "tierkeep_script_"
 BEST_FILES = "tierkeep:best"
 #: The key, in a step of an attached Orbax manager, of all that is no array.
 ORBAX = "tierkeep:orbax"
+#: The key, in a step of Megatron-LM, of the job's layout and of where its first weights came from.
+MEGATRON = "tierkeep:megatron"
 
 
 @dataclass(slots=True, eq=False)
