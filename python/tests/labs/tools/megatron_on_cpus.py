@@ -55,6 +55,7 @@ def _replace_devices():
         setattr(torch, name, _on_cpu(getattr(torch, name)))
     torch.Tensor.to = _on_cpu(torch.Tensor.to)
     torch.Tensor.cuda = torch.nn.Module.cuda = lambda self, *_, **__: self
+    torch.Tensor.record_stream = lambda *_: None
     type_of = torch.Tensor.type
 
     def type_on_cuda(tensor, *args, **kwargs):
