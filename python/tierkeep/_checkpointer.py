@@ -693,7 +693,8 @@ class Checkpointer:
             InvalidError: The memory budget is too small, or a value in the state cannot be stored.
         """
         self._session.place_near(state)
-        self._session.handle.prepare(self._session.store_once.expected(state))
+        session = self._session
+        session.taken_apart.call(session.handle.prepare, session.store_once.expected(state))
 
     def guard(self, *optimizers: Any) -> None:
         """Makes `optimizers` wait for the copy that `capture="overlap"` takes in the background.

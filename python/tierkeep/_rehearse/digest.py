@@ -102,7 +102,7 @@ class _Walk:
             return _torch_file(live) or f"<bytes {_checksum(live)}>"
         if type(live) in _tree.SCALARS or isinstance(live, enum.Enum):
             return _text(live)
-        if (sharded := _sharded.look(live)) is not None:
+        if (sharded := _sharded.layout_of(live)) is not None:
             return _parts([box.local for box in sharded.boxes])
         if _jax.is_key(live) or _encoded.is_composite(live):
             return {...: _encoded.encode(live)}

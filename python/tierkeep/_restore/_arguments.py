@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tierkeep import _jax
-from tierkeep._restore import _nested
+from tierkeep._restore import _nested, _sharded_subclasses
 from tierkeep._restore._builder import Make, key_of
 from tierkeep._restore._context import Context
 from tierkeep._restore._copy_plan import facts_of
@@ -32,6 +32,8 @@ def planned(context: Context, saved: Any, like: Any, keys: Keys, *, in_place: bo
         return lambda: like
     if isinstance(saved, _markers.Foreign):
         saved = builder.foreign(saved, keys)
+    if _sharded_subclasses.applies(context, saved, like):
+        return _sharded_subclasses.planned(context, saved, like, keys, in_place=False)
     if isinstance(saved, _markers.Tensor) and _tree.is_tensor(like):
         return _tensor(context, saved, like, keys, in_place)
     if isinstance(saved, _markers.Object) and _tree.is_node(like):

@@ -95,6 +95,10 @@ class Builder:
         self.not_created: list[Keys] = []
         #: Called before a tensor gets new memory.
         self.before_allocation: Callable[[Key], None] = lambda key: None
+        #: Reads a `ShardedSubclass` into one plain tensor (`SavedShards.unsharded`).
+        self.unsharded: Callable[[Any, Keys], Any] = _refuse_subclass
+        #: Whether some ranks saved their shards of a plain tensor as such a subclass.
+        self.is_mixed: Callable[[_markers.Tensor], bool] = lambda saved: False
         #: Maps each path for which a tensor was planned to the name of that tensor.
         self.matched: dict[Keys, str] = {}
         #: The planned values that only other ranks saved, by path.
@@ -141,9 +145,12 @@ class Builder:
             if like is None or like is MISSING:
                 self.not_created.append(keys)
             return self.make(saved.tree, keys, like, below)
-        if isinstance(saved, _markers.Tensor):
+        if isinstance(saved, _markers.Tensor) and not self.is_mixed(saved):
             return self.make_tensor(saved, keys)
         kind = _encoded.kind_of(saved)
+        if kind is _encoded.ShardedSubclass or isinstance(saved, _markers.Tensor):
+            tensor = self.unsharded(saved, keys)
+            return lambda: tensor
         live = _tree.children(_encoded.encode(like) if kind in _encoded.TENSORS else like) or ()
 
         def plan(rows: Iterable[tuple[Any, Any]]) -> Callable[[], list[Any]]:
@@ -309,6 +316,13 @@ class Builder:
         if entry is None:
             raise InvalidError(f"{place(keys)}: the checkpoint has no tensor {saved.name}")
         return entry
+
+
+def _refuse_subclass(saved: Any, keys: Keys) -> Any:
+    raise InvalidError(
+        f"{place(keys)} is a sharded tensor subclass, which only restore and tierkeep.load can "
+        "read: use one of these, or select other tensors"
+    )
 
 
 def own(items: Sequence[Any], live: int = 0) -> Sequence[Any]:

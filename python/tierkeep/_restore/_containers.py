@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from tierkeep import _jax
-from tierkeep._restore import _arguments, _merge, _replaced
+from tierkeep._restore import _arguments, _merge, _replaced, _sharded_subclasses
 from tierkeep._restore._builder import Make, own
 from tierkeep._restore._context import Context
 from tierkeep._restore._copy_plan import facts_of
@@ -68,6 +68,8 @@ class Containers:
         if live is not MISSING and is_object(live):
             self._objects.match(saved, live, keys, included)
             return lambda: live
+        if included and _sharded_subclasses.applies(self._context, saved, live):
+            return _sharded_subclasses.planned(self._context, saved, live, keys, in_place=True)
         if _encoded.kind_of(saved):
             return self._match_encoded(saved, live, keys) if included else lambda: live
         if _tree.is_node(live):

@@ -11,6 +11,7 @@ from tierkeep._restore._builder import Builder, Make
 from tierkeep._restore._copy_plan import CopyPlan
 from tierkeep._restore._differences import Differences
 from tierkeep._restore._loads import Loads
+from tierkeep._restore._saved_shards import SavedShards
 from tierkeep._state._paths import Exclude, Include, Keys
 from tierkeep._torch._data_position import WorldSizes
 
@@ -49,6 +50,7 @@ class Context:
     builder: Builder
     copies: CopyPlan
     loads: Loads
+    shards: SavedShards
     #: Plans any value (`Containers.match`). Objects and containers can contain each other.
     match: Callable[[Any, Any, Keys, bool], Make] = field(init=False)
     #: Called after the planning, for comparisons that depend on other parts of the state.

@@ -16,7 +16,7 @@ from tierkeep._restore import _upload
 from tierkeep._restore._builder import Builder, Key, Make, Part, empty, key_of
 from tierkeep._restore._differences import Differences
 from tierkeep._restore._loads import Loads
-from tierkeep._state import _markers, _sharded, _types
+from tierkeep._state import _markers, _sharded, _subclasses, _types
 from tierkeep._state._paths import Exclude, Keys, place
 from tierkeep._tierkeep import Found, are_disjoint, describe, plain_span
 from tierkeep._torch import _tensors
@@ -31,7 +31,7 @@ def facts_of(live: Any, keys: Keys) -> dict[str, Any]:
         return {"dtype": _jax.dtype_name(live), "shape": tuple(live.shape), "device": "cpu"}
     try:
         if (sharded := _sharded.look(live)) is None:
-            return describe(live)
+            return describe(_subclasses.unwrapped(live))
         for box in sharded.boxes:
             describe(box.local)  # Raises if it has no memory. torch's `copy_` would crash.
     except InvalidError as error:
@@ -114,6 +114,7 @@ class CopyPlan:
         """Plans to read `saved` into `live`, if dtype and shape fit. `known`: the facts of `live`,
         if they fit.
         """
+        live = _subclasses.unwrapped(live)
         if self.grow.covers(keys):
             live = self._first_rows(saved, live, keys)
         facts = self.fits(saved, live, keys) if known is None else known

@@ -14,7 +14,7 @@ import functools
 from collections.abc import Collection
 from typing import Any
 
-from tierkeep._restore import _arguments, _nested
+from tierkeep._restore import _arguments, _nested, _sharded_subclasses
 from tierkeep._restore._builder import Make
 from tierkeep._restore._context import Context
 from tierkeep._restore._differences import NOT_LIVE, NOT_SAVED
@@ -152,6 +152,7 @@ class ModulePlan:
                 differences.only_in_checkpoint(keys)
             return builder.make(saved, keys) if may_add or not differences.strict else None
         is_dense = isinstance(saved, _markers.Tensor) and is_tensor(live)
+        is_dense = is_dense and not _sharded_subclasses.applies(context, saved, live)
         if not is_dense or str(key).endswith("_extra_state") or _tensors.is_lazy(live):
             return _arguments.planned(context, saved, live, keys)
         shape, now = list(builder.entry(saved, keys)[1]), list(live.shape)

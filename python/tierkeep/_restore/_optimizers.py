@@ -9,13 +9,15 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Callable
 from typing import Any
 
 from tierkeep import _advice
-from tierkeep._restore import _arguments
+from tierkeep._restore import _arguments, _sharded_subclasses
 from tierkeep._restore._context import Context
 from tierkeep._restore._loads import Load, Stage
+from tierkeep._restore._saved_shards import CannotReshardError
 from tierkeep._state import _markers, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._types import MISSING
@@ -26,6 +28,7 @@ from tierkeep._torch import (
     _stateful,
     _tensors,
 )
+from tierkeep._torch._first_moments import FirstMoments
 from tierkeep._torch._named_optimizer import NamedOptimizer, with_live_names
 from tierkeep.errors import InvalidError
 
@@ -75,7 +78,8 @@ class Optimizers:
         def note(optimizer: Any, now: Any) -> None:
             def with_moments(tree: Any, keys: Keys) -> Any:
                 state = dict(now["state"])
-                self._add_moments(tree, state, _optimizers.params_by_index(optimizer), keys)
+                params = _optimizers.params_by_index(optimizer)
+                self._add_moments(tree, optimizer, state, params, keys)
                 return state
 
             if _optimizers.is_standard(now):
@@ -142,7 +146,7 @@ class Optimizers:
         if _optimizers.is_standard(now):
             self._keep_rates(tree, live, now["param_groups"], keys)
             like = {**now, "state": dict(now["state"])}
-            self._add_moments(tree, like["state"], params, keys)
+            self._add_moments(tree, live, like["state"], params, keys)
         self._add_load(tree, live, now, like, keys)
 
     def _match_named(self, tree: Any, live: Any, keys: Keys) -> None:
@@ -166,7 +170,7 @@ class Optimizers:
         like["param_groups"] = _optimizers.groups_like(tree, groups)
         if list(map(id, like["param_groups"])) != [id(group) for group in groups]:
             self._regrouped[id(optimizer)] = optimizer
-        self._add_moments(tree, like["state"], params, keys)
+        self._add_moments(tree, optimizer, like["state"], params, keys)
         self._add_load(tree, live, now, like, keys)
 
     def _refuse_other_order(self, keys: Keys, what: str) -> None:
@@ -279,7 +283,12 @@ class Optimizers:
         return None
 
     def _add_moments(
-        self, tree: _markers.Mapping, state: dict[Any, Any], params: dict[Any, Any], keys: Keys
+        self,
+        tree: _markers.Mapping,
+        optimizer: Any,
+        state: dict[Any, Any],
+        params: dict[Any, Any],
+        keys: Keys,
     ) -> None:
         """Adds memory to `state` for the moments that a new optimizer does not have yet: on the
         device of their parameter, and sharded like it.
@@ -296,6 +305,7 @@ class Optimizers:
                 param.requires_grad and not getattr(rows.get(index), "entries", None)
                 for index, param in params.items()
             )
+        first = FirstMoments(optimizer)
         for index, of_param in rows.items():
             param = params.get(index)
             if param is None or state.get(index) or not isinstance(of_param, _markers.Mapping):
@@ -304,9 +314,34 @@ class Optimizers:
             if self._context.exclude(where):
                 continue
             state[index] = {}
-            if _tensors.is_plain(param):
-                continue  # Its moments get new memory on the CPU, like any other tensor.
+            # The moments of such a parameter get new memory on the CPU, like any other tensor.
+            is_plain = _tensors.is_plain(param)
             for name, value in self._builder.entries(of_param, where):
-                if name != "step" and isinstance(value, _markers.Tensor):
+                if self._is_subclass(value, param, (*where, name)):
+                    create = functools.partial(_first_moment, first, param, name)
+                    state[index][name] = _sharded_subclasses.NewMoment(param, create)
+                elif not is_plain and name != "step" and isinstance(value, _markers.Tensor):
                     like = _tensors.empty_like_param(param, *self._builder.entry(value, where))
                     state[index][name] = self._context.allocated[id(like)] = like
+
+    def _is_subclass(self, saved: Any, param: Any, keys: Keys) -> bool:
+        """Whether a saved moment is sharded like `param`, and has shards with several parts."""
+        context = self._context
+        if isinstance(saved, _markers.Tensor):
+            is_subclass = _sharded_subclasses.is_mixed(context, saved, param)
+        else:
+            is_subclass = _sharded_subclasses.applies(context, saved, param)
+        if not is_subclass or context.exclude(keys):
+            return False
+        return context.shards.form(saved, keys).shape == tuple(param.shape)
+
+
+def _first_moment(first: FirstMoments, param: Any, name: Any) -> Any:
+    try:
+        return first.of(param, name)
+    except Exception as error:
+        raise CannotReshardError(
+            "cannot be resharded, because the optimizer does not create it in a step with "
+            f"gradients of zero ({type(error).__name__}: {error}). Resume with the mesh and the "
+            "optimizer that saved the checkpoint"
+        ) from error

@@ -22,6 +22,7 @@ from tierkeep._restore._copy_plan import CopyPlan
 from tierkeep._restore._differences import Differences, Strict, some
 from tierkeep._restore._loads import Loads
 from tierkeep._restore._objects import Objects
+from tierkeep._restore._saved_shards import SavedShards
 from tierkeep._rng import imported_states
 from tierkeep._state import _nnx, _script, _tree
 from tierkeep._state._paths import Exclude, Include, Keys, place
@@ -80,8 +81,10 @@ class Plan:
             options.cast or options.strict is False,
             Exclude(options.grow, "grow"),
         )
+        shards = SavedShards(builder)
+        builder.unsharded = shards.unsharded
         self.context = Context(
-            options.include, exclude, job, differences, builder, copies, self.loads
+            options.include, exclude, job, differences, builder, copies, self.loads, shards
         )
         self._objects = Objects(self.context)
         self.optimizers = self._objects.optimizers

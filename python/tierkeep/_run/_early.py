@@ -36,7 +36,7 @@ def examine(session: Session, state: Any) -> None:
         InvalidError: something in `state` cannot be stored; the message has its path.
     """
     try:
-        session.state_bytes = session.handle.examine(state)
+        session.state_bytes = session.taken_apart.call(session.handle.examine, state)
     except InvalidError:
         # A script may restore into shapes alone, and later save the arrays that `restore` returned.
         if not is_abstract(state):
@@ -81,7 +81,7 @@ def _prepare(session: Session, state: Any, *, allocates: bool = True) -> None:
         session.move_to_disk_if_needed(state)
         handle = session.handle
         state = session.store_once.expected(state)
-        size = handle.prepare(state) if allocates else handle.check_slots(state)
+        size = session.taken_apart.call(handle.prepare if allocates else handle.check_slots, state)
         _look_at_disk(session, size)
     except InvalidError:
         raise

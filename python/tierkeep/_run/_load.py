@@ -10,6 +10,7 @@ from typing import Any
 
 from tierkeep._facts import StepInfo
 from tierkeep._restore._builder import Builder, collector_paused
+from tierkeep._restore._saved_shards import SavedShards
 from tierkeep._run._beginning import warn_of_other_tools
 from tierkeep._settings._address import anywhere
 from tierkeep._state import _encoded, _markers
@@ -179,6 +180,10 @@ def read(
     if wanted.patterns is not None:
         tree = _prune(tree, (), wanted, builder)
         wanted.check()
+    shards = SavedShards(builder)
+    builder.unsharded = shards.unsharded
+    differing = set(gathered.differences) if gathered else set()
+    builder.is_mixed = lambda saved: saved.name[:-1] in differing and shards.is_mixed(saved)
     make = builder.make(tree, ())
     if builder.targets:
         builder.read(threads)

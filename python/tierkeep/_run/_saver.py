@@ -255,7 +255,9 @@ class Saver:
         self._session.is_saving = True
         try:
             with _jax.after_training(handle.will_save):
-                save = handle.save(number, beside, metadata, may_skip, guarded)
+                save = self._session.taken_apart.call(
+                    lambda stored: handle.save(number, stored, metadata, may_skip, guarded), beside
+                )
         finally:
             self._session.is_saving = False
         self._session.note_progress()

@@ -44,6 +44,7 @@ from tierkeep._settings._address import is_url
 from tierkeep._settings._job_name import derived
 from tierkeep._state._size import bytes_at_least
 from tierkeep._tierkeep import Found, Handle, Reader, no_counters, reader_for, settings_for
+from tierkeep._torch._taken_apart import TakenApart
 from tierkeep.errors import DeadlineError, FencedError, InvalidError, UnavailableError
 
 logger = logging.getLogger("tierkeep")
@@ -101,6 +102,7 @@ class Session:
         self.opened: Handle | None = None
         #: The size of the state that `restore` was given.
         self.state_bytes = 0
+        self.taken_apart = TakenApart(self.allow_pickle)
         self.is_saving = False
         self.is_closing = False
         self.closed = False
@@ -322,7 +324,7 @@ class Session:
         """Opens the rank again with its RAM tier on disk, if memory has no room for `state`."""
         if not self._may_be_on_disk() or _has_steps(self.settings["ram_dir"]):
             return
-        if why := self.handle.why_no_room(state):
+        if why := self.taken_apart.call(self.handle.why_no_room, state):
             self._move_to_disk(why)
 
     def _move_to_disk(self, why: str) -> None:

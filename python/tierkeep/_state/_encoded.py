@@ -64,6 +64,27 @@ class Subclass(NamedTuple):
         return cls.__tensor_unflatten__(self.tensors, self.context, size, self.stride)
 
 
+class ShardedSubclass(NamedTuple):
+    """A sharded tensor whose shards on this rank are subclasses with several parts."""
+
+    #: The path at which it was saved, by which the shards of other ranks are found.
+    name: str
+    shape: tuple[int, ...]
+    dtype: Any
+    #: By `shard_key`.
+    shards: dict[str, Any]
+
+
+def shard_key(offset: tuple[int, ...]) -> str:
+    """The key of the shard that begins at `offset`, as in `at_64_0`."""
+    return "_".join(["at", *map(str, offset)])
+
+
+def shard_offset(key: str) -> tuple[int, ...]:
+    """The reverse of `shard_key`."""
+    return tuple(map(int, key.split("_")[1:]))
+
+
 class Key(NamedTuple):
     """Typed PRNG keys of JAX."""
 
@@ -109,12 +130,12 @@ class State(NamedTuple):
 
 
 _KINDS: dict[str, Any] = {}
-for _kind in (Sparse, Quantized, Subclass, Key, Code, State):
+for _kind in (Sparse, Quantized, Subclass, ShardedSubclass, Key, Code, State):
     _kind.__module__ = "tierkeep"
     _KINDS[_types.name_of(_kind)] = _kind
 
 #: The kinds that stand for a tensor.
-TENSORS = (Sparse, Quantized, Subclass, Key)
+TENSORS = (Sparse, Quantized, Subclass, ShardedSubclass, Key)
 
 
 def kind_of(saved: Any) -> Any:

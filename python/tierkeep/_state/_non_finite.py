@@ -8,7 +8,7 @@ import sys
 from typing import Any
 
 from tierkeep import _jax
-from tierkeep._state import _tree, _types
+from tierkeep._state import _sharded, _subclasses, _tree, _types
 
 
 def may_be_in(state: Any) -> bool:
@@ -26,9 +26,12 @@ def may_be_in(state: Any) -> bool:
 def _sums(leaf: Any) -> list[Any]:
     torch = _types.torch_if_imported()
     if torch is not None and isinstance(leaf, torch.Tensor):
-        local = leaf.to_local() if hasattr(leaf, "to_local") else leaf
-        has_floats = local.is_floating_point() and not local.is_meta
-        return [local.detach().sum(dtype=torch.float32)] if has_floats else []
+        sums = []
+        for part in _subclasses.plain_parts(_sharded.local_of(leaf)):
+            if part.is_floating_point() and not part.is_meta:
+                with contextlib.suppress(RuntimeError):  # The other parts still count.
+                    sums.append(part.detach().sum(dtype=torch.float32))
+        return sums
     if _jax.is_array(leaf):
         jax = _jax.if_imported()
         if not jax.dtypes.issubdtype(leaf.dtype, jax.numpy.floating):

@@ -10,6 +10,7 @@ import functools
 import sys
 from typing import Any, NamedTuple
 
+from tierkeep._state import _subclasses
 from tierkeep.errors import InvalidError
 
 
@@ -18,7 +19,7 @@ class Box(NamedTuple):
 
     #: Where the box begins in the whole tensor, in elements.
     offset: tuple[int, ...]
-    #: The plain tensor with the elements of the box.
+    #: The tensor with the elements of the box. It is plain, except in a result of `layout_of`.
     local: Any
     #: The ranks that hold the same box, this one included, in rising order. Empty: unknown.
     ranks: tuple[int, ...]
@@ -43,12 +44,41 @@ class Pieces:
     def __init__(self, shape: tuple[int, ...], dtype: Any) -> None:
         self.shape, self.dtype = shape, dtype
         self.boxes: list[Box] = []
+        #: See `Sharded.ranks`.
+        self.ranks: tuple[int, ...] = ()
 
     def __create_chunk_list__(self) -> list[Any]:
         raise NotImplementedError("only tierkeep saves these")
 
 
+class HasPartsError(InvalidError):
+    """A shard is a subclass that must be taken apart first (`_torch/_taken_apart.py`)."""
+
+
 def look(tensor: Any) -> Sharded | None:
+    """Like `layout_of`, for a caller that reads or writes the memory of the boxes.
+
+    Raises:
+        InvalidError: also if a box is no plain tensor, and no wrapper of one.
+    """
+    sharded = layout_of(tensor)
+    for box in sharded.boxes if sharded else ():
+        if not _subclasses.is_subclass(box.local):
+            continue
+        what = f"its shard is a {type(box.local).__module__}.{type(box.local).__qualname__}"
+        if _subclasses.has_parts(box.local):
+            raise HasPartsError(
+                f"{what}, which consists of several parts. Only a restore of its own checkpoints "
+                "can fill it: load other weights before you quantize the model"
+            )
+        raise InvalidError(
+            f"{what}, which tierkeep cannot take apart: define __tensor_flatten__ and "
+            "__tensor_unflatten__ in that class, or store the plain tensors that it is made of"
+        )
+    return sharded
+
+
+def layout_of(tensor: Any) -> Sharded | None:
     """The boxes of `tensor` that this rank holds; None if `tensor` is not sharded.
 
     Raises:
@@ -58,7 +88,8 @@ def look(tensor: Any) -> Sharded | None:
     if not hasattr(type(tensor), "__create_chunk_list__"):
         return None
     if isinstance(tensor, Pieces):
-        return Sharded(tensor.shape, tuple(tensor.boxes), (), None)
+        boxes = (box._replace(local=_subclasses.unwrapped(box.local)) for box in tensor.boxes)
+        return Sharded(tensor.shape, tuple(boxes), tensor.ranks, None)
     mesh = getattr(tensor, "device_mesh", None)
     local: Any = getattr(tensor, "_local_tensor", None)
     if mesh is None or local is None or hasattr(local, "__create_chunk_list__"):
@@ -71,7 +102,8 @@ def look(tensor: Any) -> Sharded | None:
         local = local.wait()
     if tuple(local.shape) != size:
         raise InvalidError(f"a DTensor of local shape {tuple(local.shape)}: must be {size}")
-    return Sharded(shape, (Box(offset, local, replica_ranks),), ranks, tensor._spec)
+    box = Box(offset, _subclasses.unwrapped(local), replica_ranks)
+    return Sharded(shape, (box,), ranks, tensor._spec)
 
 
 @functools.lru_cache(maxsize=1 << 16)
@@ -107,7 +139,7 @@ def _by_protocol(tensor: Any) -> Sharded:
     for index, chunk in enumerate(tensor.__create_chunk_list__()):
         if 0 not in chunk.sizes:
             local = tensor.__get_tensor_shard__(index_of("", chunk.offsets, index))
-            boxes.append(Box(tuple(chunk.offsets), local, ()))
+            boxes.append(Box(tuple(chunk.offsets), _subclasses.unwrapped(local), ()))
     return Sharded(tuple(tensor.shape), tuple(boxes), (), None)
 
 
@@ -118,3 +150,25 @@ def empty_like(tensor: Any, dtype: Any) -> Any:
     torch = sys.modules["torch"]
     with torch.no_grad():
         return torch.empty_like(tensor.detach(), dtype=dtype)
+
+
+def empty_plain_like(tensor: Any, dtype: Any) -> Any:
+    """Like `empty_like`, with plain shards also if those of `tensor` are subclasses."""
+    local = getattr(tensor, "_local_tensor", None)
+    if not _subclasses.is_subclass(local) or hasattr(local, "__create_chunk_list__"):
+        return empty_like(tensor, dtype)
+    shape = local_of(tensor).shape
+    return with_local(tensor, sys.modules["torch"].empty(shape, dtype=dtype, device=tensor.device))
+
+
+def local_of(tensor: Any) -> Any:
+    """This rank's shard of a DTensor, or else `tensor` itself. Wrappers are removed."""
+    return _subclasses.unwrapped(getattr(tensor, "_local_tensor", tensor))
+
+
+def with_local(tensor: Any, local: Any) -> Any:
+    """A DTensor that is sharded like `tensor`, and has this shard."""
+    cls = sys.modules["torch"].distributed.tensor.DTensor
+    form = {"shape": tensor.shape, "stride": tensor.stride()}
+    made = cls.from_local(local, tensor.device_mesh, tensor.placements, run_check=False, **form)
+    return made.to(tensor.device)  # FSDP may keep the shards on the CPU, and not on its mesh.

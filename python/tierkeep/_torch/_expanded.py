@@ -48,6 +48,13 @@ def _module_class() -> Any:
     return type("_Module", (_Object, sys.modules["torch"].nn.Module), {})
 
 
+def stand_in(state: Any, *, is_module: bool) -> Any:
+    """An object that a save stores like one whose `state_dict` returns `state`."""
+    copy = _module_class()() if is_module else _Object()
+    vars(copy)["state"] = state
+    return copy
+
+
 @dataclass(slots=True)
 class _Uses:
     """The occurrences of one tensor."""
@@ -130,8 +137,7 @@ class Expanded:
         except Exception as error:
             add_note(error, f"(while saving {place(keys)})")
             raise
-        copy = _module_class()() if is_module else _Object()
-        vars(copy)["state"] = state
+        copy = stand_in(state, is_module=is_module)
         is_per_rank = isinstance(live, Rng) or _data_position.is_loader(live)
         if not is_per_rank:
             self._expand(vars(copy), "state", keys, depth + 1, in_module=is_module)

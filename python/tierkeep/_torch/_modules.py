@@ -9,6 +9,7 @@ import sys
 from typing import Any, NamedTuple
 
 from tierkeep._notes import add_note
+from tierkeep._state import _sharded
 from tierkeep._state._types import torch_if_imported
 from tierkeep._torch import _wrappers
 
@@ -108,7 +109,7 @@ def saves_copies(module: Any, state: dict[str, Any]) -> bool:
 def _memory(tensor: Any) -> Any:
     if not hasattr(tensor, "data_ptr"):
         return None
-    local = getattr(tensor, "_local_tensor", tensor)
+    local = _sharded.local_of(tensor)
     return local.data_ptr(), local.dtype, local.shape, local.stride()
 
 

@@ -146,7 +146,7 @@ def is_lazy(live: Any) -> bool:
 
 def is_plain(param: Any) -> bool:
     """Whether `param` is on the CPU, in the default memory format, and not sharded."""
-    if param.device.type != "cpu" or _sharded.look(param) is not None:
+    if param.device.type != "cpu" or _sharded.layout_of(param) is not None:
         return False
     return not is_dense(param) or bool(param.is_contiguous())
 
@@ -161,7 +161,7 @@ def empty_like_param(param: Any, dtype: str, shape: tuple[int, ...]) -> Any:
     torch = sys.modules["torch"]
     of = getattr(torch, _types.TORCH_DTYPES[dtype])
     if tuple(param.shape) == tuple(shape):
-        return _sharded.empty_like(param, of)
+        return _sharded.empty_plain_like(param, of)
     return torch.empty(shape, dtype=of, device=param.device)
 
 

@@ -27,7 +27,8 @@ from torch.distributed.checkpoint.planner import SavePlan, WriteItem, WriteItemT
 
 from tierkeep._restore import _merge
 from tierkeep._restore._builder import Make
-from tierkeep._state import _markers, _types
+from tierkeep._restore._saved_shards import SavedShards
+from tierkeep._state import _encoded, _markers, _subclasses, _types
 from tierkeep._state._sharded import Box, Pieces
 from tierkeep._tierkeep import Found
 from tierkeep.torch._compat import DCP_VERSION
@@ -78,7 +79,9 @@ def tree(plan: SavePlan, planner: Resolver) -> dict[str, Any]:
             _put(root, path, pieces[fqn])
         if local.numel() > 0:
             offset = tuple(item.tensor_data.chunk.offsets)
-            pieces[fqn].boxes.append(Box(offset, local.detach(), ()))
+            # `detach` may change a subclass, as it does the dtype of torchao's moments.
+            shard = local if _subclasses.is_subclass(local) else local.detach()
+            pieces[fqn].boxes.append(Box(offset, shard, ()))
     return root
 
 
@@ -149,9 +152,15 @@ def leaves(shards: list[Found]) -> dict[str, Leaf]:
                 saved.rank = elsewhere.get(saved.name, found.rank)
             fqn = ".".join(map(str, path))
             known = all_of_it.get(fqn)
-            if known is None or _merge.is_gap(known.saved):
+            is_mixed = known is not None and isinstance(known.saved, _markers.Tensor)
+            if known is None or _merge.is_gap(known.saved) or (is_mixed and has_parts(saved)):
                 all_of_it[fqn] = Leaf(path, saved, found)
     return all_of_it
+
+
+def has_parts(saved: Any) -> bool:
+    """Whether `saved` is a tensor whose shards are subclasses with several parts."""
+    return _encoded.kind_of(saved) is _encoded.ShardedSubclass
 
 
 def _walk(saved: Any, path: Path, split: Container[Path]) -> Iterator[tuple[Path, Any]]:
@@ -186,14 +195,14 @@ def _rows(saved: Any) -> list[tuple[str | int, Any]] | None:
 def _is_leaf_list(items: list[Any]) -> bool:
     def holds(value: Any) -> bool:
         value = value.tree if isinstance(value, _markers.Object) else value
-        return isinstance(value, _markers.Tensor | _markers.Mapping) or (
-            type(value) is list and not _is_leaf_list(value)
-        )
+        if isinstance(value, _markers.Tensor | _markers.Mapping) or has_parts(value):
+            return True
+        return type(value) is list and not _is_leaf_list(value)
 
     return not any(map(holds, items))
 
 
-def metadata(places: dict[str, Leaf], shards: list[Found]) -> Metadata:
+def metadata(places: dict[str, Leaf], shards: list[Found], subclasses: SavedShards) -> Metadata:
     """The metadata with which torch's loaders plan: every tensor with its
     chunks, and every other value.
     """
@@ -208,6 +217,9 @@ def metadata(places: dict[str, Leaf], shards: list[Found]) -> Metadata:
     described: dict[str, TensorStorageMetadata | BytesStorageMetadata] = {}
     for fqn, leaf in places.items():
         saved = leaf.saved
+        if has_parts(saved):
+            described[fqn] = _subclass_metadata(leaf, subclasses)
+            continue
         if not isinstance(saved, _markers.Tensor):
             described[fqn] = BytesStorageMetadata()
             continue
@@ -225,6 +237,15 @@ def metadata(places: dict[str, Leaf], shards: list[Found]) -> Metadata:
     merged = Metadata(state_dict_metadata=described, planner_data=planner_data, storage_data={})
     merged.version = DCP_VERSION
     return merged
+
+
+def _subclass_metadata(leaf: Leaf, subclasses: SavedShards) -> TensorStorageMetadata:
+    shape, dtype = subclasses.form(leaf.saved, leaf.path)
+    chunks = [
+        ChunkStorageMetadata(torch.Size(shard.offset), torch.Size(shard.size))
+        for shard in subclasses.all(leaf.saved, leaf.path)
+    ]
+    return TensorStorageMetadata(TensorProperties(dtype=dtype), torch.Size(shape), chunks)
 
 
 def to_bytes(saved: Any, make: Make) -> io.BytesIO:

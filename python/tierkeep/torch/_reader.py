@@ -21,8 +21,10 @@ from tierkeep._job import decisions
 from tierkeep._nodes import reading
 from tierkeep._restore import _upload
 from tierkeep._restore._builder import Builder, Key, Part
+from tierkeep._restore._saved_shards import SavedShards
 from tierkeep._settings._address import anywhere
 from tierkeep._settings._names import is_place, place
+from tierkeep._state import _subclasses
 from tierkeep._tierkeep import Found, Reader, parse_path
 from tierkeep._weights import _dcp_steps, _formats
 from tierkeep.errors import CheckpointNotFoundError, InvalidError, TierkeepError
@@ -84,6 +86,7 @@ class StorageReader(_StorageReader):
         self._shards: list[Found] = []
         self._places: dict[str, _items.Leaf] = {}
         self._metadata = Metadata({})
+        self._subclasses: SavedShards | None = None
 
     @property
     def checkpoint_id(self) -> str | os.PathLike[str]:
@@ -96,7 +99,7 @@ class StorageReader(_StorageReader):
             self.path = checkpoint_id
         self.load_id = uuid.uuid4().hex
         self._shards, self._places, self._metadata = [], {}, Metadata({})
-        self._theirs = self._error = None
+        self._theirs = self._error = self._subclasses = None
 
     def read_metadata(self, *args: Any, **kwargs: Any) -> Metadata:
         """The names, dtypes, shapes and chunks in the checkpoint, from the manifests
@@ -116,8 +119,9 @@ class StorageReader(_StorageReader):
         if self._theirs is not None:
             return self._theirs.read_metadata()
         self._places = _items.leaves(self._shards)
-        self._metadata = _items.metadata(self._places, self._shards)
         first = self._shards[0]
+        self._subclasses = SavedShards(Builder(first, self._allow_pickle), self._shards)
+        self._metadata = _items.metadata(self._places, self._shards, self._subclasses)
         saved = _runs.save_id(first.step, first.attempt)
         meta = StorageMeta(checkpoint_id=self.path, save_id=saved, load_id=self.load_id)
         self._metadata.storage_meta = meta
@@ -152,7 +156,7 @@ class StorageReader(_StorageReader):
         """Reads this rank's items straight into the tensors that the planner names."""
         if self._theirs is not None:
             return self._theirs.read_data(plan, planner)
-        if not self._shards:
+        if self._subclasses is None:
             raise InvalidError("call read_metadata before read_data")
         targets: list[tuple[Key, torch.Tensor]] = []
         buffered: list[_upload.Row] = []
@@ -171,12 +175,15 @@ class StorageReader(_StorageReader):
             shape, dtype = self._form(item.storage_index.fqn)
             chunk = item.storage_index.offset or (0,) * len(shape)
             offset = tuple(a + b for a, b in zip(chunk, item.storage_offsets, strict=True))
-            if target.numel() > 0:
+            memory = _subclasses.unwrapped(target)
+            if _items.has_parts(leaf.saved) or _subclasses.is_subclass(memory):
+                self._subclasses.read_into(memory, offset, leaf.saved, leaf.path)
+            elif target.numel() > 0:
                 part = Part(leaf.saved.name, shape, offset, tuple(target.shape), leaf.saved.rank)
                 if target.dtype == dtype and target.device.type == "cpu":
-                    targets.append((part, target))
+                    targets.append((part, memory))
                 else:
-                    buffered.append((part, dtype, [target]))
+                    buffered.append((part, dtype, [memory]))
             tensors.append((item, target))
         if targets or buffered:
             turns = itertools.chain([targets], _upload.to_torch(buffered))
