@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from tierkeep import _jax
-from tierkeep._restore import _arguments, _merge, _replaced, _sharded_subclasses
+from tierkeep._restore import _arguments, _merge, _replaced, _sharded_subclasses, _stages
 from tierkeep._restore._builder import Make, own
 from tierkeep._restore._context import Context
 from tierkeep._restore._copy_plan import facts_of
@@ -63,6 +63,8 @@ class Containers:
             self._differences.lacks = True
             self._missing(live, keys)
             return lambda: live
+        if type(saved) is list or isinstance(saved, _markers.Object):
+            saved = _stages.regrouped(saved, live)
         if included and self._was_separate(saved, live):
             live = copy.copy(live)
         if live is not MISSING and is_object(live):

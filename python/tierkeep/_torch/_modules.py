@@ -59,8 +59,10 @@ class CustomCode(NamedTuple):
 
 def custom_code(module: Any) -> CustomCode:
     """Finds the hooks and overridden methods of a module and its layers."""
-    loaders = [""] if _overrides(module, "load_state_dict") else []
-    is_plain, saves = not loaders and not _overrides(module, "state_dict"), False
+    roots = getattr(module, "tierkeep_parts", [module])
+    loaders = [""] if any(_overrides(root, "load_state_dict") for root in roots) else []
+    is_plain = not loaders and not any(_overrides(root, "state_dict") for root in roots)
+    saves = False
     for path, part in module.named_modules(remove_duplicate=False):
         members = vars(part)
         if _is_plain_class(part.__class__) and not any(map(members.get, _HOOKS + _METHODS)):

@@ -20,6 +20,8 @@ class NamedOptimizer:
     def __init__(self, optimizer: Any, names: list[list[str]]) -> None:
         self.optimizer = optimizer
         self._names = names
+        #: It trains stages of a pipeline, whose parameters another optimizer may have saved.
+        self.is_of_stage = False
 
     @classmethod
     def of(cls, optimizer: Any, names: list[str]) -> NamedOptimizer:

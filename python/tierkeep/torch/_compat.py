@@ -12,6 +12,9 @@ from torch.distributed.checkpoint import filesystem, staging
 #: The version of DCP's metadata, if this torch has version numbers.
 DCP_VERSION: str | None = getattr(filesystem, "CURRENT_DCP_VERSION", None)
 
+#: The result of a module's `load_state_dict`.
+IncompatibleKeys = torch.nn.modules.module._IncompatibleKeys
+
 
 def fsspec_storage() -> Any:
     """The module with `FsspecWriter` and `FsspecReader`, which is private before 2.15."""

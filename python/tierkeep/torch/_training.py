@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -13,10 +13,11 @@ from tierkeep._state._tree import is_object
 from tierkeep._torch import _ddp, _optimizers, _trained, _wrappers
 from tierkeep._torch._named_optimizer import NamedOptimizer
 from tierkeep.errors import InvalidError
+from tierkeep.torch._parts import Parts
 
 
 def training_state(
-    model: torch.nn.Module,
+    model: torch.nn.Module | Sequence[torch.nn.Module],
     optimizer: torch.optim.Optimizer | Iterable[torch.optim.Optimizer] = (),
     *,
     scheduler: Any = None,
@@ -40,8 +41,10 @@ def training_state(
     Args:
         model: The module to save. If it is wrapped by DDP or `torch.compile`, the state contains
             the inner module. Under DDP, still pass the wrapper, because each node can then store
-            the tensors that are identical on all ranks only once.
-        optimizer: The optimizer of this model, or several of them.
+            the tensors that are identical on all ranks only once. With pipeline parallelism, pass
+            the list of this rank's model parts. Their entries are merged under the names that they
+            have in their parts, so each layer needs a name that no other stage uses.
+        optimizer: The optimizer of this model, or several of them, such as one for each part.
         scheduler, loader: The learning rate scheduler and the data loader. Each can be any object
             that has `state_dict` and `load_state_dict`. torchdata's `StatefulDataLoader` is such an
             object, so its position in the data is restored too.
@@ -54,8 +57,11 @@ def training_state(
             `ema=`, or plain values.
 
     Raises:
-        InvalidError: An optimizer has parameters that the model does not have.
+        InvalidError: An optimizer has parameters that the model does not have, or two parts use the
+            same name for different tensors.
     """
+    if isinstance(model, Sequence) and not isinstance(model, torch.nn.Module):
+        model = _joined(model)
     _ddp.note(model, unwrapped(model))
     model = unwrapped(model)
     given_as: Any = optimizer
@@ -75,6 +81,18 @@ def training_state(
             raise InvalidError(f"{name}: the state already has this name, choose another one")
         state[name] = value
     return state
+
+
+def _joined(parts: Sequence[Any]) -> Parts:
+    if not parts:
+        raise InvalidError("the model's list of parts is empty: pass the modules of this rank")
+    for index, part in enumerate(parts):
+        if not isinstance(part, torch.nn.Module):
+            raise InvalidError(
+                f"part {index} of the model is a {type(part).__name__}: pass modules, such as the "
+                "`submod` of each pipeline stage"
+            )
+    return Parts([unwrapped(part) for part in parts])
 
 
 def _is_container(optimizer: Any) -> bool:
@@ -112,6 +130,7 @@ class OptimizerState(NamedOptimizer):
     def __init__(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
         super().__init__(optimizer, [])
         self._model = model
+        self.is_of_stage = isinstance(model, Parts)
         #: The parameters that `_names` was made for.
         self._params: list[list[Any]] = []
         self.names()
