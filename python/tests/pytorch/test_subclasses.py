@@ -255,7 +255,9 @@ def test_optimizer_that_cannot_show_its_moments_is_refused_before_any_change(run
     resumed = Job("4-bit moments", 1, mesh)
     resumed.optimizer.block_size = None
     before = fingerprint(local_parts(resumed.model[0].weight))
-    with pytest.raises(tierkeep.MismatchError, match="exp_avg: cannot be resharded, because the op"):
+    with pytest.raises(
+        tierkeep.MismatchError, match="exp_avg: cannot be resharded, because the op"
+    ):
         resumed.load("objects", run)
     assert fingerprint(local_parts(resumed.model[0].weight)) == before
 
@@ -281,6 +283,20 @@ def test_other_readers_get_plain_tensors(run, mesh, tmp_path):
         with tierkeep.Checkpointer(f"{run}-{number}", init_from=source) as ckpt:
             ckpt.restore(tuned.state("objects"))
         assert tuned.model[0].weight.to_local()._tensor.equal(weight)
+
+
+def test_init_from_quantizes_plain_weights_as_dcp_does(run, mesh, tmp_path):
+    weights = {"0.weight": torch.linspace(-1, 1, 128 * 64).view(128, 64)}
+    torch.save(weights, tmp_path / "weights.pt")
+    dcp.save(weights, checkpoint_id=tmp_path / "native")
+    ours, theirs = Job("int8", 0, mesh), Job("int8", 1, mesh)
+    torch.manual_seed(0)  # The class rounds at random.
+    dcp.load(theirs.model.state_dict(), checkpoint_id=tmp_path / "native")
+    torch.manual_seed(0)
+    with tierkeep.Checkpointer(run, init_from=tmp_path / "weights.pt") as ckpt:
+        ckpt.restore(ours.state("objects"))
+    parts = [fingerprint(local_parts(one.model[0].weight)) for one in (ours, theirs)]
+    assert parts[0] == parts[1]
 
 
 def test_checks_see_the_parts(mesh):

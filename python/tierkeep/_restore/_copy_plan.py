@@ -59,6 +59,8 @@ class CopyPlan:
         #: The paths of the live tensors that `fits` has accepted, and those of another shape.
         self.fitting: list[Keys] = []
         self.misfits: list[Keys] = []
+        #: Whether `_sharded_subclasses` has planned a tensor, which need not be in `targets`.
+        self.has_subclasses = False
         #: A tensor of another shape keeps its values, and is no error.
         self.keeps_misfits = False
         #: Whether `into_plain` may be used. It bypasses `fitting` and `Builder.matched`.

@@ -86,7 +86,8 @@ def planned(context: Context, saved: Any, live: Any, keys: Keys, *, in_place: bo
     except InvalidError as error:
         raise InvalidError(f"cannot restore {place(keys)}: {error}") from None
     context.copies.fitting.append(keys)
-    context.builder.matched[keys] = place(keys)
+    context.copies.has_subclasses = True
+    context.builder.matched[keys] = getattr(saved, "name", place(keys))
     if box is None:
         empty = _sharded.empty_plain_like(like, like.dtype) if is_new else like
         return lambda: empty

@@ -68,8 +68,8 @@ def look(tensor: Any) -> Sharded | None:
         what = f"its shard is a {type(box.local).__module__}.{type(box.local).__qualname__}"
         if _subclasses.has_parts(box.local):
             raise HasPartsError(
-                f"{what}, which consists of several parts. Only a restore of its own checkpoints "
-                "can fill it: load other weights before you quantize the model"
+                f"{what}, which consists of several parts. This source cannot fill it: load the "
+                "weights before you quantize the model"
             )
         raise InvalidError(
             f"{what}, which tierkeep cannot take apart: define __tensor_flatten__ and "

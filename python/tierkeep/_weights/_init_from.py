@@ -294,7 +294,7 @@ class _Filling:
         if self._frozen and self._request.strict:  # Also under a trainer.
             raise frozen_error(self._frozen)
         has_tensors = copies.targets or copies.on_device or copies.arrays or copies.casts
-        if not (has_tensors or skipped or self._has_base):
+        if not (has_tensors or copies.has_subclasses or skipped or self._has_base):
             raise _nothing(self._source, self._weights)
         for paths, error_for in (
             (skipped, _unsupported),

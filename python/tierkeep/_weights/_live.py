@@ -10,7 +10,7 @@ from tierkeep import _jax
 from tierkeep._restore._copy_plan import facts_of
 from tierkeep._restore._loads import Stage
 from tierkeep._restore._objects import stage_of
-from tierkeep._state import _nnx, _tree, _types
+from tierkeep._state import _nnx, _sharded, _subclasses, _tree, _types
 from tierkeep._state._paths import Keys
 from tierkeep._state._tree import is_object, is_tensor
 from tierkeep._torch import _modules, _tensors
@@ -137,7 +137,8 @@ def replaced(live: Any, new: Mapping[Keys, Any], seen: dict[int, Any]) -> Any:
 
 def identity(live: Any, keys: Keys) -> Hashable:
     """A value that is equal for tied tensors, also if `state_dict` has detached them."""
-    if not _tensors.is_lazy(live) and not _jax.is_array(live):
+    has_parts = _subclasses.has_parts(_sharded.local_of(live))
+    if not _tensors.is_lazy(live) and not _jax.is_array(live) and not has_parts:
         facts = facts_of(live, keys)
         parts = [box.local for box in facts["sharded"].boxes] if "sharded" in facts else [live]
         of_parts = [facts_of(part, keys) for part in parts]
