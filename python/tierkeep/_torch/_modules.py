@@ -9,6 +9,7 @@ import sys
 from typing import Any, NamedTuple
 
 from tierkeep._notes import add_note
+from tierkeep._state import _sharded
 from tierkeep._state._types import torch_if_imported
 from tierkeep._torch import _wrappers
 
@@ -58,8 +59,10 @@ class CustomCode(NamedTuple):
 
 def custom_code(module: Any) -> CustomCode:
     """Finds the hooks and overridden methods of a module and its layers."""
-    loaders = [""] if _overrides(module, "load_state_dict") else []
-    is_plain, saves = not loaders and not _overrides(module, "state_dict"), False
+    roots = getattr(module, "tierkeep_parts", [module])
+    loaders = [""] if any(_overrides(root, "load_state_dict") for root in roots) else []
+    is_plain = not loaders and not any(_overrides(root, "state_dict") for root in roots)
+    saves = False
     for path, part in module.named_modules(remove_duplicate=False):
         members = vars(part)
         if _is_plain_class(part.__class__) and not any(map(members.get, _HOOKS + _METHODS)):
@@ -108,7 +111,7 @@ def saves_copies(module: Any, state: dict[str, Any]) -> bool:
 def _memory(tensor: Any) -> Any:
     if not hasattr(tensor, "data_ptr"):
         return None
-    local = getattr(tensor, "_local_tensor", tensor)
+    local = _sharded.local_of(tensor)
     return local.data_ptr(), local.dtype, local.shape, local.stride()
 
 
