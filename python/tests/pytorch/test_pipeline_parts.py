@@ -79,10 +79,11 @@ def test_parts_resume_exactly_with_any_split(run, split, has_one_optimizer):
 @pytest.mark.long
 def test_stages_move_between_ranks(run):
     interleaved = [[[0], [2]], [[1], [3]]]
-    splits = [interleaved, interleaved, [[[0, 1]], [[3], [2]]], [[[0, 1], [2, 3]]], interleaved]
+    splits = [interleaved, interleaved, [[[0, 1]], [[3], [2]]], [[[0, 1, 2], [3]]], interleaved]
     for number, of_ranks in enumerate(splits):
         arguments = json.dumps([str(run), of_ranks, 2 * number, 2 * number + 2])
-        job(__file__, arguments, world=len(of_ranks))
+        _, log = job(__file__, arguments, world=len(of_ranks))
+        assert "differed between the ranks" not in log
 
 
 def test_names_are_those_of_get_model_state_dict(run):

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from tierkeep import _advice
-from tierkeep._restore import _merge
+from tierkeep._restore import _merge, _stages
 from tierkeep._restore._builder import Key, empty, key_of
 from tierkeep._restore._context import Context, Job
 from tierkeep._restore._differences import some
@@ -116,6 +116,8 @@ def compare_ranks(
         for keys, is_extra in _differing(ours, _named_tree(other, context.job), (), tensors):
             if not context.include.covers(keys) or context.exclude.covers(keys):
                 continue
+            if is_extra and roles.is_in_stage_optimizers(keys):
+                continue  # These are found by name, and the model reports a layer that is lost.
             role = roles.of(keys)
             if not is_extra:
                 paths[role][place(keys)] = None
@@ -175,6 +177,7 @@ class _Roles:
         self._objects = dict(_tree.leaves(state, tensors=False))
         self._params: dict[Keys, set[str]] = {}
         self._optimizers: set[Keys] = set()
+        self._state = state
         # The Trainer's log has each rank's timings, and its sums are only for the next row.
         is_trainer = "tierkeep.transformers" in sys.modules
         self._of_trainer = {("trainer", "state"), ("trainer", "sums")} if is_trainer else set()
@@ -193,6 +196,11 @@ class _Roles:
     def is_in_model(self, keys: Keys) -> bool:
         """Whether the path is inside a module or an optimizer."""
         return (owner := self._owner(keys)) in self._params or owner in self._optimizers
+
+    def is_in_stage_optimizers(self, keys: Keys) -> bool:
+        """Whether the path is inside the optimizers of a pipeline's stages."""
+        parents = (_tree.at(self._state, keys[:end]) for end in range(len(keys)))
+        return any(map(_stages.are_of_stages, parents))
 
     def of(self, keys: Keys) -> str:
         """`weight`: a parameter or a moment. `mapped`: the restore adapts it. Else `value`."""

@@ -14,11 +14,17 @@ from tierkeep._torch import _optimizers
 from tierkeep._torch._named_optimizer import NamedOptimizer
 
 
+def are_of_stages(live: Any) -> bool:
+    """Whether `live` is the optimizer of a pipeline's stages, or a list of such optimizers."""
+    lives = live if type(live) is list else [live]
+    return bool(lives) and all(isinstance(one, NamedOptimizer) and one.is_of_stage for one in lives)
+
+
 def regrouped(saved: Any, live: Any) -> Any:
     """`saved` with one optimizer for each in `live`, if these are the optimizers of stages."""
-    lives = live if type(live) is list else [live]
-    if not lives or not all(isinstance(one, NamedOptimizer) and one.is_of_stage for one in lives):
+    if not are_of_stages(live):
         return saved
+    lives = live if type(live) is list else [live]
     trees = [_tree_of(one) for one in (saved if type(saved) is list else [saved])]
     if not all(map(_is_named, trees)):
         return saved
