@@ -69,6 +69,7 @@ long-rust: system-tools
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SCENARIO=retention SEEDS=2000
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SCENARIO=speeds SEEDS=500
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SCENARIO=tiers SEEDS=500
+	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SCENARIO=replicas SEEDS=100
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SCENARIO=status SEEDS=500
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim NODES=1000 SEEDS=3
 
@@ -87,6 +88,7 @@ SIM_TEST_requeue := follows_the_resume_policy
 SIM_TEST_retention := that_retention_keeps
 SIM_TEST_speeds := at_their_own_speeds
 SIM_TEST_tiers := with_one_more_tier
+SIM_TEST_replicas := for_slow_disk_replicas whose_replicas_are_slow
 SIM_TEST_status := can_really_be_resumed
 SIM_TEST = $(if $(NODES),a_large_job,$(or $(SIM_TEST_$(or $(SCENARIO),faults)),$(SCENARIO)))
 
