@@ -157,11 +157,15 @@ def _save(
     return result
 
 
-def _close(theirs: Any, original: Callable[..., None]) -> None:
+def _close(
+    theirs: Any, original: Callable[..., None], is_exiting: Callable[[], bool] = sys.is_finalizing
+) -> None:
+    """`__del__` calls this too, even after Python has closed the run and emptied this module."""
     try:
         original(theirs)
     finally:
-        if (manager := vars(theirs).get("tierkeep")) is not None:
+        manager = vars(theirs).get("tierkeep")
+        if manager is not None and not is_exiting():
             run.leave(manager)
 
 

@@ -1,11 +1,13 @@
 """Unusual jobs with torchtitan's manager, in one process. Needs build/tools/torchtitan."""
 
 import os
+import subprocess
 import textwrap
 
 import processes
 import pytest
 from comparison.managers.starts import SERVERS
+from repository import ROOT
 
 import tierkeep
 
@@ -105,3 +107,12 @@ def test_changed_manager_is_refused_before_training(start, run, change):
     start("train(1)")
     assert not start(f"{change}\ntrain(3)", error="cannot attach to this release of torchtitan")
     assert tierkeep.latest_step(run) == 1
+
+
+def test_manager_that_lives_until_the_interpreter_ends_prints_no_traceback(run, tmp_path):
+    """Its `__del__` closes it once more, after Python has emptied the modules."""
+    script = f"{SCRIPT}    return manager\nmanager = train(1)"
+    command = [ROOT / "build/tools/torchtitan/bin/python", "-c", script, run, tmp_path / "titan"]
+    variables = os.environ | SERVERS["torchtitan"].variables | {"GLOO_SOCKET_IFNAME": "lo"}
+    job = subprocess.run(command, env=variables, capture_output=True, text=True, check=True)
+    assert "Traceback" not in job.stderr
