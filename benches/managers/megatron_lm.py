@@ -1,4 +1,4 @@
-"""Measures a save and a resume of the real Megatron-LM on one CPU rank. ../README.md has the method.
+"""Measures a save and a resume of Megatron-LM on one CPU rank. ../README.md has the method.
 
 It starts itself in build/tools/megatron for each job.
 """
@@ -87,7 +87,8 @@ def job(is_attached: bool, flags: list[str]) -> None:
 
 def start(folder: Path, ram: str, way: str, hidden: int) -> Any:
     variables = os.environ | {
-        "PYTHONPATH": f"{ROOT}/python/tests/labs/tools:{folder}/package", "PYTHONWARNINGS": "ignore",
+        "PYTHONPATH": f"{ROOT}/python/tests/labs/tools:{folder}/package",
+        "PYTHONWARNINGS": "ignore",
         "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0", "RANK": "0", "WORLD_SIZE": "1",
         "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", "TIERKEEP_RAM_DIR": ram,
         "TIERKEEP_STATE_DIR": f"{folder}/state",

@@ -179,7 +179,8 @@ def forward(*_, **__):
 training.setup_model_and_optimizer = set_up_and_find_weight
 flags = f'''
     --train-iters {TOTAL} --save out --load out --save-interval 1000000 --use-distributed-optimizer
-    --lr 1 --adam-beta1 0 --adam-beta2 0 --weight-decay 0 --lr-decay-style constant --lr-decay-iters 1
+    --lr 1 --adam-beta1 0 --adam-beta2 0 --weight-decay 0 --lr-decay-style constant
+    --lr-decay-iters 1
     --override-opt-param-scheduler --no-check-for-nan-in-loss-and-grad --clip-grad 0 --num-layers 1
     --hidden-size 8 --num-attention-heads 1 --vocab-size 8 --seq-length 4
     --max-position-embeddings 4 --micro-batch-size 1

@@ -1,4 +1,4 @@
-"""A fork server for jobs of Megatron-LM, in the environment that `make test-pretraining` installs."""
+"""A fork server for Megatron-LM, in the environment that `make test-pretraining` installs."""
 
 import functools
 

@@ -188,9 +188,9 @@ class _Trainer:
             with contextlib.suppress(_OtherShardsError):
                 return self._load_ours(opened, found, load)
             raise InvalidError(
-                f"--ckpt-step {step} names a step that only tierkeep has, and the job that saved it "
-                f"had other shards ({_markers.at(found.tree, _markers.MEGATRON, 'layout')}): start that job "
-                "with --ckpt-convert-format torch_dist to get the step in Megatron's own format"
+                f"--ckpt-step {step} names a step that only tierkeep has, and the job that saved "
+                f"it had other shards ({_layout_of(found)}): start that job with "
+                "--ckpt-convert-format torch_dist to get the step in Megatron's own format"
             )
         if opened.shown(self.manager) is not None:
             with contextlib.suppress(_OtherShardsError):
@@ -208,14 +208,14 @@ class _Trainer:
         opened.warn(
             f"the job {start}, because its ranks hold other shards than those that saved step "
             f"{found.step}. The parallelism or the model has changed. That step was saved with "
-            f"{_markers.at(found.tree, _markers.MEGATRON, 'layout')}. To keep it next time, let Megatron save "
-            "before you change the job, for example with --exit-interval 1"
+            f"{_layout_of(found)}. To keep it next time, let Megatron save before you change the "
+            "job, for example with --exit-interval 1"
         )
 
     def _load_ours(self, opened: run.Run, found: Found, load: Callable[..., Any]) -> Any:
         """Raises `_OtherShardsError` before anything has changed."""
         state = self._state
-        if _markers.at(found.tree, _markers.MEGATRON, "layout") != self._layout():
+        if _layout_of(found) != self._layout():
             raise _OtherShardsError
         ours = driver(opened.ckpt)
         saved = {state.OBJECTS: b""}
@@ -253,7 +253,7 @@ class _Trainer:
         opened = run.of(self.manager)
         if opened is None:
             return decide_exit(**arguments)
-        step = arguments["iteration"]
+        step: int = arguments["iteration"]
         state = functools.partial(self._capture, arguments)
         if step >= self._config.train.train_iters:
             exits = decide_exit(**arguments)
@@ -338,6 +338,10 @@ def _fill(ours: Driver, found: Found, entry: str, groups: list[dict[str, Any]]) 
     for group in others:
         paths = [glob.escape(join_path((entry, name))) for name in group]
         ours.fill_part(found, {entry: group}, paths)
+
+
+def _layout_of(found: Found) -> Any:
+    return _markers.at(found.tree, _markers.MEGATRON, "layout")
 
 
 def _names_in(found: Found, entry: str) -> set[str]:

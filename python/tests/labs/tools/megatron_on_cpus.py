@@ -19,15 +19,20 @@ vars(torch.jit).setdefault("script", lambda function: function)
 from megatron.core import safe_globals  # noqa: E402
 from megatron.core.optimizer.distrib_optimizer import DistributedOptimizer  # noqa: E402
 from megatron.core.tensor_parallel import random  # noqa: E402
-from megatron.training import argument_utils, arguments, global_vars, initialize  # noqa: E402
-from megatron.training import training  # noqa: E402
+from megatron.training import (  # noqa: E402
+    argument_utils,
+    arguments,
+    global_vars,
+    initialize,
+    training,
+)
 
 #: What Megatron needs to run without its fused kernels, its data sets and an evaluation.
 FLAGS = """
     --tokenizer-type NullTokenizer --transformer-impl local --distributed-backend gloo
-    --use-cpu-initialization --no-masked-softmax-fusion --no-bias-gelu-fusion --no-bias-swiglu-fusion
+    --use-cpu-initialization --no-masked-softmax-fusion --no-bias-gelu-fusion
     --no-bias-dropout-fusion --no-gradient-accumulation-fusion --no-persist-layer-norm
-    --no-rope-fusion --eval-iters 0 --eval-interval 1000000 --num-workers 0
+    --no-bias-swiglu-fusion --no-rope-fusion --eval-iters 0 --eval-interval 1000000 --num-workers 0
 """.split()  # noqa: SIM905
 
 _CREATORS = ("tensor", "as_tensor", "zeros", "ones", "empty", "full", "arange", "rand", "randn")
