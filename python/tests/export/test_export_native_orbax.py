@@ -92,7 +92,7 @@ def test_manager_with_one_item_restores_the_export(run, tmp_path, detach):
     with ocp.CheckpointManager(tmp_path / "own") as manager:
         manager.save(3, args=args.StandardSave(state(3)))
     detach()
-    folder = exported(run, *NATIVE)
+    folder = exported(run, *NATIVE, name="new/checkpoints")
     with ocp.CheckpointManager(folder) as manager:
         assert manager.latest_step() == 3
         assert_same(manager.restore(3, args=args.StandardRestore(state(0))), state(3))

@@ -100,7 +100,7 @@ def _write(task: dict[str, Any]) -> None:
 def _staged(to: Path) -> Iterator[Path]:
     """A folder whose content moves to `to` when all of it is written. Nothing is replaced."""
     is_new = not to.is_dir()
-    to.mkdir(exist_ok=True)
+    to.mkdir(parents=True, exist_ok=True)
     try:
         with tempfile.TemporaryDirectory(prefix=".tierkeep-", dir=to) as name:
             folder = Path(name).absolute()
