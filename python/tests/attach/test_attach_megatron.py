@@ -143,6 +143,14 @@ def test_newer_step_of_megatron_wins(start, assert_continues):
     assert_continues(start(flags), 16)
 
 
+def test_newer_step_without_an_optimizer_is_loaded_as_without_tierkeep(start):
+    flags = "--no-save-optim --no-save-rng --no-load-optim --no-load-rng"
+    start(flags, at=13, every=7)
+    expected = start(flags, at=12, launcher=None).losses
+    result = start(flags, at=12, every=7)
+    assert result.losses == expected and list(expected) == [11, 12], result.log
+
+
 def test_requested_step_wins_and_the_run_continues_from_it(start, assert_continues, monkeypatch):
     monkeypatch.setenv("TIERKEEP_KEEP_EVERY", "7")
     start(at=23)

@@ -198,7 +198,11 @@ class _Trainer:
             self._warn_of_other_shards(opened, newest)
         if self.manager.newest_native() is None:
             return load()
-        return load(load_dir=self._folder, ckpt_step=None, **_RESUME)
+        # Megatron fails if it has to load what the job does not save.
+        settings = self._config.checkpoint
+        saved = {"load_optim": settings.save_optim, "load_rng": settings.save_rng}
+        resume = _RESUME | {name: None for name, is_saved in saved.items() if not is_saved}
+        return load(load_dir=self._folder, ckpt_step=None, **resume)
 
     def _warn_of_other_shards(self, opened: run.Run, found: Found) -> None:
         native = self.manager.newest_native()
