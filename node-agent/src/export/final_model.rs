@@ -51,6 +51,13 @@ pub(super) fn report(export: &Export<'_>, reader: &Reader) {
              older than the exported ones: start the job again, which puts that file back"
         ));
     }
+    if at(&tree, "tierkeep:megatron").is_some() {
+        print_line(&format!(
+            "warning: these are the shards of Megatron-LM, and only Megatron can make a model of them: \
+             start the job under tierkeep with --ckpt-step {step} --ckpt-convert-format torch_dist \
+             --ckpt-convert-save FOLDER"
+        ));
+    }
     let has_weights = |path: &&str| at(&tree, path).is_some_and(|it| !matches!(it, Value::None));
     if let Some(other) = REPLACED.into_iter().find(has_weights)
         && !args.prefix.as_ref().is_some_and(|prefix| prefix.starts_with(other))

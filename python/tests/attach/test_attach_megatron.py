@@ -194,6 +194,9 @@ def test_any_step_can_be_written_in_the_format_of_megatron(start, assert_continu
     refusal = subprocess.run(export, cwd=start.folder, capture_output=True, text=True).stderr
     advice = re.search(r"the job under tierkeep with (.*) FOLDER", refusal)
     assert advice, refusal
+    export = [COMMAND, "export", start.run, "--to", "weights.pt"]
+    warning = subprocess.run(export, cwd=start.folder, capture_output=True, text=True).stderr
+    assert advice[0] in warning
     result = start(f"{advice[1]} converted")
     assert (result.code, result.losses) == (0, {}), result.log
     assert_continues(start("--load converted/torch_dist --save other", launcher=None), 13)
