@@ -326,9 +326,20 @@ impl Planner<'_> {
         is_stopping || (self.is_disk_behind() && may_hold_slots)
     }
 
-    /// Whether the upload of `step` reads its slot while the disk is behind.
+    /// The step that the disk should have sealed by the time that `step` is complete.
+    pub(super) fn overdue_at(self, step: u64) -> Option<u64> {
+        let ledger = self.ledger;
+        let is_due = |before: &u64| {
+            *before < step && Some(*before) > ledger.start.parent && self.is_scheduled(*before)
+        };
+        ledger.in_ram.filter(is_due).or(ledger.overdue)
+    }
+
+    /// Whether the upload of `step` reads its slot while the disk is behind. A rank may learn of the leader's
+    /// choice before it learns that `step` is complete.
     pub(super) fn overtakes_disk(self, step: u64) -> bool {
-        self.ledger.bucket.source(step) == Source::Slot && self.is_disk_behind()
+        let is_behind = self.overdue_at(step) > self.ledger.disk.sealed;
+        self.ledger.bucket.source(step) == Source::Slot && is_behind
     }
 
     /// Whether a slow disk delays the uploads.

@@ -157,13 +157,8 @@ impl Ledger {
     }
 
     fn note_in_ram(&mut self, step: u64) {
-        if let Some(before) = self.in_ram.replace(step)
-            && before < step
-            && Some(before) > self.start.parent
-            && self.plan().is_scheduled(before)
-        {
-            self.overdue = Some(before);
-        }
+        self.overdue = self.plan().overdue_at(step);
+        self.in_ram = Some(step);
     }
 
     fn set_draining(&mut self, is_draining: bool) {

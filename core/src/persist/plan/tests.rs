@@ -69,6 +69,15 @@ fn job_that_exits_uploads_the_kept_steps_that_its_disk_lacks() {
 }
 
 #[test]
+fn upload_overtakes_the_disk_before_the_rank_knows_that_its_step_is_complete() {
+    let mut ledger = ledger(config(1, 7));
+    for event in [Event::InRam(3), Event::Began(Level::Object, 4)] {
+        ledger.apply(event);
+    }
+    assert!(ledger.plan().overtakes_disk(4));
+}
+
+#[test]
 fn step_of_a_stop_goes_before_a_save_that_follows_it() {
     let mut ledger = ledger(config(1, 4));
     ledger.start.is_embedded = true;
