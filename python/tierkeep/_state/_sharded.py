@@ -41,11 +41,12 @@ class Sharded(NamedTuple):
 class Pieces:
     """A sharded tensor that `tierkeep.torch` puts together from boxes of this rank."""
 
+    #: See `Sharded.ranks`.
+    ranks: tuple[int, ...] = ()
+
     def __init__(self, shape: tuple[int, ...], dtype: Any) -> None:
         self.shape, self.dtype = shape, dtype
         self.boxes: list[Box] = []
-        #: See `Sharded.ranks`.
-        self.ranks: tuple[int, ...] = ()
 
     def __create_chunk_list__(self) -> list[Any]:
         raise NotImplementedError("only tierkeep saves these")
