@@ -21,7 +21,8 @@ from test_code_blocks import find_blocks
 
 pytestmark = pytest.mark.slow
 
-GUIDES = sorted((ROOT / "docs" / "guides").glob("*.md"))
+#: Megatron's trainer needs a GPU or the lab's stand-ins, so its guide has no command to run here.
+GUIDES = sorted(it for it in (ROOT / "docs" / "guides").glob("*.md") if it.stem != "megatron")
 #: These import a framework, or start new interpreters with PyTorch.
 SLOW = {
     "convert",
