@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+import types
 from pathlib import Path
 
 import pytest
@@ -335,6 +336,22 @@ class Scaled(Closed):
     @staticmethod
     def __tensor_unflatten__(tensors, scale, size, stride):
         return Scaled(tensors["inner"], scale)
+
+
+class ScaledInObject(Closed):
+    def __tensor_flatten__(self):
+        return ["inner"], types.SimpleNamespace(scale=self.scale)
+
+    @staticmethod
+    def __tensor_unflatten__(tensors, settings, size, stride):
+        return ScaledInObject(tensors["inner"], settings.scale)
+
+
+def test_number_inside_an_unknown_object_is_not_dropped(run, mesh):
+    state = {"w": DTensor.from_local(ScaledInObject(torch.ones(4), 3.0), mesh, [Shard(0)])}
+    refused = pytest.raises(tierkeep.InvalidError, match="SimpleNamespace")
+    with tierkeep.Checkpointer(run) as ckpt, refused:
+        ckpt.save(1, state)
 
 
 def test_subclass_that_cannot_be_taken_apart_is_refused_before_the_first_step(run, mesh):

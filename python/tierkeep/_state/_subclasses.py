@@ -9,6 +9,7 @@ This module never imports torch: a script that has such a tensor has imported it
 from __future__ import annotations
 
 import dataclasses
+import enum
 import importlib
 import sys
 from collections.abc import Callable
@@ -75,7 +76,7 @@ def _only_part(tensor: Any) -> Any:
         detached = tensor.detach()
         if type(detached) is type(tensor):
             parts, context = flattened(detached)
-    if len(parts) != 1 or _has_numbers(context):
+    if len(parts) != 1 or _may_have_numbers(context):
         return None
     return next(iter(parts.values()))
 
@@ -86,12 +87,14 @@ def _has_same_form(part: Any, tensor: Any) -> bool:
     return bool(part.shape == tensor.shape and part.dtype == tensor.dtype)
 
 
-def _has_numbers(context: Any) -> bool:
-    """A number, such as a scale, may belong to the values. Flags and enums are settings."""
+def _may_have_numbers(context: Any) -> bool:
+    """A number, such as a scale, may belong to the values, and an unknown object may hold one."""
     if dataclasses.is_dataclass(context) and not isinstance(context, type):
         context = [getattr(context, field.name) for field in dataclasses.fields(context)]
     if isinstance(context, dict):
         context = list(context.values())
     if isinstance(context, list | tuple):
-        return any(map(_has_numbers, context))
-    return type(context) in (int, float, complex) or hasattr(context, "shape")
+        return any(map(_may_have_numbers, context))
+    torch = sys.modules["torch"]
+    settings = (type(None), bool, str, enum.Enum, torch.dtype, torch.device)
+    return not isinstance(context, settings)
