@@ -24,6 +24,8 @@ NAMES = (
     "latest_step",
     "steps",
     "StepInfo",
+    "remove",
+    "Removed",
     "Progress",
     "progress.bar",
     "Event",

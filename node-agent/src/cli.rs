@@ -125,21 +125,32 @@ Examples:
     ///
     /// Unless you pass --keep-last, this command deletes no complete checkpoint that the job could resume
     /// from. It never deletes the newest checkpoint, a pinned one, or one that a running job is writing.
+    /// To delete all checkpoints of a run, use `tierkeep rm`.
     #[command(after_help = "Example: tierkeep gc ckpt/gpt --keep-last 3 --dry-run")]
     Gc(Gc),
-    /// Remove a run from the memory and the disks of all nodes, pinned steps included
+    /// Delete a run from memory, from disk and from its bucket, so that the next start begins at step 0
     ///
-    /// The command refuses to remove a run that a job is using. It reaches other nodes through this node's
-    /// agent, so without an agent it deletes only the files on this node. A node that is offline deletes its
-    /// files when it returns. Checkpoints in a bucket are not deleted. To make a run in a bucket start over,
-    /// use `tierkeep reset`.
-    #[command(after_help = "Example: tierkeep rm /nvme/ckpt/gpt --dry-run")]
+    /// All checkpoints are deleted, including the pinned ones, and so are the results that `tierkeep run` has
+    /// stored. Your own files and other runs below the same path stay. The command refuses to remove a run
+    /// that a job is using. If it is interrupted, run it again.
+    ///
+    /// On a terminal, the command shows what it will delete, and asks. Without a terminal, it deletes a run
+    /// in a folder at once, but it deletes a bucket's objects only if you pass --yes.
+    ///
+    /// The command reaches other nodes through this node's agent, so without an agent it deletes only the
+    /// files on this node. A node that is offline deletes its files when it returns.
+    #[command(after_help = "\
+Examples:
+  tierkeep rm /nvme/ckpt/gpt --dry-run
+  tierkeep rm s3://bucket/gpt --yes")]
     Rm(Rm),
-    /// Make the next start of a run in a bucket begin at step 0
+    /// Make the next start of a run in a bucket begin at step 0, but keep its old checkpoints
+    ///
+    /// To start over and delete the old checkpoints, use `tierkeep rm` instead.
     ///
     /// Stop the job before you run this command. If your trainer writes checkpoints to an output folder of
-    /// its own, delete that folder too. The old checkpoints stay in the bucket until you run
-    /// `tierkeep gc --abandoned`.
+    /// its own, delete that folder too. After the job has saved a new checkpoint, `tierkeep gc --abandoned`
+    /// deletes the old ones.
     #[command(after_help = "Example: tierkeep reset s3://bucket/gpt")]
     Reset(Reset),
     /// Run this node's agent, which replicates checkpoints and finishes saves if a training process dies
@@ -552,7 +563,8 @@ pub(crate) struct Gc {
     /// finish, as in 10m [default: TIERKEEP_OBJECT_GRACE_S, else 5m]
     #[arg(long, value_name = "TIME", value_parser = time)]
     pub(crate) grace: Option<std::time::Duration>,
-    /// Also delete steps that the run abandoned by a rollback or `fresh=True`
+    /// Also delete steps that the run abandoned by a rollback, `fresh=True` or `tierkeep reset`. If the run
+    /// has started over, they stay until it has a new checkpoint
     #[arg(long)]
     pub(crate) abandoned: bool,
     /// Delete even if half or more of the run's nodes do not answer. With --keep-last, this also deletes
@@ -567,13 +579,21 @@ pub(crate) struct Gc {
 
 #[derive(Debug, Args)]
 pub(crate) struct Rm {
-    /// The run, as the job passes it to Checkpointer
+    /// The run's folder or bucket URL, as the job passes it to Checkpointer
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
-    /// Only show which nodes have the run
+    /// For a run in a bucket: the directory that the job passes as --disk or `disk=` [default: the one that
+    /// the run has recorded]
+    #[arg(long, value_name = "DIR")]
+    pub(crate) disk: Option<PathBuf>,
+    /// Do not ask. Without a terminal, a bucket's objects are deleted only with this flag
+    #[arg(long)]
+    pub(crate) yes: bool,
+    /// Show what would be deleted, and delete nothing
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Remove the run even if none of the nodes on which it last trained answers
+    /// Remove the run even if none of the nodes on which it last trained answers. If the bucket has only
+    /// the record of an earlier removal, delete that record
     #[arg(long)]
     pub(crate) force: bool,
 }

@@ -59,7 +59,7 @@ mod _tierkeep {
         },
         places::{
             folder_of, is_supported, is_url, parse_address, parse_boolean, parse_local, parse_path,
-            remove_rehearsal, size_in_bytes, size_in_words,
+            remove_rehearsal, remove_run, size_in_bytes, size_in_words,
         },
         process::{
             end_by_signal, force_kernel, ignore_signal_unless_from, replace_exit_code,

@@ -4,6 +4,7 @@ use std::{ffi::OsString, path::PathBuf};
 
 use pyo3::prelude::*;
 use tierkeep::{
+    agent::client::reader::{Access, RemovalRequest},
     config,
     tier::{
         Tier,
@@ -73,6 +74,28 @@ pub(crate) fn is_supported(text: OsString) -> bool {
 #[pyfunction]
 pub(crate) fn parse_boolean(text: OsString) -> Option<bool> {
     text.to_str().and_then(parse::boolean)
+}
+
+/// Removes a run from all its tiers, as `tierkeep rm --yes` does. Returns the report as JSON.
+#[pyfunction]
+pub(crate) fn remove_run(
+    py: Python<'_>,
+    run: PathBuf,
+    disk: Option<PathBuf>,
+    ram_dir: Option<PathBuf>,
+    options: Options,
+    dry_run: bool,
+    force: bool,
+) -> PyResult<String> {
+    let mut request = RemovalRequest::default();
+    request.disk = disk;
+    request.options = options;
+    request.dry_run = dry_run;
+    request.force = force;
+    let remove = move || Access::new(None, ram_dir.as_deref()).remove_everywhere(&run, &request);
+    let report = wait::apart(py, remove)?;
+    serde_json::to_string(&report)
+        .map_err(|e| invalid(py, format!("could not describe the removal: {e}")))
 }
 
 /// Deletes the objects and unfinished uploads of a rehearsal's scratch run. Refuses any other URL.

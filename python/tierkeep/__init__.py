@@ -21,6 +21,7 @@ from tierkeep._loop.loop import Loop
 from tierkeep._rng import Rng
 from tierkeep._run._events import Event
 from tierkeep._run._load import latest_step, load, steps
+from tierkeep._run._remove import Removed, remove
 from tierkeep._tierkeep import Progress, Save
 from tierkeep._tierkeep import __version__ as __version__
 from tierkeep.errors import (
@@ -47,6 +48,7 @@ __all__ = [
     "Loop",
     "MismatchError",
     "Progress",
+    "Removed",
     "Restored",
     "Rng",
     "Save",
@@ -57,6 +59,7 @@ __all__ = [
     "latest_step",
     "load",
     "progress",
+    "remove",
     "steps",
 ]
 

@@ -57,6 +57,7 @@ __all__ = [
     "ram_room",
     "reader_for",
     "remove_rehearsal",
+    "remove_run",
     "replace_exit_code",
     "report_sigterm",
     "settings_for",
@@ -505,6 +506,16 @@ def join_path(keys: Iterable[Any]) -> str:
 
 def remove_rehearsal(url: str, options: Mapping[str, str]) -> None:
     """Deletes the scratch run of a rehearsal from its bucket."""
+
+def remove_run(
+    run: str,
+    disk: str | os.PathLike[str] | None,
+    ram_dir: str | os.PathLike[str] | None,
+    options: Mapping[str, str],
+    dry_run: bool,
+    force: bool,
+) -> str:
+    """Removes a run from all its tiers, and returns the report as JSON."""
 
 def parse_boolean(text: str) -> bool | None:
     """None if the text is not a boolean."""

@@ -32,7 +32,7 @@ pub(crate) use self::{
     claim::claim_with,
     copied::rebuild,
     load::has_records,
-    start_info::StartInfo,
+    start_info::{OtherCopies, StartInfo},
     unsynced::{Durable, is_torn, sync_start},
 };
 pub use self::{

@@ -30,9 +30,9 @@ const POLL: Duration = Duration::from_secs(1);
 const RENEWED_WITHIN: Duration = Duration::from_millis(1800);
 /// How long the end of a job waits for the deletion.
 const RELEASE_WAIT: Duration = Duration::from_millis(500);
-const SUFFIX: &str = ".live";
+pub(crate) const SUFFIX: &str = ".live";
 
-fn name_of(attempt: &AttemptRef) -> String {
+pub(crate) fn name_of(attempt: &AttemptRef) -> String {
     format!("{ATTEMPTS}/{}{SUFFIX}", attempt.dir())
 }
 

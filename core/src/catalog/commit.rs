@@ -82,7 +82,7 @@ impl TierListing {
     }
 
     /// Adds a file of the checkpoint's directory. Names must come in ascending order.
-    pub(super) fn add(&mut self, name: &str) {
+    pub(crate) fn add(&mut self, name: &str) {
         match name {
             SEAL | COMPLETE_MARK => self.sealed = true,
             TOMBSTONE => self.deleted = true,

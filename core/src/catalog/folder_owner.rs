@@ -160,6 +160,16 @@ impl Facts {
         Ok(facts)
     }
 
+    /// Whether the folder's last start has saved to this URL, so that it goes with that run. A run that
+    /// has continued without its bucket does not.
+    pub(crate) fn has_saved_to_url(&self) -> bool {
+        match self.starts.last() {
+            None => self.first == Some(UsedBucket::Ours),
+            Some((_, UsedBucket::None)) => false,
+            Some(_) => owner(self) == Owner::Ours,
+        }
+    }
+
     fn unnamed(&self) -> Vec<&AttemptRef> {
         let starts = self.starts.iter().filter(|(_, used)| *used == UsedBucket::Unnamed);
         starts.map(|(attempt, _)| attempt).collect()
@@ -252,7 +262,7 @@ impl Owner {
             Self::Mixed => Some(format!(
                 "an earlier release has used {folder} for both {url} and another URL, so each may have \
                  resumed from the other's weights. They are separate runs from now on. Check the steps \
-                 of both with `tierkeep ls`, and if necessary roll back, or use `tierkeep reset`"
+                 of both with `tierkeep ls`, and if necessary roll back, or start over with `tierkeep rm`"
             )),
             Self::OtherRun => Some(format!("{folder} has another run than {url}")),
             _ => None,

@@ -157,11 +157,11 @@ impl Bucket {
 
     /// The run's local folder if `usual` belongs to another run.
     pub(crate) fn separate_folder(&self, usual: &Path) -> PathBuf {
-        usual.with_file_name(short_name(usual) + &self.folder_suffix())
+        separate_folder(usual, &self.url)
     }
 
     pub(super) fn folder_suffix(&self) -> String {
-        format!("-{}", &sha256(self.url.as_bytes())[..16])
+        folder_suffix(&self.url)
     }
 
     /// Opens the tier. Sends no request yet.
@@ -175,6 +175,15 @@ impl Bucket {
             None => tier,
         })
     }
+}
+
+/// See [`Bucket::separate_folder`].
+pub(crate) fn separate_folder(usual: &Path, url: &str) -> PathBuf {
+    usual.with_file_name(short_name(usual) + &folder_suffix(url))
+}
+
+fn folder_suffix(url: &str) -> String {
+    format!("-{}", &sha256(url.as_bytes())[..16])
 }
 
 /// As much of a run's name as leaves room for the suffix of a separate folder.

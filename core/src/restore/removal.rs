@@ -4,7 +4,11 @@
 //!
 //! - A removal closes the [`Gate`] and then checks the ranks' locks. A rank takes its lock and then checks
 //!   the gate. So the removal is refused before it deletes anything, or the rank waits for its end.
-//! - Only files that tierkeep writes are deleted. The bucket is not touched.
+//! - Only files that tierkeep writes are deleted. The bucket is left to [`bucket`].
+//! - Steps are deleted in ascending order and before all else, so an interrupted removal does not make a job
+//!   go back to an older step or to an abandoned one.
+
+pub(crate) mod bucket;
 
 use std::{
     collections::BTreeMap,
@@ -32,13 +36,13 @@ use crate::{
 pub(crate) const HELD_MAX: Duration = Duration::from_secs(60);
 
 /// Has a lock for each removal in progress. Older agents would take one in `_locks` for that of a job.
-const GATE: &str = "_removing";
+pub(crate) const GATE: &str = "_removing";
 
 /// Names the last attempt of a removed run of which other nodes may still have parts.
 pub(crate) const MARK: &str = "_removed";
 
 /// What a run's folder has besides its steps.
-const OURS: [&str; 23] = [
+const OURS: [&str; 24] = [
     ATTEMPTS,
     BAD,
     FIRST_URL,
@@ -58,6 +62,7 @@ const OURS: [&str; 23] = [
     "_overflow",
     "_pins",
     "_probe",
+    "_ranks",
     "_replicas",
     "_roster",
     "_staging",
@@ -142,8 +147,15 @@ pub(crate) fn check_path(destination: &Path, home: &Path, ram_dir: &Path) -> Res
 
 /// The caller has closed the gate. `last` is the attempt for the [`MARK`], if one is needed.
 pub(crate) fn delete_files(home: &Path, ram_dir: &Path, last: Option<&AttemptRef>) -> Result<()> {
-    if has_run(home) {
+    let is_on_disk = has_run(home);
+    let mut steps = Vec::from_iter(entries(home).chain(entries(ram_dir)));
+    steps.retain(|(name, _)| parse_step_dir(name).is_some());
+    steps.sort();
+    if is_on_disk {
         DiskTier::reader(home).delete_all_extra()?;
+    }
+    steps.iter().try_for_each(|(_, path)| delete(path))?;
+    if is_on_disk {
         Vec::from_iter(own_files(home)).iter().try_for_each(|(_, path)| delete(path))?;
         [BAD, ATTEMPTS].iter().for_each(|dir| _ = fs::remove_dir(home.join(dir)));
     }

@@ -11,6 +11,7 @@ use tierkeep::{
         verify::{Depth, Severity, verify},
     },
     tier::TierKind,
+    util::text::shell_word,
 };
 
 use super::Context;
@@ -128,7 +129,22 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
     if plan.victims.is_empty() && plan.retired().is_empty() && uploads == 0 {
         print_line("note: there is nothing to delete");
     }
+    if args.abandoned && has_only_abandoned_steps(&reader) {
+        print_line(&format!(
+            "note: gc keeps the abandoned steps until the run has a new checkpoint. To delete the run \
+             with all its steps, run `tierkeep rm {}`",
+            shell_word(context.dest)
+        ));
+    }
     Ok(OK)
+}
+
+/// Whether the run has started over, and has not saved since.
+fn has_only_abandoned_steps(reader: &Reader) -> bool {
+    reader.survey().is_ok_and(|(mut found, _, lineage)| {
+        found.retain(|it| it.sealed() && !it.deleted());
+        !found.is_empty() && found.iter().all(|it| !lineage.contains(&it.key))
+    })
 }
 
 /// Refuses to leave only checkpoints that have a damaged copy. Their good copies may all be in RAM.

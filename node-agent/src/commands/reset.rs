@@ -1,6 +1,6 @@
 //! `tierkeep reset`: a start with `fresh=True` that saves nothing.
 //!
-//! Deleting the bucket's files would not do, because any node that still has a step would resume from it.
+//! It deletes nothing. `tierkeep rm` records the same start, and then deletes the run.
 
 use std::time::Duration;
 
@@ -39,8 +39,8 @@ pub(super) fn run(context: &mut Context<'_>, cli: &Cli, args: &Reset) -> Result<
         writeln!(context.out, "the next start of {run} begins at step 0")?;
     }
     print_line(&format!(
-        "note: delete the trainer's output folder too. The old checkpoints stay until `tierkeep gc \
-         --abandoned {run}`"
+        "note: delete the trainer's output folder too. The old checkpoints stay in the bucket. To \
+         delete them now, run `tierkeep rm {run}`"
     ));
     Ok(OK)
 }

@@ -334,7 +334,7 @@ impl Watcher<'_> {
             let attempt = self.note(LAST_ATTEMPT).and_then(|it| it.parse().ok()).unwrap_or(0);
             if self.rank.store.last_reset().is_ok_and(|reset| reset > attempt) {
                 return Err(failure(format!(
-                    "{} is from before `tierkeep reset`, and the command would resume from it: \
+                    "{} is from before `tierkeep reset` or `rm`, and the command would resume from it: \
                      delete the folder, or move it away",
                     path.display()
                 )));

@@ -60,8 +60,7 @@ impl Unsaved {
         self.has_refused = true;
         error(format_args!(
             "{name} is NOT saved, because the run is already at step {newest}: make the command \
-             resume from $TIERKEEP_RESUME_FROM, give another RUN, or start over with `tierkeep rm` \
-             (in a bucket, `tierkeep reset`)"
+             resume from $TIERKEEP_RESUME_FROM, give another RUN, or start over with `tierkeep rm`"
         ));
     }
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -62,3 +63,36 @@ def test_job_that_starts_during_rm_waits_and_begins_at_step_0(run: Path) -> None
             assert ckpt.restore({"n": 0}) is None
             ckpt.save(1, {"n": 1}).wait("disk")
     assert (removal.returncode, tierkeep.load(run)) == (0, {"n": 1})
+
+
+def test_remove_reports_what_it_has_left(run: Path) -> None:
+    for path in (run, run / "eval"):
+        with tierkeep.Checkpointer(path) as ckpt:
+            ckpt.save(1, {"n": 1}).wait("disk")
+            with pytest.raises(tierkeep.FencedError):
+                tierkeep.remove(path)
+    with pytest.raises(tierkeep.InvalidError, match="only for a run in a bucket"):
+        tierkeep.remove(run, disk=run.parent)
+    removed = tierkeep.remove(run)
+    assert (removed.steps, removed.left) == ([1], [f"{run}/eval/"])
+    assert (tierkeep.latest_step(run), tierkeep.latest_step(run / "eval")) == (None, 1)
+
+
+@pytest.mark.parametrize(("flags", "code"), [((), 1), (("--yes",), 0)])
+def test_rm_of_a_folder_asks_on_a_terminal(run: Path, flags: tuple[str, ...], code: int) -> None:
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, {"n": 1})
+    ours, theirs = os.openpty()
+    os.write(ours, b"n\n")
+    done = subprocess.run([COMMAND, "rm", run, *flags], stdin=theirs, stderr=theirs, check=False)
+    os.close(ours)
+    os.close(theirs)
+    assert (done.returncode, run.exists()) == (code, bool(code))
+
+
+def test_rehearsed_script_cannot_remove_the_real_run(
+    run: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("_TIERKEEP_REHEARSAL", "{}")
+    with pytest.raises(tierkeep.InvalidError, match="tierkeep rehearse"):
+        tierkeep.remove(run)

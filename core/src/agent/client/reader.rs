@@ -25,6 +25,8 @@ use std::{
 };
 
 pub use self::runs::{ClusterRun, Removed};
+#[doc(hidden)]
+pub use self::runs::{RemovalReport, RemovalRequest};
 use self::tunnel::Tunnel;
 use super::{Agent, default_sockets, find_agent};
 use crate::{

@@ -7,6 +7,8 @@
 //! - Records are copied between tiers and nodes as bytes, because encoding one again would drop the member.
 //! - A record of an earlier release has none, and neither has one that a summary replaces.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::{AttemptRecord, Attempts, Lineage, Parent, read, store_once};
@@ -33,6 +35,12 @@ pub(crate) struct StartInfo {
     /// The run's URL, if it has a bucket (`catalog::folder_owner`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) url: Option<String>,
+    /// With a bucket: the run's local folder, or its URL if it has none. For `tierkeep rm`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) destination: Option<String>,
+    /// This is no job, but `tierkeep rm` (`restore::removal::bucket`).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) removal: Option<OtherCopies>,
     /// The retention settings, for later starts and for `tierkeep ls`.
     pub(crate) disk_keeps: Option<Rules>,
     pub(crate) bucket_keeps: Option<Rules>,
@@ -51,6 +59,23 @@ pub(crate) struct StartInfo {
     /// The step with NaN or infinity that the run has abandoned for the parent (`catalog::resume`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) non_finite: Option<Parent>,
+}
+
+/// Where a run in a bucket may have copies in RAM or on disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct OtherCopies {
+    pub(crate) hosts: BTreeSet<String>,
+    /// The run's local folders on those hosts.
+    pub(crate) folders: BTreeSet<String>,
+    /// An earlier release has not recorded whether there is one.
+    pub(crate) has_unknown_folder: bool,
+}
+
+impl OtherCopies {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.hosts.is_empty() && !self.has_unknown_folder
+    }
 }
 
 impl StartInfo {
@@ -87,6 +112,11 @@ impl StartInfo {
         Ok(draft)
     }
 
+    /// The same under the number that `draft` has. Returns false if that number is taken.
+    pub(crate) fn create_once(&self, tier: &dyn Tier, draft: &AttemptRecord) -> Result<bool> {
+        store_once(super::Durable::Now, &[tier], draft, &self.encode(draft)?)
+    }
+
     fn encode(&self, record: &AttemptRecord) -> Result<Vec<u8>> {
         #[derive(Serialize)]
         struct StoredRecord<'a> {
@@ -117,6 +147,12 @@ impl Attempts {
 
     pub(crate) fn start_info(&self, attempt: &AttemptRef) -> Option<&StartInfo> {
         self.starts.get(attempt)
+    }
+
+    /// Whether `tierkeep rm` has written the newest record, so that the next start is that of a new run.
+    pub(crate) fn end_with_removal(&self) -> bool {
+        let newest = self.newest().and_then(|record| self.start_info(&record.attempt));
+        newest.is_some_and(|info| info.removal.is_some())
     }
 
     /// Adds to the `rules` of a tier the settings that they leave out, as the last start that had each has

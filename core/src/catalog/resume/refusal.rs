@@ -58,8 +58,8 @@ impl Refusal {
     pub(crate) fn into_error(self, path: &str, wait: Duration) -> Error {
         let of_kind = |kind, message| Error::Shared { kind, message };
         let start_over = format!(
-            "remove the run (`tierkeep rm --force {path}` on a node that has it, or `tierkeep reset` if it \
-             is in a bucket), or use {}",
+            "remove the run (`tierkeep rm --force {path}` on a node that has it; if the run is in a \
+             bucket, give its URL), or use {}",
             Remedy::Fresh
         );
         match self {

@@ -238,7 +238,7 @@ impl<'a> Decision<'a> {
         } else {
             Target::Newest
         })?;
-        if target == Target::New && newest.has_history {
+        if target == Target::New && newest.has_history && !self.facts.attempts.end_with_removal() {
             return refuse(Refusal::NotNew);
         }
         (self.head, self.plan.found) = (newest.key(), newest.clone());

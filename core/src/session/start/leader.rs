@@ -203,6 +203,8 @@ fn create_record(
     let info = StartInfo {
         job: plan.job.clone(),
         url: config.bucket.as_ref().map(|bucket| bucket.url.clone()),
+        destination: config.bucket.as_ref().and(config.destination.to_str()).map(Into::into),
+        removal: None,
         disk_keeps: Some(attempts.with_earlier(config.disk_rules(), TierKind::Disk)),
         bucket_keeps: config.bucket_rules().map(|it| attempts.with_earlier(it, TierKind::Object)),
         knew: attempts.newest_first().take(known).collect(),

@@ -8,6 +8,7 @@
 //! - From before these checks until the end, the agents let no job start. Older agents and trainers cannot
 //!   be held, so their job may interrupt a removal. That is a failure of its own, never a refusal.
 
+mod all_tiers;
 mod local_removal;
 
 use std::{
@@ -19,6 +20,7 @@ use std::{
 
 use serde::{Serialize, de::IgnoredAny};
 
+pub use self::all_tiers::{RemovalReport, RemovalRequest};
 use self::local_removal::last_nodes;
 use super::{Access, Tunnel, check_all, details_of, failures_of, refusal};
 use crate::{
