@@ -3,6 +3,7 @@
 mod agent;
 mod folder;
 mod rehearse;
+mod schedule;
 mod values;
 
 use std::{net::SocketAddr, ops::RangeInclusive, path::PathBuf, time::Duration};
@@ -15,6 +16,7 @@ pub(crate) use self::{
     agent::{AgentArgs, KEYS},
     folder::{FolderJob, Put, Reset, Run},
     rehearse::Rehearse,
+    schedule::{Every, Schedule},
     values::{Float, SelfTest, StateFormat, time},
 };
 use values::path;

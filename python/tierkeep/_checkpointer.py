@@ -34,7 +34,7 @@ from tierkeep._run._restorer import Restorer
 from tierkeep._run._saver import Policy, Saver
 from tierkeep._run._saves import Saves, disk_failures
 from tierkeep._run._session import Session
-from tierkeep._settings import _agent
+from tierkeep._settings import _agent, _ignored
 from tierkeep._settings._address import absolute, places
 from tierkeep._settings._checks import (
     at_least_one,
@@ -305,6 +305,8 @@ class Checkpointer:
         pickled = names(allow_pickle)
         found = identity.detect(rank, world_size)
         savers = identity.savers(ranks, found)
+        if found.rank == 0:
+            _ignored.warn_of_flags(launcher.flags(), arguments, has_disk=path != url)
         settings = core_settings(arguments, (path, url), found, savers, policy.busy == "skip")
         origin = None if init_from is None else absolute(os.fsdecode(init_from))
         old = None if resume_from is None else absolute(os.fsdecode(resume_from))

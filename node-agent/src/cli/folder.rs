@@ -60,12 +60,18 @@ pub(crate) struct Run {
     /// in 500:again. Without --folder, the rollback also applies a changed learning rate
     #[arg(long, value_name = "STEP", value_parser = rollback)]
     pub(crate) rollback_to: Option<String>,
+    /// Apply the optimizer's and scheduler's settings that you have changed in the script, such as the
+    /// learning rate or the schedule's length, instead of restoring the saved ones
+    #[arg(long, conflicts_with = "folder")]
+    pub(crate) apply_changes: bool,
     /// Warn if the trainer has not finished writing a checkpoint after this time
     #[arg(long, value_name = "TIME", default_value = "1min", value_parser = super::time)]
     pub(crate) warn_after: Duration,
     /// The training command and its arguments, after `--`
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub(crate) command: Vec<OsString>,
+    #[command(flatten)]
+    pub(crate) schedule: super::Schedule,
 }
 
 #[derive(Debug, Args)]

@@ -58,7 +58,7 @@ pub(crate) fn run_attached(cli: &Cli, args: &Run, export: Export) -> Result<i32>
         let why = "--nodes, --node-rank and --coordinator need --folder";
         return Err(Failure::own(USAGE, why, "leave them out: the trainer knows its ranks"));
     }
-    let config = rank::configure(cli, job)?;
+    let config = rank::configure_run(cli, args)?;
     let hint = "use the command from `pip install tierkeep`, or pass --folder";
     let why = "run without --folder needs the `tierkeep` command of the Python package";
     let startup = job.startup.as_ref().ok_or_else(|| Failure::own(USAGE, why, hint))?;
@@ -108,7 +108,7 @@ fn variables(
     config: &Config,
     (startup, reports): (&Path, &Path),
     restarts_left: u32,
-) -> Vec<(&'static str, OsString)> {
+) -> Vec<(String, OsString)> {
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let url = config.bucket.as_ref().map(|bucket| bucket.url.clone());
     let storage_options = BTreeMap::from_iter(cli.options.iter().cloned());
@@ -126,6 +126,7 @@ fn variables(
         "options": options,
         "reports": text(reports),
         "rollback_to": args.rollback_to,
+        "flags": args.schedule.given(),
         "restarts_left": restarts_left,
         "hang_after_s": args.hang_after.map(|time| time.as_secs_f64()),
     });
@@ -138,7 +139,12 @@ fn variables(
     if args.job.accept_older {
         variables.push(("TIERKEEP_ACCEPT_OLDER", "1".into()));
     }
-    variables
+    if args.apply_changes {
+        variables.push(("TIERKEEP_APPLY_CHANGES", "1".into()));
+    }
+    let own = variables.into_iter().map(|(name, value)| (name.to_owned(), value));
+    let of_flags = args.schedule.variables(config).into_iter();
+    own.chain(of_flags.map(|(name, value)| (name, value.into()))).collect()
 }
 
 /// Answers the trainer until the command has ended. Returns its exit code.

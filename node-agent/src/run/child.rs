@@ -230,7 +230,7 @@ impl Child {
     /// `tag` marks the command and all that it starts, for [`kill_remains`].
     pub(super) fn start(
         words: &[OsString],
-        variables: &[(&str, OsString)],
+        variables: &[(String, OsString)],
         tag: &str,
         orphans: Orphans,
     ) -> Result<Self> {

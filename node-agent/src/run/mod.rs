@@ -34,6 +34,7 @@ mod unsaved;
 mod child;
 
 mod rank;
+mod schedule;
 mod agents;
 mod group;
 mod handshake;

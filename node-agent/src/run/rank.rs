@@ -32,10 +32,11 @@ use super::{
     messages::{Result, error, failure, info, warn},
     metrics,
     others::Store,
+    schedule,
     shard::{self, Index},
 };
 use crate::{
-    cli::{Cli, FolderJob},
+    cli::{Cli, FolderJob, Run, Schedule},
     exit::{FAILED, Failure, USAGE},
     progress::Bar,
     service::job::RACK,
@@ -53,6 +54,19 @@ const IGNORED: &str = "EVERY EVERY_MINUTES DISK_BYTES_PER_DAY_MAX OBJECT_BYTES_P
     BUSY MAX_FAILURES CHECK_STATE";
 
 pub(crate) fn configure(cli: &Cli, job: &FolderJob) -> Result<Config> {
+    let config = unchecked_config(cli, job, &Schedule::default())?;
+    config.check()?;
+    Ok(config)
+}
+
+/// The same for `tierkeep run`, whose flags replace the variables.
+pub(super) fn configure_run(cli: &Cli, args: &Run) -> Result<Config> {
+    let config = unchecked_config(cli, &args.job, &args.schedule)?;
+    schedule::check(args, &config)?;
+    Ok(config)
+}
+
+fn unchecked_config(cli: &Cli, job: &FolderJob, schedule: &Schedule) -> Result<Config> {
     let mut config = Config::new(&job.dest)?;
     if config.bucket.is_none() && (job.disk.is_some() || !cli.options.is_empty()) {
         let why = format!("{} is a directory", job.dest.display());
@@ -61,7 +75,8 @@ pub(crate) fn configure(cli: &Cli, job: &FolderJob) -> Result<Config> {
     if let Some((disk, bucket)) = job.disk.as_ref().zip(config.bucket.clone()) {
         let disk = parse_local("--disk", disk)?;
         config = Config::new(&disk.join(config.destination.file_name().unwrap_or_default()))?;
-        config.bucket = Some(Bucket::new(&bucket.url, config.disk_every)?);
+        config.bucket =
+            Some(Bucket::new(&bucket.url, schedule.disk_every.unwrap_or(config.disk_every))?);
     }
     if let Some(bucket) = &mut config.bucket {
         bucket.options = cli.options.iter().cloned().collect();
@@ -70,7 +85,7 @@ pub(crate) fn configure(cli: &Cli, job: &FolderJob) -> Result<Config> {
         config.ram_root = parse::absolute_path(dir)?;
     }
     config.never_skips = true;
-    config.check()?;
+    schedule.apply(&mut config);
     Ok(config)
 }
 
@@ -377,7 +392,7 @@ impl Rank {
         let name = self.handle.config().metric.clone()?;
         let value = metrics::of_step(step, &name).unwrap_or_else(|why| {
             if self.group.rank == 0 && !std::mem::replace(&mut self.warned_of_metric, true) {
-                warn(format_args!("TIERKEEP_KEEP_BEST cannot rank {}: {why}", step.display()));
+                warn(format_args!("keep_best cannot rank {}: {why}", step.display()));
             }
             None
         });

@@ -42,7 +42,7 @@ const FIRST_STEP: u32 = 30;
 pub(crate) fn run_with_folder(cli: &Cli, args: &Run, folder: &Path) -> Result<i32> {
     child::handle_signals();
     let position = launcher::position(&args.job, &args.command)?;
-    let config = rank::configure(cli, &args.job)?;
+    let config = rank::configure_run(cli, args)?;
     let mut folder = Folder::described_by(args, folder)?;
     if folder.path.starts_with(rank::real_home(&config)) {
         let hint = "RUN is where tierkeep stores checkpoints: give it a directory of its own";
@@ -59,6 +59,9 @@ pub(crate) fn run_with_folder(cli: &Cli, args: &Run, folder: &Path) -> Result<i3
     }
     if let Some(request) = &args.rollback_to {
         settings.extend([", --rollback-to ", request]);
+    }
+    for (name, value) in args.schedule.given() {
+        settings.extend([", ", name, "=", &value]);
     }
     let rank = Rank::open((&args.job, config), &position, &folder.path, &settings)?;
     folder.is_only_one = rank.has_one_folder();
@@ -128,7 +131,7 @@ fn train(watcher: &mut Watcher<'_>) -> Result<(i32, bool)> {
         let resume_from = watcher.prepare(&id, restarts > 0)?;
         watcher.rank.group.all_succeed(watcher.record_start(&id))?;
         watcher.tag = format!("{id}-{}", watcher.rank.group.rank);
-        let variables = [("TIERKEEP_RESUME_FROM", resume_from.into())];
+        let variables = [("TIERKEEP_RESUME_FROM".to_owned(), resume_from.into())];
         let words = command(args, &watcher.folder.path);
         let child = Child::start(&words, &variables, &watcher.tag, Orphans::AfterFatalSignal)?;
         let watch = AssertUnwindSafe(|| watch(watcher, &child, &id, restarts < args.restarts));

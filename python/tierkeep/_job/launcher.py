@@ -66,6 +66,13 @@ def places() -> dict[str, Any]:
     return dict(_supervisor.plan()["options"])
 
 
+def flags() -> dict[str, str]:
+    """The command line's flags for the schedule and for retention, by the name of their setting.
+    A rehearsal has none, because it chooses these settings itself.
+    """
+    return {} if "_TIERKEEP_REHEARSAL" in os.environ else dict(_supervisor.plan().get("flags", {}))
+
+
 def rollback_to() -> str | None:
     """The value of `--rollback-to`."""
     step: str | None = _supervisor.plan().get("rollback_to")

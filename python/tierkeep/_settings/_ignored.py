@@ -1,4 +1,5 @@
-"""Warns of the settings of `Checkpointer` that have no effect under an adapter.
+"""Warns of the settings of `Checkpointer` that have no effect under an adapter, and of the flags
+of `tierkeep run` that a script replaces.
 
 Each table maps settings to the reason. `test_adapter_settings.py` checks that all other
 settings have an effect.
@@ -34,3 +35,24 @@ def warn(adapter: str, rank: int, options: Mapping[str, Any], ignored: Mapping[s
     for name, why in ignored.items() if rank == 0 else ():
         if setting(name, options.get(name), "") not in ("", "now", "wait"):
             logger.warning("%s has no effect with %s: %s", name, adapter, why)
+
+
+def warn_of_flags(flags: Mapping[str, str], arguments: Mapping[str, Any], has_disk: bool) -> None:
+    """Warns of each flag of `tierkeep run` that an argument of `Checkpointer` replaces. `flags` has
+    their values by the name of the setting.
+    """
+    for name, value in flags.items():
+        names = [name]
+        if not has_disk and name.removeprefix("object_") in ("keep_last", "keep_every"):
+            names = [f"object_{name.removeprefix('object_')}", name.removeprefix("object_")]
+        winner = next((it for it in names if arguments.get(it) is not None), None)
+        if winner is not None and not _is_same(arguments[winner], value):
+            logger.warning(
+                "--%s %s has no effect, because the script passes %s=%r: remove that argument to "
+                "use the flag",
+                *(name.replace("_", "-"), value, winner, arguments[winner]),
+            )
+
+
+def _is_same(argument: object, flag: str) -> bool:
+    return str(argument).removesuffix(".0") == flag

@@ -1,0 +1,85 @@
+//! The flags of `tierkeep run` that say when to save and what to keep. Each has the name of an argument of
+//! `Checkpointer`, and of a variable.
+
+use std::fmt;
+
+use clap::{Args, builder::NonEmptyStringValueParser};
+use tierkeep::config::best::Mode;
+
+#[derive(Debug, Default, Args)]
+#[command(next_help_heading = "Schedule and retention")]
+pub(crate) struct Schedule {
+    /// Save every N steps. With `auto`, tierkeep chooses the interval. Not for --folder [default:
+    /// TIERKEEP_EVERY, else auto for an attached trainer]
+    #[arg(long, value_name = "N|auto", value_parser = every)]
+    pub(crate) every: Option<Every>,
+    /// Save at most once in N minutes. Not for --folder [default: TIERKEEP_EVERY_MINUTES]
+    #[arg(long, value_name = "N", value_parser = minutes)]
+    pub(crate) every_minutes: Option<f64>,
+    /// Keep this many of the newest checkpoints on disk, or in the bucket if the run has no disk [default:
+    /// TIERKEEP_KEEP_LAST, else 2 on disk and 3 in a bucket]
+    #[arg(long, value_name = "N", value_parser = count::<usize>)]
+    pub(crate) keep_last: Option<usize>,
+    /// Also keep the steps that are multiples of N on disk, or in the bucket if the run has no disk
+    /// [default: TIERKEEP_KEEP_EVERY]
+    #[arg(long, value_name = "N", value_parser = count::<u64>)]
+    pub(crate) keep_every: Option<u64>,
+    /// Also keep the first checkpoint of every N hours in the bucket [default: TIERKEEP_OBJECT_KEEP_HOURS]
+    #[arg(long, visible_alias = "object-keep-hours", value_name = "N", value_parser = count::<u64>)]
+    pub(crate) keep_hours: Option<u64>,
+    /// Also keep the N checkpoints with the best values of --metric [default: TIERKEEP_KEEP_BEST]
+    #[arg(long, value_name = "N", value_parser = count::<usize>)]
+    pub(crate) keep_best: Option<usize>,
+    /// The metric that --keep-best compares, as in eval_loss [default: TIERKEEP_METRIC]
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    pub(crate) metric: Option<String>,
+    /// min if lower values of --metric are better, max if higher ones are [default: TIERKEEP_MODE]
+    #[arg(long, value_name = "MODE")]
+    pub(crate) mode: Option<Mode>,
+    /// Write a saved step to disk only if it is a multiple of N [default: TIERKEEP_DISK_EVERY, else 1]
+    #[arg(long, value_name = "N", value_parser = count::<u64>)]
+    pub(crate) disk_every: Option<u64>,
+    /// Upload a saved step only if it is a multiple of N [default: TIERKEEP_OBJECT_EVERY, else --disk-every]
+    #[arg(long, value_name = "N", value_parser = count::<u64>)]
+    pub(crate) object_every: Option<u64>,
+    /// Upload at most once in N minutes [default: TIERKEEP_OBJECT_EVERY_MINUTES]
+    #[arg(long, value_name = "N", value_parser = count::<u64>)]
+    pub(crate) object_every_minutes: Option<u64>,
+    /// Keep this many of the newest checkpoints in the bucket [default: TIERKEEP_OBJECT_KEEP_LAST, else 3]
+    #[arg(long, value_name = "N", value_parser = count::<usize>)]
+    pub(crate) object_keep_last: Option<usize>,
+    /// Also keep the steps that are multiples of N in the bucket [default: TIERKEEP_OBJECT_KEEP_EVERY]
+    #[arg(long, value_name = "N", value_parser = count::<u64>)]
+    pub(crate) object_keep_every: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Every {
+    Auto,
+    Steps(u64),
+}
+
+impl fmt::Display for Every {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Auto => f.write_str("auto"),
+            Self::Steps(steps) => steps.fmt(f),
+        }
+    }
+}
+
+fn every(text: &str) -> Result<Every, &'static str> {
+    if text == "auto" {
+        return Ok(Every::Auto);
+    }
+    count(text).map(Every::Steps).map_err(|_| "must be a number of steps, at least 1, or auto")
+}
+
+fn count<T: std::str::FromStr + Default + PartialEq>(text: &str) -> Result<T, &'static str> {
+    text.parse().ok().filter(|it| *it != T::default()).ok_or("must be a whole number, at least 1")
+}
+
+fn minutes(text: &str) -> Result<f64, &'static str> {
+    let minutes = text.parse().ok().filter(|it: &f64| it.is_finite() && *it >= 0.0);
+    minutes.ok_or("must be a number of minutes, 0 or more")
+}
