@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import json
 import os
@@ -17,7 +18,8 @@ import boto3
 import pytest
 import servers
 from agents import COMMAND, Agent
-from processes import ended, python
+from polling import until
+from processes import ended, python, start
 
 import tierkeep
 
@@ -222,6 +224,32 @@ def test_run_of_an_agent_is_removed(
     rm(folder, "--yes")
     assert not folder.names() and not list(ram.glob("gpt-*")) and not list(tmp_path.glob("disk/*"))
     assert resumes(folder, **disk) is None
+
+
+def test_agent_does_not_upload_a_removed_run_again(folder: Folder, agent: Agent, ram: Path) -> None:
+    ended(python(KILLED, f"{folder.root}/gpt", "{}"))
+
+    def is_removed() -> bool:  # The agent first stores the last step of the killed job.
+        with contextlib.suppress(tierkeep.FencedError):
+            return bool(tierkeep.remove(f"{folder.root}/gpt"))
+        return False
+
+    until(is_removed, "the removal")
+    assert not folder.names() and not list(ram.glob("gpt-*"))
+    assert resumes(folder) is None
+
+
+def test_run_of_several_ranks_leaves_nothing(folder: Folder, ram: Path, tmp_path: Path) -> None:
+    script = """
+        import sys, tierkeep
+        with tierkeep.Checkpointer(sys.argv[1], disk=sys.argv[2], ranks=[0]) as ckpt:
+            for step in ckpt.loop({"n": 0}, 3):
+                pass
+    """
+    ranks = start(2, script, f"{folder.root}/gpt", tmp_path / "disk")
+    assert [ended(rank)[0] for rank in ranks] == [0, 0]
+    assert "note:" not in rm(folder, "--yes")
+    assert not [*folder.path.iterdir(), *tmp_path.glob("disk/*"), *ram.glob("gpt-*")]
 
 
 def test_gc_after_a_reset_names_the_command_that_deletes_the_run(folder: Folder) -> None:
