@@ -26,7 +26,7 @@ from tierkeep._restore._differences import Strict
 from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._rename import Rename
 from tierkeep._restore._request import Request
-from tierkeep._run import _atexit, _rollback
+from tierkeep._run import _atexit, _new_settings, _rollback
 from tierkeep._run._driver import Driver
 from tierkeep._run._events import Callback
 from tierkeep._run._optimizer_guard import FENCE_SECONDS
@@ -482,6 +482,7 @@ class Checkpointer:
         rename: Rename | None = None,
         cast: bool = False,
         grow: Iterable[str] = (),
+        apply_changes: bool | None = None,
     ) -> Restored | None:
         """Restores the newest complete checkpoint into `state`, from the nearest tier that has it.
 
@@ -546,6 +547,12 @@ class Checkpointer:
                 `["model/*embed_tokens.weight", "model/lm_head.weight"]`. The new rows keep the
                 values that your script gave them, and tierkeep logs this. The optimizer's saved
                 moments for such a tensor no longer fit, so list them in `exclude`.
+            apply_changes: If True, the settings of PyTorch's optimizers and learning rate
+                schedulers that you have changed in your script get their new values, such as `lr`,
+                `weight_decay` or `T_max`. A changed schedule continues at its saved step, with the
+                rates that a new run would have there. Each change is applied only once, so you can
+                leave the argument in your script. The default is False, unless the environment
+                variable `TIERKEEP_APPLY_CHANGES` is 1.
 
         Returns:
             A `Restored` with the step and the restored state, or None if the run has no checkpoint.
@@ -569,6 +576,7 @@ class Checkpointer:
         grow = (grow,) if isinstance(grow, str) else tuple(grow)
         rollback, read_only, accept_older = map(flag, (rollback, read_only, accept_older))
         request = Request(read_only, flag(strict), include, exclude, rename, flag(cast), grow)
+        request = request._replace(apply_changes=_new_settings.is_requested(apply_changes))
         self._restorer.check(state, request)
         if not read_only and self._is_left_to_launcher():
             launcher.begin()

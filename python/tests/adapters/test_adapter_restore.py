@@ -42,3 +42,28 @@ def test_restore_warns_if_it_overwrites_a_changed_learning_rate_unless_excluded(
     assert [lr for _, lr in job(run, 2, 0.5)] == [0.1, 0.1]
     assert caplog.text.count("optimizer/param_groups/0/lr 0.5 -> 0.1") == 1
     assert [lr for _, lr in job(run, 2, 0.5, ["optimizer/param_groups/0/lr"])] == [0.5, 0.5]
+
+
+def test_all_ranks_apply_a_new_schedule_to_the_optimizer_that_the_first_has_saved(run, caplog):
+    def start(lr, length, **how):
+        options = {"world_size": 2, "attempt_id": uuid.uuid4().hex}
+        ranks = [tierkeep.Checkpointer(run, rank=rank, **options) for rank in range(2)]
+        rates = []
+        for ckpt in ranks:
+            model = torch.nn.Linear(2, 2)
+            optimizer = torch.optim.SGD(model.parameters(), lr)
+            scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, length)
+            held = RankState(ckpt, named([model], [optimizer], None), {"scheduler": scheduler})
+            found = held.fill(driver(ckpt).find(), **how)
+            optimizer.step()
+            scheduler.step()
+            ckpt.save(found.step + 1 if found else 1, held.saved)
+            rates.append(round(optimizer.param_groups[0]["lr"], 9))
+        for ckpt in ranks:
+            ckpt.close()
+        return rates
+
+    assert start(1.0, 1) == [0, 0]
+    assert start(2.0, 8, apply_changes=True) == [1.5, 1.5]
+    assert start(2.0, 8) == [1.25, 1.25]
+    assert "put back" not in caplog.text

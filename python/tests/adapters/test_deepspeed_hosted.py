@@ -201,3 +201,18 @@ def test_saver_of_the_script_finds_a_real_checkpoint(root: Path, host: str) -> N
     plain, _, ours = train(root, {**job, "name": "plain"}, {**job, "stop": 3}, job)
     assert_resumed(ours, plain, 0)  # The saver has kept the list of the earlier steps.
     assert not list(root.glob("run-out/*"))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("host", ["trainer", "accelerate"])
+def test_apply_changes_gives_the_rates_of_the_new_script(root: Path, host: str) -> None:
+    job = {"name": "run", "stage": 2, "host": host, "lr": 0.002}
+    plain, _, applied, later = train(
+        root,
+        {**job, "name": "plain"},
+        {**job, "lr": 0.01, "stop": 3},
+        {**job, "stop": 5, "restore": {"apply_changes": True}},
+        job,
+    )
+    assert (applied["steps"], applied["warnings"]) == (plain["steps"][2:5], [])
+    assert (later["steps"], later["warnings"]) == (plain["steps"][4:], [])

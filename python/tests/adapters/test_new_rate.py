@@ -1,12 +1,14 @@
 """The advice in the warning about a changed learning rate works under the trainers."""
 
+import lightning
 import pytest
 import torch
 from accelerate import Accelerator
 from accelerate.state import AcceleratorState
 from test_transformers import Model, data
-from transformers import Trainer, TrainingArguments
+from transformers import Trainer, TrainerCallback, TrainingArguments
 
+import tierkeep.lightning
 from tierkeep.accelerate import Keeper
 from tierkeep.transformers import CheckpointCallback
 
@@ -50,10 +52,84 @@ def test_advice_of_the_warning_keeps_the_new_rate(train, call, tmp_path, ram, ca
 
     try:
         assert rates("warned") == [0.01, 0.01]
-        assert f"{call}rollback_to=STEP)" in caplog.text
+        assert f"{call}apply_changes=True)" in caplog.text
+        assert rates("applied", apply_changes=True) == [0.001, 0.001]
         assert rates("advised", rollback_to=2) == [0.001, 0.001]
         restarted = train(tmp_path / "advised", 0.001, 6, rollback_to=2)
         assert [group["lr"] for group in restarted.param_groups] == [0.001, 0.001]
         assert rates("excluded", exclude=["optimizer/param_groups/*/lr"]) == [0.001, 0.001]
     finally:
         AcceleratorState._reset_state(reset_partial_state=True)
+
+
+def linear_under_trainer(run, rate, steps, native=False, **how):
+    """The rate of each step. With `native`, only the Trainer's own checkpoint is left."""
+    args = TrainingArguments(
+        f"{run}-out", max_steps=steps, learning_rate=rate, warmup_steps=2, weight_decay=rate,
+        save_strategy="steps" if native else "no", use_cpu=True, report_to="none",
+        disable_tqdm=True,
+    )  # fmt: skip
+    used = []
+    watch = TrainerCallback()
+    watch.on_step_begin = lambda *_, optimizer, **__: used.append(
+        [optimizer.param_groups[0][name] for name in ("lr", "weight_decay")]
+    )
+    trainer = Trainer(Model(0), args, train_dataset=data(), callbacks=[watch])
+    trainer.train(None if native else CheckpointCallback(run).newest(trainer, **how))
+    return used
+
+
+def cosine_under_lightning(run, rate, steps, **how):
+    used = []
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layer = torch.nn.Linear(1, 1)
+
+        def training_step(self, batch):
+            used.append(self.optimizers().param_groups[0]["lr"])
+            return self.layer(batch).sum()
+
+        def configure_optimizers(self):
+            optimizer = torch.optim.SGD(self.parameters(), rate)
+            scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps)
+            return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+    lightning.Trainer(
+        max_steps=steps, accelerator="cpu", logger=False, enable_checkpointing=False,
+        enable_progress_bar=False, callbacks=[tierkeep.lightning.CheckpointCallback(run, **how)],
+    ).fit(Module(), torch.utils.data.DataLoader(torch.ones(3, 1)))  # fmt: skip
+    return used
+
+
+@pytest.mark.parametrize("rate", [0.01, 0.002])
+@pytest.mark.parametrize(
+    ("train", "first"),
+    [
+        (linear_under_trainer, {}),
+        (linear_under_trainer, {"native": True}),
+        (cosine_under_lightning, {}),
+    ],
+    ids=["trainer", "trainer's checkpoint", "lightning"],
+)
+def test_finished_run_continues_with_a_longer_schedule(
+    train, first, rate, tmp_path, ram, caplog, monkeypatch
+):
+    monkeypatch.setenv("TIERKEEP_APPLY_CHANGES", "1")
+    try:
+        expected = train(tmp_path / "fresh", rate, 8)
+        train(tmp_path / "run", 0.01, 4, **first)
+        assert train(tmp_path / "run", rate, 8) == expected[4:]
+        train(tmp_path / "run", rate, 8, apply_changes=False)
+        assert "put back" not in caplog.text and "has no effect," not in caplog.text
+        assert "does not record" not in caplog.text
+    finally:
+        AcceleratorState._reset_state(reset_partial_state=True)
+
+
+def test_lightning_warns_of_an_undone_schedule(run, caplog):
+    cosine_under_lightning(run, 0.01, 4)
+    assert cosine_under_lightning(run, 0.01, 8)[0] == 0
+    assert "T_max 8 -> 4" in caplog.text
+    assert "CheckpointCallback(..., apply_changes=True)" in caplog.text

@@ -155,15 +155,13 @@ def test_advice_for_an_extended_cosine_schedule_gives_the_new_rates(run, caplog)
     def cosine(step: int, length: int) -> float:
         return 0.05 * (1 + math.cos(math.pi * step / length))
 
-    def start(length: int, total: int, sets_rate: bool = False) -> float:
+    def start(length: int, total: int, **how: bool) -> float:
         model = torch.nn.ParameterDict({"w": torch.zeros(1)})
         optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.5)
         scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, length)
         state = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
         with tierkeep.Checkpointer(run, every=2) as ckpt:
-            for step in ckpt.loop(state, total):
-                if sets_rate:
-                    optimizer.param_groups[0]["lr"] = cosine(step - 1, length)
+            for _ in ckpt.loop(state, total, **how):
                 model["w"].grad = torch.ones(1)
                 optimizer.step()
                 scheduler.step()
@@ -172,7 +170,7 @@ def test_advice_for_an_extended_cosine_schedule_gives_the_new_rates(run, caplog)
     start(4, 4)
     start(8, 4)
     assert "T_max 8 -> 4" in caplog.text and "exclude" not in caplog.text
-    assert "set it in optimizer.param_groups before each step" in caplog.text
-    start(8, 6, sets_rate=True)
+    assert "loop(state, ..., apply_changes=True)" in caplog.text
+    start(8, 6, apply_changes=True)
     rates = [cosine(step, 4 if step < 4 else 8) for step in range(8)]
-    assert start(8, 8, sets_rate=True) == pytest.approx(weight(rates))
+    assert start(8, 8, apply_changes=True) == pytest.approx(weight(rates))

@@ -21,6 +21,8 @@ class Request(NamedTuple):
     grow: tuple[str, ...] = ()
     #: Whether `init_from` may lack tensors of the state, whatever `strict` is.
     partial_init: bool = False
+    #: See `_run/_new_settings.py`.
+    apply_changes: bool = False
 
     @property
     def is_training_state(self) -> bool:

@@ -14,8 +14,8 @@ from typing import Any
 from tierkeep._facts import Restored
 from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._request import Request
-from tierkeep._run import _abort, _rollback
-from tierkeep._run._restorer import Part, Restorer, fill
+from tierkeep._run import _abort, _new_settings, _rollback
+from tierkeep._run._restorer import Part, Restorer, Tuned, fill
 from tierkeep._run._saver import Saver
 from tierkeep._run._session import Session
 from tierkeep._tierkeep import Found, Reader
@@ -64,6 +64,11 @@ class Driver:
         self.decide = session.decide
         #: The paths that `fill` excludes by itself, for an adapter that loads an optimizer.
         self.kept_options = restorer.kept_options
+        #: For an adapter whose framework loads an optimizer from a checkpoint of its own.
+        self.new_settings = restorer.new_settings
+        #: Set by an adapter that takes `apply_changes`. Otherwise `find` warns of the variable.
+        self.takes_apply_changes = False
+        self._has_warned_of_changes = False
         #: Closes after an exception.
         self.abort = saver.abort
         #: After `wants`: whether the job stops after this step, which the adapter then saves.
@@ -93,7 +98,15 @@ class Driver:
             # An adapter may save without a `fill`, and then needs no readable checkpoint.
             with contextlib.suppress(TierkeepError):
                 self.script.record_rollbacks(_rollback.listed_in(found))
+            self._warn_of_ignored_changes()
         return found
+
+    def _warn_of_ignored_changes(self) -> None:
+        if self.takes_apply_changes or self._has_warned_of_changes or self._session.rank != 0:
+            return
+        self._has_warned_of_changes = True
+        if _new_settings.is_requested(None):
+            _new_settings.warn_of_framework()
 
     @outside_inference_mode
     def fill(
@@ -104,19 +117,29 @@ class Driver:
         *,
         shared: Callable[[Found], tuple[Found, Any]] | None = None,
         internal: Collection[str] = (),
+        load_rest: Callable[[], None] = lambda: None,
     ) -> Restored | None:
         """Restores the result of `find` into the state that this rank will save.
 
         Args:
             shared: given `found`, returns another rank's shard, and the state that only it has.
             internal: keys of `state` with the adapter's bookkeeping, not the user's settings.
+            load_rest: loads what the adapter reads itself, after the state is filled.
         """
         # As in the frameworks, a model that starts from other weights may have a new head.
         restorer, request = self._restorer, request._replace(partial_init=True)
         restorer.failed_step = None if found is None else found.step
         restorer.check(state, request)
-        restorer.script.look({key: state[key] for key in state if key not in internal})
-        return restorer.restore(found, state, request, shared(found) if shared and found else None)
+        own = {key: state[key] for key in state if key not in internal}
+        restorer.script.look(own)
+        other = shared(found) if shared and found else None
+        # An adapter's object may stand for an optimizer, as that of DeepSpeed does.
+        holders = {key: one for key, one in state.items() if hasattr(type(one), "tierkeep_tuned")}
+        tuned = Tuned({**(other[1] if other else {}), **own, **holders}, load_rest)
+        restored = restorer.restore(found, state, request, other, tuned)
+        if found is None:
+            load_rest()
+        return restored
 
     @outside_inference_mode
     def fill_part(self, found: Found, state: Any, include: Iterable[str]) -> None:

@@ -31,6 +31,7 @@ from tierkeep._restore._upload import Row
 from tierkeep._run import _abort, _early, _rollback
 from tierkeep._run._after_stop import AfterStop, stopped_at
 from tierkeep._run._beginning import begins_new, warn_of_newer, warn_of_other_tools
+from tierkeep._run._new_settings import NewSettings
 from tierkeep._run._optimizer_guard import FENCE_SECONDS
 from tierkeep._run._rank_check import RankCheck
 from tierkeep._run._saves import Saves
@@ -40,7 +41,7 @@ from tierkeep._state import _tree
 from tierkeep._state._left_out import LeftOut
 from tierkeep._state._missing import MissingState
 from tierkeep._state._paths import Exclude, Include
-from tierkeep._state._script import Script
+from tierkeep._state._script import Script, Undone, Values
 from tierkeep._tierkeep import Found
 from tierkeep._torch import _fsdp1, _loader_start
 from tierkeep.errors import InvalidError, TierkeepError
@@ -61,11 +62,25 @@ class Part(NamedTuple):
     send_directly: Callable[[list[Row]], list[Row]] = list
 
 
+class Tuned(NamedTuple):
+    """The optimizers and schedulers whose settings a restore compares with the script's."""
+
+    #: A state that contains them.
+    state: Any
+    #: Loads those that the restore does not load itself.
+    load: Callable[[], None] = lambda: None
+
+
 def fill(
-    parts: Sequence[Part], run: str, threads: int | None, script: Script | None = None
+    parts: Sequence[Part],
+    run: str,
+    threads: int | None,
+    script: Script | None = None,
+    finish: Callable[[Values], Undone] | None = None,
 ) -> Restored:
     """Restores parts of one checkpoint of `run`, and logs the warnings. Nothing changes unless all
-    parts fit. The result has the state of the last part.
+    parts fit. The result has the state of the last part. `finish` gets the recorded settings after
+    all objects have loaded.
     """
     found = parts[-1].found
     plans = [planned(part.found, part.state, part.restore_options) for part in parts]
@@ -84,8 +99,12 @@ def fill(
     state = [make() for _, make in plans][-1]
     for plan, _ in plans[:-1]:  # Under DDP, a rank has its own scheduler for a shared optimizer.
         plans[-1][0].optimizers.put_rates_of(plan.optimizers)
+    recorded: Values = {}
+    for plan, _ in reversed(plans):  # The record of a shared optimizer is in the shard that has it.
+        recorded.update(plan.record.values if plan.record else {})
+    undone = finish(recorded) if finish else None
     if script is not None:
-        script.restored(state, record)
+        script.restored(state, record, undone)
     for plan, _ in plans:
         plan.report()
     damaged = tuple(message for _, messages in reads for message in messages)
@@ -148,6 +167,7 @@ class Restorer:
         #: The step of a restore that has begun and not succeeded. `save` refuses while it is set.
         self.failed_step: int | None = None
         self.script = Script(session.rank, session.world_size)
+        self.new_settings = NewSettings(self.script, session.rank)
         session.advisor.used = self.script.rollbacks
         self.left_out = LeftOut(session.changes)
         self.after_stop = AfterStop(self.left_out.updates)
@@ -196,17 +216,20 @@ class Restorer:
         state: Any,
         request: Request,
         shared: tuple[Found, Any] | None = None,
+        tuned: Tuned | None = None,
     ) -> Restored | None:
         """Fills `state` from `found`, or else from `init_from` or `resume_from`. `shared` is
         another rank's shard, with more state to fill from it.
         """
         session = self._session
+        tuned = tuned or Tuned(state)
+        self.new_settings.look(tuned.state)
         if request.read_only or session.world_size == 1 or session.opened is None:
-            return self._restore(found, state, request, shared)
+            return self._restore(found, state, request, shared, tuned)
         handle = session.opened
         handle.set_refusal(None)
         try:
-            restored = self._restore(found, state, request, shared)
+            restored = self._restore(found, state, request, shared, tuned)
         except Exception as error:
             if self.has_failed:
                 why = f"rank {session.rank} could not restore ({type(error).__name__}): {error}"
@@ -219,7 +242,12 @@ class Restorer:
         return restored
 
     def _restore(
-        self, found: Found | None, state: Any, request: Request, shared: tuple[Found, Any] | None
+        self,
+        found: Found | None,
+        state: Any,
+        request: Request,
+        shared: tuple[Found, Any] | None,
+        tuned: Tuned,
     ) -> Restored | None:
         session, restored = self._session, None
         if found is None:
@@ -254,7 +282,8 @@ class Restorer:
             # A plan has reference cycles, which must not keep the rank locked.
             send = functools.partial(_send_directly, weakref.proxy(session), found)
             parts.append(Part(found, state, options, list if request.read_only else send))
-            restored = fill(parts, session.run, session.settings["threads"], self.script)
+            finish = functools.partial(self._finish, tuned, request)
+            restored = fill(parts, session.run, session.settings["threads"], self.script, finish)
         _loader_start.defer(state)
         if not request.read_only:
             self.failed_step, self._lacks_source = None, False
@@ -267,6 +296,12 @@ class Restorer:
             if found is not None and session.status.is_automatic:
                 session.status.resumed(found.step)
         return restored
+
+    def _finish(self, tuned: Tuned, request: Request, recorded: Values) -> Undone:
+        tuned.load()
+        if request.apply_changes and request.is_training_state:
+            self.new_settings.warn_if_without_effect(tuned.state)
+        return self.new_settings.restored(tuned.state, recorded, applies=request.apply_changes)
 
     def kept_options(self, found: Found | None, state: Any = None) -> list[str]:
         """The paths of the optimizers' new settings, which a start keeps if it goes back."""
@@ -319,7 +354,8 @@ class Restorer:
         except TierkeepError as error:
             add_note(error, f"(resume_from={source!r})")
             raise
-        self.script.restored(state, None)
+        undone = self.new_settings.restored(state, {}, applies=request.apply_changes)
+        self.script.restored(state, None, undone)
         if not request.read_only:
             self.newest_step = step
             self._saves.resume_from(step)

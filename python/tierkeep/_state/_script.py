@@ -86,6 +86,18 @@ class Record(NamedTuple):
     rollbacks: list[str] | None = None
 
 
+class Undone(NamedTuple):
+    """What `_run/_new_settings.py` has found for the optimizers and schedulers of a restore."""
+
+    #: The path, the script's value and the restored value of each change that does not apply.
+    changes: list[tuple[str, Any, Any]]
+    advice: str
+    #: Whether a path belongs to these objects.
+    owns: Callable[[str], bool]
+    #: Whether the restore had `apply_changes`.
+    was_asked: bool
+
+
 class _Stored(NamedTuple):
     text: str
 
@@ -186,6 +198,8 @@ class Script:
         self._rank, self._world_size = rank, world_size
         self._before: Values | None = None
         self._values: Values = {}
+        # Those of optimizers and schedulers, which replace the same paths in `_values`.
+        self._settings: Values = {}
         #: `_rng.checksums` from before the first restore.
         self.seeds: dict[str, int] = {}
         self._forms: int | None = None
@@ -193,7 +207,7 @@ class Script:
         # Those of the current state, by the model's id.
         self._trained: dict[int, Trained] = {}
         self._stored: _Stored | _WithModels | None = None
-        self._has_begun = False
+        self._has_begun = self.has_saved = False
         self._inputs: Inputs = {}
         #: The requests to go back that the run has carried out. It is changed in place.
         self.rollbacks: set[str] = set()
@@ -210,6 +224,11 @@ class Script:
     def record_rollbacks(self, requests: list[str]) -> None:
         """Adds `requests` to those in all later saves."""
         self.rollbacks.update(requests)
+        self._stored = None
+
+    def record_settings(self, values: Values, *, replaces: bool) -> None:
+        """Adds `values` to all later saves. A path with the value MISSING is left out of them."""
+        self._settings = self._settings | values if replaces else values | self._settings
         self._stored = None
 
     def look(self, state: Any) -> None:
@@ -232,7 +251,7 @@ class Script:
 
     def beside(self, state: Any) -> Any:
         """`state` with the record, ready to be saved."""
-        self._has_begun = True
+        self._has_begun = self.has_saved = True
         if not self._params.holds(state):
             self._params = _Params.of(state)
             self.follow(state)
@@ -241,11 +260,12 @@ class Script:
         if self._models.update(state):
             self._stored = None
         has_content = self.loop or self._inputs or self._params.names or self._models.records()
-        if self._before is None and not has_content and not self.rollbacks:
+        if self._before is None and not (has_content or self.rollbacks or self._settings):
             return state
         if self._stored is None:
+            values = (self._values | self._settings).items()
             members = {
-                "values": self._values,
+                "values": {path: value for path, value in values if value is not _types.MISSING},
                 "params": self._params.names,
                 "world_size": self._world_size,
                 "rank": self._rank,
@@ -285,7 +305,7 @@ class Script:
             one == path or one.startswith(f"{path}/") for one in known
         )
 
-    def restored(self, state: Any, record: Record | None) -> None:
+    def restored(self, state: Any, record: Record | None, undone: Undone | None = None) -> None:
         """Warns of changed settings that a restore has undone, and notes the
         settings that apply now.
         """
@@ -308,16 +328,20 @@ class Script:
             for path, now in after.items()
             if path in began and not _same(before.get(path), now)
         }
+        undone = undone or Undone([], "", lambda path: False, False)
         changed: list[tuple[str, Any, Any]] = []
         for path, ours in before.items():
             now = after.get(path, ours)
             # A value that the training has changed since the run began is no setting. Checkpoints
             # of older releases have no record, so they cause no warning.
             is_setting = path in began and _same(began[path], now)
-            if is_setting and not _same(ours, now):
+            if is_setting and not _same(ours, now) and not undone.owns(path):
                 changed.append((path, ours, now))
-        if changed and self._rank == 0:
-            _log_changes(changed, before)
+        if (changed or undone.changes) and self._rank == 0:
+            advice = _how_to_apply([path for path, _, _ in changed], before)
+            if changed and undone.was_asked:
+                advice = f". apply_changes does not cover {changed[0][0]}{advice}"
+            _log_changes(undone.changes + changed, undone.advice + advice)
 
 
 def _edited_options(values: Values, tree: Any) -> list[str]:
@@ -332,7 +356,7 @@ def _edited_options(values: Values, tree: Any) -> list[str]:
     return paths
 
 
-def _log_changes(changed: list[tuple[str, Any, Any]], values: Values) -> None:
+def _log_changes(changed: list[tuple[str, Any, Any]], advice: str) -> None:
     # A learning rate is in several places: show it once.
     firsts: dict[str, str] = {}
     for path, ours, now in changed:
@@ -344,12 +368,12 @@ def _log_changes(changed: list[tuple[str, Any, Any]], values: Values) -> None:
         "restore put back saved settings that you have changed: %s%s%s",
         summary,
         f" and {more} more" if more > 0 else "",
-        _how_to_apply([path for path, _, _ in changed], values),
+        advice,
     )
 
 
 def _how_to_apply(paths: list[str], values: Values) -> str:
-    """Sentences of advice for the changed settings at `paths`."""
+    """Sentences of advice for changed settings that `apply_changes` does not cover."""
     has_optimizer = False
     has_schedule = False
     others = []

@@ -71,7 +71,7 @@ def put(rates: list[Rate], schedulers: list[Any]) -> None:
 
 
 def _put_into(scheduler: Any, rate: Rate) -> None:
-    scheduler = _unwrapped(scheduler)
+    scheduler = unwrapped(scheduler)
     # Either may have the optimizer inside a wrapper, such as that of Accelerate.
     groups = getattr(getattr(scheduler, "optimizer", None), "param_groups", None)
     if groups is not rate.optimizer.param_groups:
@@ -87,8 +87,9 @@ def _put_into(scheduler: Any, rate: Rate) -> None:
 def is_scheduler(live: Any) -> bool:
     """Whether `live` is a scheduler of torch, also inside the wrapper of Accelerate."""
     torch = _types.torch_if_imported()
-    return torch is not None and isinstance(_unwrapped(live), torch.optim.lr_scheduler.LRScheduler)
+    return torch is not None and isinstance(unwrapped(live), torch.optim.lr_scheduler.LRScheduler)
 
 
-def _unwrapped(live: Any) -> Any:
+def unwrapped(live: Any) -> Any:
+    """The scheduler inside the wrapper of Accelerate; any other value itself."""
     return live.scheduler if type(live).__module__ == "accelerate.scheduler" else live

@@ -22,6 +22,7 @@ from tierkeep._job.carried_files import Files
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
 from tierkeep._restore._request import Request
+from tierkeep._run import _new_settings
 from tierkeep._settings._checks import flag
 from tierkeep._state import _markers
 from tierkeep._state._paths import Exclude
@@ -170,6 +171,7 @@ class RankState:
         cast: bool = False,
         grow: Iterable[str] = (),
         skipped: Sequence[str] = (),
+        apply_changes: bool | None = None,
     ) -> Restored | None:
         """Restores `found`, the checkpoint that all ranks have agreed on. The adapter itself reads
         the `skipped` paths. The other arguments are those of `Checkpointer.restore`.
@@ -184,13 +186,19 @@ class RankState:
             exclude = (*exclude, *driver(self.ckpt).kept_options(found, settings))
         loads = [one.plan(self.ckpt, found, Exclude(exclude), schedulers) for one in self._engines]
         request = Request(False, flag(strict), None, exclude, rename, flag(cast), _patterns(grow))
+        request = request._replace(apply_changes=_new_settings.is_requested(apply_changes))
         shared = (lambda own: (self.first(own), self.big)) if self._apart else None
-        restored = driver(self.ckpt).fill(
-            found, self.saved, request, shared=shared, internal=[*self._internal, *skipped]
+
+        def load_engines() -> None:
+            for engine, load in zip(self._engines, loads, strict=True):
+                load()
+                if request.apply_changes:
+                    engine.reset_settings(self.saved)
+
+        internal = [*self._internal, *skipped]
+        return driver(self.ckpt).fill(
+            found, self.saved, request, shared=shared, internal=internal, load_rest=load_engines
         )
-        for load in loads:
-            load()
-        return restored
 
     def first(self, found: Found) -> Found:
         """See `first_shard`."""

@@ -99,6 +99,7 @@ class Keeper:
         self._trained: dict[int, State] | None = {} if trainable_only else None
         self.ckpt = Checkpointer(destination, every=every, **options)
         driver(self.ckpt).advisor.way_in = WayIn.ACCELERATE
+        driver(self.ckpt).takes_apply_changes = True
         fix_loader_positions(driver(self.ckpt).changes)
         self._hooks = Hooks(accelerator)
         self._held: RankState | None = None
@@ -117,6 +118,7 @@ class Keeper:
         rename: Rename | None = None,
         cast: bool = False,
         grow: Iterable[str] = (),
+        apply_changes: bool | None = None,
     ) -> Restored | None:
         """Restores the newest complete checkpoint, or the checkpoint of `step` if you pass one.
 
@@ -137,7 +139,15 @@ class Keeper:
             accept_older=flag(accept_older),
             rollback_to=_rollback.parse(rollback_to),
         )
-        restored = held.fill(found, exclude, strict=strict, rename=rename, cast=cast, grow=grow)
+        restored = held.fill(
+            found,
+            exclude,
+            strict=strict,
+            rename=rename,
+            cast=cast,
+            grow=grow,
+            apply_changes=apply_changes,
+        )
         if found is not None:
             self._hooks.load(found, lambda: held.first(found))
             before, now = len(found.other_ranks) + 1, len(self.ckpt.settings["savers"])

@@ -22,7 +22,7 @@ from typing import Any
 from tierkeep import _advice
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._job.patches import replaced
-from tierkeep._state._paths import Exclude
+from tierkeep._state._paths import Exclude, Keys
 from tierkeep._tierkeep import Found
 from tierkeep._torch import _rates
 from tierkeep.deepspeed import _files, _values
@@ -67,6 +67,14 @@ class HostedEngine:
         """
         settings = {"param_groups": [dict(group) for group in self._groups]}
         return {self._optimizer_key: settings, self.key: self}
+
+    def reset_settings(self, state: dict[str, Any]) -> None:
+        """Puts the script's settings back into the restored `entries`, for `apply_changes`."""
+        state[self._optimizer_key].update(self.entries()[self._optimizer_key])
+
+    def tierkeep_tuned(self, keys: Keys) -> dict[Keys, Any]:
+        """The optimizer that this object loads, by the path of its settings."""
+        return {(self._optimizer_key,): self.optimizer}
 
     def state_dict(self) -> dict[str, Any]:
         """The content of this rank's files, by name."""

@@ -32,7 +32,7 @@ logger = logging.getLogger("tierkeep")
 
 _OF_RESTORE = (
     "step", "attempt", "rollback", "accept_older", "strict", "exclude", "rename", "cast", "grow",
-    "rollback_to",
+    "rollback_to", "apply_changes",
 )  # fmt: skip
 
 
@@ -94,7 +94,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         trainable_only: If True, frozen parameters are left out of the checkpoints, as described for
             `tierkeep.torch.training_state`.
         options: The keyword arguments `strict`, `exclude`, `rename`, `cast`, `grow`, `step`,
-            `attempt`, `rollback`, `rollback_to` and `accept_older` are passed to
+            `attempt`, `rollback`, `rollback_to`, `accept_older` and `apply_changes` are passed to
             `Checkpointer.restore`. All others are passed to `tierkeep.Checkpointer`.
 
     Raises (when you call `fit`):
@@ -244,6 +244,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         options = {"destination": self._destination, **self._options}
         ckpt = best_model.open_run(options, *_best.ranking_of(trainer), self._state)
         driver(ckpt).advisor.way_in = self._way_in
+        driver(ckpt).takes_apply_changes = True
         signals = {} if self._stop_on_sigterm else {"stop_signals": "add stop_on_sigterm=True"}
         _ignored.warn("Lightning", ckpt.rank, options, _ignored.OVERLAP | signals)
         return ckpt

@@ -14,6 +14,7 @@ from typing import Any
 from tierkeep import _tierkeep
 from tierkeep._job.patches import replaced
 from tierkeep._state import _markers, _omegaconf, _tree, _types
+from tierkeep._state._paths import Keys
 from tierkeep._torch import _ddp
 from tierkeep.errors import InvalidError
 from tierkeep.lightning import _compat, _finetuning, _host, _pruning
@@ -95,6 +96,11 @@ class LightningState:
         #: `StopRules.record`, if a callback or the module has stopped the job.
         self.stop_record: str | None = None
         self._warned: set[str] = set()
+
+    def tierkeep_tuned(self, keys: Keys) -> dict[Keys, Any]:
+        """The schedulers that this object loads, by path. `keys` is its own path."""
+        configs = enumerate(self._trainer.lr_scheduler_configs)
+        return {(*keys, "lr_schedulers", index): config.scheduler for index, config in configs}
 
     def state_dict(self) -> dict[str, Any]:
         """Lightning's checkpoint dict, without the model and the optimizers, which

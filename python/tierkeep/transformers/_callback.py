@@ -43,7 +43,7 @@ from tierkeep._job.decisions import Action, Origin
 from tierkeep._job.patches import end_with, replaced, wrapped
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
-from tierkeep._run import _rollback
+from tierkeep._run import _new_settings, _rollback
 from tierkeep._settings._checks import flag
 from tierkeep._state import _markers
 from tierkeep._state._trainer_log import Log, rows_of
@@ -197,6 +197,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         rename: Rename | None = None,
         cast: bool = False,
         grow: Iterable[str] = (),
+        apply_changes: bool | None = None,
     ) -> str | None:
         """Finds the checkpoint to resume from, and returns the value that you pass to `train` as
         `resume_from_checkpoint`. That is a path, or None if there is nothing to resume from. Call
@@ -207,8 +208,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         another run has written it, or if its logged losses differ from those of this run.
 
         The keyword arguments mean the same as in `Checkpointer.restore`, and apply only to
-        tierkeep's checkpoints. The exception is `rollback_to`, which also accepts a step that only
-        the Trainer has kept.
+        tierkeep's checkpoints. The exceptions are `rollback_to`, which also accepts a step that
+        only the Trainer has kept, and `apply_changes`, which also applies to such a step.
 
         Raises:
             InvalidError: The Trainer uses FSDP1 or `auto_find_batch_size`. tierkeep supports
@@ -228,6 +229,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._cleanup = contextlib.ExitStack()
         self._trainer, self._held = trainer, None
         self._how.update(exclude=exclude, strict=strict, rename=rename, cast=cast, grow=grow)
+        applies = self._how["apply_changes"] = _new_settings.is_requested(apply_changes)
         self._subclass = _files.SubclassFiles(trainer, self._train_gets_path)
         if self._subclass.are_needed:
             around = self._subclass.around_own_save
@@ -251,6 +253,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         way = defaults.of(defaults.TRAINER, is_launched=self._is_attached)
         self._job = job.Job(ckpt, driver(ckpt), way, has_default_signals=self._is_attached)
         driver(ckpt).advisor.way_in = self._way_in
+        driver(ckpt).takes_apply_changes = True
         end_with(driver(ckpt).changes, self._cleanup)
         follows_trainer = not best_model.is_chosen_by_user(self._open)
         self._evaluations = _best.Evaluations(ckpt.settings["metric"], follows_trainer)
@@ -280,7 +283,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._rollback_to = native.label
         if start.origin is Origin.NATIVE:
             assert native.path is not None
-            if native.is_requested:
+            if applies:
+                _native.apply_changes(trainer, ckpt, self._cleanup)
+            elif native.is_requested:
                 _native.keep_new_settings(trainer, self._cleanup)
             self._subclass.was_written(start.step)
             return self._resume_from(native.path)

@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable
 from typing import Any
 
+from tierkeep import _advice
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._job.job import of_first_rank
 from tierkeep._job.native import RollbackPoint
@@ -21,6 +22,9 @@ from tierkeep.transformers._compat import LOAD_OPTIMIZER
 from tierkeep.transformers._own_checkpoints import Log, OwnCheckpoints
 
 logger = logging.getLogger("tierkeep")
+
+#: The options of an optimizer that come from `TrainingArguments`, and that training leaves as is.
+_OF_ARGUMENTS = frozenset({"weight_decay", "betas", "eps"})
 
 
 class TrainerSteps:
@@ -111,13 +115,30 @@ def keep_new_settings(trainer: Any, undo: contextlib.ExitStack) -> None:
         groups = [dict(group) for group in optimizer.param_groups]
         load(*args, **kwargs)
         for index, (ours, saved) in enumerate(zip(groups, optimizer.param_groups, strict=False)):
-            for name in ours.keys() & {"weight_decay", "betas", "eps"}:
+            for name in ours.keys() & _OF_ARGUMENTS:
                 saved[name] = ours[name]
             rate = _rates.kept(optimizer, index, ours, saved)
             if rate is None and ours["lr"] != saved["lr"]:
                 _warn_of_rate(trainer)
             elif rate is not None and rate.initial != saved["initial_lr"]:
                 _rates.put([rate], [trainer.lr_scheduler])
+
+    if trainer.is_deepspeed_enabled:
+        _warn_of_rate(trainer)
+    else:
+        undo.enter_context(wrapped(trainer, LOAD_OPTIMIZER, around))
+
+
+def apply_changes(trainer: Any, ckpt: Checkpointer, undo: contextlib.ExitStack) -> None:
+    """`apply_changes` for a checkpoint of the Trainer, which has no record of the settings."""
+
+    def around(load: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        run = driver(ckpt)
+        state = {"optimizer": trainer.optimizer, "scheduler": trainer.lr_scheduler}
+        run.new_settings.look(state)
+        load(*args, **kwargs)
+        with _advice.without_arguments():
+            run.new_settings.restored(state, {}, applies=True, constants=_OF_ARGUMENTS)
 
     if trainer.is_deepspeed_enabled:
         _warn_of_rate(trainer)
