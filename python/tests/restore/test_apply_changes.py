@@ -13,6 +13,8 @@ import torch
 from torch.optim import lr_scheduler as lrs
 
 import tierkeep
+from tierkeep._advice import WayIn
+from tierkeep._checkpointer import driver
 from tierkeep._state import _script
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
@@ -214,8 +216,6 @@ def test_state_without_an_optimizer_of_torch_gets_a_warning(run, caplog):
 
 
 def test_framework_that_loads_its_own_optimizer_gets_a_warning(run, monkeypatch, caplog):
-    from tierkeep._checkpointer import driver
-
     start(run, job(), 1)
     monkeypatch.setenv("TIERKEEP_APPLY_CHANGES", "1")
     with tierkeep.Checkpointer(run) as ckpt:
@@ -235,3 +235,17 @@ def test_function_of_the_step_is_not_called_for_each_earlier_step(run):
     began = time.monotonic()
     assert rates(start(run, script(2 * 10**9), 2, apply_changes=True)) == [0.05]
     assert time.monotonic() - began < 60
+
+
+def test_advice_under_tierkeep_run_names_the_flag(run, caplog):
+    start(run, job(0.1), 1)
+    with tierkeep.Checkpointer(run) as ckpt:
+        driver(ckpt).advisor.way_in = WayIn.ATTACHED
+        ckpt.restore(job(0.2))
+    assert "`tierkeep run --apply-changes`, or set TIERKEEP_APPLY_CHANGES=1" in caplog.text
+
+
+def test_option_that_changes_the_optimizers_tensors_is_reported_as_not_covered(run, caplog):
+    start(run, job(), 1)
+    start(run, job(amsgrad=True), 2, apply_changes=True)
+    assert "apply_changes does not cover optimizer/param_groups/0/amsgrad" in caplog.text
