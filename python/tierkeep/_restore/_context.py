@@ -37,6 +37,8 @@ class Job(NamedTuple):
     #: The paths of the tensors outside objects, if the script creates them as it did before. Then
     #: training has caused any other dtype or shape in the checkpoint.
     as_created: Container[Keys] = ()
+    #: A plain dict has saved the checkpoint, and the state is that of `training_state`.
+    is_from_dict: bool = False
 
 
 @dataclass(slots=True)

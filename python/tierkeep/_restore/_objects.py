@@ -125,7 +125,7 @@ class Objects:
         context, where = self._context, place(keys)
         if isinstance(live, Rng):
             make = _arguments.planned(context, tree, now, keys)
-            context.last.append(lambda: self._load_numbers(live, make(), keys))
+            context.last.append(lambda: self.load_numbers(live, make(), keys))
         elif _stateful.is_scaler(live) and getattr(tree, "entries", None) == [] and now:
             context.last.append(lambda: _stateful.keep_scaler(live, where))
         elif type(live).__module__.startswith("tierkeep."):
@@ -182,7 +182,8 @@ class Objects:
         worlds = _data_position.WorldSizes(before, replicas) if before and replicas else job.worlds
         return _data_position.fitted(live, now, state, worlds, where)
 
-    def _load_numbers(self, live: Rng, state: Any, keys: Keys) -> None:
+    def load_numbers(self, live: Rng, state: Any, keys: Keys) -> None:
+        """Loads `state`, or derives numbers from it if another rank has saved it."""
         rank = self._context.job.new_rank
         if rank is None and live.has_other_seed(state):
             rank = self._context.job.guest

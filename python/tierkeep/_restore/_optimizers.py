@@ -48,6 +48,9 @@ class Optimizers:
 
     def match(self, tree: Any, live: Any, keys: Keys) -> None:
         """Plans an optimizer of torch, or one that names its parameters."""
+        job = self._context.job
+        if job.is_from_dict and keys[0] == "optim" and place(keys) not in job.saved_params:
+            live = _optimizers.unnamed(live)  # Without saved names, only the order is known.
         if isinstance(live, NamedOptimizer):
             tree = with_live_names(self._named_by_record(tree, live, keys), live.known_names())
             is_mapping = isinstance(tree, _markers.Mapping)
@@ -132,6 +135,13 @@ class Optimizers:
         if names and _optimizers.has_names(tree, names):
             self._match_named(tree, NamedOptimizer.of(live, names), keys)
             return
+        if names and isinstance(tree, _markers.Mapping):
+            # `OptimizerState` saves the names without the model's key.
+            short = [name.partition(".")[2] for name in names]
+            named = with_live_names(tree, short)
+            if len(set(short)) == len(short) and _optimizers.has_names(named, short):
+                self._match_named(named, NamedOptimizer.of(live, short), keys)
+                return
         if difference := _optimizers.groups_differ(tree, live):
             self._differences.add(keys, difference)
             return

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from tierkeep import _jax
-from tierkeep._restore import _merge, _rename, _resize
+from tierkeep._restore import _merge, _rename, _resize, _training_state
 from tierkeep._restore._builder import Builder, Make, Source, collector_paused
 from tierkeep._restore._containers import Containers
 from tierkeep._restore._context import Context, Job
@@ -23,8 +23,8 @@ from tierkeep._restore._differences import Differences, Strict, some
 from tierkeep._restore._loads import Loads
 from tierkeep._restore._objects import Objects
 from tierkeep._restore._saved_shards import SavedShards
-from tierkeep._rng import imported_states
-from tierkeep._state import _nnx, _script, _tree
+from tierkeep._rng import Rng, imported_states
+from tierkeep._state import _markers, _nnx, _script, _tree
 from tierkeep._state._paths import Exclude, Include, Keys, place
 from tierkeep._tierkeep import Found, split_path
 from tierkeep._torch import (
@@ -89,6 +89,22 @@ class Plan:
         self._objects = Objects(self.context)
         self.optimizers = self._objects.optimizers
         self.context.match = Containers(self.context, self._objects, lambda k: self.is_new(k)).match
+
+    def move(self, move: _training_state.Move, tree: Any, state: Any, numbers: Any) -> Any:
+        """Returns `tree` in the form of `state`. Plans the random numbers if only one of the two
+        has an entry for them. `numbers` are those that a loop has saved, or None.
+        """
+        context = self.context
+        keys = (_training_state.RNG,)
+        tree = move.tree(tree)
+        is_saved = _markers.at(tree, *keys) is not None
+        if move.is_from_dict and not is_saved:
+            if numbers is not None:
+                context.last.append(lambda: self._objects.load_numbers(Rng(), numbers, keys))
+            context.exclude.add(keys)
+        elif not move.is_from_dict and is_saved and _training_state.RNG not in state:
+            context.match(_training_state.take_numbers(tree), Rng(), keys, context.include(()))
+        return tree
 
     def check(self) -> None:
         """Raises an error with every difference, if one of them is an error."""
@@ -158,7 +174,12 @@ def planned(found: Found, state: Any, options: RestoreOptions) -> tuple[Plan, Ma
     """
     numbers = imported_states()
     own_tree, record = _script.split_record(found.tree)
+    move = _training_state.find(own_tree, state, options.rename)
+    if move is not None and record is not None:
+        record = move.record(record)
     job = _job(found, state, options, record)
+    if move is not None:
+        job = job._replace(is_from_dict=move.is_from_dict, params=_script.param_names(state))
     if isinstance(state, dict) and "optim" in state and "optimizer" not in state:
         # The key in `training_state` differs from the name of its argument.
         saved = [key for key, _ in getattr(own_tree, "entries", ())]
@@ -166,13 +187,25 @@ def planned(found: Found, state: Any, options: RestoreOptions) -> tuple[Plan, Ma
             if patterns is not None:
                 patterns.alias("optimizer", "optim")
 
+    for patterns in (options.include, options.exclude):
+        if move is not None and patterns is not None:
+            patterns.alias(move.old, move.new)
+    of_loop = None
+    keys = (_training_state.RNG,)
+    is_excluded = options.exclude is not None and options.exclude.covers(keys)
+    if job.is_from_dict and options.include.covers(keys) and not is_excluded:
+        of_loop = _training_state.numbers_of_loop(record)
+
     def plan_of(tree: Any, others: dict[int, _merge.Table] | None) -> tuple[Plan, Make]:
         plan = Plan(found, options, job, others)
         plan.loads.numbers, plan.record = numbers, record
         if record is not None:
             builder = plan.context.builder
             builder.strides, builder.requires_grad = record.strides, set(record.requires_grad)
-        return plan, plan.context.match(_rename.renamed(tree, options.rename), state, (), False)
+        tree = _rename.renamed(tree, options.rename)
+        if move is not None:
+            tree = plan.move(move, tree, state, of_loop)
+        return plan, plan.context.match(tree, state, (), False)
 
     plan, make = plan_of(own_tree, None)
     if found.other_ranks and (plan.context.differences.lacks or options.include.unused):

@@ -38,6 +38,9 @@ def training_state(
     state is stored by parameter name (see `OptimizerState`), so you can restore it with another
     device mesh, number of ranks or pipeline split.
 
+    A run can move between this state and a plain dict with the keys `model` and `optimizer`, in
+    both directions. The restore needs no further arguments for that.
+
     Args:
         model: The module to save. If it is wrapped by DDP or `torch.compile`, the state contains
             the inner module. Under DDP, still pass the wrapper, because each node can then store
