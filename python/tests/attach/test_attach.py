@@ -132,10 +132,20 @@ def test_edit_is_named_and_fails_a_finished_job(trainer: str, run: Path) -> None
     assert (stopped.code, stopped.weights, tierkeep.latest_step(run)) == (130, "", 5), stopped.log
     resumed = start(trainer, run, RATE=0.2)
     assert resumed.code == 0 and "(0.1 -> 0.2)" in resumed.log, resumed.log
-    assert "--rollback-to STEP" in resumed.log and "restore(" not in resumed.log
+    assert "tierkeep run --apply-changes" in resumed.log and "restore(" not in resumed.log
     finished = start(trainer, run, RATE=0.3)
     assert (finished.code, finished.weights) == (1, "") and "(0.2 -> 0.3)" in finished.log
     assert start(trainer, run, RATE=0.3, TIERKEEP_CHECK_STATE=0).weights == resumed.weights
+
+
+@pytest.mark.long
+@each_trainer
+def test_job_applies_a_new_rate_if_the_variable_is_set(trainer: str, run: Path) -> None:
+    assert start(trainer, run, SIGNAL=int(signal.SIGINT)).code == 130
+    saved = tierkeep.load(run, step=5)["model"]
+    result = start(trainer, run, RATE=0, TIERKEEP_APPLY_CHANGES=1)
+    assert "applied your changed settings" in result.log and "put back" not in result.log
+    assert result.weights.strip() == str([one.tolist() for one in saved.values()]), result.log
 
 
 @pytest.mark.long

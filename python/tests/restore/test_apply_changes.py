@@ -249,3 +249,8 @@ def test_option_that_changes_the_optimizers_tensors_is_reported_as_not_covered(r
     start(run, job(), 1)
     start(run, job(amsgrad=True), 2, apply_changes=True)
     assert "apply_changes does not cover optimizer/param_groups/0/amsgrad" in caplog.text
+    assert "exclude=['optimizer']) for one start" in caplog.text
+    start(run, job(amsgrad=True), 3, exclude=["optimizer"], apply_changes=True)
+    caplog.clear()
+    start(run, job(amsgrad=True), 4, apply_changes=True)
+    assert caplog.messages == []

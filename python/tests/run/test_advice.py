@@ -13,7 +13,6 @@ import torch
 from folder_jobs import tierkeep as command
 
 import tierkeep
-from tierkeep.torch import training_state
 
 CALL = re.compile(
     r"(?P<name>restore|loop)\(state, (?:\.\.\., )?(?P<arguments>.*?)\)(?P<once> for one start)?"
@@ -37,8 +36,8 @@ class Script(NamedTuple):
         if self.kind == "adam":
             optimizer = torch.optim.Adam(model.parameters(), self.lr)
         state = {"model": model, "optimizer": optimizer}
-        if self.kind == "training_state":
-            state = training_state(model, optimizer)
+        if self.kind == "other key":
+            state = {"model": model, "opt": optimizer}
         state["args"] = {"scale": self.scale}
 
         def train(step: int) -> None:
@@ -78,7 +77,7 @@ EDITS = {
     "nan": (Script(nan_at=3), Script(), weight([0.1] * 8)),
     "rate": (Script(), Script(lr=0.01), weight([0.1] * 4 + [0.01] * 4)),
     "setting": (Script(), Script(scale=2.0), weight([0.1] * 8, [1.0] * 4 + [2.0] * 4)),
-    "training_state": (Script(), Script(kind="training_state"), weight([0.1] * 8)),
+    "key": (Script(kind="other key"), Script(), weight([0.1] * 8)),
     "optimizer": (Script(lr=0.0, kind="adam"), Script(), weight([0.1] * 4)),
     "dtype": (Script(dtype=torch.float32), Script(), weight([0.1] * 8)),
 }

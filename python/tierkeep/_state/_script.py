@@ -377,15 +377,20 @@ def _how_to_apply(paths: list[str], values: Values) -> str:
     has_optimizer = False
     has_schedule = False
     others = []
+    to_reset = None
     for path in paths:
         owner, _, name = path.rpartition("/")
-        if "/param_groups/" in path:
+        if "/param_groups/" in path and name in ("amsgrad", "centered"):
+            to_reset = path.partition("/param_groups/")[0]  # It lacks the moments for these.
+        elif "/param_groups/" in path:
             has_optimizer = True
         elif name in _OF_RECURSIVE_SCHEDULES and f"{owner}/last_epoch" in values:
             has_schedule = True
         else:
             others.append(path)
     text = ""
+    if to_reset is not None:
+        text += _advice.offer_exclusion(". To begin with a new optimizer, use {}", to_reset)
     if has_optimizer:
         # With `exclude`, each restart would undo a rate that training has lowered.
         text += (
