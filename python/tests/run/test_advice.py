@@ -13,7 +13,6 @@ import torch
 from folder_jobs import tierkeep as command
 
 import tierkeep
-from tierkeep.torch import training_state
 
 CALL = re.compile(
     r"(?P<name>restore|loop)\(state, (?:\.\.\., )?(?P<arguments>.*?)\)(?P<once> for one start)?"
@@ -37,8 +36,8 @@ class Script(NamedTuple):
         if self.kind == "adam":
             optimizer = torch.optim.Adam(model.parameters(), self.lr)
         state = {"model": model, "optimizer": optimizer}
-        if self.kind == "training_state":
-            state = training_state(model, optimizer)
+        if self.kind == "other key":
+            state = {"model": model, "opt": optimizer}
         state["args"] = {"scale": self.scale}
 
         def train(step: int) -> None:
@@ -78,7 +77,7 @@ EDITS = {
     "nan": (Script(nan_at=3), Script(), weight([0.1] * 8)),
     "rate": (Script(), Script(lr=0.01), weight([0.1] * 4 + [0.01] * 4)),
     "setting": (Script(), Script(scale=2.0), weight([0.1] * 8, [1.0] * 4 + [2.0] * 4)),
-    "training_state": (Script(), Script(kind="training_state"), weight([0.1] * 8)),
+    "key": (Script(kind="other key"), Script(), weight([0.1] * 8)),
     "optimizer": (Script(lr=0.0, kind="adam"), Script(), weight([0.1] * 4)),
     "dtype": (Script(dtype=torch.float32), Script(), weight([0.1] * 8)),
 }
@@ -155,15 +154,13 @@ def test_advice_for_an_extended_cosine_schedule_gives_the_new_rates(run, caplog)
     def cosine(step: int, length: int) -> float:
         return 0.05 * (1 + math.cos(math.pi * step / length))
 
-    def start(length: int, total: int, sets_rate: bool = False) -> float:
+    def start(length: int, total: int, **how: bool) -> float:
         model = torch.nn.ParameterDict({"w": torch.zeros(1)})
         optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.5)
         scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, length)
         state = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
         with tierkeep.Checkpointer(run, every=2) as ckpt:
-            for step in ckpt.loop(state, total):
-                if sets_rate:
-                    optimizer.param_groups[0]["lr"] = cosine(step - 1, length)
+            for _ in ckpt.loop(state, total, **how):
                 model["w"].grad = torch.ones(1)
                 optimizer.step()
                 scheduler.step()
@@ -172,7 +169,7 @@ def test_advice_for_an_extended_cosine_schedule_gives_the_new_rates(run, caplog)
     start(4, 4)
     start(8, 4)
     assert "T_max 8 -> 4" in caplog.text and "exclude" not in caplog.text
-    assert "set it in optimizer.param_groups before each step" in caplog.text
-    start(8, 6, sets_rate=True)
+    assert "loop(state, ..., apply_changes=True)" in caplog.text
+    start(8, 6, apply_changes=True)
     rates = [cosine(step, 4 if step < 4 else 8) for step in range(8)]
-    assert start(8, 8, sets_rate=True) == pytest.approx(weight(rates))
+    assert start(8, 8, apply_changes=True) == pytest.approx(weight(rates))
