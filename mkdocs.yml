@@ -108,6 +108,7 @@ nav:
       - Agent settings and metrics: docs/reference/agent-settings.md
       - Helm chart: charts/tierkeep/README.md
       - What is supported: docs/reference/support.md
+      - Data loaders: docs/reference/loaders.md
       - Limits: docs/reference/limits.md
       - Benchmarks: benches/RESULTS.md
       - Benchmark method: benches/README.md

@@ -54,6 +54,13 @@ $(ZOO): $(SETUP) python/requirements/zoo.txt
 	@$(INSTALL) --no-deps --target $(VENV)/zoo --requirement python/requirements/zoo.txt
 	@touch $@
 
+$(LOADERS): $(SETUP) python/requirements/loaders.txt
+	@echo "installing python/requirements/loaders.txt into $(VENV)/loaders" >&2
+	@rm -rf $(VENV)/loaders
+	@$(INSTALL_CPU_BUILD) --target $(VENV)/loaders $$(grep ^torchvision== python/requirements/loaders.txt)
+	@$(INSTALL) --no-deps --target $(VENV)/loaders --requirement python/requirements/loaders.txt
+	@touch $@
+
 nvrx: $(NVRX)
 
 $(NVRX): $(SETUP) python/requirements/nvrx.txt

@@ -35,17 +35,21 @@
 #+   make test-pretraining
 #+                 interrupt MaxText, torchtitan and Megatron-LM on several nodes, and compare losses and
 #+                 weights; as root, with micromamba or conda; PYTEST_ARGS="-k maxtext" runs one of them
+#+   make test-loaders
+#+                 resume the data loaders of real libraries under ckpt.loop, and check the table in the manual;
+#+                 minutes; ROWS='litdata -c end' prints some cells, and ROWS=--write updates the manual
 #+   make zoo      resume hundreds of real optimizers, schedulers and modules, and compare with torch.load;
 #+                 minutes; OBJECTS='timm/*' runs some of them
 #+
 
 .PHONY: test-slurm test-kube test-delays long-rust long-python test-ordinary sim test-machines test-hosts \
-	test-tools test-pretraining zoo compare compare-loop compare-managers gameday soak fuzz sanitize lab kube
+	test-tools test-pretraining test-loaders zoo compare compare-loop compare-managers gameday soak fuzz sanitize \
+	lab kube
 
 # Each is a target that also runs by itself.
 LONG_STAGES := semver test-released long-rust long-python test-slurm test-kube test-upgrade gameday test-newest \
-	test-hosts test-tools test-pretraining compare-loop compare-managers test-oldest test-between test-machines \
-	test-packages test-arm test-ordinary
+	test-hosts test-tools test-pretraining test-loaders compare-loop compare-managers test-oldest test-between \
+	test-machines test-packages test-arm test-ordinary
 
 SLURM_TESTS := $(call test-files,slurm)
 KUBE_TESTS := $(call test-files,kube kube_faults)
@@ -77,7 +81,7 @@ long-python: system-tools $(ZOO) $(NVRX) compile wheel
 	TIERKEEP_MODEL_CASES=50 $(call python-tests,default,--tier slow --numprocesses 3 --dist loadfile)
 	TIERKEEP_NODE_KILLS=40 $(call python-tests,system,--timeout 3600)
 	$(call python-tests,long,$(addprefix --ignore ,python/tests/cluster/test_machines.py $(TOOL_TESTS) \
-		$(PRETRAINING_TESTS) $(SLURM_TESTS) $(KUBE_TESTS)))
+		$(PRETRAINING_TESTS) $(LOADER_TESTS) $(SLURM_TESTS) $(KUBE_TESTS)))
 
 test-ordinary: is-root $(SETUP)
 	$(LAB_PYTHON) -m ordinary_machine $(if $(PYTHON),--python $(PYTHON)) make demo test
@@ -116,6 +120,12 @@ test-pretraining: $(SETUP) develop lab-tools
 	@$(INSTALL_TOOLS) maxtext megatron torchtitan
 	TIERKEEP_LAB=require $(BIN)/pytest --capture=no $(PRETRAINING_TESTS) \
 		--junitxml $(REPORTS)/python-pretraining.xml $(PYTEST_ARGS)
+
+LOADER_TESTS := $(call test-files,real_loaders)
+
+test-loaders: $(LOADERS) develop
+	$(if $(ROWS),set -f; $(LAB_PYTHON) -m loaders $(ROWS),$(BIN)/pytest --capture=no $(LOADER_TESTS) \
+		--junitxml $(REPORTS)/python-loaders.xml $(PYTEST_ARGS))
 
 zoo: $(ZOO) develop
 	set -f; $(LAB_PYTHON) -m zoo $(OBJECTS)

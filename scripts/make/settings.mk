@@ -39,6 +39,7 @@ SETUP := $(VENV)/.setup-done
 SYSTEM := $(VENV)/.system-done
 DIST := $(VENV)/.dist-done
 ZOO := $(VENV)/.zoo-done
+LOADERS := $(VENV)/.loaders-done
 NVRX := $(VENV)/.nvrx-done
 BENCH := $(VENV)/.bench-done
 WHEEL := $(VENV)/.wheel-installed
