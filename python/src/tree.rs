@@ -20,6 +20,7 @@ mod jax;
 mod leaf;
 mod limits;
 mod pack;
+mod record;
 mod sharded;
 mod attributes;
 mod walk;
@@ -134,6 +135,8 @@ struct Walk<'a, 'py> {
     in_node: bool,
     /// True inside the state of any object.
     in_object: bool,
+    /// True inside the record at the end of the tree, which has no tensors (`record.rs`).
+    in_record: bool,
     attributes: Attributes,
     tensors: Vec<Tensor>,
     forms: Vec<Arc<Form>>,

@@ -14,7 +14,7 @@ use crate::address::ByAddress;
 
 /// A restore only warns about aliases, so it needs no complete list.
 const ALIASES_MAX: usize = 256;
-const RECORD_TYPE: &str = "tierkeep._merge:Gap";
+pub(super) const RECORD_TYPE: &str = "tierkeep._merge:Gap";
 const RECORD_KEY: &str = "tierkeep:script";
 const RECORD_FIELD: &str = "tierkeep_script_";
 

@@ -8,7 +8,7 @@ use pyo3::{
 };
 use tierkeep::state::{path::Key, value::Value};
 
-use super::{Walk, form_of, leaf::name_of};
+use super::{Walk, attributes::RECORD_TYPE, form_of, leaf::name_of};
 use crate::types::imported;
 
 impl<'py> Walk<'_, 'py> {
@@ -118,8 +118,13 @@ impl<'py> Walk<'_, 'py> {
         self.refuse_extra(object, &names)?;
         let type_name = name_of(&ty)?;
         let items: Vec<_> = names.into_iter().zip(tuple.iter()).collect();
-        self.inside(object, |walk| Ok(Value::NamedTuple { type_name, fields: walk.fields(items)? }))
-            .map(Some)
+        let outer = self.in_record;
+        self.in_record |= type_name == RECORD_TYPE;
+        let value = self.inside(object, |walk| {
+            Ok(Value::NamedTuple { type_name, fields: walk.fields(items)? })
+        });
+        self.in_record = outer;
+        value.map(Some)
     }
 
     fn dataclass(&mut self, object: &Bound<'py, PyAny>) -> PyResult<Value> {

@@ -15,7 +15,7 @@ use pyo3::{
     types::{PyBytes, PyDict, PyFrozenSet, PyList, PySet, PyString, PyTuple},
 };
 use tierkeep::state::{
-    Tensor,
+    Memory, Tensor,
     packed::{self, tag},
     value::{VALUE_DEPTH_MAX, Value},
 };
@@ -68,12 +68,33 @@ impl Sizes {
 #[derive(Default)]
 pub(crate) struct Packed {
     buffer: Vec<u8>,
-    /// Long strs and bytes, each with the offset in `buffer` at which it belongs.
-    borrowed: Vec<(usize, Py<PyAny>)>,
+    /// Long values, each with the offset in `buffer` at which it belongs.
+    borrowed: Vec<(usize, Long)>,
     count: usize,
     bytes: usize,
     /// The bytes of values that could have been packed.
     inline_bytes: usize,
+}
+
+/// A value that is copied straight from its object into the slot.
+enum Long {
+    /// A str or bytes.
+    Text(Py<PyAny>),
+    /// The contiguous memory of an array on the CPU, which `_owner` keeps alive.
+    Memory { _owner: Py<PyAny>, start: usize, len: usize },
+}
+
+impl Long {
+    fn bytes<'a>(&'a self, py: Python<'a>) -> PyResult<&'a [u8]> {
+        match self {
+            Self::Text(object) => bytes_of(object.bind(py)),
+            Self::Memory { start, len, .. } => {
+                // SAFETY: the owner is alive, and has these bytes. Like a tensor of the state, it must not
+                // be changed during the save.
+                Ok(unsafe { std::slice::from_raw_parts(*start as *const u8, *len) })
+            }
+        }
+    }
 }
 
 impl Packed {
@@ -90,13 +111,14 @@ impl Packed {
         }
         let mut parts = Vec::new();
         let mut start = 0;
-        for (end, object) in &self.borrowed {
-            parts.extend([&self.buffer[start..*end], bytes_of(object.bind(py))?]);
+        for (end, long) in &self.borrowed {
+            parts.extend([&self.buffer[start..*end], long.bytes(py)?]);
             start = *end;
         }
         parts.push(&self.buffer[start..]);
-        // All parts are immutable, so they can join a copy in the background.
-        let late = tensors.iter().any(|tensor| tensor.late);
+        // Only immutable parts can join a copy in the background.
+        let is_immutable = self.borrowed.iter().all(|(_, long)| matches!(long, Long::Text(_)));
+        let late = is_immutable && tensors.iter().any(|tensor| tensor.late);
         tensors.extend(packed::tensors(sizes.padded, parts.into_iter(), late));
         Ok(())
     }
@@ -165,6 +187,27 @@ impl<'py> Walk<'_, 'py> {
         Ok(Some(packed::reference(self.packed.count - 1)))
     }
 
+    /// Packs the memory of a large, contiguous `array` on the CPU as a value of bytes.
+    pub(super) fn pack_memory(&mut self, array: &Bound<'py, PyAny>) -> PyResult<Value> {
+        let form = self.form(array, false)?;
+        let len = form.bytes as usize;
+        let is_contiguous = matches!(form.memory, Memory::Contiguous(_));
+        if !is_contiguous || form.device.is_some() || len == 0 {
+            return Err(self.refuse("an array whose bytes are not in one piece of host memory"));
+        }
+        // The limit is below 4 GiB, so the length fits into its four bytes.
+        self.check_packed_bytes(len)?;
+        let before = self.packed.buffer.len();
+        self.packed.buffer.push(tag::BYTES);
+        self.packed.buffer.extend((len as u32).to_le_bytes());
+        let end = self.packed.buffer.len();
+        let memory = Long::Memory { _owner: array.clone().unbind(), start: form.start, len };
+        self.packed.borrowed.push((end, memory));
+        self.packed.bytes += end - before + len;
+        self.packed.count += 1;
+        Ok(packed::reference(self.packed.count - 1))
+    }
+
     /// About how many bytes the plan for copying the packed values takes.
     pub(super) fn plan_bytes(&self) -> usize {
         1024 * self.packed.borrowed.len()
@@ -229,7 +272,7 @@ impl<'a, 'py> Encoder<'a, 'py> {
             (Some(_), None) => self.size.borrowed += bytes.len(),
             (Some(owner), Some(out)) => {
                 out.borrowed.try_reserve(1).ok()?;
-                out.borrowed.push((out.buffer.len(), owner.clone().unbind()));
+                out.borrowed.push((out.buffer.len(), Long::Text(owner.clone().unbind())));
             }
             (None, Some(out)) => {
                 out.buffer.try_reserve(bytes.len()).ok()?;

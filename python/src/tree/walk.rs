@@ -61,6 +61,7 @@ impl<'a, 'py> Walk<'a, 'py> {
             tensor_bytes: 0,
             in_node: false,
             in_object: false,
+            in_record: false,
             attributes: Attributes::default(),
             tensors: Vec::with_capacity(tensors),
             forms: Vec::with_capacity(tensors),
@@ -105,6 +106,9 @@ impl<'a, 'py> Walk<'a, 'py> {
     pub(super) fn value(&mut self, object: &Bound<'py, PyAny>) -> PyResult<Value> {
         self.check_count(1)?;
         self.usage.values += 1;
+        if self.in_record && (self.is_tensor(object)? || self.is_jax(object)?) {
+            return self.array_in_record(object);
+        }
         if self.is_exact_tensor(object) {
             return self.tensor(object, true);
         }
@@ -238,7 +242,8 @@ impl<'a, 'py> Walk<'a, 'py> {
         if self.open.contains(&container.as_ptr()) {
             return Err(self.refuse("it contains itself"));
         }
-        if !self.in_object && !self.hashed && !container.is_instance_of::<PyTuple>() {
+        let is_of_script = !self.in_object && !self.in_record && !self.hashed;
+        if is_of_script && !container.is_instance_of::<PyTuple>() {
             self.attributes.add_container(&self.path, container);
         }
         self.open.push(container.as_ptr());

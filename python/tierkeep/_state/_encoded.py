@@ -7,9 +7,11 @@ only in modules that the script has imported.
 
 from __future__ import annotations
 
+import ctypes
 import functools
 import inspect
 import random
+import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -129,8 +131,65 @@ class State(NamedTuple):
         return made
 
 
+class Array(NamedTuple):
+    """A tensor or an array in the record of a checkpoint (`python/src/tree/record.rs`)."""
+
+    lib: str
+    dtype: str
+    shape: tuple[int, ...]
+    #: Bytes. For a save, a large array has a view of its memory here.
+    data: Any
+
+    def decode(self, like: Any) -> Any:
+        data = bytearray(self.data)
+        if self.lib == "numpy":
+            return _types.library("numpy").frombuffer(data, self.dtype).reshape(self.shape)
+        torch = _torch()
+        dtype = getattr(torch, self.dtype)
+        if not data:
+            return torch.empty(self.shape, dtype=dtype, device="cpu")
+        return torch.frombuffer(data, dtype=dtype).reshape(self.shape).clone()
+
+
+def array_of(value: Any) -> Array | None:
+    """None unless `value` is a dense tensor of torch, or a numpy array of numbers or strings."""
+    if is_dense_tensor(value):
+        flat = value.detach().cpu().resolve_conj().contiguous().reshape(-1)
+        is_small = flat.nbytes < _VIEWED_BYTES_MIN
+        data = bytes_of(flat) if is_small else flat.view(_torch().uint8)
+        return Array("torch", str(value.dtype).removeprefix("torch."), tuple(value.shape), data)
+    if is_plain_array(value):
+        is_small = value.nbytes < _VIEWED_BYTES_MIN
+        data = value.tobytes() if is_small else value.ravel().view("uint8")
+        return Array("numpy", value.dtype.str, value.shape, data)
+    return None
+
+
+def is_dense_tensor(value: Any) -> bool:
+    """Whether `value` is a tensor of torch whose elements are all in memory."""
+    if type(value) not in _types.plain_tensor_types():
+        return False
+    return value.layout == sys.modules["torch"].strided and not (value.is_nested or value.is_meta)
+
+
+def is_plain_array(value: Any) -> bool:
+    """Whether `value` is an array or a scalar of numpy that contains no objects."""
+    numpy = sys.modules.get("numpy")
+    is_array = numpy is not None and isinstance(value, (numpy.ndarray, numpy.generic))
+    return is_array and value.dtype.kind in "biufcSU"
+
+
+def bytes_of(tensor: Any) -> bytes:
+    """The content of a dense tensor. This needs no numpy."""
+    dense = tensor.detach().cpu().contiguous()
+    return bytes((ctypes.c_char * dense.nbytes).from_address(dense.data_ptr()))
+
+
+#: A smaller array is copied into bytes, which can stay in the manifest.
+_VIEWED_BYTES_MIN = 1 << 18
+
 _KINDS: dict[str, Any] = {}
-for _kind in (Sparse, Quantized, Subclass, ShardedSubclass, Key, Code, State):
+for _kind in (Sparse, Quantized, Subclass, ShardedSubclass, Key, Code, State, Array):
     _kind.__module__ = "tierkeep"
     _KINDS[_types.name_of(_kind)] = _kind
 
