@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn
 from tierkeep._advice import WayIn
 from tierkeep._facts import Restored, StepInfo
 from tierkeep._job import launcher
-from tierkeep._loop.loop import Loop
+from tierkeep._loop.loop import Limit, Loop
 from tierkeep._loop.options import check_options
 from tierkeep._notes import add_note
 from tierkeep._ranks import identity
@@ -388,14 +388,15 @@ class Checkpointer:
     def loop(
         self,
         state: Any,
-        total: int,
+        total: int | None = None,
         data: Any = None,
         *,
+        epochs: int | None = None,
         accumulate: int | None = None,
         **restore: Any,
     ) -> Loop:
         """Restores `state`, and returns a `Loop` over the steps that remain to be trained. Steps
-        are numbered from 1 to `total`. Call this method on all ranks.
+        are numbered from 1. Pass either `total` or `epochs`, and call this method on all ranks.
 
             for step, batch in ckpt.loop(state, total, data=loader):
                 train(state, batch)
@@ -415,12 +416,17 @@ class Checkpointer:
             state: The state to restore and to save, as for `restore`. JAX arrays cannot be changed
                 in place, so with JAX, read the state from `Loop.state` in each step, and assign the
                 new state to it.
-            total: The number of steps in the whole run, such as `epochs * len(loader)`.
+            total: The number of steps in the whole run.
             data: A `DataLoader`, or any other iterable of batches. The loop iterates over it again
                 for each epoch, and calls `set_epoch` on it, or on its sampler and data set. If you
                 pass no data, the loop yields only the step numbers.
+            epochs: The number of passes over `data` in the whole run, in place of `total`. It stays
+                right if you resume with another batch size or other ranks. The data must have a
+                length. If that differs between ranks, the longest one counts, and the other ranks
+                begin their data again early.
             accumulate: The number of batches in each step, for gradient accumulation. The loop then
-                yields a list of this many batches, which may come from two epochs.
+                yields a list of this many batches. With `total`, they may come from two epochs.
+                With `epochs`, the last list of an epoch may be shorter.
             restore: Other keyword arguments are passed to the method `restore`. With
                 `read_only=True`, the loop saves nothing.
 
@@ -429,15 +435,24 @@ class Checkpointer:
                 also raises it if the data yields no more batches.
         """
         check_options(restore, inspect.signature(self.restore), inspect.signature(Checkpointer))
-        if total is None:
-            raise InvalidError("total = None: must be the number of steps in the whole run")
+        if total is None and epochs is None:
+            raise InvalidError(
+                "total = None: pass the number of steps in the whole run, or pass epochs="
+            )
+        if total is not None and epochs is not None:
+            raise InvalidError(
+                f"total = {total!r} and epochs = {epochs!r} both say how long the run is: pass "
+                "only one. To stop earlier than the epochs say, call loop.finish()"
+            )
         count("total", total)
+        count("epochs", epochs)
+        limit = Limit(None, int(epochs or 0)) if total is None else Limit(int(total), None)
         if accumulate is not None:
             accumulate = at_least_one("accumulate", accumulate)
             if data is None:
                 raise InvalidError("accumulate is a number of batches for each step: add data=")
         self._session.advisor.way_in = WayIn.LOOP
-        return Loop(self, self._driver, state, int(total), data, accumulate, restore)
+        return Loop(self, self._driver, state, limit, data, accumulate, restore)
 
     # -- reading -------------------------------------------------------------------------------
 

@@ -305,7 +305,7 @@ def test_read_only_as_text_is_parsed(run, read_only, newest):
 
 @pytest.mark.parametrize(
     ("name", "advice"),
-    [("every", "Checkpointer"), ("epochs", "total"), ("loader", "data="), ("x", "accumulate")],
+    [("every", "Checkpointer"), ("steps", "total"), ("loader", "data="), ("x", "accumulate")],
 )
 def test_unknown_argument_is_named_with_its_right_place(run, name, advice):
     message = rf"^loop\(\) .*'{name}'.*{advice}"

@@ -1,3 +1,3 @@
-"""`Checkpointer.loop`: the steps (`loop`), what it saves beside the state (`progress`), and the
-position in the data (`data`, with one of the `readers` for each kind).
+"""`Checkpointer.loop`: the steps (`loop`), their epochs (`epochs`), and what it saves beside the
+state (`progress`). The position in the data is the job of `_loaders`.
 """

@@ -13,7 +13,7 @@ import enum
 import logging
 import weakref
 from collections.abc import Iterator, Mapping
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from tierkeep import _jax
 from tierkeep._facts import Restored
@@ -47,6 +47,13 @@ class _Checkpointer(Protocol):
     def close(self) -> None: ...
 
 
+class Limit(NamedTuple):
+    """How long a run is. One of the two is None."""
+
+    steps: int | None
+    epochs: int | None
+
+
 class _Phase(enum.Enum):
     BETWEEN_STEPS = enum.auto()
     IN_STEP = enum.auto()
@@ -60,7 +67,7 @@ class Loop:
     Attributes:
         start: The number of steps that earlier starts of the job have completed. It is 0 in a new
             run.
-        total: The number of the run's last step.
+        total: The number of the run's last step. With `epochs`, the loop computes it at each start.
         restored: The result of `Checkpointer.restore`, which is a `Restored` or None.
     """
 
@@ -69,7 +76,7 @@ class Loop:
         ckpt: _Checkpointer,
         driver: Driver,
         state: Any,
-        total: int,
+        limit: Limit,
         data: Any,
         accumulate: int | None,
         restore: Mapping[str, Any],
@@ -90,15 +97,20 @@ class Loop:
         self._metrics: dict[str, float] | None = None
         #: The saves with metrics that other ranks may still lack. None after a warning.
         self._reported: list[Save] | None = [] if ckpt.world_size > 1 else None
-        self.total = total
         if data is not None and not _script.has_room_for_record(state):
             raise InvalidError(
                 f"the state is a {type(state).__name__}, which has no place for the position in "
                 'the data: pass a dict, as in {"model": model}'
             )
-        self._progress = Progress(state, data, ckpt.rank, ckpt.world_size, driver.changes)
+        ranks = (ckpt.rank, ckpt.world_size)
+        self._progress = Progress(state, data, accumulate or 1, ranks, driver)
+        if limit.epochs is not None:
+            self._length("epochs=")
+        #: Whether the step has the last batch of an epoch of this rank's data.
+        self._has_last_batch = False
+        self._has_wrong_length = False
         if self._saves:
-            driver.save_beside(self._progress.text, self._progress.objects(), _ADVICE)
+            driver.save_beside(self._progress.values, self._progress.objects(), _ADVICE)
 
         self.restored: Restored | None = ckpt.restore(state, **restore)
         self.start: int = self.restored.step if self.restored else 0
@@ -106,11 +118,11 @@ class Loop:
         #: The JAX arrays before the first step, until a save has compared them.
         self._arrays = [weakref.ref(array) for array in _jax_arrays(self._state)]
         self._must_be_read = self._state is not state and bool(self._arrays)
-        self._phase = self._first_phase()
-        self._progress.step = self.start
         record = driver.script.saved_record if self.restored else None
-        self._progress.load_numbers(record, driver.script.seeds)
-        self._progress.load_position(record, accumulate or 1, is_needed=len(self) > 0)
+        self._progress.load(record, self.start, driver.script.seeds)
+        self.total: int = self._enter_data(limit)
+        self._progress.forget_saved()
+        self._phase = self._first_phase()
         if self._phase is _Phase.FINISHED:
             self._report_finish()
         elif self._saves:
@@ -136,8 +148,24 @@ class Loop:
 
     @property
     def epoch(self) -> int:
-        """The epoch that this rank's most recent batch belongs to. The first epoch is 0."""
-        return self._progress.data.epoch if self._progress.data else 0
+        """The epoch that the current step belongs to. The first epoch is 0. With `epochs`, all
+        ranks are in the same epoch. With `total`, each rank counts the passes over its own data.
+        """
+        counter = self._progress.epochs or self._progress.data
+        return counter.epoch if counter else 0
+
+    @property
+    def ends_epoch(self) -> bool:
+        """Whether the current step is the last one of an epoch. Use it for work that happens once
+        per epoch, such as an evaluation. It stays right if you resume with another batch size.
+
+        Raises:
+            InvalidError: The data has no length, so its end is not known in advance.
+        """
+        if self._progress.epochs is not None:
+            return self._progress.epochs.is_at_end
+        self._warn_of_wrong_length(self._length("loop.ends_epoch"))
+        return self._has_last_batch
 
     def report(self, metrics: Mapping[str, float | None] | None = None, /, **named: Any) -> None:
         """Records metrics for the current step, as in `loop.report(val_loss=0.3)`. When the step
@@ -189,9 +217,62 @@ class Loop:
         finally:
             self._job.release_ctrl_c()
 
+    def _length(self, user: str) -> int:
+        """The number of batches in an epoch of this rank's data, which `user` needs."""
+        if self._progress.data is None:
+            raise InvalidError(f"{user} counts the passes over the data: add data=")
+        reader = self._progress.data.reader
+        name = type(reader.data).__name__
+        if reader.length is None:
+            raise InvalidError(
+                f"{user} needs the number of batches in an epoch, but len() does not work on this "
+                f"{name}, which may be endless. Give it a length, or pass a number of steps as "
+                "total, and watch for a change of loop.epoch"
+            )
+        if reader.length == 0:
+            raise InvalidError(
+                f"the {name} has no batch on rank {self._ckpt.rank}: check the data set, and that "
+                "drop_last does not drop its only batch"
+            )
+        return reader.length
+
+    def _warn_of_wrong_length(self, length: int) -> None:
+        assert self._progress.data is not None
+        found = self._progress.data.last_length
+        if found not in (None, length) and not self._has_wrong_length:
+            self._has_wrong_length = True
+            logger.warning(
+                "len() of the data is %d, but its last epoch had %d batches. The loop goes by the "
+                "length, so epochs= and loop.ends_epoch do not follow the data's real epochs",
+                *(length, found),
+            )
+
+    def _enter_data(self, limit: Limit) -> int:
+        """Moves the data to its position, and returns the number of the last step."""
+        progress = self._progress
+        if limit.steps is not None:
+            is_needed = self.start < limit.steps and not self._was_finished()
+            progress.load_position(is_needed=is_needed)
+            if is_needed:
+                progress.warn_of_other_length(limit.steps)
+            return limit.steps
+        assert limit.epochs is not None
+        progress.load_position(is_needed=True, for_epochs=True)
+        epochs = progress.count_epochs(with_all_ranks=self._saves)
+        if epochs.epoch >= limit.epochs and epochs.batches and self._ckpt.rank == 0:
+            logger.warning(
+                "epochs is %d, but this run has trained further: the state is that of step %d, "
+                "and no step is left to train",
+                *(limit.epochs, self.start),
+            )
+        return self.start + epochs.steps_until(limit.epochs, self._accumulate or 1)
+
+    def _was_finished(self) -> bool:
+        return self.restored is not None and _FINISHED in self.restored.meta["tags"]
+
     def _first_phase(self) -> _Phase:
         warn = logger.warning if self._ckpt.rank == 0 else logger.debug
-        if self.restored and _FINISHED in self.restored.meta["tags"]:
+        if self._was_finished():
             warn(
                 "loop.finish() has ended this run at step %d, so no step is left to train. To "
                 "train on from its weights, begin another run with init_from=",
@@ -212,27 +293,35 @@ class Loop:
         progress = self._progress
         self._phase = _Phase.IN_STEP
         step = progress.step + 1
+        self._has_last_batch = False
+        count = self._accumulate or 1
+        if progress.epochs is not None:
+            count = progress.epochs.begin_step(count)
+            self._warn_of_wrong_length(self._length("epochs="))
         if progress.data is None:
             item: Any = step
         elif self._accumulate is None:
             item = (step, self._batch())
         else:
-            item = (step, [self._batch() for _ in range(self._accumulate)])
+            item = (step, [self._batch() for _ in range(count)])
         progress.step = step
         return item
 
     def _batch(self) -> Any:
-        assert self._progress.data is not None
-        batch = self._progress.data.next()
+        data = self._progress.data
+        assert data is not None
+        batch = data.next()
         if batch is not MISSING:
+            self._has_last_batch |= data.batches == data.reader.length
             return batch
+        self._progress.epochs = None  # It has counted the step that now has no batch.
         step = self._progress.step
         if step > self.start and self._ckpt.world_size == 1:  # Other ranks may still have data.
             self._save_last()
         raise InvalidError(
             f"the data has no batch for step {step + 1} of {self.total}: it is empty, or can be "
-            "read only once. Pass data that can be iterated again, such as a DataLoader, or lower "
-            "total"
+            "read only once. Pass data that can be iterated again, such as a DataLoader, or train "
+            "for fewer steps"
         )
 
     def _end_step(self) -> None:
@@ -254,7 +343,7 @@ class Loop:
         if action is Action.SAVE or self._metrics is not None:
             self._save()
         elif step == self.start + 1:
-            self._progress.text()  # Raises now what a save would raise hours later.
+            self._progress.values()  # Raises now what a save would raise hours later.
             self._driver.skip(self._state)
 
     def _save_last(self, tags: list[str] | None = None) -> None:

@@ -6,10 +6,11 @@ from collections.abc import Iterable
 from inspect import Parameter, Signature
 
 _ADVICE = {
-    "epochs": "total is a number of steps, so pass epochs * len(loader) for it",
+    "steps": "pass the number of steps as total",
     "loader": "pass the loader as data=",
     "dataloader": "pass the loader as data=",
 }
+_OTHERWISE = "loop takes data, epochs, accumulate and the arguments of restore"
 
 
 def check_options(names: Iterable[str], restore: Signature, constructor: Signature) -> None:
@@ -22,5 +23,5 @@ def check_options(names: Iterable[str], restore: Signature, constructor: Signatu
         if name in constructor.parameters:
             advice = f"pass it as Checkpointer(..., {name}=)"
         else:
-            advice = _ADVICE.get(name, "loop takes data, accumulate and the arguments of restore")
+            advice = _ADVICE.get(name, _OTHERWISE)
         raise TypeError(f"loop() got an unexpected keyword argument {name!r}: {advice}")

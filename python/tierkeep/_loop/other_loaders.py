@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from tierkeep._loop.readers import length_of
+from tierkeep._loaders.parts import length_of
 from tierkeep._run._changes import Changes
 from tierkeep._settings._versions import module_if_has
 

@@ -9,70 +9,107 @@
 
 from __future__ import annotations
 
-import json
+import dataclasses
 import logging
-import zlib
 from typing import Any
 
-from tierkeep._loop.data import Data, reader_of
+from tierkeep._loaders.data import Data, reader_of
+from tierkeep._loaders.generators import Generators, origin_of
+from tierkeep._loaders.parts import parts_of
+from tierkeep._loaders.position import Change, Position, strides
+from tierkeep._loaders.readers import Context
+from tierkeep._loop import old_record
+from tierkeep._loop.epochs import Epochs, Report, agreed, steps_for
 from tierkeep._loop.other_loaders import OtherLoaders
-from tierkeep._loop.parts import Generators, States, parts_of
-from tierkeep._loop.readers import Position
-from tierkeep._loop.values import decode, encode
+from tierkeep._restore._builder import without_tensors
 from tierkeep._rng import Rng, for_other_rank, separate
-from tierkeep._run._changes import Changes
+from tierkeep._run._driver import Driver
 from tierkeep._state import _tree
 from tierkeep._state._script import Record
+from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
 
 
 class Progress:
-    """Create it before the restore."""
+    """Create it before the restore, and call `load` after it."""
 
-    def __init__(self, state: Any, data: Any, rank: int, world_size: int, changes: Changes) -> None:
-        self._rank = rank
-        self._world_size = world_size
+    def __init__(
+        self, state: Any, data: Any, accumulate: int, ranks: tuple[int, int], driver: Driver
+    ) -> None:
+        self._rank, self._world_size = ranks
+        self._accumulate = accumulate
+        self._driver = driver
         objects = [live for _, live in _tree.leaves(state, tensors=False)]
         self._in_state = set(map(id, objects))
         self._rng = None if any(isinstance(live, Rng) for live in objects) else Rng()
         self._generators = Generators(data)
-        self._others = OtherLoaders(changes, parts_of(data).values())
-        self._origins: dict[str, int] = {}
+        self._others = OtherLoaders(driver.changes, parts_of(data).values())
+        self._first_numbers: dict[str, Any] = {}
         self.data: Data | None = None
         if data is not None:
-            self.data = Data(reader_of(data, self._in_state), warns=rank == 0)
-            for name, numbers in self._generators.states().items():
-                self._origins[name] = zlib.crc32(json.dumps(numbers).encode())
+            self._first_numbers = self._generators.watcher()()
+            context = Context(self._generators, self._in_state, driver.changes, driver.check_beside)
+            self.data = Data(reader_of(data, context), is_first_rank=self._rank == 0)
+        first = self._first_numbers.items()
+        self._origins = {name: origin_of(state) for name, state in first}
+        self._record: Record | None = None
+        self._saved: dict[str, Any] = {}
+        self._is_checked = False
         #: The newest step that was handed out.
         self.step = 0
+        #: Only with `epochs=`.
+        self.epochs: Epochs | None = None
 
     def objects(self) -> list[Any]:
-        """Those whose states `text` has."""
+        """Those whose states `values` has."""
         parts = parts_of(self.data.reader.data).values() if self.data else ()
         iterables = [part for part in parts if _tree.children(part) is None]
         return [self._rng, *iterables, *self._generators.own().values()]
 
-    def text(self) -> str:
+    def values(self) -> dict[str, Any]:
+        """What a save stores. The first call checks that it can."""
         members: dict[str, Any] = {"step": self.step, "loaders": self._others.started()}
         if self._rng is not None:
-            members["rng"] = encode(self._rng.state_dict())
-        if self.data is not None:
-            own = self._generators.own()
-            names = [name for name, one in own.items() if id(one) not in self._in_state]
-            states = self._generators.states() if names else {}
-            members["generators"] = {name: states[name] for name in names}
-            members["origins"] = self._origins
-            members["position"] = vars(self.data.position())
-        return json.dumps(members, separators=(",", ":"))
+            members["rng"] = self._rng.state_dict()
+        if self.data is None:
+            return members
+        names = sorted(self._generators_beside())
+        states = self._generators.states() if names else {}
+        members["generators"] = {name: states[name] for name in names}
+        members["origins"] = self._origins
+        members["position"] = dict(vars(self.data.position()))
+        members["accumulate"] = self._accumulate
+        if self.epochs is not None:
+            members["epochs"] = dataclasses.asdict(self.epochs)
+        if not self._is_checked:
+            self._check(members["position"]["details"], type(self.data.reader.data).__name__)
+        return members
 
-    def load_numbers(self, record: Record | None, seeds: dict[str, int]) -> None:
+    def _generators_beside(self) -> set[str]:
+        """The names of the data's generators that the state does not have."""
+        own = self._generators.own()
+        return {name for name, one in own.items() if id(one) not in self._in_state}
+
+    def _check(self, details: dict[str, Any], name: str) -> None:
+        try:
+            self._driver.check_beside(details)
+        except InvalidError as error:
+            raise InvalidError(
+                f"loop cannot store the position of the {name}. Let its state_dict return only "
+                f"plain values and arrays, or see the advice here: {error}"
+            ) from None
+        self._is_checked = True
+
+    def load(self, record: Record | None, step: int, seeds: dict[str, int]) -> None:
         """Restores the global generators. `seeds` are their checksums from before the restore."""
-        members = _members(record)
-        self._others.earlier = members.get("loaders", [])
-        if record is None or self._rng is None or "rng" not in members:
+        self.step = step
+        self._record = record
+        self._saved = self._members(record)
+        self._others.earlier = self._saved.get("loaders", [])
+        if record is None or self._rng is None or "rng" not in self._saved:
             return
-        state = decode(members["rng"])
+        state = self._saved["rng"]
         if record.rank == self._rank:
             self._rng.load_state_dict(state)
         elif self._rng.has_other_seed(state):
@@ -81,41 +118,88 @@ class Progress:
             self._rng.load_state_dict(for_other_rank(state))
             separate(self._rank, seeds, record.seeds or {})
 
-    def load_position(
-        self, record: Record | None, batches_per_step: int, *, is_needed: bool
-    ) -> None:
+    def load_position(self, *, is_needed: bool, for_epochs: bool = False) -> None:
         """Moves the data to where it was after `step`. Without `is_needed`, only to that epoch."""
         if self.data is None:
             return
-        members = _members(record)
         if not is_needed:
-            self.data.move_to(Position(members.get("position", {}).get("epoch", 0)), is_own=True)
+            epoch = self._saved.get("position", {}).get("epoch", 0)
+            self.data.move_to(Position(epoch), Change())
             return
-        if record is None or "position" not in members or members["step"] != self.step:
+        position = self._position()
+        if position is None or self._record is None:
             if self.step:
                 is_in_state = id(self.data.reader.data) in self._in_state
-                self.data.move_after(self.step * batches_per_step, is_in_state=is_in_state)
+                self.data.move_after(self.step * self._accumulate, is_in_state=is_in_state)
             return
-        position = Position(**{name: members["position"][name] for name in vars(Position())})
-        generators = members["generators"]
-        if record.rank != self._rank:
-            generators = self._shared(generators, members["origins"])
-            start = self._shared(position.start, members["origins"])
-            if start != position.start and self.data.reader.replicas() == 1:
-                logger.warning(
-                    "rank %d did not save this step, and has seeds of its own. If they shuffle "
-                    "its data, this epoch repeats some rows and misses others",
-                    self._rank,
-                )
-            position.start = start
-        self._generators.load(generators)
-        is_own = (record.rank, record.world_size) == (self._rank, self._world_size)
-        self.data.move_to(position, is_own=is_own)
+        unsaved = self._generators_beside() - self._saved["generators"].keys()
+        change = self._change(self._record)._replace(unsaved=unsaved, follows_length=for_epochs)
+        self._generators.load(change.taken(self._saved["generators"]))
+        self.data.move_to(position, change)
 
-    def _shared(self, states: States, origins: dict[str, int]) -> States:
-        names = [name for name in states if origins.get(name) == self._origins.get(name)]
-        return {name: states[name] for name in names}
+    def count_epochs(self, *, with_all_ranks: bool) -> Epochs:
+        """After `load_position`: from now on, the steps follow the epochs."""
+        assert self.data is not None
+        own = Report(self.data.reader.length or 1, self.data.epoch, self.data.batches)
+        position = self._position()
+        saved = None
+        is_unmoved = position is not None and (position.epoch, position.batches) == own[1:]
+        if is_unmoved and "epochs" in self._saved:
+            saved = Epochs(**self._saved["epochs"])
 
+        def judge(reports: list[Any]) -> tuple[int, ...]:
+            return dataclasses.astuple(agreed([Report(*report) for report in reports], saved))
 
-def _members(record: Record | None) -> dict[str, Any]:
-    return json.loads(record.loop) if record is not None and record.loop else {}
+        answer = self._driver.decide(lambda: own, judge) if with_all_ranks else judge([own])
+        self.epochs = Epochs(*answer)
+        return self.epochs
+
+    def warn_of_other_length(self, total: int) -> None:
+        """After `load_position`, for a loop whose `total` may have been computed from epochs."""
+        saved = self._position()
+        if saved is None or self.data is None or self._rank != 0:
+            return
+        now = self.data.reader.new_epoch(0)
+        if not now.length or self.data.epoch != saved.epoch:
+            return  # The data has other rows, which has a warning of its own.
+        before, after = strides(saved, now)
+        length = saved.length or max(round(now.length * after / before), 1)
+        steps_before = steps_for(length, self._saved.get("accumulate", self._accumulate))
+        steps_now = steps_for(now.length, self._accumulate)
+        if steps_before == steps_now:
+            return
+        batches = self.data.batches + (total - self.step) * self._accumulate
+        logger.warning(
+            "an epoch had %d steps when this checkpoint was saved, and has %d now. So step %d, the "
+            "last one, comes after %.3g epochs, and the step number no longer shows where an epoch "
+            "ends. To train for a number of epochs, pass epochs= in place of total, and use "
+            "loop.ends_epoch",
+            *(steps_before, steps_now, total, saved.epoch + batches / now.length),
+        )
+
+    def forget_saved(self) -> None:
+        """The data has what it needs of the restored record, which may be large."""
+        self._saved = {}
+
+    def _position(self) -> Position | None:
+        if "position" not in self._saved or self._saved["step"] != self.step:
+            return None
+        known = vars(Position()).keys() & self._saved["position"].keys()
+        return Position(**{name: self._saved["position"][name] for name in known})
+
+    def _change(self, record: Record) -> Change:
+        saved_size = record.world_size or self._world_size
+        worlds = None if saved_size == self._world_size else (saved_size, self._world_size)
+        if record.rank == self._rank:
+            return Change(worlds=worlds)
+        origins = self._saved["origins"]
+        shared = {name for name, origin in origins.items() if origin == self._origins.get(name)}
+        return Change(is_other_rank=True, worlds=worlds, shared=shared)
+
+    def _members(self, record: Record | None) -> dict[str, Any]:
+        if record is None or not record.loop:
+            return {}
+        if isinstance(record.loop, str):
+            return old_record.members(record.loop, self._first_numbers)
+        members: dict[str, Any] = without_tensors(record.loop, self._driver.allow_pickle)
+        return members

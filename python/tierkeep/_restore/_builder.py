@@ -9,6 +9,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import gc
+import types
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
@@ -316,6 +317,12 @@ class Builder:
         if entry is None:
             raise InvalidError(f"{place(keys)}: the checkpoint has no tensor {saved.name}")
         return entry
+
+
+def without_tensors(saved: Any, allow_pickle: Collection[str]) -> Any:
+    """Makes the value of a stored tree that has no tensor, such as a part of the record."""
+    no_source: Any = types.SimpleNamespace(tensors={})
+    return Builder(no_source, allow_pickle).make(saved, ())()
 
 
 def _refuse_subclass(saved: Any, keys: Keys) -> Any:

@@ -13,11 +13,11 @@ saves the random numbers in the record.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from tierkeep._loop.values import decode
+from tierkeep._loop import old_record
+from tierkeep._restore._builder import without_tensors
 from tierkeep._restore._rename import Rename
 from tierkeep._rng import Rng
 from tierkeep._state import _markers, _tree, _types
@@ -91,8 +91,11 @@ def take_numbers(tree: _markers.Mapping) -> Any:
 
 def numbers_of_loop(record: Record | None) -> dict[str, Any] | None:
     """The state of an `Rng` that `_loop/progress.py` has saved, or None."""
-    members = json.loads(record.loop) if record is not None and record.loop else {}
-    return decode(members[RNG]) if RNG in members else None
+    stored = record.loop if record is not None else None
+    if isinstance(stored, str):
+        return old_record.members(stored, {}).get(RNG)
+    numbers: dict[str, Any] | None = without_tensors(_markers.at(stored, RNG), ())
+    return numbers
 
 
 def _has_numbers(tree: Any) -> bool:

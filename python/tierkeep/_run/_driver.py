@@ -18,6 +18,7 @@ from tierkeep._run import _abort, _new_settings, _rollback
 from tierkeep._run._restorer import Part, Restorer, Tuned, fill
 from tierkeep._run._saver import Saver
 from tierkeep._run._session import Session
+from tierkeep._state._script import only_record
 from tierkeep._tierkeep import Found, Reader
 from tierkeep.errors import DeadlineError, InvalidError, TierkeepError
 
@@ -192,8 +193,14 @@ class Driver:
         """
         return self._session.handle.abandoned_non_finite()
 
-    def save_beside(self, text: Callable[[], str], objects: list[Any], advice: str) -> None:
-        """For a loop: until `close`, each save has `text()`, which covers `objects`. `advice` is
+    def check_beside(self, values: dict[str, Any]) -> None:
+        """Raises the `InvalidError` that a save with these values beside the state would raise."""
+        self._session.handle.examine(only_record(values))
+
+    def save_beside(
+        self, values: Callable[[], dict[str, Any]], objects: list[Any], advice: str
+    ) -> None:
+        """For a loop: until `close`, each save has `values()`, which cover `objects`. `advice` is
         for the warning about steps that were not saved. All ranks save the same steps.
         """
         script = weakref.ref(self.script)
@@ -203,7 +210,7 @@ class Driver:
                 alive.loop = None  # The data's workers end with its iterator.
             objects.clear()
 
-        self.script.loop = text
+        self.script.loop = values
         self._restorer.missing.beside = objects
         self._saver.advice = advice
         self._session.store_once.expects_rank_0 = True

@@ -80,8 +80,8 @@ class Record(NamedTuple):
     #: `Models.sources`.
     sources: dict[str, str] | None = None
     inputs: Inputs | None = None
-    #: The JSON of `_loop/progress.py`.
-    loop: str | None = None
+    #: The stored tree of `_loop/progress.py`. Up to release 0.2.2, it was JSON.
+    loop: Any = None
     #: The requests that the run has carried out (`_run/_rollback.py`).
     rollbacks: list[str] | None = None
 
@@ -110,7 +110,7 @@ class _WithModels(NamedTuple):
 class _WithLoop(NamedTuple):
     text: str
     models: str
-    loop: str
+    progress: dict[str, Any]
 
 
 # With the name of `Gap`, every release takes the record for an entry without a value.
@@ -143,6 +143,11 @@ def split_record(tree: Any) -> tuple[Any, Record | None]:
 def has_room_for_record(state: Any) -> bool:
     """False for a single tensor or object."""
     return _with_record(state, _Stored("")) is not state
+
+
+def only_record(progress: dict[str, Any]) -> dict[str, Any]:
+    """An empty state with `progress` in its record, to see whether that can be stored."""
+    return {_markers.SCRIPT: _WithLoop("", "", progress)}
 
 
 def _with_record(state: Any, stored: _Stored | _WithModels | _WithLoop) -> Any:
@@ -186,7 +191,9 @@ def _decoded(fields: dict[str, Any]) -> Record | None:
             json.loads(fields.get("requires_grad", "[]")),
             json.loads(fields.get("aliases", "[]")),
             *(members.get(name) for name in ("rank", "seeds", "forms", "sources", "inputs")),
-        )._replace(loop=fields.get("loop"), rollbacks=members.get("rollbacks"))
+        )._replace(
+            loop=fields.get("progress", fields.get("loop")), rollbacks=members.get("rollbacks")
+        )
     except (TypeError, ValueError, AttributeError):
         return None
 
@@ -215,7 +222,7 @@ class Script:
         self.saved_inputs: Inputs | None = None
         self.saved_record: Record | None = None
         #: Returns `Record.loop` for each save.
-        self.loop: Callable[[], str] | None = None
+        self.loop: Callable[[], dict[str, Any]] | None = None
 
     def record_inputs(self, inputs: Inputs) -> None:
         """Adds `inputs` to all later saves."""

@@ -11,10 +11,11 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from typing import Any, NamedTuple
 
 from tierkeep import _advice
+from tierkeep._loaders import libraries
 from tierkeep._settings._versions import module_if_has
 from tierkeep.errors import InvalidError
 
@@ -74,7 +75,7 @@ def inexact(loader: Any, others: list[Any]) -> str | None:
         )
     if loader.generator is not None and not any(one is loader.generator for one in others):
         return "later epochs get another order after a resume. Add its generator to the state"
-    return None
+    return libraries.lost_buffer(loader)
 
 
 def is_iterating(loader: Any) -> bool:
@@ -103,7 +104,7 @@ def fitted(
     workers = _workers(saved)
     if workers == loader.num_workers and not other_ranks:
         return saved
-    if _is_stored_in_workers(loader, saved):
+    if is_stored_in_workers(loader, saved):
         if workers != loader.num_workers:
             raise InvalidError(
                 f"the loader was saved with num_workers={workers} and has {loader.num_workers} "
@@ -118,7 +119,20 @@ def fitted(
             main, batches = _redistributed(loader, main, batches, worlds, where)
         else:
             _warn(where, worlds, "only a DistributedSampler can divide its rows among other ranks")
-    finished = saved["_iterator_finished"]
+    return _with_position(loader, now, main, batches, saved["_iterator_finished"])
+
+
+def moved(loader: Any, now: dict[str, Any], saved: dict[str, Any], batches: int) -> dict[str, Any]:
+    """The saved order of an indexed dataset, after so many of the batches of `loader`."""
+    rows = batches * (getattr(loader.batch_sampler, "batch_size", None) or 1)
+    rows = min(rows, len(sampler_of(loader))) if isinstance(sampler_of(loader), Sized) else rows
+    main = _counted(_sampler_position(loader, saved)[0], lambda _: rows, lambda _: batches)
+    return _with_position(loader, now, main, batches, saved["_iterator_finished"])
+
+
+def _with_position(
+    loader: Any, now: dict[str, Any], main: dict[str, Any], batches: int, finished: bool
+) -> dict[str, Any]:
     if loader.num_workers == 0:
         now = {key: value for key, value in now.items() if key != UNSTARTED}
         return {**now, **main, "_num_yielded": batches, "_iterator_finished": finished}
@@ -150,7 +164,8 @@ def _workers(saved: dict[str, Any]) -> int:
     return int(saved["_snapshot"]["_main_snapshot"]["_num_workers"])
 
 
-def _is_stored_in_workers(loader: Any, saved: dict[str, Any]) -> bool:
+def is_stored_in_workers(loader: Any, saved: dict[str, Any]) -> bool:
+    """Whether the dataset has the position in `saved`, and not the sampler."""
     torch = sys.modules["torch"]
     if isinstance(loader.dataset, torch.utils.data.IterableDataset):
         return True
@@ -197,8 +212,11 @@ def _counted(main: dict[str, Any], rows: Count, batches: Count) -> dict[str, Any
 def sampler_of(loader: Any) -> Any:
     """The sampler that chooses the rows."""
     torch = sys.modules["torch"]
-    if isinstance(loader.batch_sampler, torch.utils.data.BatchSampler):
-        return loader.batch_sampler.sampler
+    batches = loader.batch_sampler
+    if isinstance(batches, torch.utils.data.BatchSampler):
+        while not hasattr(batches, "sampler") and hasattr(batches, "batch_sampler"):
+            batches = batches.batch_sampler  # Accelerate's subclass wraps the script's.
+        return getattr(batches, "sampler", None)
     return loader.sampler
 
 

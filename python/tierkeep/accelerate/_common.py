@@ -260,31 +260,3 @@ def _is_sharded(state: State) -> bool:
         is_partitioned(model) or any(isinstance(param, DTensor) for param in model.parameters())
         for model in models
     )
-
-
-class Order:
-    """The order of a loader's rows, if its sampler has a seed (`use_seedable_sampler`)."""
-
-    def __init__(self, loader: Any) -> None:
-        self._loader = loader
-
-    @property
-    def sampler(self) -> Any:
-        """The sampler inside Accelerate's wrappers. None for a loader that is a plain iterable."""
-        batches: Any = getattr(self._loader, "batch_sampler", None)
-        if isinstance(getattr(self._loader, "sampler", None), torch.utils.data.BatchSampler):
-            batches = self._loader.sampler
-        while hasattr(batches, "batch_sampler"):
-            batches = batches.batch_sampler
-        return getattr(batches, "sampler", None)
-
-    def state_dict(self) -> State:
-        """The sampler's seed; None if it has none."""
-        return {"seed": getattr(self.sampler, "initial_seed", None)}
-
-    def load_state_dict(self, state: State) -> None:
-        """Sets the saved seed. The sampler draws a new order from it at the
-        beginning of each epoch.
-        """
-        if state["seed"] is not None and hasattr(self.sampler, "initial_seed"):
-            self.sampler.initial_seed = state["seed"]

@@ -6,13 +6,8 @@ import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from accelerate.data_loader import DataLoaderShard
-
 from tierkeep._run._changes import Changes
 from tierkeep._settings._versions import require_names
-
-#: Only a stateful loader has this name.
-_UNCHECKED = ("_initial_iter_for_state_dict",)
 
 
 def check_accelerator(accelerator: Any) -> None:
@@ -46,11 +41,6 @@ def load_hooks(accelerator: Any) -> list[Callable[..., None]]:
     return list(accelerator._load_model_state_pre_hook.values())
 
 
-def has_unused_iterator(loader: Any) -> bool:
-    """Whether a stateful loader has started its workers only to get its state."""
-    return bool(getattr(loader, "_initial_iter_for_state_dict", False))
-
-
 def is_fsdp2(accelerator: Any) -> bool:
     """Whether the accelerator uses FSDP2. Before 1.6, there is only FSDP1."""
     return bool(getattr(accelerator, "is_fsdp2", False))
@@ -72,16 +62,3 @@ def _skip_within_epoch(skip: Any, dataloader: Any, num_batches: int = 0, **more:
     if hasattr(dataloader, "iteration"):
         rest.iteration = dataloader.iteration
     return rest
-
-
-def fix_loader_positions(changes: Changes) -> None:
-    """With several ranks, older releases subtract batches from the position of a stateful loader
-    that has not read ahead. A resumed job would train on them again.
-    """
-    name = "adjust_state_dict_for_prefetch"
-    if vars(DataLoaderShard).get(name) in (None, _keep_position):
-        changes.patch(DataLoaderShard, name, lambda _: _keep_position)
-
-
-def _keep_position(loader: Any) -> None:
-    pass

@@ -15,13 +15,14 @@ from collections.abc import Iterable, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal
 
-import torch
 from accelerate import Accelerator
 
 from tierkeep._advice import WayIn
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
 from tierkeep._job.carried_files import FILES
+from tierkeep._loaders import libraries, of_accelerate
+from tierkeep._loaders.of_accelerate import Place
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
 from tierkeep._rng import Rng
@@ -30,15 +31,9 @@ from tierkeep._settings import _versions
 from tierkeep._settings._address import keeping
 from tierkeep._settings._checks import flag
 from tierkeep._tierkeep import Save
-from tierkeep._torch import _loader_start
 from tierkeep.accelerate import _common
-from tierkeep.accelerate._common import Order, RankState, State, numbered
-from tierkeep.accelerate._compat import (
-    check_accelerator,
-    fix_loader_positions,
-    has_unused_iterator,
-    prepared,
-)
+from tierkeep.accelerate._common import RankState, State, numbered
+from tierkeep.accelerate._compat import check_accelerator, prepared
 from tierkeep.accelerate._hooks import Hooks
 from tierkeep.errors import InvalidError
 
@@ -100,7 +95,7 @@ class Keeper:
         self.ckpt = Checkpointer(destination, every=every, **options)
         driver(self.ckpt).advisor.way_in = WayIn.ACCELERATE
         driver(self.ckpt).takes_apply_changes = True
-        fix_loader_positions(driver(self.ckpt).changes)
+        of_accelerate.fix_positions(driver(self.ckpt).changes)
         self._hooks = Hooks(accelerator)
         self._held: RankState | None = None
         self._parts: list[int] = []
@@ -130,7 +125,7 @@ class Keeper:
         if not prepared(self.accelerator).models and self.ckpt.latest_step() is None:
             raise InvalidError("nothing is prepared: call accelerator.prepare(...) first")
         for loader in prepared(self.accelerator).loaders:
-            _drop_unseeded_order(loader)
+            of_accelerate.drop_unseeded_order(loader)
         held = self._all()
         found = driver(self.ckpt).find(
             step,
@@ -225,13 +220,13 @@ class Keeper:
             rest: State = {"accelerator": _Count(acc, self._hooks), "rng": Rng()}
             for name, some in (
                 ("scheduler", lists.schedulers),
-                ("dataloader", [_Loader(loader) for loader in lists.loaders]),
+                ("dataloader", [Place(loader) for loader in lists.loaders]),
                 ("custom_checkpoint", lists.custom),
             ):
                 rest.update((numbered(name, index), part) for index, part in enumerate(some))
             if acc.scaler is not None:
                 rest["scaler"] = acc.scaler
-            internal = [key for key, part in rest.items() if isinstance(part, _Count | _Loader)]
+            internal = [key for key, part in rest.items() if isinstance(part, _Count | Place)]
             self._held = _common.of_prepared(
                 self.ckpt, lists.models, lists.optimizers, self._trained, rest, internal
             )
@@ -254,60 +249,16 @@ class _Count:
         self._hooks.files = state.get(FILES, [])
 
 
-class _Loader:
-    """The position of a prepared loader: its epoch, the seed of its order, and its place in the
-    epoch if the loader can tell.
-    """
-
-    def __init__(self, loader: Any) -> None:
-        if loader.use_stateful_dataloader:
-            _versions.require_names("accelerate", loader, "dl_state_dict")
-        self._loader = loader
-        self._order = Order(loader)
-
-    def state_dict(self) -> State:
-        loader = self._loader
-        # In the loop over a loader, at the last batch, the loader's count of epochs is one too low.
-        inside = any(loop is loader for loop in loader.gradient_state.dataloader_references)
-        epoch = loader.iteration + (inside and loader.end_of_dataloader)
-        place = loader.state_dict() if loader.use_stateful_dataloader else None
-        return {"epoch": epoch, "order": self._order.state_dict(), "place": place}
-
-    def load_state_dict(self, state: State) -> None:
-        loader = self._loader
-        self._order.load_state_dict(state["order"])
-        # Set the epoch before the place, because the loader draws the order of the rows when
-        # it looks for its place.
-        loader.set_epoch(state["epoch"])
-        if state["place"] is not None and loader.use_stateful_dataloader:
-            loader.load_state_dict(state["place"])
-            _loader_start.defer(loader.base_dataloader)
-            loader.dl_state_dict = state["place"]
-
-
-def _drop_unseeded_order(loader: Any) -> None:
-    """`prepare` starts a stateful loader's workers before it puts the seeded sampler in. They would
-    read the first epoch in an order that no resume can find again.
-    """
-    is_unused = has_unused_iterator(loader)
-    if is_unused and loader.num_workers and hasattr(Order(loader).sampler, "initial_seed"):
-        loader.load_state_dict({})
-
-
 def _without_place(loaders: list[Any]) -> Iterable[str]:
     """Warnings about loaders that cannot continue in the middle of an epoch."""
     for index, loader in enumerate(loaders):
         name = numbered("dataloader", index)
-        sampler = Order(loader).sampler
         if not loader.use_stateful_dataloader:
             yield (
                 f"{name} cannot save its position in the data, so a resume starts the epoch again: "
                 "use DataLoaderConfiguration(use_stateful_dataloader=True)"
             )
-        elif isinstance(sampler, torch.utils.data.RandomSampler) and not hasattr(
-            sampler, "initial_seed"
-        ):
-            yield (
-                f"{name} is shuffled without a seed, so a resume reads the rows in another order: "
-                "use DataLoaderConfiguration(use_seedable_sampler=True)"
-            )
+        elif why := of_accelerate.lacks_seed(loader):
+            yield f"{name} {why}"
+        elif why := libraries.lost_buffer(loader.base_dataloader):
+            yield f"{name} cannot resume exactly: {why}"

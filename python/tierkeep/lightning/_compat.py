@@ -12,7 +12,7 @@ from tierkeep._settings._versions import is_before, require, require_names
 #: Names of objects that exist only later, or only in some jobs: loaders and their iterators,
 #: metrics, callbacks, and the optimizer's wrapper.
 _UNCHECKED = (
-    *("_iterator", "_load_state_dicts", "_next_index", "_sampler", "_send_idx", "_defaults"),
+    *("_iterator", "_load_state_dicts", "_sampler", "_defaults"),
     *("_early_exit", "_internal_optimizer_metadata", "_scheduler_state", "_BatchNorm"),
     *("_optimizer", "_load_state"),
 )
@@ -176,15 +176,6 @@ def is_sampler_wrapper(dataset: Any) -> bool:
 
 def wrapped_sampler(dataset: Any) -> Any:
     return getattr(dataset, "_sampler", None)
-
-
-def skip_batches(iterator: Any, batches: int) -> None:
-    """Reads only the batches that the workers of a `DataLoader` have already been asked for."""
-    requested = min(batches, getattr(iterator, "_send_idx", 0))
-    for _ in range(batches - requested):
-        iterator._next_index()
-    for _ in range(requested):
-        next(iterator)
 
 
 # -- callbacks and modules -----------------------------------------------------------------------

@@ -14,12 +14,11 @@ from typing import Any
 
 import torch
 
+from tierkeep._loaders import libraries, skipping
+from tierkeep._loaders.generators import Augmentation
 from tierkeep.lightning import _compat
 
 logger = logging.getLogger("tierkeep")
-
-#: The script's own samplers may find their position themselves, so they are not advanced.
-_LIBRARIES = ("torch.", "lightning.", "lightning_fabric.", "pytorch_lightning.")
 
 
 class Loaders:
@@ -29,6 +28,7 @@ class Loaders:
         self._loop = fit_loop
         self._data = _compat.TrainingData(fit_loop)
         self._noted: dict[str, Any] = {}
+        self._augmentations: list[Augmentation] = []
         #: These three are from a checkpoint, until `put_back`.
         self._saved: dict[str, Any] = {}
         self._states: list[dict[str, Any]] = []
@@ -45,6 +45,7 @@ class Loaders:
         """What Lightning's own checkpoint lacks."""
         return self._noted | {
             "now": [generator.get_state() for generator in self._generators()],
+            "augmentations": [one.state_dict() for one in self._augmentations],
             "lengths": list(map(_skippable_length, self._all())),
             "created_in_epoch": self._data.created_in_epoch,
         }
@@ -61,6 +62,7 @@ class Loaders:
         setup_data()
         if self._data.combined is not before:
             self._noted["created"] = [numbers]
+            self._augmentations = list(map(Augmentation, self._all()))
 
     def around_epoch_start(self, start: Callable[[Any], None], fetcher: Any) -> None:
         """From the second epoch on, `start` creates the iterators."""
@@ -86,6 +88,8 @@ class Loaders:
         self._set([getattr(one, "generator", None) for one in self._wrapped()], "orders")
         if not at_epoch_start:
             self._enter_epoch(epoch)
+        for one, state in zip(self._augmentations, saved.get("augmentations", ()), strict=False):
+            one.load_state_dict(state)
         self._set(self._generators(), "now")
         self._data.created_in_epoch = saved.get("created_in_epoch", epoch)
         self._noted["begun"], self._saved, self._states = saved.get("begun", []), {}, []
@@ -98,13 +102,16 @@ class Loaders:
         if epoch > 0 and not ("orders" in self._saved and self._states):
             iter(self._data.fetcher)
         self._load_states(self._states)
+        for loader in self._all() if self._states else ():
+            if why := libraries.lost_buffer(loader):
+                logger.warning("the loader cannot resume exactly: %s", why)
         done = loop.epoch_loop.batch_progress.current.completed
         lengths = self._saved.get("lengths", ())
         for loader, iterator, length in zip(
             self._all(), self._data.iterators, lengths, strict=False
         ):
             if length and length == _skippable_length(loader):
-                _compat.skip_batches(iterator, done % length)
+                skipping.skip_batches(iterator, done % length)
                 before = list(warnings.filters)
                 warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended")
                 self._filters += [one for one in warnings.filters if one not in before]
@@ -162,17 +169,9 @@ def _samplers_of(loader: Any) -> tuple[Any, Any]:
 
 
 def _skippable_length(loader: Any) -> int | None:
-    """The number of batches, if only the samplers of a plain `DataLoader` decide its position."""
-    data = torch.utils.data
-    is_plain = getattr(type(loader), "__iter__", None) is data.DataLoader.__iter__
-    if not is_plain or hasattr(loader, "state_dict"):
-        return None
-    if isinstance(loader.dataset, data.IterableDataset):
-        return None
-    samplers = [loader.batch_sampler, *_samplers_of(loader)]
+    samplers = [getattr(loader, "batch_sampler", None), *_samplers_of(loader)]
     samplers += [_compat.wrapped_sampler(getattr(one, "dataset", None)) for one in samplers]
-    is_known = all(one is None or type(one).__module__.startswith(_LIBRARIES) for one in samplers)
-    return len(loader) if is_known else None
+    return skipping.skippable_length(loader, samplers)
 
 
 def _unfinished(state: dict[str, Any]) -> dict[str, Any]:

@@ -41,6 +41,7 @@ from tierkeep._job import best_model, defaults, job, launcher, unfinished
 from tierkeep._job.carried_files import FILES
 from tierkeep._job.decisions import Action, Origin
 from tierkeep._job.patches import end_with, replaced, wrapped
+from tierkeep._loaders.of_accelerate import Order
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
 from tierkeep._run import _new_settings, _rollback
@@ -49,7 +50,7 @@ from tierkeep._state import _markers
 from tierkeep._state._trainer_log import Log, rows_of
 from tierkeep._tierkeep import Found
 from tierkeep.accelerate import _common
-from tierkeep.accelerate._common import Order, RankState, State
+from tierkeep.accelerate._common import RankState, State
 from tierkeep.accelerate._compat import keep_epoch_when_skipping
 from tierkeep.errors import InvalidError
 from tierkeep.transformers import _best, _files, _loop, _native, _overrides

@@ -101,6 +101,10 @@ def without_tierkeep(task: Task, log: Log) -> None:
     files = sorted(task.folder.glob("saved-*"))
     saved = pickle.loads(files[task.setup.rank % len(files)].read_bytes()) if files else {}
     step = saved.get("step", 0)
+    is_prepared = getattr(trainer.loader, "use_stateful_dataloader", False)
+    if is_prepared and not saved and task.setup.workers:
+        # Accelerate has started the workers before it put in the seeded sampler that was asked for.
+        trainer.loader.load_state_dict({})
     for epoch, iterator in _epochs(trainer, saved):
         # A `for` loop would call `__iter__` again, which rewinds some iterators.
         while (batch := next(iterator, None)) is not None:

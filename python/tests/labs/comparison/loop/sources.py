@@ -1,5 +1,6 @@
 """The kinds of data that a loop can resume exactly. Each batch is a vector of numbers."""
 
+import functools
 import itertools
 import random
 from collections.abc import Callable
@@ -31,6 +32,7 @@ class Rows(td.Dataset):
         self.count = count
         self.noise = noise
         self.own = np.random.default_rng(5)
+        self.transform = Transform()
 
     def __len__(self):
         return self.count
@@ -41,6 +43,7 @@ class Rows(td.Dataset):
             "numpy": np.random.rand,
             "python": random.random,
             "own": self.own.random,
+            "transform": self.transform,
         }
         return torch.tensor(index + draws.get(self.noise, float)())
 
@@ -92,6 +95,60 @@ class Wrapper:
         yield from self.loader
 
 
+class Numbered(Wrapper):
+    """It counts its batches, and draws from the generator that training uses too."""
+
+    def __iter__(self):
+        for number, batch in enumerate(self.loader):
+            yield batch + 100 * number + torch.rand(())
+
+
+class Ahead(Wrapper):
+    """It reads one batch ahead, as a wrapper does that copies to a GPU."""
+
+    def __iter__(self):
+        batches = iter(self.loader)
+        current = next(batches)
+        for following in batches:
+            yield current
+            current = following
+        yield current
+
+
+class Summing(Wrapper):
+    """Each batch depends on all earlier ones, so no batch can be skipped."""
+
+    def __iter__(self):
+        return itertools.accumulate(self.loader, lambda before, batch: batch + before.sum())
+
+
+class Paired(Wrapper):
+    """It has a second, shorter loader, which it begins again within the epoch."""
+
+    def __init__(self, loader):
+        self.loaders = [loader, td.DataLoader(torch.arange(5.0), 2, shuffle=True)]
+
+    def __len__(self):
+        return len(self.loaders[0])
+
+    def __iter__(self):
+        again = itertools.chain.from_iterable(itertools.repeat(self.loaders[1]))
+        return map(torch.cat, zip(self.loaders[0], again, strict=False))
+
+
+class Subclass(td.DataLoader):
+    def __iter__(self):
+        return (-batch for batch in super().__iter__())
+
+
+class Transform:
+    def __init__(self):
+        self.steps = [functools.partial(random.Random.random, random.Random(3))]
+
+    def __call__(self):
+        return self.steps[0]()
+
+
 class Epochs:
     """A loader of the script's own, without a state."""
 
@@ -122,11 +179,30 @@ class Cursor(Epochs):
         self.left = list(state["left"])
 
 
+def wrapped_source_of(seed, rank=0, world=1):
+    choose = random.Random(f"{seed} wrapper").choice
+    wrap = choose((Wrapper, Numbered, Ahead, Summing, Paired, Subclass))
+    workers = choose((0, 0, 0, 2))
+    is_stateful = wrap in (Wrapper, Numbered) and choose((False, True))
+    noises = [None, "own", "transform"]
+    # A replay cannot repeat the draws that lie between the steps of the training.
+    noises += ["torch", "numpy", "python"] if workers or wrap is not Summing else []
+    rows = Rows(choose((9, 16)), None if is_stateful and workers else choose(noises))
+    options = {"num_workers": workers, "persistent_workers": choose((False, workers > 0))}
+    sampler = td.DistributedSampler(rows, world, rank) if choose((False, True)) else None
+    create = Subclass if wrap is Subclass else StatefulDataLoader if is_stateful else td.DataLoader
+    loader = create(rows, 2, shuffle=sampler is None, sampler=sampler, **options)
+    source = Source(loader if wrap is Subclass else wrap(loader))
+    return source if sampler is None else source._replace(set_epoch=sampler.set_epoch)
+
+
 def source_of(seed, rank=0, world=1):
+    if seed % 3 == 0:
+        return wrapped_source_of(seed, rank, world)
     choose = random.Random(f"{seed} data").choice
     kind = choose(KINDS)
     workers = choose((0, 0, 0, 1, 2))
-    noise = choose((None, "torch", "numpy", "python", "own"))
+    noise = choose((None, "torch", "numpy", "python", "own", "transform"))
     is_in_state = choose((False, True))
     options = {"num_workers": workers, "persistent_workers": choose((False, workers > 0))}
     batching = {"batch_size": 2, "drop_last": choose((False, True))}
@@ -146,7 +222,7 @@ def source_of(seed, rank=0, world=1):
         endless = (torch.rand(2, generator=generator) for _ in itertools.count())
         return Source(endless, state=generator if is_in_state else None, warns=True)
     if kind == "stream":
-        stream = Stream(Rows(count, None if noise == "own" else noise))
+        stream = Stream(Rows(count, None if noise in ("own", "transform") else noise))
         loader = td.DataLoader(stream, num_workers=workers, **batching)
         return Source(loader, stream.set_epoch, warns=True)
     if kind == "counting":

@@ -14,31 +14,55 @@ before the loader sees any.
 from __future__ import annotations
 
 import collections
-import contextlib
 import itertools
-import logging
 import sys
 from collections.abc import Iterator
 from typing import Any
 
-from tierkeep._loop.parts import Generators, States, differing, parts_of, set_epoch
-from tierkeep._loop.readers import Position, Reader, warn_of_other_order
-from tierkeep._loop.values import checksum, decode, encode
-from tierkeep._loop.workers import WorkerNumbers
+from tierkeep._loaders.checksums import checksum, of_first_row
+from tierkeep._loaders.generators import Generators, States, differing
+from tierkeep._loaders.parts import Counters, samplers_of
+from tierkeep._loaders.position import Change, Position, is_divided_otherwise
+from tierkeep._loaders.readers import (
+    OTHER_ORDER,
+    Context,
+    Doubt,
+    Reader,
+    cannot_follow,
+    size_or_one,
+)
+from tierkeep._loaders.replayed import AHEAD_MAX
+from tierkeep._loaders.workers import WorkerNumbers
 from tierkeep._settings._versions import module_if_has, require_names
 from tierkeep._state._variables import attributes
 from tierkeep._torch import _data_position
+from tierkeep.errors import InvalidError
 
-logger = logging.getLogger("tierkeep")
+
+def loader_class() -> Any:
+    """PyTorch's `DataLoader`; None if the script has not imported it."""
+    return getattr(module_if_has("torch.utils.data", "DataLoader"), "DataLoader", None)
 
 
-def is_plain_loader(data: Any) -> bool:
-    """Whether `data` iterates with the code of PyTorch's `DataLoader`."""
-    module = module_if_has("torch.utils.data", "DataLoader")
-    if module is None:
-        return False
-    names = ("__iter__", "_get_iterator", "_index_sampler")
-    return all(getattr(type(data), n, None) is getattr(module.DataLoader, n, 0) for n in names)
+def inherits(data: Any, *names: str) -> bool:
+    """Whether `data` is a `DataLoader` that has PyTorch's own code under these names."""
+    kind = loader_class()
+    return kind is not None and all(
+        getattr(type(data), name, None) is getattr(kind, name, 0)
+        for name in ("_get_iterator", "_index_sampler", *names)
+    )
+
+
+def replicas(loader: Any) -> int:
+    """Among how many ranks a `DistributedSampler` or Accelerate deals out the rows."""
+    shard = attributes(loader.batch_sampler)
+    is_dealt = "process_index" in shard and not shard.get("split_batches")
+    processes = size_or_one(shard.get("num_processes")) if is_dealt else 1
+    return processes * (_data_position.replicas(loader) or 1)
+
+
+def batch_size(loader: Any) -> int:
+    return size_or_one(getattr(loader.batch_sampler, "batch_size", None))
 
 
 def has_stream(loader: Any) -> bool:
@@ -57,11 +81,14 @@ class _Indices:
         #: How many batches this pass has taken from the sampler, and the checksum of the first.
         self._taken = 0
         self.first: int | None = None
+        #: The checksum of the first index, which on rank 0 is the same for any ranks and batches.
+        self.row: int | None = None
         #: The newest indices. None after a resume, if the sampler has drawn them anew.
         self.last: Any = None
         #: How many batches each worker has got since it started.
         self._sent = [0] * self._workers
-        self._recent: collections.deque[Any] = collections.deque(maxlen=workers * prefetch)
+        ahead = workers * prefetch + AHEAD_MAX + 1 if workers else 0
+        self._recent: collections.deque[Any] = collections.deque(maxlen=ahead)
 
     def __len__(self) -> int:
         return len(self._sampler)
@@ -76,7 +103,7 @@ class _Indices:
             raise StopIteration
         indices = next(self._iterator)
         if self._taken == 0:
-            self.first = checksum(indices)
+            self._note_first(indices)
         self._sent[self._taken % self._workers] += 1
         self._taken += 1
         self._recent.append(indices)
@@ -87,7 +114,8 @@ class _Indices:
         """Drops so many batches, and lets the loader have the rest, which begins with `ahead`."""
         count = batches + len(ahead)
         used = map(next, itertools.repeat(self._iterator, count))
-        self.first = checksum(next(used, None))
+        if count:
+            self._note_first(next(used, None))
         collections.deque(itertools.islice(used, max(count - 2, 0)), maxlen=0)
         before = Generators(None).states()
         last = next(used, None)
@@ -96,10 +124,20 @@ class _Indices:
         self._taken = batches
         self.is_held = False
 
-    def ahead_of(self, batches: int) -> list[Any]:
-        """The indices that the workers have got beyond so many batches."""
+    def _note_first(self, indices: Any) -> None:
+        self.first = checksum(indices)
+        self.row = of_first_row(indices)
+
+    def ahead_of(self, batches: int) -> list[Any] | None:
+        """The indices that the loader has got beyond so many batches. None if they are gone."""
         count = self._taken - batches
-        return list(self._recent)[-count:] if 0 < count <= len(self._recent) else []
+        if count > len(self._recent):
+            return None
+        return list(self._recent)[-count:] if count > 0 else []
+
+    @property
+    def sent(self) -> list[int]:
+        return list(self._sent)
 
     def delivered(self, batches: int) -> list[int]:
         """How many batches of each worker the script has got, when it has so many of this pass."""
@@ -113,23 +151,24 @@ class BySampler(Reader):
     kind = "sampler"
     repeats_draws = True
 
-    def __init__(self, data: Any) -> None:
-        super().__init__(data)
+    def __init__(self, data: Any, context: Context) -> None:
+        super().__init__(data, context)
         self._is_ordered = getattr(data, "in_order", True) or not data.num_workers
-        self._first_counters = self._counters()
+        self._counters = Counters(lambda: samplers_of(data))
         self._indices: _Indices | None = None
         self._numbers: WorkerNumbers | None = None
         #: The generators from which persistent workers got their seeds.
         self._seeds: States = {}
         #: The details that are fixed for an epoch.
         self._details: dict[str, Any] = {}
+        #: The generators of persistent workers before this epoch.
+        self._earlier_workers: list[States] = []
 
     def replicas(self) -> int:
-        return _data_position.replicas(self.data) or 1
+        return replicas(self.data)
 
     def batch_size(self) -> int:
-        size = getattr(self.data.batch_sampler, "batch_size", None)
-        return size if isinstance(size, int) and size > 0 else 1
+        return batch_size(self.data)
 
     def weakness(self) -> str | None:
         if self._is_ordered:
@@ -137,59 +176,58 @@ class BySampler(Reader):
         return "with in_order=False, a resume may repeat or miss a few batches. Leave that out"
 
     def begin(self, epoch: int) -> Iterator[Any]:
-        self._details = {"counters": differing(self._counters(), self._first_counters)}
-        set_epoch(self.data, epoch)
-        if self._indices is not None and self.data.persistent_workers:
-            self._details["seeds"] = self._seeds
-            iterator = iter(self.data)
-        else:
-            iterator = self._start([], is_held=False)
-        return self._noting_first(iterator)
+        self._details = {"counters": self._counters.changed()}
+        self.set_epoch(epoch)
+        if self._indices is None or not self.data.persistent_workers:
+            iterator: Iterator[Any] = self._start([], is_held=False)
+            return iterator
+        self._details["seeds"] = self._seeds
+        if self._numbers is not None and self.context.is_inner:
+            self._earlier_workers = self._numbers.after(self._indices.sent)
+        again: Iterator[Any] = loader_class().__iter__(self.data)
+        return again
+
+    def details_of_beginning(self) -> dict[str, Any]:
+        """The details with which `resume` repeats this epoch from its first batch."""
+        return self._details | {"workers": self._earlier_workers}
 
     def details(self, batches: int) -> dict[str, Any]:
         assert self._indices is not None
-        details = dict(self._details)
+        details = self._details | {"first": self._indices.first, "row": self._indices.row}
         if self._numbers is not None:
             details["workers"] = self._numbers.after(self._indices.delivered(batches))
         if self._is_ordered and not self._has_fixed_order():
-            with contextlib.suppress(TypeError):  # Its indices are objects.
-                details["ahead"] = encode(self._indices.ahead_of(batches))
-                details["last"] = checksum(self._indices.last)
+            ahead = self._indices.ahead_of(batches)
+            if ahead is not None and self._can_store(ahead):
+                details |= {"ahead": ahead, "last": checksum(self._indices.last)}
         return details
 
-    def resume(self, at: Position, *, is_own: bool) -> Iterator[Any]:
+    def resume(self, at: Position, change: Change) -> Iterator[Any]:
         loader = self.data
+        is_own = change.is_none
         self._details = {key: at.details[key] for key in ("counters", "seeds") if key in at.details}
         workers = at.details.get("workers", []) if is_own else []
         reuses_workers = "seeds" in at.details
         if reuses_workers:
-            set_epoch(loader, 0 if loader.persistent_workers else at.epoch)  # Workers copy it once.
+            self.set_epoch(0 if loader.persistent_workers else at.epoch)  # Workers copy it once.
             with self.generators.kept():
                 self.generators.load(at.details["seeds"] if is_own else {})
                 iterator = self._start(workers, is_held=True)
         if "counters" in at.details:
-            self._load_counters(at.details["counters"])
+            self._counters.load(at.details["counters"])
         self.generators.load(at.start)
-        set_epoch(loader, at.epoch)
+        self.set_epoch(at.epoch)
         if reuses_workers:
             iterator._reset(loader, first_iter=True)  # The workers have nothing to abandon.
         else:
             iterator = self._start(workers, is_held=True)
 
         assert self._indices is not None
-        ahead = decode(at.details["ahead"]) if is_own and "ahead" in at.details else []
-        self._indices.release_after(at.batches, ahead)
-        last = self._indices.last
-        has_diverged = last is not None and at.details.get("last") not in (None, checksum(last))
-        if is_own and at.details.get("first") not in (None, self._indices.first):
-            warn_of_other_order(at)
-        elif is_own and has_diverged:
-            logger.warning(
-                "the sampler has shuffled within epoch %d, and now gives another order: the epoch "
-                "may repeat some rows and miss others. Give the sampler a generator of its own",
-                at.epoch,
-            )
-        self._details["first"] = self._indices.first
+        if not loader.num_workers:
+            # In a wrapper, other loaders may have drawn since this one began.
+            self.generators.load(at.details.get("drawn", {}))
+        self._indices.release_after(at.batches, at.details.get("ahead", []) if is_own else [])
+        self.doubt = self._doubt(at, change, self._indices)
         iterator._num_yielded = at.batches
         if loader.num_workers:
             require_names("torch", iterator, "_worker_queue_idx_cycle", "_try_put_index")
@@ -199,6 +237,34 @@ class BySampler(Reader):
                 iterator._try_put_index()
         rest: Iterator[Any] = iterator
         return rest
+
+    def _doubt(self, at: Position, change: Change, indices: _Indices) -> Doubt | None:
+        """Compares the indices that a resume has dropped with the saved checksums."""
+
+        def differs(name: str, now: int | None) -> bool:
+            return now is not None and at.details.get(name) not in (None, now)
+
+        if not change.is_none:
+            has_other_row = not change.is_other_rank and differs("row", indices.row)
+            is_moved = change.worlds or change.has_other_batches
+            is_divided = is_moved and is_divided_otherwise(at, self.new_epoch(0))
+            return cannot_follow(change) if has_other_row or is_divided else None
+        if differs("first", indices.first):
+            return OTHER_ORDER
+        if indices.last is not None and differs("last", checksum(indices.last)):
+            return Doubt(
+                "the sampler has shuffled within the epoch, and now gives another order",
+                "Give the sampler a generator of its own",
+            )
+        return None
+
+    def _can_store(self, indices: list[Any]) -> bool:
+        """Some samplers have objects as their indices."""
+        try:
+            self.context.check({"ahead": indices})
+        except InvalidError:
+            return False
+        return True
 
     def _start(self, workers: list[States], *, is_held: bool) -> Any:
         """A new iterator, with new workers."""
@@ -215,37 +281,16 @@ class BySampler(Reader):
         theirs = {key: members[key] for key in ours}
         members.update(ours, _iterator=None)
         try:
-            iterator = iter(loader)
+            iterator = loader_class().__iter__(loader)
         finally:
             members.update(theirs)
         if before:
             self._seeds = differing(before, self.generators.states())
         return iterator
 
-    def _noting_first(self, iterator: Iterator[Any]) -> Iterator[Any]:
-        first = list(itertools.islice(iterator, 1))
-        assert self._indices is not None
-        self._details["first"] = self._indices.first
-        return itertools.chain(iter(first), iterator)
-
     def _has_fixed_order(self) -> bool:
         """PyTorch's samplers use the global generator only at the first index. Others may draw
         between two steps, which a resume cannot repeat.
         """
-        samplers = [part for path, part in parts_of(self.data).items() if path.endswith("sampler")]
+        samplers = samplers_of(self.data).values()
         return all(type(sampler).__module__.startswith("torch.") for sampler in samplers)
-
-    def _counters(self) -> dict[str, int]:
-        """The integers of the samplers. One without `set_epoch` may count the epochs itself."""
-        found = {}
-        for path, part in parts_of(self.data).items():
-            for name, value in attributes(part).items():
-                if path.endswith("sampler") and type(value) is int:
-                    found[f"{path}.{name}"] = value
-        return found
-
-    def _load_counters(self, counters: dict[str, int]) -> None:
-        parts = parts_of(self.data)
-        for key, value in (self._first_counters | counters).items():
-            path, _, name = key.rpartition(".")
-            attributes(parts.get(path))[name] = value

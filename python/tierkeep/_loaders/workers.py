@@ -11,14 +11,15 @@ ring in shared memory. A save reads the entry of the last batch that the script 
 
 from __future__ import annotations
 
-import json
 import marshal
 import multiprocessing
 import struct
 import sys
+import types
 from typing import Any
 
-from tierkeep._loop.parts import Generators, States, differing
+from tierkeep._loaders.generators import Generators, States, differing
+from tierkeep._loaders.replayed import AHEAD_MAX
 
 #: An entry begins with the number of batches so far, and with its length.
 _HEAD = struct.Struct("QQ")
@@ -34,8 +35,9 @@ class WorkerNumbers:
         self._init_fn = loader.worker_init_fn
         self._collate_fn = loader.collate_fn
         self._saved = saved if len(saved) == count else [{}] * count
-        self._entries = loader.prefetch_factor + 2
-        self._entry_bytes = len(json.dumps(Generators(loader.dataset).states())) + _SPARE_BYTES
+        self._entries = loader.prefetch_factor + 2 + AHEAD_MAX + 1
+        states = self._generators_of(loader.dataset).states()
+        self._entry_bytes = len(marshal.dumps(states)) + _SPARE_BYTES
         self._ring = multiprocessing.RawArray("B", count * self._entries * self._entry_bytes)
         self._worker = 0
         self._batches = 0
@@ -46,9 +48,13 @@ class WorkerNumbers:
         if self._init_fn is not None:
             self._init_fn(worker)
         self._worker = worker
-        self._generators = Generators(sys.modules["torch"].utils.data.get_worker_info().dataset)
+        dataset = sys.modules["torch"].utils.data.get_worker_info().dataset
+        self._generators = self._generators_of(dataset)
         self._seeded = self._generators.states()
         self._generators.load(self._saved[worker])
+
+    def _generators_of(self, dataset: Any) -> Generators:
+        return Generators(types.SimpleNamespace(dataset=dataset, collate_fn=self._collate_fn))
 
     def collate(self, rows: Any) -> Any:
         batch = self._collate_fn(rows)

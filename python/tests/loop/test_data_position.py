@@ -1,0 +1,240 @@
+"""What a loop stores of its data, and how it checks the position after a resume."""
+
+import logging
+import random
+from pathlib import Path
+
+import numpy as np
+import pytest
+import safetensors
+import torch
+from comparison.loop.sources import Ahead, Numbered, Wrapper
+from torch.utils.data import ConcatDataset, DataLoader, Dataset, DistributedSampler
+
+import tierkeep
+
+
+def warnings(caplog):
+    return [one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING]
+
+
+def batches(run, total, data, state=None):
+    with tierkeep.Checkpointer(run, every=10**6) as ckpt:
+        loop = ckpt.loop(state or {}, total, data=data)
+        return [np.asarray(batch).tolist() for _, batch in loop]
+
+
+class Counted(Dataset):
+    def __init__(self):
+        self.loaded = []
+
+    def __len__(self):
+        return 500
+
+    def __getitem__(self, index):
+        self.loaded.append(index)
+        return index
+
+
+class Cursor:
+    """Its state has whatever it is given."""
+
+    def __init__(self, extra=None):
+        self.at = 0
+        self.extra = extra
+
+    def __iter__(self):
+        while True:
+            self.at += 1
+            yield self.at
+
+    def state_dict(self):
+        return dict(vars(self))
+
+    def load_state_dict(self, state):
+        vars(self).update(state)
+
+
+@pytest.mark.parametrize("wrap", [Wrapper, Numbered, Ahead, lambda one: Wrapper(Ahead(one))])
+def test_thin_wrapper_loads_no_skipped_row(run, caplog, wrap):
+    batches(run, 400, wrap(DataLoader(Counted())))
+    for total in (401, 402):
+        rows = Counted()
+        batches(run, total, wrap(DataLoader(rows)))
+        assert min(rows.loaded) == total - 2
+    assert not warnings(caplog)
+
+
+def test_wrapper_that_takes_its_batches_apart_is_thin_too(run):
+    class Popping(Wrapper):
+        def __iter__(self):
+            return (batch.pop("row") for batch in self.loader)
+
+    for total in (9, 10):
+        rows = Counted()
+        found = batches(run, total, Popping(DataLoader(rows, collate_fn=lambda one: {"row": one})))
+    assert (found, rows.loaded) == ([[9]], [8, 9])
+
+
+def test_wrapper_that_counts_its_epochs_continues_to(run, caplog):
+    class Counting(Wrapper):
+        def __init__(self):
+            rows = range(10)
+            super().__init__(DataLoader(rows, sampler=DistributedSampler(rows, 1, 0)))
+            self.passes = 7
+
+        def __iter__(self):
+            self.passes += 1
+            self.loader.sampler.set_epoch(self.passes)
+            return iter(self.loader)
+
+    plain = Counting()
+    expected = [batch.tolist() for _ in range(4) for batch in plain]
+    assert [row for total in (15, 26, 40) for row in batches(run, total, Counting())] == expected
+    assert not warnings(caplog)
+
+
+def test_wrapper_that_filters_is_read_again(run, caplog):
+    class Odd(Wrapper):
+        def __iter__(self):
+            return (batch for batch in self.loader if batch % 2)
+
+    found = batches(run, 6, Odd(DataLoader(range(20)))) + batches(
+        run, 8, Odd(DataLoader(range(20)))
+    )
+    assert found == [[row] for row in range(1, 16, 2)]
+    assert not warnings(caplog)
+
+
+def test_wrapper_with_a_loader_whose_state_cannot_be_stored_is_read_again(run):
+    class Stateful(DataLoader):
+        def state_dict(self):
+            return {"file": object()}
+
+        def load_state_dict(self, state):
+            raise AssertionError("there is no state to load")
+
+    assert batches(run, 5, Wrapper(Stateful(range(9))))[-1] == [4]
+    assert batches(run, 6, Wrapper(Stateful(range(9)))) == [[5]]
+
+
+@pytest.mark.parametrize("shuffles", [False, True])
+def test_replay_warns_only_if_its_last_batch_has_other_rows(run, caplog, shuffles):
+    class Stream:
+        def __len__(self):
+            return 1000
+
+        def __iter__(self):
+            left = list(range(1000))
+            while left:
+                yield left.pop(random.randrange(len(left)) if shuffles else 0) + random.random()
+
+    random.seed(0)
+    for total in (500, 501):
+        with tierkeep.Checkpointer(run) as ckpt:
+            for _ in ckpt.loop({}, total, data=Stream()):
+                random.random()
+    expected = "its batch 500 is not the one that the job had read before the restart"
+    assert [expected in text for text in warnings(caplog)] == [True] * shuffles
+
+
+def test_batch_that_the_script_changes_causes_no_warning(run, caplog):
+    class Tensors:
+        def __len__(self):
+            return 9
+
+        def __iter__(self):
+            return ({"x": torch.full((2,), row)} for row in range(9))
+
+    for total in (5, 6):
+        with tierkeep.Checkpointer(run) as ckpt:
+            for step, batch in ckpt.loop({}, total, data=Tensors()):
+                batch.pop("x").mul_(step)
+    assert not warnings(caplog)
+
+
+def test_order_that_depends_on_the_batch_size_names_the_rows_at_risk(run, caplog):
+    batches(run, 3, DataLoader(range(40), 4, sampler=range(40)))
+    batches(run, 4, DataLoader(range(40), 2, sampler=range(39, -1, -1)))
+    _, text = warnings(caplog)
+    assert "About 12 of its 40 rows had been read, so up to 12 of those may come again" in text
+
+
+@pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.slow)])
+def test_generators_of_joined_data_sets_and_of_collate_fn_are_kept(tmp_path, workers):
+    class Noisy(Dataset):
+        def __init__(self):
+            self.rows = [{"row": [row]} for row in range(20_000)]
+            self.options = {"transforms": [{"noise": np.random.RandomState(1)}]}
+
+        def __len__(self):
+            return 10
+
+        def __getitem__(self, index):
+            return index + self.options["transforms"][0]["noise"].rand()
+
+    class Masking:
+        def __init__(self):
+            self.numbers = torch.Generator().manual_seed(2)
+
+        def __call__(self, rows):
+            return torch.tensor(rows) + torch.rand((), generator=self.numbers)
+
+    def trained(name, *totals):
+        found = []
+        for total in totals:
+            rows = ConcatDataset([Noisy(), Noisy()])
+            loader = DataLoader(rows, 2, num_workers=workers, collate_fn=Masking())
+            found += batches(tmp_path / name, total, loader)
+        return found
+
+    assert trained("resumed", 3, 7, 10) == trained("undisturbed", 10)
+
+
+@pytest.mark.parametrize("rows", [3, 200_000])
+def test_arrays_of_the_data_come_back_and_are_no_tensors_of_the_checkpoint(run, caplog, rows):
+    arrays = {
+        "order": np.arange(2 * rows).reshape(2, rows).T,
+        "names": np.arange(rows).astype("U6"),
+        "scores": np.full(rows, np.inf, ">f4"),
+        "seen": torch.arange(rows).to(torch.bfloat16)[::2],
+        "none": torch.empty(0, 2),
+    }
+    batches(run, 2, Cursor(arrays), {"w": torch.ones(2)})
+    (payload,) = tensor_names(run)
+    assert set(payload) <= {"w", "~packed"}
+    assert list(tierkeep.load(run)) == ["w"]
+
+    resumed = Cursor()
+    assert batches(run, 3, resumed, {"w": torch.ones(2)}) == [3]
+    for name, saved in arrays.items():
+        found = resumed.extra[name]
+        assert (type(found), found.dtype, found.shape) == (type(saved), saved.dtype, saved.shape)
+        assert (found == saved).all()
+    assert not warnings(caplog)
+
+
+def tensor_names(run):
+    for path in Path(run).glob("0*/*/*.safetensors"):
+        with safetensors.safe_open(path, "np") as file:
+            yield file.keys()
+
+
+def test_array_of_the_data_is_copied_before_the_save_returns(run):
+    model = torch.nn.Linear(2000, 2000)
+    state = {"model": model, "optimizer": torch.optim.SGD(model.parameters(), 0.1)}
+    data = Cursor(np.zeros(1 << 20))
+    with tierkeep.Checkpointer(run, capture="overlap") as ckpt:
+        for _ in ckpt.loop(state, 1, data=data):
+            pass
+        data.extra += 1
+    resumed = Cursor()
+    batches(run, 2, resumed, state)
+    assert not resumed.extra.any()
+
+
+def test_state_that_cannot_be_stored_is_refused_after_the_first_step(run):
+    data = Cursor(open)
+    with pytest.raises(tierkeep.InvalidError, match=r"position of the Cursor.*extra"):
+        batches(run, 100, data)
+    assert data.at == 1

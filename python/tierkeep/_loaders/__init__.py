@@ -1,0 +1,17 @@
+"""Returns data loaders to the row at which a checkpoint was saved.
+
+`data.Data` counts epochs and batches for `Checkpointer.loop`. It chooses a reader for the data:
+
+| Reader | Data | How it returns to a batch |
+|---|---|---|
+| `readers.ByIndex` | a sequence | It begins at that index. |
+| `sampled.BySampler` | a plain `DataLoader` | It drops the used indices of the sampler. |
+| `stateful` | data with a state | It loads the state. |
+| `wrapped.ByInnerLoaders` | an object around loaders | It moves those, with their own readers. |
+| `replayed.ByIterator` | anything else | It reads the epoch again. |
+
+A reader that cannot show that it has found the row has a `doubt`, which becomes the one warning.
+
+In Accelerate and Lightning the framework iterates, so their adapters use the parts: `libraries` and
+`of_accelerate` for what is special about a library's loaders, `generators`, and `skipping`.
+"""

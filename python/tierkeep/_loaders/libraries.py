@@ -1,0 +1,97 @@
+"""What the loaders of other libraries do, as far as their states and lengths do not show it.
+
+`python/tests/labs/loaders` checks these facts against the libraries.
+"""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+from tierkeep._state._variables import attributes
+
+_STAGES_MAX = 1000
+_SHUFFLE_BUFFER = "BufferShuffledExamplesIterable"
+
+
+def _inherits_from(value: Any, package: str) -> bool:
+    return any(str(kind.__module__).startswith(f"{package}.") for kind in type(value).__mro__)
+
+
+def is_of_accelerate(value: Any) -> bool:
+    """Whether Accelerate has prepared this loader."""
+    return "base_dataloader" in attributes(value) and _inherits_from(value, "accelerate")
+
+
+def counts_epochs(loader: Any) -> bool:
+    """litdata's loader counts from 1, and tells its data set."""
+    return "dataset" in attributes(loader) and _inherits_from(loader, "litdata")
+
+
+def fits_any_layout(loader: Any) -> bool:
+    """The states of Mosaic's and litdata's loaders count the rows of all ranks together."""
+    return _inherits_from(loader, "streaming.base") or counts_epochs(loader)
+
+
+def has_left_epoch(loader: Any) -> bool:
+    """After `load_state_dict`: whether the next pass is the next epoch, and not the rest of this
+    one. With the state of an epoch's end, other loaders make an empty pass first.
+    """
+    return counts_epochs(loader) and attributes(loader).get("restore") is False
+
+
+def with_todays_last_batch(loader: Any, state: Any) -> Any:
+    """litdata drops the last batch by default only on several ranks, and refuses a state with the
+    other choice. None if `state` fits as it is.
+    """
+    saved = state.get("dataset", {}) if counts_epochs(loader) else {}
+    now = getattr(getattr(loader, "dataset", None), "drop_last", None)
+    if saved.get("drop_last", now) == now:
+        return None
+    return state | {"dataset": saved | {"drop_last": now}}
+
+
+def stages(data: Any) -> dict[str, Any]:
+    """The stages of WebDataset's pipelines, by path. Its seeded shuffle counts the epochs."""
+    found: dict[str, Any] = {}
+    pending = [("", data)]
+    for path, part in itertools.islice(pending, _STAGES_MAX):
+        members = attributes(part)
+        if "dataset" in members:
+            pending.append((f"{path}.dataset", members["dataset"]))
+        if _inherits_from(part, "webdataset"):
+            found[path] = part
+            inner = enumerate(members.get("pipeline", ()))
+            pending += [(f"{path}.pipeline.{index}", stage) for index, stage in inner]
+    return found
+
+
+def shuffle_buffer(data: Any) -> int:
+    """How many rows a stream of `datasets` holds back to shuffle them. No state has those.
+    `data` is the stream, or a loader over it.
+    """
+    stream = attributes(data).get("dataset", data)
+    if not _inherits_from(stream, "datasets"):
+        return 0
+    rows = 0
+    stages = [attributes(stream).get("_ex_iterable")]
+    for stage in stages:
+        members = attributes(stage)
+        if type(stage).__name__ == _SHUFFLE_BUFFER:
+            rows += members.get("buffer_size", 0)
+        if "ex_iterable" in members:
+            stages.append(members["ex_iterable"])
+        stages += members.get("ex_iterables", ())
+    return rows
+
+
+def lost_buffer(data: Any) -> str | None:
+    """Why loading the state of `data` skips rows, and what helps."""
+    rows = shuffle_buffer(data)
+    if not rows:
+        return None
+    return (
+        f"its state lacks the shuffle buffer, so a resume within an epoch can skip {rows} rows "
+        "for each worker. If you give ckpt.loop a plain DataLoader instead, it keeps them, but a "
+        "resume then reads the epoch's earlier rows again"
+    )

@@ -1,0 +1,193 @@
+"""`ByIterator`: reads the epoch again, and checks that it gives the same batches.
+
+A checkpoint has checksums of the epoch's first batch and of the last one that was handed out. The
+data may augment with the generators that training uses too, which a replay does not advance in the
+same way. So the checkpoint also has the generators from before each of the last few batches. With
+those, the last batch differs only if the rows do.
+"""
+
+from __future__ import annotations
+
+import collections
+import itertools
+import logging
+from collections.abc import Iterator
+from typing import Any
+
+from tierkeep._loaders import checksums, libraries
+from tierkeep._loaders.generators import States, differing, plain
+from tierkeep._loaders.parts import Counters, is_loader, parts_of, set_epoch
+from tierkeep._loaders.position import Change, Position
+from tierkeep._loaders.readers import (
+    OTHER_ORDER,
+    Context,
+    Doubt,
+    Reader,
+    accessors_of,
+    cannot_follow,
+    nexts,
+)
+from tierkeep._state._variables import attributes
+
+logger = logging.getLogger("tierkeep")
+
+#: So many batches may pass between reading a row and handing it out.
+AHEAD_MAX = 2
+
+
+def _counting_parts(data: Any) -> dict[str, Any]:
+    """The objects that may count the epochs, apart from the samplers of loaders."""
+    parts = parts_of(data, until=is_loader).items()
+    around_loaders = {path: part for path, part in parts if not is_loader(part)}
+    return around_loaders | libraries.stages(data)
+
+
+class ByIterator(Reader):
+    """Any iterable. If its iterator has a state, a resume loads that instead."""
+
+    kind = "iterator"
+    repeats_draws = True
+
+    def __init__(self, data: Any, context: Context) -> None:
+        super().__init__(data, context)
+        self._counters = Counters(lambda: _counting_parts(data))
+        self._stateful: Any = None
+        #: The details that are fixed for an epoch.
+        self._details: dict[str, Any] = {}
+        #: The batches of this epoch so far, and a sample of the newest.
+        self._count = 0
+        self._last = checksums.Sample(None)
+        self._watch = self.generators.watcher()
+        self._recent: collections.deque[Any] = collections.deque(maxlen=AHEAD_MAX + 1)
+
+    def weakness(self) -> str | None:
+        if self._stateful is not None or self.length is not None:
+            return None
+        if isinstance(self.data, Iterator):
+            return (
+                "it is an iterator without a state. If it begins with the same batch after a "
+                "restart, loop reads and drops all batches so far, and otherwise none. If it wraps "
+                "a loader, pass that instead: loop repeats it for each epoch"
+            )
+        slow = (
+            "it has no state and no length, so a resume reads and drops the epoch's batches so "
+            "far, and warns if they differ. "
+        )
+        if rows := libraries.shuffle_buffer(self.data):
+            return slow + (
+                "A StatefulDataLoader would be quicker, but each resume could then skip the "
+                f"{rows} rows in the shuffle buffer"
+            )
+        return slow + (
+            "If that takes too long, give the stream state_dict and load_state_dict, and read it "
+            "with torchdata's StatefulDataLoader"
+        )
+
+    def begin(self, epoch: int) -> Iterator[Any]:
+        return self._begin(epoch, is_deep=True)
+
+    def details(self, batches: int) -> dict[str, Any]:
+        if self._stateful is not None:
+            return {"state": accessors_of(self._stateful).state_dict()}
+        now = self.generators.states()
+        recent = [differing(plain(states), now) for states in self._recent]
+        return self._details | {"last": self._last.checksum(), "recent": recent}
+
+    def resume(self, at: Position, change: Change) -> Iterator[Any]:
+        recent = self._recent_states(at, change)
+        iterator = self._begin_again(at)
+        if self._stateful is not None and "state" in at.details:
+            self.doubt = None if change.is_none else cannot_follow(change)
+            accessors_of(iterator).load_state_dict(at.details["state"])
+            return iterator
+        first = self._advance(iterator, min(at.batches, 1), recent, at.batches - 1)
+        is_once = isinstance(self.data, Iterator) and self.length is None
+        if is_once and change.is_none and self._differs(at, "first"):
+            self._details["first"] = at.details["first"]
+            # It has not begun again, so its source keeps the position.
+            return itertools.chain(first, iterator)
+        logger.info("reading %d batches again, to reach the position in the data", at.batches)
+        self._advance(iterator, at.batches - 1, recent)
+        self.doubt = self._doubt(at, change)
+        return iterator
+
+    def _begin(self, epoch: int, *, is_deep: bool) -> Iterator[Any]:
+        self._details = {"counters": self._counters.of_epochs(epoch)}
+        self._count = 0
+        self._recent.clear()
+        set_epoch(self.data, epoch, is_deep=is_deep)
+        iterator = self._iter(epoch)
+        if accessors_of(iterator) is not None:
+            self._stateful = iterator
+            return iterator
+        self._watch = self.generators.watcher()
+        return map(self._next, itertools.repeat(iterator))
+
+    def _iter(self, epoch: int) -> Iterator[Any]:
+        iterator: Iterator[Any] = iter(self.data)
+        return iterator
+
+    def _next(self, iterator: Iterator[Any]) -> Any:
+        before = self._watch()
+        batch = next(iterator)
+        self._recent.append(before)
+        if "first" not in self._details:
+            self._details["first"] = checksums.checksum([batch])
+            self._details["row"] = checksums.of_first_row(batch)
+        self._count += 1
+        self._last = checksums.Sample(batch)
+        return batch
+
+    def _recent_states(self, at: Position, change: Change) -> list[States]:
+        """Call it while the generators are as the restore has set them."""
+        if change.is_other_rank or change.has_other_batches:
+            return []
+        now = self.generators.states()
+        return [now | states for states in at.details.get("recent", ())]
+
+    def _begin_again(self, at: Position) -> Iterator[Any]:
+        self.generators.load(at.start)
+        self._counters.set(at.details.get("counters", {}))
+        # The releases that saved no counters gave the epoch to fewer loaders.
+        is_current = "counters" in at.details or not at.details
+        return self._begin(at.epoch, is_deep=is_current)
+
+    def _advance(
+        self, iterator: Iterator[Any], count: int, recent: list[States], left: int = 0
+    ) -> list[Any]:
+        """Reads `count` batches, after which `left` remain to the position. Returns the last."""
+        batches = nexts(iterator)
+        last: list[Any] = []
+        for distance in range(left + count, left, -1):
+            if distance <= len(recent):
+                self.generators.load(recent[-distance])
+            last = list(itertools.islice(batches, 1))
+            if not last:
+                break
+        return last
+
+    def _differs(self, at: Position, name: str) -> bool:
+        now = self._last.checksum() if name == "last" else self._details.get(name)
+        return self._stateful is None and at.details.get(name) not in (None, now)
+
+    def _doubt(self, at: Position, change: Change) -> Doubt | None:
+        """The verdict after a replay."""
+        if change.is_other_rank and not change.worlds:
+            return None  # It has no batch of its own to compare with.
+        if change.has_other_batches:
+            workers = attributes(self.data).get("num_workers")
+            is_one_stream = is_loader(self.data) and workers in (0, 1) and not change.worlds
+            is_same = is_one_stream and (not at.batches or not self._differs(at, "row"))
+            return None if is_same else cannot_follow(change)
+        if not self._differs(at, "first") and not self._differs(at, "last"):
+            return None
+        if change.worlds:
+            return cannot_follow(change)
+        if self._differs(at, "first") and at.details.get("row") == self._details.get("row"):
+            return cannot_follow(Change(has_other_batches=True))
+        if self._differs(at, "first"):
+            return OTHER_ORDER
+        return Doubt(
+            f"its batch {at.batches} is not the one that the job had read before the restart",
+            "Give the data a seeded generator of its own, which training does not use",
+        )

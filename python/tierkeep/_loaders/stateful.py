@@ -1,0 +1,202 @@
+"""Readers for data that has its position as a state.
+
+# Invariants
+
+- The data gets the state that it gave, as in its own resume. Only the counts of torchdata's states
+  are converted, and only if the rows do not depend on a worker or a rank.
+- If the script's state has the object, the restore has loaded it already.
+"""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import logging
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+from tierkeep import _advice
+from tierkeep._loaders import libraries, of_accelerate, sampled
+from tierkeep._loaders.checksums import checksum
+from tierkeep._loaders.position import Change, Position
+from tierkeep._loaders.readers import Context, Reader, accessors_of, after, cannot_follow
+from tierkeep._torch import _data_position, _loader_start
+
+logger = logging.getLogger("tierkeep")
+
+_FINISHED = "_iterator_finished"
+
+
+class ByState(Reader):
+    """Data whose `holder` has the state. That is the data itself, or its data set."""
+
+    kind = "state"
+
+    def __init__(self, data: Any, holder: Any, context: Context) -> None:
+        super().__init__(data, context)
+        self._holder = holder
+        self._is_in_state = id(holder) in context.in_state
+
+    def weakness(self) -> str | None:
+        return libraries.lost_buffer(self.data)
+
+    def details(self, batches: int) -> dict[str, Any]:
+        return {} if self._is_in_state else {"state": accessors_of(self._holder).state_dict()}
+
+    def resume(self, at: Position, change: Change) -> Iterator[Any]:
+        holder = accessors_of(self._holder)
+        # The state of a data set counts rows. That of a loader may count batches.
+        has_other_count = change.has_other_batches and self._holder is self.data
+        has_other_part = change.is_other_rank or change.worlds or has_other_count
+        if has_other_part and not libraries.fits_any_layout(self.data):
+            self.doubt = cannot_follow(change)
+        if "state" in at.details:
+            self.set_epoch(at.epoch)
+            if not self._load_if_it_fits(at.details["state"], change):
+                return after(self.begin(at.epoch), at.batches)
+        elif self._is_in_state:
+            restored = copy.deepcopy(holder.state_dict())
+            self.set_epoch(at.epoch)
+            if checksum(holder.state_dict()) != checksum(restored):  # It has rewound the data.
+                holder.load_state_dict(restored)
+        else:
+            return after(self.begin(at.epoch), at.batches)
+        if libraries.has_left_epoch(self.data):
+            return iter(())
+        iterator: Iterator[Any] = iter(self.data)
+        return iterator
+
+    def _load_if_it_fits(self, state: Any, change: Change) -> bool:
+        adapted = libraries.with_todays_last_batch(self.data, state)
+        if adapted is not None:
+            self.doubt = cannot_follow(change)
+        try:
+            accessors_of(self._holder).load_state_dict(adapted or state)
+        except Exception as error:
+            if not change.worlds:
+                raise
+            logger.info("the data has refused the state of other ranks: %r", error)
+            self.doubt = cannot_follow(change)
+            return False
+        return True
+
+
+class ByLoaderState(ByState):
+    """torchdata's `StatefulDataLoader`, whose position also fits other workers and ranks."""
+
+    kind = "torchdata"
+
+    def replicas(self) -> int:
+        return _data_position.replicas(self.data) or 1
+
+    def batch_size(self) -> int:
+        return sampled.batch_size(self.data)
+
+    def weakness(self) -> str | None:
+        if self._is_in_state:
+            return None  # The restore has warned.
+        return _data_position.inexact(self.data, [self.data.generator])
+
+    def resume(self, at: Position, change: Change) -> Iterator[Any]:
+        loader = self.data
+        has_buffer = not self._is_in_state and libraries.shuffle_buffer(loader) > 0
+        if has_buffer and change.worlds:  # `datasets` fails on such a state.
+            self.doubt = cannot_follow(change)
+            return after(self.begin(at.epoch), at.batches)
+        if "state" not in at.details and not self._is_in_state:
+            return after(self.begin(at.epoch), at.batches)
+        _loader_start.defer(loader)
+        saved = at.details.get("state") or loader.state_dict()
+        is_indexed = not _data_position.is_stored_in_workers(loader, saved)
+        is_dealt = is_indexed and _data_position.replicas(loader) is not None
+        has_other_rows = (change.is_other_rank or change.worlds) and not is_dealt
+        if has_other_rows and not self._is_in_state:
+            self.doubt = cannot_follow(change)
+        if change.has_other_batches and is_indexed:
+            self._load(_data_position.moved(loader, loader.state_dict(), saved, at.batches))
+        elif "state" in at.details:
+            with _advice.without_arguments():
+                self._load(_data_position.fitted(loader, loader.state_dict(), saved, None, "data"))
+        if loader.state_dict().get(_FINISHED):
+            return iter(())  # The loader would begin the next epoch under this one's number.
+        if has_buffer and loader.num_workers:
+            return self._continued_or_replayed(at)
+        return self.begin(at.epoch)
+
+    def _continued_or_replayed(self, at: Position) -> Iterator[Any]:
+        """In workers, `datasets` fails on some states of a shuffled stream."""
+        try:
+            iterator = self.begin(at.epoch)
+            return itertools.chain(list(itertools.islice(iterator, 1)), iterator)
+        except IndexError as error:
+            logger.info("the stream has failed on its own state: %r", error)
+        self.data.load_state_dict({})
+        return after(self.begin(at.epoch), at.batches)
+
+    def _load(self, state: dict[str, Any]) -> None:
+        with _advice.without_arguments():
+            self.data.load_state_dict(state)
+            _loader_start.defer(self.data)
+
+
+class ByPreparedState(Reader):
+    """A loader that Accelerate has prepared with `use_stateful_dataloader`."""
+
+    kind = "state"
+
+    def __init__(self, data: Any, context: Context) -> None:
+        super().__init__(data, context)
+        self._order = of_accelerate.Order(data)
+        self._place = of_accelerate.Place(data)
+        of_accelerate.fix_positions(context.changes)
+        of_accelerate.drop_unseeded_order(data)
+
+    def rows(self) -> int | None:
+        return _data_position.dataset_length(self.data)
+
+    def replicas(self) -> int:
+        return sampled.replicas(self.data.base_dataloader)
+
+    def batch_size(self) -> int:
+        return sampled.batch_size(self.data.base_dataloader)
+
+    def weakness(self) -> str | None:
+        why = of_accelerate.lacks_seed(self.data)
+        return f"it {why}" if why else libraries.lost_buffer(self.data.base_dataloader)
+
+    def details(self, batches: int) -> dict[str, Any]:
+        state = self._place.state_dict()
+        return {"state": state["place"], "order": state["order"]}
+
+    def resume(self, at: Position, change: Change) -> Iterator[Any]:
+        base = self.data.base_dataloader
+        _loader_start.defer(base)
+        # Earlier releases left it out if the script's state had the loader.
+        place = at.details.get("state") or base.state_dict()
+        if self._has_fixed_order() and not _data_position.is_stored_in_workers(base, place):
+            if not change.is_none:
+                place = self._moved(place, at.batches)
+        elif not change.is_none:
+            self.doubt = cannot_follow(change)
+        order = at.details.get("order", {"seed": None})
+        self._place.load_state_dict({"epoch": at.epoch, "order": order, "place": place})
+        if place.get(_FINISHED):
+            return iter(())  # The loader would begin the next epoch under this one's number.
+        iterator: Iterator[Any] = iter(self.data)
+        return iterator
+
+    def _has_fixed_order(self) -> bool:
+        """Whether an epoch's order is the same for any ranks and any batch size."""
+        sequential = sys.modules["torch"].utils.data.SequentialSampler
+        is_dispatched = hasattr(self.data, "slice_fn")  # The first rank reads for all.
+        is_fixed = self._order.has_seed or type(self._order.sampler) is sequential
+        return is_fixed and not is_dispatched
+
+    def _moved(self, place: dict[str, Any], batches: int) -> dict[str, Any]:
+        """Accelerate wraps other samplers for other ranks, so this begins from a new state."""
+        base = self.data.base_dataloader
+        base.load_state_dict({})
+        _loader_start.defer(base)
+        new = base.state_dict()
+        return _data_position.moved(base, new, new, batches) | {_FINISHED: place.get(_FINISHED)}
