@@ -37,7 +37,7 @@ state = {
     "bad_epochs": 0,
 }
 with tierkeep.Checkpointer(args.out, every=5, keep_best=1, metric="val_loss", mode="min") as ckpt:
-    loop = ckpt.loop(state, args.epochs * len(loader), data=loader)
+    loop = ckpt.loop(state, data=loader, epochs=args.epochs)
     print(f"starting after step {loop.start}")
     for step, (images, labels) in loop:
         optimizer.zero_grad()
@@ -46,7 +46,7 @@ with tierkeep.Checkpointer(args.out, every=5, keep_best=1, metric="val_loss", mo
         ema.update_parameters(model)
         kill_if_due(step, args.kill_at)
 
-        if step % len(loader) == 0:
+        if loop.ends_epoch:
             scheduler.step()
             val_loss = evaluate(ema, val_data)
             print(f"epoch {loop.epoch}: validation loss {val_loss:.4f}")

@@ -88,6 +88,9 @@ evaluate = lambda model: 200 - step
 """
     script = code("guides/loop.md")[0] + "print(loop.start, step)\n"
     assert run(names + script + script, tmp_path) == "0 200\n200 200\n"
+    of_epochs = code("guides/loop.md")[1]
+    lines = run(names + of_epochs + of_epochs, tmp_path).splitlines()
+    assert [line.partition(":")[0] for line in lines] == [f"epoch {epoch}" for epoch in range(4)]
 
 
 @pytest.mark.long
