@@ -420,7 +420,7 @@ class Checkpointer:
             data: A `DataLoader`, or any other iterable of batches. The loop iterates over it again
                 for each epoch, and calls `set_epoch` on it, or on its sampler and data set. If you
                 pass no data, the loop yields only the step numbers.
-            epochs: The number of passes over `data` in the whole run, in place of `total`. It stays
+            epochs: The number of epochs in the whole run, in place of `total`. It stays
                 right if you resume with another batch size or other ranks. The data must have a
                 length. If that differs between ranks, the longest one counts, and the other ranks
                 begin their data again early.

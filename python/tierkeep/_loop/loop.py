@@ -149,7 +149,7 @@ class Loop:
     @property
     def epoch(self) -> int:
         """The epoch that the current step belongs to. The first epoch is 0. With `epochs`, all
-        ranks are in the same epoch. With `total`, each rank counts the passes over its own data.
+        ranks are in the same epoch. With `total`, each rank counts the epochs of its own data.
         """
         counter = self._progress.epochs or self._progress.data
         return counter.epoch if counter else 0
@@ -220,7 +220,7 @@ class Loop:
     def _length(self, user: str) -> int:
         """The number of batches in an epoch of this rank's data, which `user` needs."""
         if self._progress.data is None:
-            raise InvalidError(f"{user} counts the passes over the data: add data=")
+            raise InvalidError(f"{user} counts the epochs of the data: add data=")
         reader = self._progress.data.reader
         name = type(reader.data).__name__
         if reader.length is None:
