@@ -153,6 +153,26 @@ def test_batch_that_the_script_changes_causes_no_warning(run, caplog):
     assert not warnings(caplog)
 
 
+@pytest.mark.filterwarnings("ignore:The PyTorch API of nested")
+def test_batches_of_any_kind_can_be_read_again(run, caplog):
+    class Odd:
+        def __len__(self):
+            return len(kinds)
+
+        def __iter__(self):
+            return iter(kinds)
+
+    nested = torch.nested.nested_tensor([torch.ones(2), torch.ones(3)])
+    values = [nested, torch.eye(2).to_sparse(), torch.empty(0), torch.ones(()), np.float32(1)]
+    values += [np.array([None]), object(), {}, [], b"x", torch.ones(200, 200, requires_grad=True)]
+    kinds = [dict(enumerate(values)), *values]
+    for total in range(1, len(kinds) + 1):
+        with tierkeep.Checkpointer(run) as ckpt:
+            ((_, batch),) = ckpt.loop({}, total, data=Odd())
+        assert batch is kinds[total - 1]
+    assert not warnings(caplog)
+
+
 def test_order_that_depends_on_the_batch_size_names_the_rows_at_risk(run, caplog):
     batches(run, 3, DataLoader(range(40), 4, sampler=range(40)))
     batches(run, 4, DataLoader(range(40), 2, sampler=range(39, -1, -1)))

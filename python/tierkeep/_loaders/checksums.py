@@ -81,8 +81,10 @@ def of_first_row(batch: Any) -> int:
 
 
 def _first_row(value: Any, depth: int) -> Any:
-    if _tree.is_tensor(value) or is_plain_array(value):
+    if is_dense_tensor(value) or is_plain_array(value):
         return value[0] if value.shape and value.shape[0] else value
+    if _tree.is_tensor(value):
+        return None  # Indexing a sharded tensor may wait for other ranks.
     if depth and isinstance(value, Mapping):
         return {key: _first_row(item, depth - 1) for key, item in value.items()}
     if depth and isinstance(value, list | tuple) and value:
