@@ -127,3 +127,9 @@ def test_bad_flag_is_refused_before_the_command_starts(
     started = run.with_name("started")
     log = tierkeep_run(url if is_bucket else run, *flags.split(), "--", "touch", started, code=2)
     assert message in log and not started.exists()
+
+
+@pytest.mark.slow
+def test_disk_that_the_script_does_not_use_gets_a_warning(run: Path, url: str) -> None:
+    log = tierkeep_run(url, f"--disk={run}", *loop(url))
+    assert f"--disk {run} has no effect" in log

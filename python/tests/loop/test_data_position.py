@@ -1,5 +1,6 @@
 """What a loop stores of its data, and how it checks the position after a resume."""
 
+import itertools
 import logging
 import random
 from pathlib import Path
@@ -10,6 +11,7 @@ import safetensors
 import torch
 from comparison.loop.sources import Ahead, Numbered, Wrapper
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, DistributedSampler
+from torchdata.stateful_dataloader import StatefulDataLoader
 
 import tierkeep
 
@@ -258,3 +260,108 @@ def test_state_that_cannot_be_stored_is_refused_after_the_first_step(run):
     with pytest.raises(tierkeep.InvalidError, match=r"position of the Cursor.*extra"):
         batches(run, 100, data)
     assert data.at == 1
+
+
+class Forwarding(Ahead):
+    """It has the loader's `state_dict`, which is one batch ahead."""
+
+    def __getattr__(self, name):
+        return getattr(self.loader, name)
+
+
+class Delegating(Wrapper):
+    def state_dict(self):
+        return self.loader.state_dict()
+
+    def load_state_dict(self, state):
+        self.loader.load_state_dict(state)
+
+
+class Several:
+    def __init__(self, combine, *loaders):
+        self.combine = combine
+        self.loaders = loaders
+
+    def __iter__(self):
+        return self.combine(*self.loaders)
+
+
+SHAPES = {
+    "forwarding": lambda one, _: Forwarding(one),
+    "delegating": lambda one, _: Delegating(one),
+    "filter": lambda *both: Several(lambda one, _: (x for x in one if x[0] != 10), *both),
+    "chain": lambda *both: Several(itertools.chain, *both),
+    "twice": lambda *both: Several(lambda one, _: (x for x in one for _ in range(2)), *both),
+    "in turns": lambda *both: Several(
+        lambda *all: itertools.chain.from_iterable(zip(*all, strict=False)), *both
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("shape", "create"),
+    [
+        *((shape, StatefulDataLoader) for shape in SHAPES),
+        *((shape, DataLoader) for shape in SHAPES if shape != "delegating"),
+    ],
+)
+def test_wrapper_that_only_looks_thin_resumes_after_any_step(tmp_path, shape, create):
+    def trained(name, *totals):
+        found = []
+        for total in totals:
+            torch.manual_seed(0)
+            data = SHAPES[shape](create(range(14), 2), create(range(20, 30), 2, shuffle=True))
+            with tierkeep.Checkpointer(tmp_path / name, every=100) as ckpt:
+                loop = ckpt.loop({}, total, data=data)
+                found += [(batch.tolist(), torch.rand(()).item()) for _, batch in loop]
+        return found
+
+    assert trained("resumed", *range(1, 21)) == trained("undisturbed", 20)
+
+
+def test_wrapper_that_an_earlier_start_saved_by_its_state_keeps_its_row(run):
+    class Earlier(Forwarding, Delegating):
+        __iter__ = Wrapper.__iter__
+
+    class Later(Forwarding):
+        __iter__ = Wrapper.__iter__
+
+    def loader():
+        return StatefulDataLoader(range(20), shuffle=True)
+
+    found = batches(run, 9, Earlier(loader())) + batches(run, 20, Later(loader()))
+    assert sorted(found) == [[row] for row in range(20)]
+
+
+def test_other_order_at_the_end_of_an_epoch_affects_no_row(run, caplog):
+    batches(run, 3, DataLoader(range(3), sampler=[0, 1, 2]))
+    assert batches(run, 4, DataLoader(range(3), sampler=[2, 1, 0])) == [[2]]
+    assert not warnings(caplog)
+
+
+@pytest.mark.parametrize(("first", "reason"), [([0, 1], "the batch size"), ([0, 2, 1], "it does")])
+def test_warning_names_the_batch_size_only_if_that_has_changed(run, caplog, first, reason):
+    batches(run, 1, Wrapper([[0, 1, 2], [3]]))
+    batches(run, 2, Wrapper([first, [3]]))
+    (text,) = warnings(caplog)
+    assert f"because {reason}" in text
+
+
+@pytest.mark.parametrize("stop", [6, 8])
+def test_loader_that_outlasts_the_epochs_gets_its_own_warning(run, caplog, stop):
+    class Endless(Wrapper):
+        def __init__(self):
+            super().__init__(DataLoader(range(50), shuffle=True))
+            self.batches = itertools.chain.from_iterable(itertools.repeat(self.loader))
+
+        def __len__(self):
+            return 4
+
+        def __iter__(self):
+            return itertools.islice(self.batches, 4)
+
+    batches(run, stop, Endless())
+    batches(run, 9, Endless())
+    (text,) = warnings(caplog)
+    assert "continues its pass from one epoch to the next" in text

@@ -7,6 +7,7 @@ import random
 
 import processes
 import pytest
+import torch
 from comparison.loop.sources import Ahead, Wrapper
 from torch.utils.data import DataLoader, DistributedSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
@@ -163,3 +164,27 @@ def test_ranks_with_unequal_data_end_their_epochs_together(run):
         assert [(code, out.splitlines()[-1]) for code, out, _ in ended] == [
             (0, text) for text in expected
         ]
+
+
+@pytest.mark.parametrize(("before", "stop"), [(False, 5), (True, 4), (False, 4)])
+def test_epoch_ends_once_if_only_its_last_batch_changes(run, caplog, before, stop):
+    steps = trained(run, DataLoader(range(9), 2, drop_last=before), stop, epochs=2)
+    steps += trained(run, DataLoader(range(9), 2, drop_last=not before), epochs=2)
+    assert [epoch for epoch, _, ends in steps if ends] == [0, 1]
+    assert not [text for text in warnings(caplog) if "batch size" in text]
+
+
+@pytest.mark.parametrize("is_per_step", [False, True])
+def test_schedule_that_counts_steps_gets_the_new_last_step(run, caplog, is_per_step):
+    for size, epochs in ((2, 2), (4, 4)):
+        optimizer = torch.optim.SGD([torch.ones(1, requires_grad=True)], 0.1)
+        scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 5)
+        with tierkeep.Checkpointer(run, every=100) as ckpt:
+            state = {"optimizer": optimizer, "scheduler": scheduler}
+            loop = ckpt.loop(state, data=DataLoader(range(24), size), epochs=epochs)
+            for _ in loop:
+                optimizer.step()
+                if is_per_step or loop.ends_epoch:
+                    scheduler.step()
+    expected = "the run now ends at step 36"
+    assert [expected in text for text in warnings(caplog)] == [True] * is_per_step

@@ -67,10 +67,14 @@ def places() -> dict[str, Any]:
 
 
 def flags() -> dict[str, str]:
-    """The command line's flags for the schedule and for retention, by the name of their setting.
-    A rehearsal has none, because it chooses these settings itself.
+    """The command line's flags for the disk, the schedule and retention, by the name of their
+    setting. A rehearsal has none, because it chooses these settings itself.
     """
-    return {} if "_TIERKEEP_REHEARSAL" in os.environ else dict(_supervisor.plan().get("flags", {}))
+    if "_TIERKEEP_REHEARSAL" in os.environ:
+        return {}
+    plan = _supervisor.plan()
+    disk = plan.get("options", {}).get("disk")
+    return dict(plan.get("flags", {})) | ({} if disk is None else {"disk": disk})
 
 
 def rollback_to() -> str | None:

@@ -91,3 +91,13 @@ def _first_row(value: Any, depth: int) -> Any:
         # This is a list of rows or of columns. Either way, its first item begins with that row.
         return _first_row(value[0], depth - 1)
     return value
+
+
+def rows_in(batch: Any, depth: int = _DEPTH) -> int | None:
+    """The length of the first tensor, or list of plain values, in a batch."""
+    if is_dense_tensor(batch) or is_plain_array(batch):
+        return int(batch.shape[0]) if batch.shape else None
+    items = list(itertools.islice(batch.values(), 1)) if isinstance(batch, Mapping) else batch
+    if not depth or not isinstance(items, list | tuple) or not items:
+        return None
+    return len(items) if type(items[0]) in _tree.SCALARS else rows_in(items[0], depth - 1)

@@ -11,6 +11,7 @@
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import logging
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
@@ -39,17 +40,27 @@ def reader_of(data: Any, context: Context) -> Reader:
         raise InvalidError(
             f"data is a {type(data).__name__}: must be an iterable of batches, such as a DataLoader"
         )
-    if accessors_of(data) is not None or sampled.inherits(data, "__iter__"):
+    if _has_own_state(data, context) or sampled.inherits(data, "__iter__"):
         return _reader_without_replay(data, context) or ByIterator(data, context)
     iterates_by_index = type(data).__iter__ in (Sequence.__iter__, list.__iter__, tuple.__iter__)
     if iterates_by_index or isinstance(data, range) or _tree.is_tensor(data):
         return ByIndex(data, context)
     # A subclass of `DataLoader` with an `__iter__` of its own is a wrapper around itself.
-    parts = parts_of(data, until=lambda part: accessors_of(part) is not None).values()
+    parts = parts_of(data, until=lambda part: _has_own_state(part, context)).values()
     inner = context._replace(is_inner=True)
     readers = [_reader_without_replay(part, inner) for part in parts if is_loader(part)]
     found = [reader for reader in readers if reader is not None]
-    return ByInnerLoaders(data, found, context) if found else ByIterator(data, context)
+    if found:
+        return ByInnerLoaders(data, found, context)
+    return _reader_without_replay(data, context) or ByIterator(data, context)
+
+
+def _has_own_state(data: Any, context: Context) -> bool:
+    """A wrapper may have `state_dict` only because it passes all attributes on to its loader. That
+    state is beyond the batches that the wrapper has read ahead.
+    """
+    is_passed_on = _tree.is_object(data) and not inspect.getattr_static(data, "state_dict", None)
+    return accessors_of(data) is not None and (id(data) in context.in_state or not is_passed_on)
 
 
 def _reader_without_replay(data: Any, context: Context) -> Reader | None:
@@ -120,6 +131,9 @@ class Data:
 
     def move_to(self, saved: Position, change: Change) -> None:
         """The next batch follows `saved`. This sets `has_other_batches` of `change` itself."""
+        data = self.reader.data
+        if saved.kind == stateful.ByState.kind != self.reader.kind and accessors_of(data):
+            self.reader = stateful.ByState(data, data, self.reader.context)  # As it was saved.
         now = self.reader.new_epoch(saved.epoch)
         if saved.batches and self._has_other_rows(saved, now, change):
             self._warning = (
@@ -185,13 +199,18 @@ class Data:
         return iterator
 
     def _of_doubt(self, doubt: Doubt | None) -> str | None:
-        is_harmless = self._saved.is_at_end and not self._change.is_none
         is_common = self._change.worlds or self._change.has_other_batches
-        if doubt is None or is_harmless or (is_common and not self._is_first_rank):
+        if doubt is None or (is_common and not self._is_first_rank):
             return None
+        if self._saved.is_at_end and not doubt.outlasts_epoch:
+            return None
+        if doubt.outlasts_epoch:
+            rows = "The rows that it had read in the unfinished pass come again"
+        else:
+            rows = position.affected_rows(self._saved)
         return (
             f"epoch {self._at.epoch} of the data cannot continue at the exact row, because "
-            f"{doubt.reason}. {position.affected_rows(self._saved)}. {doubt.advice}"
+            f"{doubt.reason}. {rows}. {doubt.advice}"
         )
 
     def _of_weakness(self) -> str | None:

@@ -78,7 +78,7 @@ def is_divided_otherwise(saved: Position, now: Position) -> bool:
         return False
     before, after = strides(saved, now)
     # Samplers that fill batches up to a number of tokens vary a little from start to start.
-    rounding = before + after if before != after else saved.length * before // 20
+    rounding = before + after if before != after else max(saved.length // 20, 1) * before
     return abs(saved.length * before - now.length * after) > rounding
 
 
@@ -89,7 +89,7 @@ def batches_done(saved: Position, now: Position, change: Change) -> int:
     before, after = strides(saved, now)
     if (change.worlds or change.follows_length) and is_divided_otherwise(saved, now):
         before, after = now.length or 1, saved.length or 1
-    if before == after:
+    if before == after and (saved.length == now.length or not change.follows_length):
         return saved.batches
     batches = saved.batches * before // after
     if saved.length is None or not now.length:

@@ -35,7 +35,9 @@ class Doubt(NamedTuple):
     """Why the batches after a resume may not be those that were still to come."""
 
     reason: str
-    advice: str = ""
+    advice: str
+    #: Whether it also holds for a position at the end of an epoch.
+    outlasts_epoch: bool = False
 
 
 OTHER_ORDER = Doubt(
@@ -92,6 +94,10 @@ class Reader(abc.ABC):
     def weakness(self) -> str | None:
         """Why any resume may miss the position, and what helps. Known once an epoch has begun."""
         return None
+
+    def can_replay(self) -> bool:
+        """Whether `begin` repeats an epoch of an earlier start, given its generators."""
+        return True
 
     def set_epoch(self, epoch: int) -> None:
         if not self.context.is_inner:

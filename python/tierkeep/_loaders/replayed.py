@@ -33,6 +33,8 @@ logger = logging.getLogger("tierkeep")
 
 #: So many batches may pass between reading a row and handing it out.
 AHEAD_MAX = 2
+#: The details about an epoch's first batch: checksums of it and of its first row, and its rows.
+FIRST_BATCH = ("first", "row", "size")
 
 
 def _counting_parts(data: Any) -> dict[str, Any]:
@@ -134,6 +136,7 @@ class ByIterator(Reader):
         if "first" not in self._details:
             self._details["first"] = checksums.checksum([batch])
             self._details["row"] = checksums.of_first_row(batch)
+            self._details["size"] = checksums.rows_in(batch)
         self._count += 1
         self._last = checksums.Sample(batch)
         return batch
@@ -183,7 +186,7 @@ class ByIterator(Reader):
             return None
         if change.worlds:
             return cannot_follow(change)
-        if self._differs(at, "first") and at.details.get("row") == self._details.get("row"):
+        if self._differs(at, "size") and not self._differs(at, "row"):
             return cannot_follow(Change(has_other_batches=True))
         if self._differs(at, "first"):
             return OTHER_ORDER

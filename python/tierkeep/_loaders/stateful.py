@@ -41,6 +41,9 @@ class ByState(Reader):
     def weakness(self) -> str | None:
         return libraries.lost_buffer(self.data)
 
+    def can_replay(self) -> bool:
+        return False
+
     def details(self, batches: int) -> dict[str, Any]:
         return {} if self._is_in_state else {"state": accessors_of(self._holder).state_dict()}
 
@@ -62,6 +65,9 @@ class ByState(Reader):
                 holder.load_state_dict(restored)
         else:
             return after(self.begin(at.epoch), at.batches)
+        # The holder may have passed the state on to a loader of torchdata, which then must not
+        # draw the numbers for this epoch again.
+        _loader_start.defer([self._holder])
         if libraries.has_left_epoch(self.data):
             return iter(())
         iterator: Iterator[Any] = iter(self.data)
@@ -92,6 +98,11 @@ class ByLoaderState(ByState):
 
     def batch_size(self) -> int:
         return sampled.batch_size(self.data)
+
+    def can_replay(self) -> bool:
+        has_own_position = accessors_of(self.data.dataset) or sampled.has_stream(self.data)
+        has_own_order = accessors_of(_data_position.sampler_of(self.data))
+        return not (self._is_in_state or has_own_position or has_own_order)
 
     def weakness(self) -> str | None:
         if self._is_in_state:
@@ -164,6 +175,9 @@ class ByPreparedState(Reader):
     def weakness(self) -> str | None:
         why = of_accelerate.lacks_seed(self.data)
         return f"it {why}" if why else libraries.lost_buffer(self.data.base_dataloader)
+
+    def can_replay(self) -> bool:
+        return False
 
     def details(self, batches: int) -> dict[str, Any]:
         state = self._place.state_dict()

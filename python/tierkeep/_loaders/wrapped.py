@@ -6,7 +6,8 @@ loader's own reader, and counts what the wrapper takes.
 A wrapper is *thin* if it has taken one batch of each loader for each of its own, throughout the
 epoch. A resume then moves the loaders without reading rows. The wrapper still runs from the start,
 because it may count its batches, but it gets copies of one batch. Only the last batch is real, and
-its checksum shows whether the wrapper has depended on the earlier ones.
+its checksum shows whether the wrapper has depended on the earlier ones. A loader with a state
+cannot go back to that batch, so its wrapper runs only until it asks for more than the copies.
 
 In any other case the resume reads the epoch again. A loader that has begun again within the epoch
 then gets the order that it had.
@@ -27,12 +28,18 @@ from typing import Any
 from tierkeep._loaders import libraries, of_accelerate
 from tierkeep._loaders.generators import States, differing
 from tierkeep._loaders.position import Change, Position, strides
-from tierkeep._loaders.readers import Context, Reader, nexts
-from tierkeep._loaders.replayed import AHEAD_MAX, ByIterator
+from tierkeep._loaders.readers import Context, Doubt, Reader, nexts
+from tierkeep._loaders.replayed import AHEAD_MAX, FIRST_BATCH, ByIterator
 from tierkeep._loaders.sampled import BySampler, loader_class
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
+
+_CARRIED = Doubt(
+    "a loader in it continues its pass from one epoch to the next, and has now begun a new one",
+    "Begin all loaders anew in each epoch, or give the wrapper state_dict and load_state_dict",
+    outlasts_epoch=True,
+)
 
 #: The taps of the wrappers that are being asked for a batch, by the id of their loader.
 _open_taps: dict[int, _Tap] = {}
@@ -73,6 +80,7 @@ class _Pass:
             tap.has_ended = True
             raise
         tap.taken += 1
+        tap.is_carried |= tap.passes == 0
         return batch
 
     def __len__(self) -> int:
@@ -98,6 +106,8 @@ class _Tap:
         self.drawn: States | None = None
         self.taken = 0
         self.has_ended = False
+        #: Whether the wrapper has continued a pass of the previous epoch in this one.
+        self.is_carried = False
         #: The numbers of batches by which the wrapper has been ahead in this epoch.
         self.leads: set[int] = set()
         #: For a resume: the number of a pass, and the function that begins it.
@@ -109,6 +119,7 @@ class _Tap:
     def begin_epoch(self, epoch: int) -> None:
         self.epoch = epoch
         self.passes = 0
+        self.is_carried = False
         self.leads = set()
 
     def begin_pass(self) -> _Pass:
@@ -155,6 +166,18 @@ class _Tap:
         return saved | {"details": details, "drawn": drawn}
 
 
+@dataclasses.dataclass
+class _Skip:
+    """What the loaders of one resume share."""
+
+    #: The generators with which the next loader reads its first real batch.
+    numbers: States
+    #: Whether the wrapper has asked a loader for more than its copies.
+    has_run_out: bool = False
+    #: Whether the wrapper's batches are still being dropped.
+    is_running: bool = True
+
+
 class ByInnerLoaders(ByIterator):
     """`readers` are those of the loaders inside `data`."""
 
@@ -185,6 +208,7 @@ class ByInnerLoaders(ByIterator):
         details = super().details(batches)
         if self._stateful is None:
             details["inner"] = [tap.saved(batches) for tap in self._taps.values()]
+            details["is_carried"] = any(tap.is_carried for tap in self._taps.values())
         if self._order is not None:
             details["order"] = self._order.state_dict()
         return details
@@ -210,6 +234,10 @@ class ByInnerLoaders(ByIterator):
         for tap, _ in pairs:
             tap.planned = None
         return iterator
+
+    def _doubt(self, at: Position, change: Change) -> Doubt | None:
+        doubt = super()._doubt(at, change)
+        return _CARRIED if doubt is not None and at.details.get("is_carried") else doubt
 
     def _iter(self, epoch: int) -> Iterator[Any]:
         for tap in self._taps.values():
@@ -238,8 +266,10 @@ class ByInnerLoaders(ByIterator):
         if any(saved["lead"] is None for _, saved in pairs):
             return False
         if change.is_none:
-            has_state = any(not tap.redone for tap, _ in pairs)
-            return has_state or at.batches > AHEAD_MAX + 1
+            # In its first batches, a wrapper may only look thin, and a replay costs nothing.
+            return at.batches > AHEAD_MAX + 1 or not all(
+                tap.reader.can_replay() for tap, _ in pairs
+            )
         # `at.batches` follows the first loader, so all must have changed in the same way.
         factors = {fractions.Fraction(*strides(at, self.new_epoch(0)))}
         for tap, saved in pairs:
@@ -254,35 +284,58 @@ class ByInnerLoaders(ByIterator):
         recent = self._recent_states(at, change) if change.is_none else []
         is_checked = bool(recent) and all(tap.redone for tap, _ in pairs)
         lead = max(saved["lead"] for _, saved in pairs)
-        numbers = recent[-1 - lead] if is_checked else self.generators.states()
+        skip = _Skip(recent[-1 - lead] if is_checked else self.generators.states())
+        can_go_back = all(tap.redone for tap, _ in pairs)
         for tap, saved in pairs:
-            tap.planned = (1, functools.partial(_skip_pass, tap, saved, at, change, numbers))
+            tap.planned = (1, functools.partial(_skip_pass, tap, saved, at, change, skip))
         try:
             iterator = self._begin_again(at)
-            self._details |= {name: at.details[name] for name in ("first", "row")}
-            unchecked = max(at.batches - AHEAD_MAX - 1, 0)
-            with self._tapped():
-                self._count = sum(1 for _ in itertools.islice(nexts(self._iterator), unchecked))
-            last = self._advance(iterator, at.batches - unchecked, recent)
+            self._details |= {name: at.details[name] for name in FIRST_BATCH}
+            if not can_go_back:
+                iterator = self._over_copies(iterator, at.batches, skip)
+            else:
+                unchecked = max(at.batches - AHEAD_MAX - 1, 0)
+                with self._tapped():
+                    self._count = sum(1 for _ in itertools.islice(nexts(self._iterator), unchecked))
+                self._advance(iterator, at.batches - unchecked, recent)
         except Exception as error:
-            if not all(tap.redone for tap, _ in pairs):
+            if not can_go_back:
                 raise  # A loader has its saved state now, so it cannot begin the epoch again.
             logger.info("the wrapper of the data cannot skip batches: %r", error)
             return None
         finally:
+            skip.is_running = False
             for tap, _ in pairs:
                 tap.planned = None
-        if is_checked and (not last or self._differs(at, "last")):
+        has_dropped = any(tap.taken > at.batches + saved["lead"] for tap, saved in pairs)
+        if (can_go_back and has_dropped) or (is_checked and self._differs(at, "last")):
             # Accelerate's loaders begin with a collective, which one rank cannot repeat.
             if self._order is None:
                 return None
             self.doubt = self._doubt(at, change)
         if not change.is_none:
-            self._details |= {"first": None, "row": None}  # Today's first batch was not read.
+            self._details |= dict.fromkeys(FIRST_BATCH)  # Today's first batch was not read.
         for tap, saved in pairs:
-            tap.leads = {saved["lead"]}
+            tap.leads.add(saved["lead"])
             self.doubt = self.doubt or tap.reader.doubt
         return iterator
+
+    def _over_copies(self, iterator: Iterator[Any], batches: int, skip: _Skip) -> Iterator[Any]:
+        """Drops the wrapper's batches, but none that it has made after the copies had run out. It
+        may have filtered those out, or have gone on to another loader.
+        """
+        self._count = batches
+        with self._tapped():
+            for batch in itertools.islice(nexts(self._iterator), batches):
+                if skip.has_run_out:
+                    return self._beginning_with(batch, iterator, self.generators.states())
+        return iterator
+
+    def _beginning_with(self, batch: Any, rest: Iterator[Any], numbers: States) -> Iterator[Any]:
+        """`numbers` are the generators after the wrapper had made `batch`."""
+        self.generators.load(numbers)
+        yield self._next(iter([batch]))
+        yield from rest
 
 
 def _origin(tap: _Tap, saved: dict[str, Any], change: Change) -> Position:
@@ -307,11 +360,10 @@ def _repeat_pass(tap: _Tap, saved: dict[str, Any], change: Change) -> _Pass:
 
 
 def _skip_pass(
-    tap: _Tap, saved: dict[str, Any], at: Position, change: Change, numbers: States
+    tap: _Tap, saved: dict[str, Any], at: Position, change: Change, skip: _Skip
 ) -> _Pass:
-    """A pass that begins with copies. `numbers` are the generators with which its first real batch
-    is read. They are advanced in place, for the next loader.
-    """
+    """A pass that begins with copies of its first real batch."""
+    numbers = skip.numbers
     reader = tap.reader
     generators = reader.generators
     origin = _origin(tap, saved, change)
@@ -330,7 +382,10 @@ def _skip_pass(
     numbers.update(used)
 
     def real() -> Iterator[Any]:
-        generators.load(used)
+        # If the copies have not lasted, the wrapper is making the next step's batch now.
+        is_early = skip.is_running and not tap.redone
+        generators.load(numbers if is_early else used)
+        skip.has_run_out = True
         yield from first
         yield from nexts(iterator) if first else ()
 

@@ -265,7 +265,9 @@ class Loop:
                 "and no step is left to train",
                 *(limit.epochs, self.start),
             )
-        return self.start + epochs.steps_until(limit.epochs, self._accumulate or 1)
+        total = self.start + epochs.steps_until(limit.epochs, self._accumulate or 1)
+        progress.warn_of_schedule(total)
+        return total
 
     def _was_finished(self) -> bool:
         return self.restored is not None and _FINISHED in self.restored.meta["tags"]

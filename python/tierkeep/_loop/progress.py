@@ -26,6 +26,7 @@ from tierkeep._rng import Rng, for_other_rank, separate
 from tierkeep._run._driver import Driver
 from tierkeep._state import _tree
 from tierkeep._state._script import Record
+from tierkeep._torch import _rates
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
@@ -42,6 +43,7 @@ class Progress:
         self._driver = driver
         objects = [live for _, live in _tree.leaves(state, tensors=False)]
         self._in_state = set(map(id, objects))
+        self._schedulers = [_rates.unwrapped(one) for one in objects if _rates.is_scheduler(one)]
         self._rng = None if any(isinstance(live, Rng) for live in objects) else Rng()
         self._generators = Generators(data)
         self._others = OtherLoaders(driver.changes, parts_of(data).values())
@@ -156,17 +158,8 @@ class Progress:
 
     def warn_of_other_length(self, total: int) -> None:
         """After `load_position`, for a loop whose `total` may have been computed from epochs."""
-        saved = self._position()
-        if saved is None or self.data is None or self._rank != 0:
-            return
-        now = self.data.reader.new_epoch(0)
-        if not now.length or self.data.epoch != saved.epoch:
-            return  # The data has other rows, which has a warning of its own.
-        before, after = strides(saved, now)
-        length = saved.length or max(round(now.length * after / before), 1)
-        steps_before = steps_for(length, self._saved.get("accumulate", self._accumulate))
-        steps_now = steps_for(now.length, self._accumulate)
-        if steps_before == steps_now:
+        lengths = self._other_steps_per_epoch()
+        if lengths is None or self.data is None:
             return
         batches = self.data.batches + (total - self.step) * self._accumulate
         logger.warning(
@@ -174,8 +167,36 @@ class Progress:
             "last one, comes after %.3g epochs, and the step number no longer shows where an epoch "
             "ends. To train for a number of epochs, pass epochs= in place of total, and use "
             "loop.ends_epoch",
-            *(steps_before, steps_now, total, saved.epoch + batches / now.length),
+            *(*lengths, total, self.data.epoch + batches / (self.data.reader.length or 1)),
         )
+
+    def warn_of_schedule(self, total: int) -> None:
+        """After `count_epochs`, if a scheduler has been stepped more often than once an epoch."""
+        lengths = self._other_steps_per_epoch()
+        if lengths is None or self.data is None or total == self.step:
+            return
+        counts = [getattr(one, "last_epoch", 0) for one in self._schedulers]
+        if max(counts, default=0) > self.data.epoch + 1:
+            logger.warning(
+                "an epoch had %d steps when this checkpoint was saved, and has %d now, so the run "
+                "now ends at step %d. The learning rate schedule continues from step %d. If it is "
+                "to end with the run, give it %d steps, and pass apply_changes=True",
+                *(*lengths, total, self.step, total),
+            )
+
+    def _other_steps_per_epoch(self) -> tuple[int, int] | None:
+        """At the save and now, if they differ. Only the first rank gets them."""
+        saved = self._position()
+        if saved is None or self.data is None or self._rank != 0:
+            return None
+        now = self.data.reader.new_epoch(0)
+        if not now.length or self.data.epoch != saved.epoch:
+            return None  # The data has other rows, which has a warning of its own.
+        before, after = strides(saved, now)
+        length = saved.length or max(round(now.length * after / before), 1)
+        steps_before = steps_for(length, self._saved.get("accumulate", self._accumulate))
+        steps_now = steps_for(now.length, self._accumulate)
+        return None if steps_before == steps_now else (steps_before, steps_now)
 
     def forget_saved(self) -> None:
         """The data has what it needs of the restored record, which may be large."""

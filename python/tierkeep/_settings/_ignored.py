@@ -42,6 +42,14 @@ def warn_of_flags(flags: Mapping[str, str], arguments: Mapping[str, Any], has_di
     their values by the name of the setting.
     """
     for name, value in flags.items():
+        if name == "disk":
+            if not has_disk:
+                logger.warning(
+                    "--disk %s has no effect, because the script creates its own Checkpointer: "
+                    "pass disk= to that",
+                    value,
+                )
+            continue
         names = [name]
         if not has_disk and name.removeprefix("object_") in ("keep_last", "keep_every"):
             names = [f"object_{name.removeprefix('object_')}", name.removeprefix("object_")]

@@ -100,7 +100,7 @@ class Numbered(Wrapper):
 
     def __iter__(self):
         for number, batch in enumerate(self.loader):
-            yield batch + 100 * number + torch.rand(())
+            yield batch + number / 4 + torch.rand(())
 
 
 class Ahead(Wrapper):
@@ -119,7 +119,7 @@ class Summing(Wrapper):
     """Each batch depends on all earlier ones, so no batch can be skipped."""
 
     def __iter__(self):
-        return itertools.accumulate(self.loader, lambda before, batch: batch + before.sum())
+        return itertools.accumulate(self.loader, lambda before, batch: batch + before.sum() % 3)
 
 
 class Paired(Wrapper):
