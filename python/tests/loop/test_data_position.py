@@ -3,6 +3,7 @@
 import itertools
 import logging
 import random
+import types
 from pathlib import Path
 
 import numpy as np
@@ -365,3 +366,100 @@ def test_loader_that_outlasts_the_epochs_gets_its_own_warning(run, caplog, stop)
     batches(run, 9, Endless())
     (text,) = warnings(caplog)
     assert "continues its pass from one epoch to the next" in text
+
+
+class Lazy(DataLoader):
+    """Like the loaders of litdata and Mosaic, it counts the epochs itself, and creates PyTorch's
+    iterator only when it is asked for a batch.
+    """
+
+    def __init__(self):
+        super().__init__(range(6))
+        self.at = {"epoch": 0, "row": 0}
+
+    def __iter__(self):
+        for batch in itertools.islice(super().__iter__(), self.at["row"], None):
+            self.at["row"] += 1
+            yield batch + 10 * self.at["epoch"]
+        self.at = {"epoch": self.at["epoch"] + 1, "row": 0}
+
+    def state_dict(self):
+        return dict(self.at)
+
+    def load_state_dict(self, state):
+        self.at = dict(state)
+
+
+def masked(rows):
+    return torch.tensor(rows) + torch.rand(len(rows))
+
+
+def with_seeded_collator(workers):
+    import transformers
+
+    tokenizer = types.SimpleNamespace(mask_token="?")
+    collator = transformers.DataCollatorForLanguageModeling(tokenizer, seed=3)
+
+    def draw(rows):
+        if collator.generator is None:  # As its `torch_call` does.
+            collator.create_rng()
+        return torch.rand(len(rows), generator=collator.generator)
+
+    collator.torch_call = draw
+    return DataLoader(range(12), 2, collate_fn=collator, num_workers=workers)
+
+
+def of_accelerate():
+    import accelerate
+
+    options = accelerate.DataLoaderConfiguration(
+        use_stateful_dataloader=True, use_seedable_sampler=True
+    )
+    loader = DataLoader(range(12), 2, shuffle=True, collate_fn=masked)
+    return accelerate.Accelerator(cpu=True, dataloader_config=options).prepare(loader)
+
+
+def of_nodes():
+    from torchdata import nodes
+
+    batches = nodes.Batcher(nodes.IterableWrapper(range(12)), 2)
+    return nodes.Loader(nodes.Mapper(batches, torch.tensor))
+
+
+LOADERS = {
+    "lazy": Lazy,
+    "lazy, read ahead": lambda: Ahead(Lazy()),
+    "seeded collator": lambda: with_seeded_collator(0),
+    "seeded collator in a worker": lambda: with_seeded_collator(1),
+    "accelerate": of_accelerate,
+    "nodes": of_nodes,
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", LOADERS)
+def test_loader_of_a_library_keeps_its_epoch_and_all_random_numbers(run, caplog, name):
+    torch.manual_seed(0)
+    data = LOADERS[name]()
+    expected = [(epoch, x.tolist(), torch.rand(()).item()) for epoch in range(3) for x in data]
+    found = []
+    for total in (1, 4, 6, 8, 11, 12, 18):
+        torch.manual_seed(0)
+        with tierkeep.Checkpointer(run, every=100) as ckpt:
+            loop = ckpt.loop({}, total, data=LOADERS[name]())
+            found += [(loop.epoch, x.tolist(), torch.rand(()).item()) for _, x in loop]
+    assert found == expected
+    assert not warnings(caplog)
+
+
+@pytest.mark.parametrize("size", [5, 12])
+def test_data_set_may_get_another_size_at_the_end_of_an_epoch(run, size):
+    rows = list(range(8))
+    found = []
+    with tierkeep.Checkpointer(run, every=100) as ckpt:
+        loop = ckpt.loop({}, 8 + size, data=DataLoader(rows, shuffle=True))
+        for step, batch in loop:
+            found.append((loop.epoch, batch.item()))
+            if step == 8:
+                rows[:] = range(size)
+    assert sorted(found[8:]) == [(1, row) for row in range(size)]

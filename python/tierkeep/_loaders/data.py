@@ -18,7 +18,7 @@ from typing import Any
 
 from tierkeep._loaders import libraries, position, sampled, stateful
 from tierkeep._loaders.generators import differing
-from tierkeep._loaders.parts import is_loader, parts_of
+from tierkeep._loaders.parts import is_loader, length_of, parts_of, samplers_of
 from tierkeep._loaders.position import Change, Position
 from tierkeep._loaders.readers import ByIndex, Context, Doubt, Reader, accessors_of
 from tierkeep._loaders.replayed import ByIterator
@@ -92,6 +92,9 @@ class Data:
         self._warning: str | None = None
         #: None until the first batch is asked for.
         self._iterator: Iterator[Any] | None = None
+        #: The number of batches in this epoch, as far as the number of rows decides it.
+        self._length = reader.length
+        self._has_read_all = False
         #: The number of batches in the last epoch that this start has read to its end.
         self.last_length: int | None = None
 
@@ -108,7 +111,8 @@ class Data:
         """The next batch; MISSING if a new epoch has none."""
         if self._iterator is None:
             self._iterator = self._first_iterator()
-        batch = next(self._iterator, MISSING)
+        is_over = self._has_read_all and self._was_resized()
+        batch = MISSING if is_over else next(self._iterator, MISSING)
         if batch is MISSING and self._at.batches:
             at = self.reader.new_epoch(self._at.epoch + 1)
             self._iterator = self.reader.begin(at.epoch)
@@ -116,9 +120,22 @@ class Data:
             if batch is not MISSING:
                 is_exact_count = self._change.is_none or self._at.epoch != self._saved.epoch
                 self.last_length = self._at.batches if is_exact_count else None
+                if at.rows != self._at.rows:
+                    self._length = length_of(self.reader.data)
                 self._at = at
         self._at.batches += batch is not MISSING
+        is_last = self._at.batches == self._length
+        self._has_read_all = is_last and self.reader.rows() == self._at.rows
         return batch
+
+    def _was_resized(self) -> bool:
+        """A script may replace the rows in an epoch's last step. Unlike in a plain `for` loop,
+        PyTorch's sampler has not ended then, and would go on to the new number of rows.
+        """
+        if self.reader.rows() == self._at.rows:
+            return False
+        samplers = samplers_of(self.reader.data).values()
+        return any(type(sampler).__module__.startswith("torch.") for sampler in samplers)
 
     def position(self) -> Position:
         if self._iterator is None:

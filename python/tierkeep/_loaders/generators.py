@@ -14,6 +14,7 @@ import zlib
 from collections.abc import Callable, Container, Iterator
 from typing import Any
 
+from tierkeep._loaders import libraries
 from tierkeep._loaders.parts import parts_of
 from tierkeep._rng import is_generator
 from tierkeep._state import _encoded, _tree
@@ -38,6 +39,9 @@ class Generators:
 
     def __init__(self, data: Any) -> None:
         self._data = data
+        for part in parts_of(data).values():
+            if attributes(part).get("num_workers") == 0:
+                libraries.create_generator(attributes(part).get("collate_fn"))
         self._routes = _routes_to_generators(data)
 
     def own(self) -> dict[str, Any]:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Iterator
 from typing import Any
 
 from tierkeep._state._variables import attributes
@@ -33,11 +34,37 @@ def fits_any_layout(loader: Any) -> bool:
     return _inherits_from(loader, "streaming.base") or counts_epochs(loader)
 
 
-def has_left_epoch(loader: Any) -> bool:
+def _has_left_epoch(loader: Any) -> bool:
     """After `load_state_dict`: whether the next pass is the next epoch, and not the rest of this
     one. With the state of an epoch's end, other loaders make an empty pass first.
     """
     return counts_epochs(loader) and attributes(loader).get("restore") is False
+
+
+def rest_of_epoch(data: Any) -> Iterator[Any]:
+    """`iter(data)` after `load_state_dict`. It is empty if that state was at an epoch's end."""
+    if _has_left_epoch(data):
+        return iter(())
+    # The `Loader` of torchdata's nodes has this option.
+    is_restarting = attributes(data).get("restart_on_stop_iteration") is True
+    if is_restarting:
+        data.restart_on_stop_iteration = False
+    try:
+        iterator: Iterator[Any] = iter(data)
+        return iterator
+    finally:
+        if is_restarting:
+            data.restart_on_stop_iteration = True
+
+
+def create_generator(collate_fn: Any) -> None:
+    """A collator of Transformers with a seed creates its generator only for its first batch, which
+    is too late for a restore. Call this in the process that collates.
+    """
+    members = attributes(collate_fn)
+    has_seed = members.get("seed") is not None and hasattr(type(collate_fn), "create_rng")
+    if has_seed and members.get("generator") is None and _inherits_from(collate_fn, "transformers"):
+        collate_fn.create_rng()
 
 
 def with_todays_last_batch(loader: Any, state: Any) -> Any:
@@ -64,6 +91,18 @@ def stages(data: Any) -> dict[str, Any]:
             inner = enumerate(members.get("pipeline", ()))
             pending += [(f"{path}.pipeline.{index}", stage) for index, stage in inner]
     return found
+
+
+def advance_persistent_stages(data: Any, epoch: int) -> None:
+    """Persistent workers count the epochs in their own copies of WebDataset's stages, so those in
+    this process still have their first count. New workers must begin with that of `epoch`.
+    """
+    found = stages(data).values()
+    loaders = [data, *(one for stage in found for one in attributes(stage).get("pipeline", ()))]
+    if any(attributes(loader).get("persistent_workers") for loader in loaders):
+        for stage in found:
+            if type(attributes(stage).get("epoch")) is int:
+                stage.epoch += epoch
 
 
 def shuffle_buffer(data: Any) -> int:

@@ -59,11 +59,10 @@ class Change(NamedTuple):
         return {name: state for name, state in states.items() if name in self.shared}
 
     def in_words(self) -> str:
+        """Only for other ranks or other batches."""
         if self.worlds:
             return "the number of ranks has changed from {} to {}".format(*self.worlds)
-        if self.has_other_batches:
-            return "the batch size has changed"
-        return "another rank has saved the position"
+        return "the batch size has changed"
 
 
 def strides(saved: Position, now: Position) -> tuple[int, int]:

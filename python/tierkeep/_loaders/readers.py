@@ -48,6 +48,11 @@ OTHER_ORDER = Doubt(
 
 
 def cannot_follow(change: Change) -> Doubt:
+    if not change.worlds and not change.has_other_batches:
+        return Doubt(
+            "this rank has the position of another rank, which fits only if their states are equal",
+            "If they are not, let all ranks save",
+        )
     return Doubt(
         f"{change.in_words()}, and this data has no position that fits both",
         "A change at the end of an epoch affects no row",
@@ -98,6 +103,15 @@ class Reader(abc.ABC):
     def can_replay(self) -> bool:
         """Whether `begin` repeats an epoch of an earlier start, given its generators."""
         return True
+
+    def state_between_passes(self) -> dict[str, Any]:
+        """For a loader inside a wrapper: the details that `begin_again` needs."""
+        return {}
+
+    def begin_again(self, origin: Position, change: Change) -> Iterator[Any]:
+        """Repeats, from its first batch, a pass that an earlier start has begun."""
+        self.generators.load(origin.start)
+        return self.begin(origin.epoch)
 
     def set_epoch(self, epoch: int) -> None:
         if not self.context.is_inner:

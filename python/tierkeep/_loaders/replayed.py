@@ -151,6 +151,8 @@ class ByIterator(Reader):
     def _begin_again(self, at: Position) -> Iterator[Any]:
         self.generators.load(at.start)
         self._counters.set(at.details.get("counters", {}))
+        if not at.details.get("counters"):
+            libraries.advance_persistent_stages(self.data, at.epoch)
         # The releases that saved no counters gave the epoch to fewer loaders.
         is_current = "counters" in at.details or not at.details
         return self._begin(at.epoch, is_deep=is_current)

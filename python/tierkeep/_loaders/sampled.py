@@ -44,6 +44,11 @@ def loader_class() -> Any:
     return getattr(module_if_has("torch.utils.data", "DataLoader"), "DataLoader", None)
 
 
+def is_of_torch(value: Any) -> bool:
+    """Whether the class of `value` is a `DataLoader`. Accelerate's only pretends to be one."""
+    return issubclass(type(value), loader_class() or ())
+
+
 def inherits(data: Any, *names: str) -> bool:
     """Whether `data` is a `DataLoader` that has PyTorch's own code under these names."""
     kind = loader_class()
@@ -190,6 +195,9 @@ class BySampler(Reader):
     def details_of_beginning(self) -> dict[str, Any]:
         """The details with which `resume` repeats this epoch from its first batch."""
         return self._details | {"workers": self._earlier_workers}
+
+    def begin_again(self, origin: Position, change: Change) -> Iterator[Any]:
+        return self.resume(origin, change)
 
     def details(self, batches: int) -> dict[str, Any]:
         assert self._indices is not None

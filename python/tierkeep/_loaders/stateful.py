@@ -9,23 +9,28 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import itertools
 import logging
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from tierkeep import _advice
 from tierkeep._loaders import libraries, of_accelerate, sampled
 from tierkeep._loaders.checksums import checksum
+from tierkeep._loaders.generators import States, plain
+from tierkeep._loaders.parts import parts_of
 from tierkeep._loaders.position import Change, Position
-from tierkeep._loaders.readers import Context, Reader, accessors_of, after, cannot_follow
+from tierkeep._loaders.readers import Context, Reader, accessors_of, after, cannot_follow, nexts
 from tierkeep._torch import _data_position, _loader_start
+from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
 
 _FINISHED = "_iterator_finished"
+_NOTE_STATE = "_update_state_dict"
 
 
 class ByState(Reader):
@@ -68,10 +73,42 @@ class ByState(Reader):
         # The holder may have passed the state on to a loader of torchdata, which then must not
         # draw the numbers for this epoch again.
         _loader_start.defer([self._holder])
-        if libraries.has_left_epoch(self.data):
-            return iter(())
-        iterator: Iterator[Any] = iter(self.data)
-        return iterator
+        return self._without_new_seed(libraries.rest_of_epoch(self.data))
+
+    def state_between_passes(self) -> dict[str, Any]:
+        details = {"state": accessors_of(self._holder).state_dict()}
+        try:
+            self.context.check(details)
+        except InvalidError:
+            return {}
+        return copy.deepcopy(details)
+
+    def begin_again(self, origin: Position, change: Change) -> Iterator[Any]:
+        if "state" not in origin.details or not change.is_none:
+            return super().begin_again(origin, change)
+        accessors_of(self._holder).load_state_dict(copy.deepcopy(origin.details["state"]))
+        self.generators.load(origin.start)
+        iterator = self.begin(origin.epoch)
+        first = list(itertools.islice(nexts(iterator), 1))
+        if not first:  # That was the empty rest of the pass before.
+            return super().begin_again(origin, change)
+        return itertools.chain(first, nexts(iterator))
+
+    def _without_new_seed(self, iterator: Iterator[Any]) -> Iterator[Any]:
+        """A `DataLoader` draws a seed for its workers when it creates its iterator, and some
+        subclasses do that only for the first batch. The earlier start has drawn this epoch's seed.
+        """
+        loaders = [part for part in parts_of(self.data).values() if sampled.is_of_torch(part)]
+        with contextlib.ExitStack() as undo:
+            for loader in loaders:
+                members = vars(loader)
+                if "_get_iterator" not in members:
+                    members["_get_iterator"] = self.generators.kept()(loader._get_iterator)
+                    undo.callback(members.pop, "_get_iterator")
+            first = list(itertools.islice(nexts(iterator), 1))
+        if first:
+            yield first.pop()
+            yield from nexts(iterator)
 
     def _load_if_it_fits(self, state: Any, change: Change) -> bool:
         adapted = libraries.with_todays_last_batch(self.data, state)
@@ -98,6 +135,9 @@ class ByLoaderState(ByState):
 
     def batch_size(self) -> int:
         return sampled.batch_size(self.data)
+
+    def state_between_passes(self) -> dict[str, Any]:
+        return {}  # Asking for the state would start the loader.
 
     def can_replay(self) -> bool:
         has_own_position = accessors_of(self.data.dataset) or sampled.has_stream(self.data)
@@ -151,6 +191,49 @@ class ByLoaderState(ByState):
             _loader_start.defer(self.data)
 
 
+class _ReadAhead:
+    """Accelerate reads one batch ahead, and a resume reads that again. Without workers, it must
+    then be augmented with the numbers that it had. The loader notes its state before each read.
+    """
+
+    def __init__(self, loader: Any, context: Context) -> None:
+        self._loader = loader
+        self._generators = context.generators
+        self._before: dict[str, Any] = {}
+        #: After a resume: the generators for all that follows the repeated read.
+        self._restored: States = {}
+        if not loader.num_workers and hasattr(type(loader), _NOTE_STATE):
+            context.changes.make(self, self._install)
+
+    def _install(self) -> Callable[[], None]:
+        """Replaces what an earlier loop has installed. Returns the function that undoes this."""
+        loader = self._loader
+        watch = self._generators.watcher()
+
+        def method() -> None:
+            self._generators.load(self._restored)
+            self._restored = {}
+            self._before = watch()
+            getattr(type(loader), _NOTE_STATE)(loader)
+
+        def undo() -> None:
+            if vars(loader).get(_NOTE_STATE) is method:
+                del vars(loader)[_NOTE_STATE]
+
+        vars(loader)[_NOTE_STATE] = method
+        return undo
+
+    def states(self) -> States:
+        return {name: plain(state) for name, state in self._before.items()}
+
+    def repeated(self, before: States) -> Iterator[Any]:
+        """The loader's batches, of which the first is read with the generators `before`."""
+        if before:
+            self._restored = self._generators.states()
+            self._generators.load(before)
+        yield from self._loader
+
+
 class ByPreparedState(Reader):
     """A loader that Accelerate has prepared with `use_stateful_dataloader`."""
 
@@ -162,6 +245,7 @@ class ByPreparedState(Reader):
         self._place = of_accelerate.Place(data)
         of_accelerate.fix_positions(context.changes)
         of_accelerate.drop_unseeded_order(data)
+        self._ahead = _ReadAhead(data, context)
 
     def rows(self) -> int | None:
         return _data_position.dataset_length(self.data)
@@ -181,7 +265,7 @@ class ByPreparedState(Reader):
 
     def details(self, batches: int) -> dict[str, Any]:
         state = self._place.state_dict()
-        return {"state": state["place"], "order": state["order"]}
+        return {"state": state["place"], "order": state["order"], "ahead": self._ahead.states()}
 
     def resume(self, at: Position, change: Change) -> Iterator[Any]:
         base = self.data.base_dataloader
@@ -197,8 +281,7 @@ class ByPreparedState(Reader):
         self._place.load_state_dict({"epoch": at.epoch, "order": order, "place": place})
         if place.get(_FINISHED):
             return iter(())  # The loader would begin the next epoch under this one's number.
-        iterator: Iterator[Any] = iter(self.data)
-        return iterator
+        return self._ahead.repeated(at.details.get("ahead", {}) if change.is_none else {})
 
     def _has_fixed_order(self) -> bool:
         """Whether an epoch's order is the same for any ranks and any batch size."""

@@ -18,6 +18,7 @@ import sys
 import types
 from typing import Any
 
+from tierkeep._loaders import libraries
 from tierkeep._loaders.generators import Generators, States, differing
 from tierkeep._loaders.replayed import AHEAD_MAX
 
@@ -48,6 +49,7 @@ class WorkerNumbers:
         if self._init_fn is not None:
             self._init_fn(worker)
         self._worker = worker
+        libraries.create_generator(self._collate_fn)
         dataset = sys.modules["torch"].utils.data.get_worker_info().dataset
         self._generators = self._generators_of(dataset)
         self._seeded = self._generators.states()

@@ -98,6 +98,7 @@ class _Tap:
         #: A sampler can go back by one batch. A state is known only for the present.
         self.redone = int(isinstance(reader, BySampler))
         self.epoch = 0
+        self._has_begun = False
         #: The passes that have begun in this epoch.
         self.passes = 0
         #: Of the current pass: its beginning, the generators before its first batch, its batches so
@@ -130,9 +131,13 @@ class _Tap:
         if self.planned is not None and self.planned[0] == self.passes:
             begin = self.planned[1]
             self.planned = None
+            self._has_begun = True
             return begin()
         self.origin = self.reader.new_epoch(self.epoch)
         self.origin.start = self.reader.generators.states()
+        if self._has_begun:
+            self.origin.details = self.reader.state_between_passes()
+        self._has_begun = True
         iterator = self.reader.begin(self.epoch)
         if isinstance(self.reader, BySampler):
             self.origin.details = self.reader.details_of_beginning()
@@ -350,12 +355,7 @@ def _origin(tap: _Tap, saved: dict[str, Any], change: Change) -> Position:
 
 def _repeat_pass(tap: _Tap, saved: dict[str, Any], change: Change) -> _Pass:
     """The pass from its first batch, in the order that it had."""
-    origin = _origin(tap, saved, change)
-    if tap.redone:
-        iterator = tap.reader.resume(origin, change)
-    else:
-        tap.reader.generators.load(origin.start)
-        iterator = tap.reader.begin(tap.epoch)
+    iterator = tap.reader.begin_again(_origin(tap, saved, change), change)
     return _Pass(tap, iterator, iterator)
 
 

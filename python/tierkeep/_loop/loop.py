@@ -227,7 +227,8 @@ class Loop:
             raise InvalidError(
                 f"{user} needs the number of batches in an epoch, but len() does not work on this "
                 f"{name}, which may be endless. Give it a length, or pass a number of steps as "
-                "total, and watch for a change of loop.epoch"
+                "total, and watch for a change of loop.epoch. Lightning's CombinedLoader has a "
+                "length once you have called iter() on it"
             )
         if reader.length == 0:
             raise InvalidError(
@@ -243,7 +244,9 @@ class Loop:
             self._has_wrong_length = True
             logger.warning(
                 "len() of the data is %d, but its last epoch had %d batches. The loop goes by the "
-                "length, so epochs= and loop.ends_epoch do not follow the data's real epochs",
+                "length that the data had at the start, so epochs= and loop.ends_epoch do not "
+                "follow its real epochs. Pass a number of steps, and watch for a change of "
+                "loop.epoch",
                 *(length, found),
             )
 

@@ -58,7 +58,9 @@ class Trainer:
         }
         rows = columns["row"]
         epochs = columns.get("epoch", [epoch] * len(rows))
-        self.log.batches.append(Batch(epochs, rows, columns.get("noise", [])))
+        # The dropout gets the same numbers only if the loader has drawn as many.
+        noise = [*columns.get("noise", []), torch.rand(()).item()]
+        self.log.batches.append(Batch(epochs, rows, noise))
 
         self.model(torch.tensor(rows).float().unsqueeze(1)).tanh().mean().backward()
         self.optimizer.step()
