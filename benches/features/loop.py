@@ -112,10 +112,11 @@ def resume() -> None:
 
 def save_seconds(*, is_in_state: bool) -> list[float]:
     data = Shuffled()
-    state = {"weights": numpy.zeros(8), **({"data": data} if is_in_state else {})}
+    state: dict[str, Any] = {"weights": numpy.zeros(8), **({"data": data} if is_in_state else {})}
     times = []
     with tempfile.TemporaryDirectory() as run, tierkeep.Checkpointer(run, every=10**6) as ckpt:
-        for step in ckpt.loop(state, 12, data=data):
+        for step, _ in ckpt.loop(state, 12, data=data):
+            state["weights"] += 1
             began = time.perf_counter()
             save = ckpt.save(step, state)
             times.append(time.perf_counter() - began)

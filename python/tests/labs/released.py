@@ -59,6 +59,8 @@ DIFFERENCES: dict[str, str] = {
     "test_saving_the_same_step_twice_keeps_the_first_checkpoint": _ADVICE,
     "test_saving_without_a_restore_is_refused_if_the_run_already_has_checkpoints": _ADVICE,
     "test_rollback_persists_across_restarts": _ADVICE,
+    "test_edit_is_named_and_fails_a_finished_job[transformers]": _ADVICE,
+    "test_a_run_in_a_bucket_starts_over_although_a_node_has_its_steps[False]": _ADVICE,
     "test_mismatched_initial_weights_raise_and_change_nothing": _ADVICE,
     "test_run_with_a_removed_directory_logs_where_it_resumes_from": _ADVICE,
     "test_nan_weights_give_one_warning_whose_rollback_advice_works": _ADVICE,
