@@ -134,7 +134,7 @@ def test_replay_warns_only_if_its_last_batch_has_other_rows(run, caplog, shuffle
 
     random.seed(0)
     for total in (500, 501):
-        with tierkeep.Checkpointer(run) as ckpt:
+        with tierkeep.Checkpointer(run, every=10**6) as ckpt:
             for _ in ckpt.loop({}, total, data=Stream()):
                 random.random()
     expected = "its batch 500 is not the one that the job had read before the restart"
@@ -150,7 +150,7 @@ def test_batch_that_the_script_changes_causes_no_warning(run, caplog):
             return ({"x": torch.full((2,), row)} for row in range(9))
 
     for total in (5, 6):
-        with tierkeep.Checkpointer(run) as ckpt:
+        with tierkeep.Checkpointer(run, every=10**6) as ckpt:
             for step, batch in ckpt.loop({}, total, data=Tensors()):
                 batch.pop("x").mul_(step)
     assert not warnings(caplog)
@@ -170,7 +170,7 @@ def test_batches_of_any_kind_can_be_read_again(run, caplog):
     values += [np.array([None]), object(), {}, [], b"x", torch.ones(200, 200, requires_grad=True)]
     kinds = [dict(enumerate(values)), *values]
     for total in range(1, len(kinds) + 1):
-        with tierkeep.Checkpointer(run) as ckpt:
+        with tierkeep.Checkpointer(run, every=10**6) as ckpt:
             ((_, batch),) = ckpt.loop({}, total, data=Odd())
         assert batch is kinds[total - 1]
     assert not warnings(caplog)

@@ -142,7 +142,8 @@ class ByLoaderState(ByState):
     def can_replay(self) -> bool:
         has_own_position = accessors_of(self.data.dataset) or sampled.has_stream(self.data)
         has_own_order = accessors_of(_data_position.sampler_of(self.data))
-        return not (self._is_in_state or has_own_position or has_own_order)
+        has_history = has_own_position or has_own_order or self.data.persistent_workers
+        return not (self._is_in_state or has_history)
 
     def weakness(self) -> str | None:
         if self._is_in_state:
