@@ -23,7 +23,7 @@ from processes import ended, python, start
 
 import tierkeep
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.system
 
 _PREFIXES = itertools.count()
 
