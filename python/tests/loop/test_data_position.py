@@ -463,3 +463,22 @@ def test_data_set_may_get_another_size_at_the_end_of_an_epoch(run, size):
             if step == 8:
                 rows[:] = range(size)
     assert sorted(found[8:]) == [(1, row) for row in range(size)]
+
+
+@pytest.mark.parametrize("wrap", [lambda loader: loader, Wrapper])
+@pytest.mark.parametrize("create", [DataLoader, StatefulDataLoader])
+def test_other_ranks_with_the_same_global_batch_continue_after_the_used_rows(run, create, wrap):
+    def data(replicas, size):
+        return wrap(create(range(80), size, sampler=DistributedSampler(range(80), replicas, 0)))
+
+    order = list(DistributedSampler(range(80), 1, 0))
+    batches(run, 5, data(2, 2))
+    assert batches(run, 6, data(1, 4)) == [order[20:24]]
+
+
+@pytest.mark.parametrize("wrap", [lambda loader: loader, Wrapper])
+def test_state_is_loaded_although_its_rows_fill_no_larger_batch(run, wrap):
+    larger = Lazy()
+    vars(larger)["batch_size"] = 2
+    assert batches(run, 7, wrap(Lazy()))[-1] == [10]
+    assert batches(run, 8, wrap(larger)) == [[11]]

@@ -163,6 +163,8 @@ class Data:
         is_resized = change.follows_length and position.is_divided_otherwise(saved, now)
         self._change = change._replace(has_other_batches=before != after or is_resized)
         batches = position.batches_done(saved, now, self._change)
+        if saved.batches and self.reader.has_own_position():
+            batches = max(batches, 1)  # With none, the epoch would begin without the state.
         if saved.batches and saved.kind != now.kind:
             self._at = dataclasses.replace(now, batches=batches)
             self._warn_of_count("was saved with another kind of data")

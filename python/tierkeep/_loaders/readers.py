@@ -104,6 +104,10 @@ class Reader(abc.ABC):
         """Whether `begin` repeats an epoch of an earlier start, given its generators."""
         return True
 
+    def has_own_position(self) -> bool:
+        """Whether `resume` finds the row by a state, whatever `Position.batches` is."""
+        return False
+
     def state_between_passes(self) -> dict[str, Any]:
         """For a loader inside a wrapper: the details that `begin_again` needs."""
         return {}

@@ -49,6 +49,9 @@ class ByState(Reader):
     def can_replay(self) -> bool:
         return False
 
+    def has_own_position(self) -> bool:
+        return True
+
     def details(self, batches: int) -> dict[str, Any]:
         return {} if self._is_in_state else {"state": accessors_of(self._holder).state_dict()}
 
@@ -139,10 +142,12 @@ class ByLoaderState(ByState):
     def state_between_passes(self) -> dict[str, Any]:
         return {}  # Asking for the state would start the loader.
 
+    def has_own_position(self) -> bool:
+        return accessors_of(self.data.dataset) is not None or sampled.has_stream(self.data)
+
     def can_replay(self) -> bool:
-        has_own_position = accessors_of(self.data.dataset) or sampled.has_stream(self.data)
         has_own_order = accessors_of(_data_position.sampler_of(self.data))
-        has_history = has_own_position or has_own_order or self.data.persistent_workers
+        has_history = self.has_own_position() or has_own_order or self.data.persistent_workers
         return not (self._is_in_state or has_history)
 
     def weakness(self) -> str | None:
@@ -165,11 +170,16 @@ class ByLoaderState(ByState):
         has_other_rows = (change.is_other_rank or change.worlds) and not is_dealt
         if has_other_rows and not self._is_in_state:
             self.doubt = cannot_follow(change)
-        if change.has_other_batches and is_indexed:
+        # The state counts the rows of one rank, which change also if the global batch does not.
+        has_other_form = (at.replicas, at.batch_size) != (self.replicas(), self.batch_size())
+        is_size_known = at.batch_size != 0
+        if is_indexed and is_size_known and has_other_form:
             self._load(_data_position.moved(loader, loader.state_dict(), saved, at.batches))
         elif "state" in at.details:
+            worlds = _data_position.WorldSizes(at.replicas, self.replicas())
             with _advice.without_arguments():
-                self._load(_data_position.fitted(loader, loader.state_dict(), saved, None, "data"))
+                state = _data_position.fitted(loader, loader.state_dict(), saved, worlds, "data")
+            self._load(state)
         if loader.state_dict().get(_FINISHED):
             return iter(())  # The loader would begin the next epoch under this one's number.
         if has_buffer and loader.num_workers:

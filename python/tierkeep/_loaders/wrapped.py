@@ -203,6 +203,9 @@ class ByInnerLoaders(ByIterator):
     def batch_size(self) -> int:
         return self._first.batch_size()
 
+    def has_own_position(self) -> bool:
+        return all(tap.reader.has_own_position() for tap in self._taps.values())
+
     def weakness(self) -> str | None:
         taps = [tap for tap in self._taps.values() if tap.passes]
         if not taps:
