@@ -35,7 +35,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: restore
-          image: tierkeep-agent:0.2.2
+          image: tierkeep-agent:0.3.0
           command: [tierkeep, restore, "s3://models/team-a/gpt", --to, /out/gpt]
           envFrom:
             - secretRef: {name: bucket-credentials, optional: true}
