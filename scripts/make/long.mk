@@ -113,8 +113,8 @@ test-tools: $(SETUP) develop lab-tools
 	@$(INSTALL_TOOLS) llamafactory trl ray
 	$(BIN)/pytest --capture=no $(TOOL_TESTS) --junitxml $(REPORTS)/python-tools.xml $(PYTEST_ARGS)
 
-PRETRAINING_TESTS := $(call test-files,attach_megatron attach_torchtitan contract_of_megatron pretraining_export \
-	pretraining_replicator pretraining_trainers)
+PRETRAINING_TESTS := $(call test-files,attach_megatron attach_torchtitan contract_of_megatron golden_megatron \
+	pretraining_export pretraining_replicator pretraining_trainers)
 
 test-pretraining: $(SETUP) develop lab-tools
 	@$(INSTALL_TOOLS) maxtext megatron torchtitan

@@ -29,6 +29,78 @@ with tierkeep.Checkpointer("run", every=100) as ckpt:
 print(json.dumps({"steps": steps, "visits": state["visits"].tolist()}))
 """
 
+#: Stops after a step. The loader has a large state, and its transform has a generator.
+EPOCHS = """
+import json, signal, sys, numpy as np, torch, tierkeep
+
+stop, seed = map(int, sys.argv[1:])
+torch.manual_seed(seed)
+
+class Rows:
+    def __init__(self):
+        self.next, self.order = 0, np.arange(100_000) % 16 + seed
+        self.noise = np.random.default_rng(seed)
+    def __len__(self):
+        return 5
+    def __iter__(self):
+        while self.next < 5:
+            self.next += 1
+            yield [int(self.order[-self.next]), int(self.noise.integers(1000))]
+        self.next = 0
+    def state_dict(self):
+        return {"next": self.next, "order": self.order}
+    def load_state_dict(self, state):
+        self.next, self.order = state["next"], state["order"]
+
+steps = []
+with tierkeep.Checkpointer("run", every=100) as ckpt:
+    loop = ckpt.loop({"w": torch.zeros(1)}, data=Rows(), epochs=3)
+    for step, batch in loop:
+        steps.append([step, loop.epoch, loop.ends_epoch, batch, torch.randint(1000, ()).item()])
+        if step == stop:
+            print(json.dumps(steps), flush=True)
+            signal.raise_signal(signal.SIGTERM)
+print(json.dumps(steps))
+"""
+
+#: Each rank has a part of a DTensor, as a tensor subclass with two parts. Prints what it restored.
+SUBCLASS = """
+import json, os, sys, torch, torch.distributed as dist, tierkeep
+from torch.distributed.tensor import DTensor, Shard
+
+class Pair(torch.Tensor):
+    def __new__(cls, codes, scales, bits):
+        return torch.Tensor._make_wrapper_subclass(cls, codes.shape, dtype=torch.float32)
+    def __init__(self, codes, scales, bits):
+        self.codes, self.scales, self.bits = codes, scales, bits
+    def __tensor_flatten__(self):
+        return ["codes", "scales"], self.bits
+    @staticmethod
+    def __tensor_unflatten__(parts, bits, size, stride):
+        return Pair(parts["codes"], parts["scales"], bits)
+    @classmethod
+    def __torch_dispatch__(cls, function, types, args, kwargs=None):
+        if function is torch.ops.aten.copy_.default:
+            args[0].codes.copy_(args[1].codes)
+            args[0].scales.copy_(args[1].scales)
+            return args[0]
+        return Pair(args[0].codes, args[0].scales, args[0].bits)  # A view of the same shape.
+
+dist.init_process_group("gloo")
+mesh = dist.init_device_mesh("cpu", (2,))
+pair = Pair(torch.zeros(4, dtype=torch.uint8), torch.zeros(2), 8)
+state = {"moment": DTensor.from_local(pair, mesh, [Shard(0)])}
+with tierkeep.Checkpointer(sys.argv[1]) as ckpt:
+    found = ckpt.restore(state)
+    pair = state["moment"].to_local()
+    print(json.dumps({"codes": pair.codes.tolist(), "scales": pair.scales.tolist()}), flush=True)
+    pair.codes += torch.arange(4, dtype=torch.uint8) + 4 * dist.get_rank()
+    pair.scales += dist.get_rank() + 0.5
+    ckpt.save(found.step + 1 if found else 1, state)
+dist.barrier()
+os._exit(0)
+"""
+
 #: Each start adds every weight's index to it. Prints what it has restored.
 DDP = """
 import json, os, sys, torch, torch.distributed as dist, tierkeep.torch
@@ -111,8 +183,8 @@ def run(script: str, folder: Path, *arguments: object) -> Any:
     return _printed(*processes.ended(processes.python(script, *arguments, cwd=folder)))
 
 
-def run_ddp(folder: Path, ranks: int) -> list[Any]:
-    return [_printed(*processes.ended(it)) for it in processes.start(ranks, DDP, folder / "run")]
+def run_ranks(script: str, folder: Path, ranks: int) -> list[Any]:
+    return [_printed(*processes.ended(it)) for it in processes.start(ranks, script, folder / "run")]
 
 
 def run_trainer(folder: Path, steps: int) -> Any:

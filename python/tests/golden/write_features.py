@@ -17,6 +17,7 @@ import contextlib
 import json
 import os
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -29,8 +30,10 @@ from typing import Any
 
 import folder_jobs
 import numpy as np
+import processes
 from golden import training
 from lab import lab
+from megatron_starts import Starts
 from polling import until
 from test_disk_replicas import run_job
 
@@ -46,6 +49,7 @@ NODES = ("n0", "n1", "n2")
 #: Two on each node. With one small shard on each, a row of parity would be a plain copy.
 PARITY_RANKS = 6
 ARRAY_PICKLES = ("numpy:ndarray", "numpy:dtype", "numpy._core.multiarray:_reconstruct")
+MEGATRON_FLAGS = "--without=--save --without=--load --hidden-size 16 --train-iters 12"
 
 
 def state(rank: int, step: int) -> dict[str, Any]:
@@ -270,7 +274,7 @@ def write_loop(out: Path, ram: Path) -> None:
 
 def write_ddp(out: Path, ram: Path) -> None:
     """Two ranks that have stored one copy of their model."""
-    training.run_ddp(out, 2)
+    training.run_ranks(training.DDP, out, 2)
 
 
 def write_manager(out: Path, ram: Path) -> None:
@@ -283,6 +287,69 @@ def write_results(out: Path, ram: Path) -> None:
     """A finished Trainer under `tierkeep run`, whose output folder is lost."""
     training.run_trainer(out, 2)
     shutil.rmtree(out / "out")
+
+
+def write_epochs(out: Path, ram: Path) -> None:
+    """A loop that SIGTERM has stopped in its second epoch, and the steps of an undisturbed one."""
+    (out / "undisturbed.json").write_text(json.dumps(training.run(training.EPOCHS, ram, 0, 1)))
+    processes.ended(processes.python(training.EPOCHS, 7, 1, cwd=out))
+
+
+def write_sharded_subclass(out: Path, ram: Path) -> None:
+    training.run_ranks(training.SUBCLASS, out, 2)
+
+
+def write_after_stop(out: Path, ram: Path) -> None:
+    """A job that SIGTERM has stopped at step 3, and whose script has then saved step 9."""
+    with tierkeep.Checkpointer(out / "run", stop_signals=["SIGTERM"], every=100) as ckpt:
+        ckpt.restore(state(0, 0))
+        for step in range(1, 10):
+            if step == 3:
+                signal.raise_signal(signal.SIGTERM)
+            ckpt.step(step, state(0, step))
+            if ckpt.stop_requested():
+                break
+        ckpt.save(9, state(0, 9))
+
+
+def write_earlier_retention(out: Path, ram: Path) -> None:
+    """Steps 1 to 4 with `keep_every=2`, and then steps 5 to 7 without it."""
+    for steps, options in ((range(1, 5), {"keep_every": 2}), (range(5, 8), {})):
+        with tierkeep.Checkpointer(out / "run", keep_last=1, **options) as ckpt:
+            ckpt.restore(state(0, 0))
+            for step in steps:
+                ckpt.save(step, state(0, step)).wait("disk")
+
+
+def write_non_finite(out: Path, ram: Path) -> None:
+    """A job that has failed twice on step 6, and whose third start has gone back to step 4."""
+    for _ in range(3):
+        with contextlib.suppress(ArithmeticError), tierkeep.Checkpointer(out / "run") as ckpt:
+            if ckpt.restore({"w": np.zeros(4)}) is None:
+                ckpt.save(4, {"w": np.full(4, 4.0)}).wait("disk")
+                ckpt.save(6, {"w": np.full(4, np.nan)}).wait("disk")
+            raise ArithmeticError
+
+
+def write_removed(out: Path, ram: Path) -> None:
+    """A bucket whose run `tierkeep rm` has removed, and a disk that was out of its reach."""
+    (out / "bucket").mkdir()
+    url = f"file://{out}/bucket/run"
+    with tierkeep.Checkpointer(url, disk=out) as ckpt:
+        ckpt.restore(state(0, 0))
+        ckpt.save(1, state(0, 1)).wait("object")
+    (out / "run").rename(out / "away")
+    elsewhere = 'hostname elsewhere && "$@"'
+    remove = [COMMAND, "rm", url, "--yes"]
+    subprocess.run(["unshare", "--uts", "sh", "-c", elsewhere, "sh", *remove], check=True)
+    (out / "away").rename(out / "run")
+
+
+def write_megatron(out: Path, ram: Path) -> None:
+    """Step 6 of Megatron-LM, and the losses of an undisturbed job. Needs build/tools/megatron."""
+    start = Starts(out)
+    (out / "undisturbed.json").write_text(json.dumps(start(MEGATRON_FLAGS, launcher=None).losses))
+    start(MEGATRON_FLAGS, at=5, number=signal.SIGTERM)
 
 
 def _without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
@@ -306,6 +373,13 @@ WRITERS = {
     "ddp": write_ddp,
     "manager": write_manager,
     "results": write_results,
+    "epochs": write_epochs,
+    "sharded_subclass": write_sharded_subclass,
+    "earlier_retention": write_earlier_retention,
+    "non_finite": write_non_finite,
+    "removed": write_removed,
+    "megatron": write_megatron,
+    "after_stop": write_after_stop,  # The last, because its signal would affect later jobs.
 }
 
 if __name__ == "__main__":

@@ -213,6 +213,44 @@ def test_stored_leases_of_a_killed_job_keep_no_start_out(tmp_path, tiers):
     np.testing.assert_equal(tierkeep.load(address), state(0, 3))
 
 
+def test_stored_save_after_a_stop_is_not_resumed(tmp_path: Path) -> None:
+    run = unpack("after_stop", tmp_path)
+    (manifest,) = records(run, f"{9:020}/*/rank-000000.json")
+    assert "tierkeep.stopped_at:3" in manifest["meta"]["tags"]
+    command("verify", run)
+    np.testing.assert_equal(tierkeep.load(run, 9), state(0, 9))
+    with tierkeep.Checkpointer(run) as ckpt:
+        assert_resumes(ckpt, 0, 3)
+
+
+def test_stored_retention_of_an_earlier_start_keeps_its_steps(tmp_path: Path) -> None:
+    run = unpack("earlier_retention", tmp_path)
+    assert "keep_every" in records(run, "attempts/*.json")[-1]["start"]["disk_keeps"]["earlier"]
+    with tierkeep.Checkpointer(run, keep_last=1) as ckpt:
+        assert_resumes(ckpt, 0, 7)
+        for step in (8, 9):
+            ckpt.save(step, state(0, step)).wait("disk")
+    assert [int(step.name) for step in sorted(run.glob("0*"))] == [2, 4, 9]
+
+
+def test_stored_run_that_has_left_nan_behind_does_not_return_to_it(tmp_path: Path) -> None:
+    run = unpack("non_finite", tmp_path)
+    assert records(run, "attempts/*.json")[-1]["start"]["non_finite"]["step"] == 6
+    command("verify", run)
+    live = {"w": np.zeros(4)}
+    with tierkeep.Checkpointer(run) as ckpt:
+        assert ckpt.restore(live).step == 4
+    assert live["w"].tolist() == [4] * 4
+
+
+def test_stored_removal_keeps_a_disk_from_bringing_the_run_back(tmp_path: Path) -> None:
+    on_disk = unpack("removed", tmp_path)
+    assert records(tmp_path, "bucket/run/attempts/*.json")[-1]["start"]["removal"]["hosts"]
+    assert records(on_disk, "0*/*/rank-000000.json")
+    with tierkeep.Checkpointer(f"file://{tmp_path}/bucket/run", disk=tmp_path) as ckpt:
+        assert ckpt.restore(state(0, 0)) is None
+
+
 @pytest.mark.system
 def test_stored_disk_replicas_replace_a_lost_node(tmp_path: Path) -> None:
     needs_lab()

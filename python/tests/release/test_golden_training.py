@@ -35,6 +35,26 @@ def test_stored_loop_resumes_on_its_next_batch(tmp_path: Path) -> None:
     assert resumed == {"steps": undisturbed["steps"][7:], "visits": [3] * 20}
 
 
+def test_stored_loop_with_epochs_resumes_on_its_next_batch(tmp_path: Path) -> None:
+    run = unpack("epochs", tmp_path)
+    (manifest,) = run.glob("0*/*/rank-000000.json")
+    assert '"progress"' in manifest.read_text() and '"tierkeep:Array"' in manifest.read_text()
+    command("verify", run)
+    undisturbed = json.loads((tmp_path / "undisturbed.json").read_text())
+    no_stop, another_seed = 0, 2
+    assert training.run(training.EPOCHS, tmp_path, no_stop, another_seed) == undisturbed[7:]
+
+
+def test_stored_subclass_in_a_sharded_tensor_resumes(tmp_path: Path) -> None:
+    run = unpack("sharded_subclass", tmp_path)
+    assert "tierkeep:ShardedSubclass" in next(run.glob("0*/*/rank-000001.json")).read_text()
+    command("verify", run)
+    assert training.run_ranks(training.SUBCLASS, tmp_path, 2) == [
+        {"codes": [0, 1, 2, 3], "scales": [0.5, 0.5]},
+        {"codes": [4, 5, 6, 7], "scales": [1.5, 1.5]},
+    ]
+
+
 @pytest.mark.parametrize("ranks", [2, 1])
 def test_ddp_model_that_was_stored_once_resumes(tmp_path: Path, ranks: int) -> None:
     run = unpack("ddp", tmp_path)
@@ -44,7 +64,7 @@ def test_ddp_model_that_was_stored_once_resumes(tmp_path: Path, ranks: int) -> N
     assert sum(sizes) == len(indices) > max(sizes), "each rank has stored a part"
     command("verify", run)
     expected = [{"step": 1, "weights": indices, "own": rank + 1} for rank in range(ranks)]
-    assert training.run_ddp(tmp_path, ranks) == expected
+    assert training.run_ranks(training.DDP, tmp_path, ranks) == expected
     assert tierkeep.load(run, 2)["model"]["2.weight"][-1, -1] == 2 * indices[-1]
 
 
