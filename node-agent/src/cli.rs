@@ -34,12 +34,13 @@ Exit codes:
 
 /// Inspect and manage the checkpoints of a run, during or after training.
 ///
-/// Most commands take a RUN, which is the path that the job passes to `Checkpointer(...)`. It is a folder
-/// such as ckpt/gpt, or a bucket URL such as s3://bucket/gpt (gs://, az:// and file:// work too). You can
-/// also pass the run's folder in shared memory.
+/// Most commands take a RUN, which is the path that your job passes to `Checkpointer(...)` or to `tierkeep
+/// run`. It is a folder such as ckpt/gpt, or a bucket URL such as s3://bucket/gpt (gs://, az:// and file://
+/// work too). You can also pass the folder in shared memory that has the run's checkpoints.
 ///
-/// The commands also find the run's checkpoints in this machine's memory. If this node has an agent
-/// (tierkeep's background service), they find those on other nodes too, unless you set TIERKEEP_AGENT=off.
+/// Besides the checkpoints at that path, the commands find the run's checkpoints in this node's RAM. If this
+/// node has an agent (tierkeep's background service), the commands also find the checkpoints on other nodes.
+/// To keep them from using the agent, set TIERKEEP_AGENT=off.
 #[derive(Debug, Parser)]
 #[command(name = "tierkeep", version, after_help = EXIT_CODES, disable_help_subcommand = true)]
 pub(crate) struct Cli {
@@ -68,12 +69,14 @@ fn option(text: &str) -> Result<(String, String), String> {
 pub(crate) enum Command {
     /// Run a training command, store its checkpoints, and resume it from the newest one
     ///
-    /// Without --folder, tierkeep saves the training state from inside the command. This works if the command
-    /// uses the Transformers Trainer, Lightning, Megatron-LM, torchtitan or Orbax (as MaxText does).
+    /// Without --folder, tierkeep attaches to the trainer inside your command, and saves the training state
+    /// itself. This works if your command uses the Transformers Trainer, Lightning, Megatron-LM, torchtitan
+    /// or Orbax (as MaxText does).
     ///
-    /// With --folder, tierkeep stores the checkpoints, models and logs that the command writes to that
-    /// folder. At the next start, it first puts them back, and sets TIERKEEP_RESUME_FROM to the path of the
-    /// newest checkpoint. It forwards signals to the command, and passes on the command's exit code.
+    /// With --folder, your command writes its checkpoints, models and logs to that folder as usual, and
+    /// tierkeep stores copies of them in the run. At the next start, tierkeep puts these files back before it
+    /// launches your command, and sets TIERKEEP_RESUME_FROM to the path of the newest checkpoint. tierkeep
+    /// forwards signals to your command, and exits with your command's exit code.
     ///
     /// If the job has several nodes, start `tierkeep run` once on each of them.
     #[command(after_help = "\
@@ -82,7 +85,7 @@ Examples:
   tierkeep run s3://bucket/gpt --folder out/ -- python train.py
   tierkeep run /ckpt/gpt --folder out/ --steps 'step-{step}' --done DONE -- torchrun train.py")]
     Run(Box<Run>),
-    /// Save a finished folder or file as a checkpoint
+    /// Save a trainer's finished checkpoint folder or file to a run
     #[command(after_help = "Example: tierkeep put s3://bucket/gpt 500 out/checkpoint-500")]
     Put(Put),
     /// List a run's checkpoints, and mark the one that the job resumes from. Without RUN, list the runs in
@@ -99,17 +102,19 @@ Examples:
     ///
     /// If this command finds damage, `tierkeep status` keeps showing it until you run `verify` again.
     ///
-    /// A job skips a checkpoint that an earlier restore has found damaged. If `verify` finds that all copies
-    /// of that checkpoint are intact now, the job can resume from it again.
+    /// Once a restore has found a checkpoint damaged, later starts of the job skip that checkpoint. If you
+    /// have repaired it since, run `verify`. If all its copies are intact, the job can then resume from it
+    /// again.
     #[command(after_help = "Example: tierkeep verify ckpt/gpt")]
     Verify(Verify),
     /// Copy a checkpoint to another folder or bucket, and verify every byte
     ///
     /// If a checkpoint is only in memory, you can write it to disk by passing the run's own path as --to.
     ///
-    /// If the checkpoint was stored by `tierkeep run --folder` or `tierkeep put`, this command writes the
-    /// trainer's original files to the folder that --to names. It copies the checkpoint in tierkeep's format
-    /// instead if --to is a bucket URL or an existing run, or if you pass --as-run.
+    /// A checkpoint that `tierkeep run --folder` or `tierkeep put` has stored consists of a trainer's own
+    /// files. For such a checkpoint, this command normally writes those original files to the folder that
+    /// --to names. You get a copy in tierkeep's format instead if you pass --as-run, or if --to is a bucket
+    /// URL or an existing run.
     #[command(after_help = "Example: tierkeep restore s3://bucket/gpt --to ./gpt")]
     Restore(Restore),
     /// Write a checkpoint's model, tensors or training state to files that other programs load
@@ -125,22 +130,26 @@ Examples:
     Pin(Pin),
     /// Delete old checkpoints, and files that killed jobs left behind
     ///
-    /// Unless you pass --keep-last, this command deletes no complete checkpoint that the job could resume
-    /// from. It never deletes the newest checkpoint, a pinned one, or one that a running job is writing.
+    /// By default, this command deletes no complete checkpoint that the job could resume from. To delete the
+    /// older ones of those too, pass --keep-last.
+    ///
+    /// The command never deletes the newest checkpoint, a pinned one, or one that a running job is writing.
     /// To delete all checkpoints of a run, use `tierkeep rm`.
     #[command(after_help = "Example: tierkeep gc ckpt/gpt --keep-last 3 --dry-run")]
     Gc(Gc),
     /// Delete a run from memory, from disk and from its bucket, so that the next start begins at step 0
     ///
-    /// All checkpoints are deleted, including the pinned ones, and so are the results that `tierkeep run` has
-    /// stored. Your own files and other runs below the same path stay. The command refuses to remove a run
-    /// that a job is using. If it is interrupted, run it again.
+    /// All checkpoints are deleted, including the pinned ones, and so are the models and logs that `tierkeep
+    /// run` has stored in the run. Your own files and other runs below the same path stay. The command
+    /// refuses to remove a run that a job is using. If the command is interrupted, run it again.
     ///
-    /// On a terminal, the command shows what it will delete, and asks. Without a terminal, it deletes a run
-    /// in a folder at once, but it deletes a bucket's objects only if you pass --yes.
+    /// On a terminal, the command shows what it will delete, and asks you to confirm. Without a terminal, as
+    /// in a script, it cannot ask. A run in a folder is then deleted at once, but the checkpoints in a bucket
+    /// are deleted only if you pass --yes.
     ///
-    /// The command reaches other nodes through this node's agent, so without an agent it deletes only the
-    /// files on this node. A node that is offline deletes its files when it returns.
+    /// To delete the run's files on other nodes, the command needs an agent on this node. Without an agent,
+    /// the files on other nodes stay. With agents, a node that is offline during the removal deletes its
+    /// files when it comes back.
     #[command(after_help = "\
 Examples:
   tierkeep rm /nvme/ckpt/gpt --dry-run
@@ -151,15 +160,18 @@ Examples:
     /// To start over and delete the old checkpoints, use `tierkeep rm` instead.
     ///
     /// Stop the job before you run this command. If your trainer writes checkpoints to an output folder of
-    /// its own, delete that folder too. After the job has saved a new checkpoint, `tierkeep gc --abandoned`
-    /// deletes the old ones.
+    /// its own, delete that folder too.
+    ///
+    /// If you want to delete the old checkpoints later, run `tierkeep gc --abandoned` once the job has saved
+    /// a new checkpoint.
     #[command(after_help = "Example: tierkeep reset s3://bucket/gpt")]
     Reset(Reset),
     /// Run this node's agent, which replicates checkpoints and finishes saves if a training process dies
     ///
-    /// Settings come from a file (/etc/tierkeep/agent.toml by default). TIERKEEP_* variables override the
-    /// file, and flags override both. SIGTERM stops the agent. Checkpoints in memory survive a restart or an
-    /// upgrade of the agent.
+    /// The agent reads its settings from a file (/etc/tierkeep/agent.toml by default). TIERKEEP_* variables
+    /// override the file, and flags override both.
+    ///
+    /// SIGTERM stops the agent. Checkpoints in memory survive a restart or an upgrade of the agent.
     #[command(after_help = "Example: tierkeep agent --ram-bytes-max 64GiB")]
     Agent(Box<AgentArgs>),
     /// Show this node's runs, their checkpoints and any problems (needs an agent)
@@ -173,14 +185,17 @@ Examples:
     Top(Top),
     /// Check whether this machine is ready for training: memory, disk or bucket, limits
     ///
-    /// To test the storage, the command writes a file beside the run's folder or URL, and removes it again.
-    /// The file has 64 MiB on a disk, and 128 MiB in a bucket. The run does not have to exist yet.
+    /// To test the storage, the command writes a temporary file beside the run's folder or URL, and then
+    /// removes the file. Its size is 64 MiB on a disk, and 128 MiB in a bucket. The run does not have to
+    /// exist yet.
     #[command(after_help = "Example: tierkeep doctor /nvme/ckpt/gpt --need 160GiB")]
     Doctor(Doctor),
     /// Test in a few steps whether a training script resumes exactly
     ///
-    /// The command runs your script until it has saved a checkpoint and trained a few steps more. It then
-    /// resumes the script from that checkpoint in new processes, and checks that they reach the same state.
+    /// tierkeep runs your script until the script has saved a checkpoint and trained a few more steps.
+    /// tierkeep then starts the script again from that checkpoint, and checks that the same steps lead to the
+    /// same state.
+    ///
     /// The checkpoints go to a temporary run, which is removed afterwards. Exit code 0 means that the script
     /// resumes correctly.
     #[command(after_help = "Example: tierkeep rehearse -- torchrun --nproc-per-node 2 train.py")]
@@ -202,22 +217,28 @@ pub(crate) struct Doctor {
     /// The run's folder or bucket URL; it need not exist yet
     #[arg(value_name = "RUN")]
     pub(crate) dest: Option<PathBuf>,
-    /// Check that this much shared memory is available, as in 160GiB. A job needs the size of one rank's
-    /// state, times the ranks on this machine, times the copies in RAM (`slots`, normally 2)
+    /// Check that this much shared memory is available, as in 160GiB.
+    ///
+    /// To find what a job needs, multiply the size of one rank's state by the number of ranks on this
+    /// machine, and by the number of copies in RAM (the setting `slots`, normally 2)
     #[arg(long, value_name = "SIZE")]
     pub(crate) need: Option<ByteSize>,
-    /// Also check that an agent can listen at this address for its peers, as in [::]:9178 (TCP and UDP)
+    /// Also check that an agent can listen at this address for the agents of other nodes, as in [::]:9178
+    /// (TCP and UDP)
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub(crate) gossip: Option<SocketAddr>,
-    /// Also try to reach these agents, as in gpu-1:9178. If a name resolves to several addresses, it stands
-    /// for all of them
+    /// Also try to reach the agents at these addresses, as in gpu-1:9178. A host name that resolves to
+    /// several addresses stands for all of them
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) seeds: Vec<String>,
-    /// Check whether an agent can start on this machine. A disk or a bucket that is unavailable then causes
-    /// only a warning, because the agent can still store checkpoints elsewhere
+    /// Check whether an agent can start on this machine.
+    ///
+    /// With this flag, an unavailable disk or bucket is only a warning and not a failure, because the agent
+    /// can still store checkpoints elsewhere
     #[arg(long)]
     pub(crate) for_agent: bool,
-    /// Also test each GPU: save tensors from it, kill the process, restore them and compare. Needs PyTorch
+    /// Also test each GPU: a test process saves tensors from the GPU and is killed, and the tensors are then
+    /// restored and compared. Needs PyTorch
     #[arg(long)]
     pub(crate) devices: bool,
     /// From the Python package: its interpreter
@@ -228,24 +249,26 @@ pub(crate) struct Doctor {
 /// Which agent.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Node {
-    /// The agent's socket [default: TIERKEEP_AGENT, else the one that a job would use]
+    /// The socket of the agent to connect to [default: TIERKEEP_AGENT, else the agent that a job on this node
+    /// would use]
     #[arg(long, value_name = "SOCKET")]
     pub(crate) agent: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AgentCommand {
-    /// Write all steps that are only in memory to disk, and report the result; jobs keep running
+    /// Write the checkpoints that are only in memory to disk, and report the result; jobs keep running
     #[command(after_help = "Example: tierkeep agent drain --deadline 2min")]
     Drain(Drain),
-    /// Copy the checkpoint data of some ranks to this node in advance, before the job restarts them here
+    /// Before a job restarts with some of its ranks on this node, copy the checkpoint data of those ranks
+    /// here
     #[command(after_help = "Example: tierkeep agent prefetch /nvme/ckpt/gpt --rank 8-15")]
     Prefetch(Prefetch),
     /// Run a Kubernetes device plugin that gives pods access to this node's agent without a hostPath volume
     ///
     /// Training pods reach the agent through a socket on the node, but Pod Security may forbid them to mount
-    /// it as a hostPath. With this plugin, a container requests the resource tierkeep.dev/agent instead, and
-    /// the kubelet mounts the socket's directory into it.
+    /// that socket with a hostPath volume. With this plugin, a container requests the resource
+    /// tierkeep.dev/agent instead, and the kubelet mounts the socket's directory into the container.
     ///
     /// The plugin must run as a user who may write to the kubelet's plugin directory, which normally means
     /// root. It needs no other privilege.
@@ -295,7 +318,7 @@ pub(crate) struct Prefetch {
     /// The user and group who own the run, as numbers [default: the user who runs the agent]
     #[arg(long, value_name = "UID:GID", value_parser = user)]
     pub(crate) user: Option<(u32, u32)>,
-    /// The timeout, as in 2min
+    /// How long to wait for the agent to finish, as in 2min
     #[arg(long, value_name = "TIME", default_value = "10min", value_parser = time)]
     pub(crate) deadline: Duration,
 }
@@ -333,7 +356,7 @@ fn user(text: &str) -> Result<(u32, u32), String> {
 pub(crate) struct Drain {
     #[command(flatten)]
     pub(crate) node: Node,
-    /// The timeout, as in 2min
+    /// How long to wait for the agent to finish, as in 2min
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = time)]
     pub(crate) deadline: Duration,
 }
@@ -342,7 +365,7 @@ pub(crate) struct Drain {
 pub(crate) struct Status {
     #[command(flatten)]
     pub(crate) node: Node,
-    /// Show the agents and the runs of all nodes, and where the shards are
+    /// Show the agents and the runs of all nodes, and which nodes store each rank's part of a checkpoint
     #[arg(long)]
     pub(crate) cluster: bool,
 }
@@ -366,10 +389,11 @@ fn interval(text: &str) -> Result<Duration, String> {
 /// Which checkpoint, where it need not be named.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct CheckpointArgs {
-    /// The step [default: the one that the job resumes from]
+    /// The step of the checkpoint [default: the step that the job would resume from]
     #[arg(long, value_name = "N")]
     pub(crate) step: Option<u64>,
-    /// If the step was saved more than once, the one with this number in the column ATTEMPT of `tierkeep ls`
+    /// Which start of the job saved the checkpoint, as shown in the column ATTEMPT of `tierkeep ls`. Use it
+    /// if several starts have saved the same step
     #[arg(long, value_name = "N")]
     pub(crate) attempt: Option<u32>,
 }
@@ -397,12 +421,13 @@ pub(crate) struct Inspect {
     /// Show only what this rank has saved
     #[arg(long, value_name = "N")]
     pub(crate) rank: Option<u32>,
-    /// Show only the tensors whose path, or a parent of it, matches this pattern, as in 'model/*'. `*`
-    /// matches any characters, `?` one character, `[0-3]` one of a set, and `[!0-3]` one that is not in the
-    /// set
+    /// Show only the tensors whose path matches this pattern, as in 'model/*'.
+    ///
+    /// A pattern also selects everything below a path that it matches. `*` matches any characters, `?` one
+    /// character, `[0-3]` one of a set, and `[!0-3]` one that is not in the set
     #[arg(long, value_name = "GLOB")]
     pub(crate) tensors: Option<String>,
-    /// Show all values, not only the first ones
+    /// List all of the checkpoint's values that are not tensors, instead of only the first ones
     #[arg(long)]
     pub(crate) values: bool,
 }
@@ -412,14 +437,16 @@ pub(crate) struct Verify {
     /// The run's folder or bucket URL
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
-    /// Only this step
+    /// Check only this step
     #[arg(long, value_name = "N", conflicts_with = "all")]
     pub(crate) step: Option<u64>,
-    /// Every checkpoint (the default)
+    /// Check every checkpoint (the default)
     #[arg(long)]
     pub(crate) all: bool,
-    /// Also download and check every byte in a bucket, instead of relying on the bucket's checksums. Also
-    /// check the models, logs and other files that `tierkeep run --folder` has stored
+    /// Download and check every byte in a bucket, instead of relying on the bucket's checksums.
+    ///
+    /// With this flag, the command also checks the models, logs and other files that `tierkeep run --folder`
+    /// has stored
     #[arg(long)]
     pub(crate) deep: bool,
 }
@@ -429,22 +456,25 @@ pub(crate) struct Restore {
     /// The run's folder or bucket URL
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
-    /// Copies of the run's folder from other nodes. Pass them to merge the nodes' parts if no agents are
-    /// running
+    /// Copies of the run's folder that you have fetched from other nodes.
+    ///
+    /// If each node has only its own part of a checkpoint and no agents are running, pass these folders to
+    /// merge the parts
     #[arg(value_name = "FOLDER", value_parser = path())]
     pub(crate) others: Vec<PathBuf>,
-    /// The folder or bucket URL to copy to. It must be new, or already belong to the same run
+    /// The folder or bucket URL to copy to. It must be new, or already belong to the run that you copy from
     #[arg(long, value_name = "RUN", value_parser = path())]
     pub(crate) to: PathBuf,
-    /// Copy a checkpoint of `tierkeep run --folder` or `tierkeep put` in tierkeep's format, instead of
-    /// writing the trainer's original files
+    /// Copy the checkpoint in tierkeep's format, instead of writing the trainer's original files. This
+    /// matters only for checkpoints of `tierkeep run --folder` and `tierkeep put`
     #[arg(long)]
     pub(crate) as_run: bool,
     /// Write the output files that `tierkeep run` has stored, such as the final model, the best model and the
     /// logs
     #[arg(long, conflicts_with_all = ["as_run", "all"])]
     pub(crate) results: bool,
-    /// Copy the whole run: also the earlier steps, such as the best and the pinned ones. Implies --as-run
+    /// Copy the whole run, including its earlier steps, such as the best and the pinned ones. Implies
+    /// --as-run
     #[arg(long)]
     pub(crate) all: bool,
     #[command(flatten)]
@@ -456,57 +486,72 @@ pub(crate) struct Export {
     /// The run's folder or bucket URL
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
-    /// Where to write the export. A name that ends in .safetensors, .pt or .pth gives one file (.pt and .pth
-    /// are for torch.load). An existing folder, or a name that ends in `/`, gets the model or its adapter as
-    /// `save_pretrained` would write it. hf://org/model uploads that folder to the Hugging Face Hub
+    /// The file, folder or Hugging Face Hub repository to write to.
+    ///
+    /// A name that ends in .safetensors, .pt or .pth gives one file (.pt and .pth are for torch.load).
+    ///
+    /// An existing folder, or a name that ends in `/`, gives a folder with the model or its adapter, as
+    /// `save_pretrained` would write it. hf://org/model uploads such a folder to the Hub
     #[arg(long, value_name = "FILE|FOLDER/|HF", value_parser = path())]
     pub(crate) to: PathBuf,
     #[command(flatten)]
     pub(crate) which: CheckpointArgs,
-    /// Export only this rank's tensors [default: merge those of all ranks, which fails if their copies of a
-    /// weight differ]
+    /// Export only this rank's tensors. By default, the export merges the tensors of all ranks, and fails if
+    /// two ranks have different copies of the same weight
     #[arg(long, value_name = "N")]
     pub(crate) rank: Option<u32>,
-    /// Export only the tensors whose path, or a parent of it, matches this pattern (repeatable). `*` matches
-    /// any characters, `?` one character, `[0-3]` one of a set, and `[!0-3]` one that is not in the set
+    /// Export only the tensors whose path matches this pattern (repeatable).
+    ///
+    /// A pattern also selects everything below a path that it matches. `*` matches any characters, `?` one
+    /// character, `[0-3]` one of a set, and `[!0-3]` one that is not in the set
     #[arg(long, value_name = "GLOB")]
     pub(crate) include: Vec<String>,
     /// Export only the tensors below this path, and remove the path from their names. With `--prefix model`,
     /// `model/layers.0.weight` becomes `layers.0.weight` [default for a folder: model]
     #[arg(long, value_name = "PATH")]
     pub(crate) prefix: Option<String>,
-    /// Keep `_orig_mod.` and `module.`, which torch.compile and DistributedDataParallel put into names
+    /// Keep `_orig_mod.` and `module.` in the tensors' names. torch.compile and DistributedDataParallel add
+    /// these parts, and the export normally removes them
     #[arg(long)]
     pub(crate) keep_names: bool,
-    /// Write floats as this type, except those that the model keeps in f32 [default: as they were saved]
+    /// Convert floating-point tensors to this type. If a 16-bit model keeps some tensors in f32, those are
+    /// not converted [default: the saved types]
     #[arg(long, value_name = "TYPE")]
     pub(crate) dtype: Option<Float>,
-    /// Do not convert the tensors that match, as in '*.router.*' (repeatable)
+    /// With --dtype: do not convert the tensors whose names match this pattern, as in '*.router.*'
+    /// (repeatable)
     #[arg(long, value_name = "GLOB", requires = "dtype")]
     pub(crate) keep_dtype: Vec<String>,
-    /// Replace OLD at the beginning of names with NEW, as in `transformer.=model.` (repeatable)
+    /// Replace OLD at the beginning of the tensors' names with NEW, as in `transformer.=model.` (repeatable)
     #[arg(long, value_name = "OLD=NEW", value_parser = option)]
     pub(crate) rename: Vec<(String, String)>,
-    /// Copy the tokenizer and the processor from this folder or Hub model; also config.json, if the
-    /// checkpoint has none
+    /// Copy the tokenizer and the processor from this folder or Hub model into the export. If the checkpoint
+    /// has not recorded the model's config, config.json is copied too
     #[arg(long, value_name = "FOLDER|HF", value_parser = path())]
     pub(crate) config: Option<PathBuf>,
-    /// Write a complete model: merge PEFT adapters into the base model, and add the frozen weights
+    /// Write a complete model: merge PEFT adapters into the base model, and add the frozen weights that
+    /// `trainable_only=True` has left out of the checkpoint
     #[arg(long, conflicts_with_all = ["raw", "rename", "keep_names", "include"])]
     pub(crate) merge: bool,
-    /// Where --merge finds the frozen weights [default: where the job loaded them from]
+    /// With --merge: the folder or Hub model that has the frozen weights [default: where the job loaded them
+    /// from]
     #[arg(long, value_name = "FOLDER|HF", requires = "merge", value_parser = path())]
     pub(crate) base: Option<PathBuf>,
-    /// Ignore the model's config that the checkpoint has recorded, and write the tensors as they are in the
-    /// state
+    /// Write the tensors as they are in the saved state.
+    ///
+    /// Without this flag, an export to a folder uses the model's config, which the checkpoint has recorded,
+    /// to write the tensors as `save_pretrained` would
     #[arg(long)]
     pub(crate) raw: bool,
-    /// Write the training state, with the optimizer, to resume without tierkeep: a .pt file, or a folder
+    /// Write the training state, including the optimizer, so that you can resume without tierkeep. --to is
+    /// then a .pt file or a folder
     #[arg(long, conflicts_with_all = ["merge", "dtype", "rename", "prefix"])]
     pub(crate) state: bool,
-    /// With --state: the tool that will resume from the exported folder. `native` is the torchtitan, MaxText
-    /// or Orbax job that tierkeep was attached to [default: trainer for a run of the Transformers Trainer,
-    /// orbax for JAX, else dcp]
+    /// With --state: the tool that will resume from the exported folder [default: trainer for a run of the
+    /// Transformers Trainer, orbax for JAX, else dcp].
+    ///
+    /// Use `native` for a torchtitan, MaxText or Orbax job that ran under `tierkeep run`. The export is then
+    /// a checkpoint in that job's own format
     #[arg(long, value_name = "TOOL", requires = "state")]
     pub(crate) format: Option<StateFormat>,
     /// From the Python package: the file in which it expects a task that needs Python
@@ -515,7 +560,7 @@ pub(crate) struct Export {
     /// From the Python package: the folder with the files of the Hub model that --config names
     #[arg(long, hide = true)]
     pub(crate) downloaded: Option<PathBuf>,
-    /// Split a folder's weights into files of this size, with an index
+    /// When exporting to a folder, split the weights into files of this size, and write an index of them
     #[arg(long, value_name = "SIZE", default_value = "5GB")]
     pub(crate) max_shard_size: ByteSize,
 }
@@ -525,9 +570,10 @@ pub(crate) struct Pin {
     /// The run's folder or bucket URL
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
-    /// The step
+    /// The step of the checkpoint
     pub(crate) step: u64,
-    /// If the step was saved more than once, the one with this number in the column ATTEMPT of `tierkeep ls`
+    /// Which start of the job saved the checkpoint, as shown in the column ATTEMPT of `tierkeep ls`. Use it
+    /// if several starts have saved the same step
     #[arg(long, value_name = "N")]
     pub(crate) attempt: Option<u32>,
     /// Remove the pin
@@ -555,23 +601,32 @@ pub(crate) struct Gc {
     /// the job's own setting]
     #[arg(long, value_name = "N", requires = "keep_last")]
     pub(crate) keep_best: Option<usize>,
-    /// The metric's name in `save(metrics=...)` [default: TIERKEEP_METRIC]
+    /// The metric that --keep-best compares, as the job names it in `save(metrics=...)`
+    /// [default: TIERKEEP_METRIC]
     #[arg(long, value_name = "NAME", requires = "keep_last")]
     pub(crate) metric: Option<String>,
-    /// min if lower values are better, max if higher ones are [default: TIERKEEP_MODE]
+    /// min if lower values of --metric are better, max if higher ones are [default: TIERKEEP_MODE]
     #[arg(long, value_name = "MODE", requires = "keep_last")]
     pub(crate) mode: Option<Mode>,
-    /// How long the data of a deleted checkpoint stays in a bucket, so that programs that are reading it can
-    /// finish, as in 10m [default: TIERKEEP_OBJECT_GRACE_S, else 5m]
+    /// How long the data of a deleted checkpoint stays in a bucket, as in 10m
+    /// [default: TIERKEEP_OBJECT_GRACE_S, else 5m].
+    ///
+    /// The delay lets programs that are still reading the checkpoint finish
     #[arg(long, value_name = "TIME", value_parser = time)]
     pub(crate) grace: Option<std::time::Duration>,
-    /// Also delete steps that the run abandoned by a rollback, `fresh=True` or `tierkeep reset`. If the run
-    /// has started over, they stay until it has a new checkpoint
+    /// Also delete abandoned steps: those that a rollback, `fresh=True` or `tierkeep reset` has left behind.
+    ///
+    /// If the run has started over at step 0, its abandoned steps are deleted only once it has saved a new
+    /// checkpoint
     #[arg(long)]
     pub(crate) abandoned: bool,
-    /// Delete even if half or more of the run's nodes do not answer. With --keep-last, this also deletes
-    /// checkpoints that still wait for their upload, and skips the check that one of the remaining
-    /// checkpoints is intact
+    /// Skip the safety checks.
+    ///
+    /// Without this flag, the command deletes nothing if half or more of the run's nodes do not answer,
+    /// because steps may be pinned on those nodes.
+    ///
+    /// With --keep-last, the command normally also spares checkpoints that are not uploaded yet, and checks
+    /// that an intact checkpoint will remain. This flag turns both off too
     #[arg(long)]
     pub(crate) force: bool,
     /// Show what would be deleted, and delete nothing
@@ -588,14 +643,18 @@ pub(crate) struct Rm {
     /// the run has recorded]
     #[arg(long, value_name = "DIR")]
     pub(crate) disk: Option<PathBuf>,
-    /// Do not ask. Without a terminal, a bucket's objects are deleted only with this flag
+    /// Do not ask for confirmation. Without a terminal, the checkpoints in a bucket are deleted only with
+    /// this flag
     #[arg(long)]
     pub(crate) yes: bool,
     /// Show what would be deleted, and delete nothing
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Remove the run even if none of the nodes on which it last trained answers. If the bucket has only
-    /// the record of an earlier removal, delete that record
+    /// Remove the run even if none of the nodes on which it last trained answers.
+    ///
+    /// This flag has a second use. If `tierkeep rm` cannot reach every node, it leaves a small record in the
+    /// bucket, so that no job resumes from a copy on such a node. Once no copy is left, run the command again
+    /// with --force to delete that record
     #[arg(long)]
     pub(crate) force: bool,
 }

@@ -8,63 +8,95 @@ use clap::Args;
 pub(crate) struct Run {
     #[command(flatten)]
     pub(crate) job: FolderJob,
-    /// The folder to which the trainer writes its checkpoints, models and logs. You can leave it out if the
-    /// command uses the Transformers Trainer, Lightning, Megatron-LM, torchtitan or Orbax (MaxText), because
-    /// tierkeep then saves the training state itself
+    /// The folder to which the trainer writes its checkpoints, models and logs.
+    ///
+    /// You can leave this flag out if the command uses the Transformers Trainer, Lightning, Megatron-LM,
+    /// torchtitan or Orbax (MaxText), because tierkeep then saves the training state itself
     #[arg(long, value_name = "DIR")]
     pub(crate) folder: Option<PathBuf>,
     /// How the trainer names its checkpoints in --folder, as in 'step-{step}' or weights/last.pt. `*` and `?`
     /// are wildcards [default: the names that known trainers use]
     #[arg(long, value_name = "PATTERN", requires = "folder", value_parser = plain_path)]
     pub(crate) steps: Option<String>,
-    /// The file that the trainer writes last, which shows that a checkpoint is finished. tierkeep looks for
-    /// it inside the checkpoint's folder, or beside that folder if the name contains {step}. If you repeat
-    /// this flag, all the files must exist
+    /// The file that the trainer writes last, which shows that a checkpoint is finished.
+    ///
+    /// tierkeep looks for this file inside the checkpoint's folder. If FILE contains {step}, as in
+    /// '{step}.ok', tierkeep looks beside that folder instead. If you repeat this flag, all the files must
+    /// exist
     #[arg(long, value_name = "FILE", requires = "folder", value_parser = plain_path)]
     pub(crate) done: Vec<String>,
-    /// A file or link beside the checkpoints, in which the trainer names its newest finished one. Use it in
-    /// place of --done
+    /// A file or link beside the checkpoints, in which the trainer names its newest finished checkpoint. Use
+    /// this flag in place of --done
     #[arg(long, value_name = "FILE", conflicts_with = "done", requires = "folder")]
     #[arg(value_parser = plain_path)]
     pub(crate) latest: Option<String>,
-    /// Also store this file or directory of --folder although the command has not written it, as in
-    /// vocab.pkl or '*.yaml'. May be repeated
+    /// Also store this file or directory of --folder, as in vocab.pkl or '*.yaml' (repeatable).
+    ///
+    /// Apart from models, tierkeep normally stores only the files that the command has written. Use this flag
+    /// for input files that the job will also need on a new machine
     #[arg(long, value_name = "PATTERN", requires = "folder", value_parser = plain_path)]
     pub(crate) include: Vec<String>,
-    /// Pass this if only one node writes the file that --done or --latest names, after all nodes have
-    /// finished the checkpoint
+    /// Pass this if all nodes write a part of each checkpoint, but only one node writes the file that --done
+    /// or --latest names.
+    ///
+    /// That node must write the file only after all nodes have finished their parts
     #[arg(long, requires = "folder")]
     pub(crate) one_marker: bool,
-    /// Pass this if only node 0 writes checkpoints, as is usual with DDP
+    /// Pass this if only node 0 writes checkpoints, as is usual with DDP.
+    ///
+    /// Otherwise, if each node has its own --folder, tierkeep normally waits for every node to write a part
+    /// of each checkpoint
     #[arg(long, requires = "folder")]
     pub(crate) one_writer: bool,
-    /// Restore only this node's and node 0's files, instead of all nodes' files
+    /// At a restart, put only this node's and node 0's checkpoint files back into --folder.
+    ///
+    /// By default, each node gets the files of all nodes
     #[arg(long, requires = "folder")]
     pub(crate) own_files: bool,
     /// Take the place of the replicator service of GKE's Multi-Tier Checkpointing, which some Orbax jobs
-    /// expect. tierkeep then backs up checkpoints at the interval that the job has given to Orbax, and
-    /// deletes old ones from --folder
+    /// expect.
+    ///
+    /// tierkeep then backs up checkpoints to RUN at the backup interval that the job has given to Orbax. It
+    /// also deletes old checkpoints from --folder
     #[arg(long, requires = "folder")]
     #[arg(conflicts_with_all = ["done", "latest", "one_marker", "one_writer", "own_files"])]
     pub(crate) replicator: bool,
     /// Restart a failed command up to this many times
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) restarts: u32,
-    /// If no training step has ended for this long, log the Python stack of each rank on this node, and kill
-    /// the command. It then exits with 124, or is started again with --restarts. Choose a time that is longer
-    /// than your longest evaluation. The start-up and tierkeep's own waits do not count [default: off]
+    /// Kill the command if no training step has ended for this long. Not for --folder [default: off].
+    ///
+    /// tierkeep first logs the Python stack of each rank on this node. After the kill, tierkeep exits with
+    /// the code 124, or starts the command again if --restarts allows that.
+    ///
+    /// Choose a time that is longer than your longest evaluation. The time before the first step does not
+    /// count, and neither does time in which the job waits for tierkeep
     #[arg(long, value_name = "TIME", conflicts_with = "folder", value_parser = hang_time)]
     pub(crate) hang_after: Option<Duration>,
-    /// Resume from this older step, or start over with 0. This happens only once, so later restarts with the
-    /// same value resume from the newest checkpoint. To go back to the same step again, add a new label, as
-    /// in 500:again. Without --folder, the rollback also applies a changed learning rate
+    /// Resume from this older step, or start over with 0.
+    ///
+    /// The rollback happens only once: if the job restarts with the same value, it resumes from its newest
+    /// checkpoint. To go back to the same step a second time, append any new label, as in 500:again.
+    ///
+    /// If you have also changed the learning rate in your script, and do not use --folder, training continues
+    /// with the new rate
     #[arg(long, value_name = "STEP", value_parser = rollback)]
     pub(crate) rollback_to: Option<String>,
-    /// Apply the optimizer's and scheduler's settings that you have changed in the script, such as the
-    /// learning rate or the schedule's length, instead of restoring the saved ones
+    /// Resume with the optimizer and scheduler settings that you have changed in the script. Not for
+    /// --folder.
+    ///
+    /// By default, a resume restores the saved settings, which undoes a change of the learning rate or of the
+    /// schedule's length
     #[arg(long, conflicts_with = "folder")]
     pub(crate) apply_changes: bool,
-    /// Warn if the trainer has not finished writing a checkpoint after this time
+    /// How long tierkeep waits before it warns that checkpoints are not being saved.
+    ///
+    /// With --folder, tierkeep warns if a checkpoint is still not saved this long after it has appeared in
+    /// the folder, for example because it does not look finished.
+    ///
+    /// Two more warnings come after a multiple of TIME, counted from the command's launch. With --folder,
+    /// tierkeep warns after 30 x TIME if it has found no new checkpoint at all. Without --folder, it warns
+    /// after 15 x TIME if no supported trainer has started
     #[arg(long, value_name = "TIME", default_value = "1min", value_parser = super::time)]
     pub(crate) warn_after: Duration,
     /// The training command and its arguments, after `--`
@@ -80,7 +112,7 @@ pub(crate) struct Put {
     pub(crate) job: FolderJob,
     /// The checkpoint's step number, which must be higher than that of the run's newest checkpoint
     pub(crate) step: u64,
-    /// The step's folder or file
+    /// The folder or file to store
     #[arg(value_parser = super::path())]
     pub(crate) path: PathBuf,
 }
@@ -90,8 +122,8 @@ pub(crate) struct Reset {
     /// The run's bucket URL
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
-    /// If the job also keeps checkpoints on this node's disk, the directory that it passes as --disk or
-    /// `disk=`
+    /// The directory that the job passes as --disk or `disk=`, if it also keeps checkpoints on this node's
+    /// disk
     #[arg(long, value_name = "DIR")]
     pub(crate) disk: Option<PathBuf>,
 }
@@ -101,17 +133,19 @@ pub(crate) struct FolderJob {
     /// The run's folder or bucket URL
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
-    /// For a run in a bucket: also keep checkpoints below this directory of the node
+    /// For a run in a bucket: also keep checkpoints on this node's disk, below this directory
     #[arg(long, value_name = "DIR")]
     pub(crate) disk: Option<PathBuf>,
-    /// If the newest checkpoint is in a bucket or on nodes that do not answer, resume from an older one,
-    /// however old it is
+    /// If the bucket or the nodes that have the newest checkpoint do not answer, resume from an older
+    /// checkpoint, however old it is.
+    ///
+    /// Without this flag, tierkeep refuses to start if that could lose much of the run's progress
     #[arg(long)]
     pub(crate) accept_older: bool,
     /// The number of nodes that run this command [default: `tierkeep run` takes it from the launcher, else 1]
     #[arg(long, value_name = "N")]
     pub(crate) nodes: Option<u32>,
-    /// The number of this node, from 0 [default: the launcher's]
+    /// The index of this node, counted from 0 [default: the one that the launcher, such as torchrun, uses]
     #[arg(long, value_name = "N")]
     pub(crate) node_rank: Option<u32>,
     /// The address at which tierkeep on node 0 listens for the other nodes [default: the launcher's master

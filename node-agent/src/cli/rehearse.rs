@@ -9,14 +9,16 @@ pub(crate) struct Rehearse {
     /// The command that starts the training script on this machine
     #[arg(value_name = "COMMAND", required = true, trailing_var_arg = true)]
     pub(crate) command: Vec<OsString>,
-    /// Resume from this step, or from the next one that the script saves [default: an early step]
+    /// Test the resume from this step. If the script does not save this step, the next saved step is used
+    /// [default: an early step]
     #[arg(long, value_name = "STEP")]
     pub(crate) at: Option<NonZeroU64>,
     /// How many steps to compare after the resume [default: 5, or enough to include the end of the epoch if
     /// epochs are short]
     #[arg(long, value_name = "N")]
     pub(crate) steps: Option<NonZeroU64>,
-    /// Do not compare these paths of the state or variables of the script, as in 'stats/seconds'
+    /// Do not compare the state's paths or the script's variables that match this pattern, as in
+    /// 'stats/seconds'
     #[arg(long, value_name = "PATTERN")]
     pub(crate) ignore: Vec<String>,
     /// Give up if the script reaches no new step for this long

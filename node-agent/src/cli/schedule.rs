@@ -9,8 +9,8 @@ use tierkeep::config::best::Mode;
 #[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Schedule and retention")]
 pub(crate) struct Schedule {
-    /// Save every N steps. With `auto`, tierkeep chooses the interval. Not for --folder [default:
-    /// TIERKEEP_EVERY, else auto for an attached trainer]
+    /// Save every N steps. With `auto`, tierkeep chooses the interval. Not for --folder
+    /// [default: TIERKEEP_EVERY, else auto for a trainer that tierkeep attaches to]
     #[arg(long, value_name = "N|auto", value_parser = every)]
     pub(crate) every: Option<Every>,
     /// Save at most once in N minutes. Not for --folder [default: TIERKEEP_EVERY_MINUTES]
@@ -20,11 +20,12 @@ pub(crate) struct Schedule {
     /// TIERKEEP_KEEP_LAST, else 2 on disk and 3 in a bucket]
     #[arg(long, value_name = "N", value_parser = count::<usize>)]
     pub(crate) keep_last: Option<usize>,
-    /// Also keep the steps that are multiples of N on disk, or in the bucket if the run has no disk
-    /// [default: TIERKEEP_KEEP_EVERY]
+    /// Also keep every checkpoint whose step is a multiple of N. This applies to the disk, or to the bucket
+    /// if the run has no disk [default: TIERKEEP_KEEP_EVERY]
     #[arg(long, value_name = "N", value_parser = count::<u64>)]
     pub(crate) keep_every: Option<u64>,
-    /// Also keep the first checkpoint of every N hours in the bucket [default: TIERKEEP_OBJECT_KEEP_HOURS]
+    /// In the bucket, also keep the first checkpoint of each period of N hours
+    /// [default: TIERKEEP_OBJECT_KEEP_HOURS]
     #[arg(long, visible_alias = "object-keep-hours", value_name = "N", value_parser = count::<u64>)]
     pub(crate) keep_hours: Option<u64>,
     /// Also keep the N checkpoints with the best values of --metric [default: TIERKEEP_KEEP_BEST]
@@ -36,19 +37,22 @@ pub(crate) struct Schedule {
     /// min if lower values of --metric are better, max if higher ones are [default: TIERKEEP_MODE]
     #[arg(long, value_name = "MODE")]
     pub(crate) mode: Option<Mode>,
-    /// Write a saved step to disk only if it is a multiple of N [default: TIERKEEP_DISK_EVERY, else 1]
+    /// Write a checkpoint from RAM to disk only if its step is a multiple of N [default: TIERKEEP_DISK_EVERY,
+    /// else 1]
     #[arg(long, value_name = "N", value_parser = count::<u64>)]
     pub(crate) disk_every: Option<u64>,
-    /// Upload a saved step only if it is a multiple of N [default: TIERKEEP_OBJECT_EVERY, else --disk-every]
+    /// Upload a checkpoint to the bucket only if its step is a multiple of N [default: TIERKEEP_OBJECT_EVERY,
+    /// else --disk-every]
     #[arg(long, value_name = "N", value_parser = count::<u64>)]
     pub(crate) object_every: Option<u64>,
-    /// Upload at most once in N minutes [default: TIERKEEP_OBJECT_EVERY_MINUTES]
+    /// Upload a checkpoint to the bucket at most once in N minutes [default: TIERKEEP_OBJECT_EVERY_MINUTES]
     #[arg(long, value_name = "N", value_parser = count::<u64>)]
     pub(crate) object_every_minutes: Option<u64>,
     /// Keep this many of the newest checkpoints in the bucket [default: TIERKEEP_OBJECT_KEEP_LAST, else 3]
     #[arg(long, value_name = "N", value_parser = count::<usize>)]
     pub(crate) object_keep_last: Option<usize>,
-    /// Also keep the steps that are multiples of N in the bucket [default: TIERKEEP_OBJECT_KEEP_EVERY]
+    /// In the bucket, also keep every checkpoint whose step is a multiple of N
+    /// [default: TIERKEEP_OBJECT_KEEP_EVERY]
     #[arg(long, value_name = "N", value_parser = count::<u64>)]
     pub(crate) object_keep_every: Option<u64>,
 }
