@@ -77,17 +77,20 @@ class Checkpointer:
 
     The state is everything that you want to save. It can be any tree, such as nested dicts and
     lists, of tensors (torch, JAX or numpy), plain values, and objects that have `state_dict` and
-    `load_state_dict`. Put such an object itself into the state, and not its `state_dict()`. A
-    checkpoint is identified by its step, which is the number of completed training steps. It
-    consists of one shard from each rank (training process) that saves. A run is one experiment with
-    all its checkpoints, and every launch or restart of its job is called a start.
+    `load_state_dict`. Put such an object itself into the state, and not its `state_dict()`.
+
+    A run is one experiment with all its checkpoints, and every launch or restart of its job is
+    called a start. A checkpoint is identified by its step, which is the number of completed
+    training steps. Each rank (training process) that saves writes one part of the checkpoint, which
+    is called its shard.
 
     A save copies the state to files in /dev/shm, which are in RAM and survive a crash of the
     process. While training continues, tierkeep copies the checkpoint from there to the other tiers
-    of storage that the run has: the RAM of other nodes, a disk, and a bucket. If the node has an
-    agent, which is a background process of tierkeep, this copying continues even after the training
-    process has died. In the API, the tiers are named `"ram"`, `"peer"` (another node's RAM),
-    `"disk"` and `"object"` (the bucket).
+    of storage that the run has: the RAM of other nodes, a disk, and a bucket. In the API, the tiers
+    are named `"ram"`, `"peer"` (another node's RAM), `"disk"` and `"object"` (the bucket).
+
+    A node may have an agent, which is a background process of tierkeep. The agent then does the
+    copying to the other tiers, and continues it even after the training process has died.
 
     Many arguments take their default from an environment variable, such as `TIERKEEP_EVERY` for
     `every`. The manual's page "Settings" lists these variables. Some arguments have no variable,
@@ -97,10 +100,11 @@ class Checkpointer:
         destination: Where the run is stored. This is either a directory or a bucket URL, such as
             `s3://bucket/root/run`. The directory may be shared by all nodes, or be on each node's
             own disk. A URL may also begin with `gs://`, `az://` or `file://`.
-        disk: A directory on this node, which you can pass only if `destination` is a bucket URL.
-            Checkpoints are then written to `<disk>/<run>` before they are uploaded, where `<run>`
-            is the last part of the URL. If a run with another URL already uses that folder,
-            tierkeep chooses a folder beside it. By default, a run in a bucket uses no disk.
+        disk: For a run in a bucket, a directory on this node that also keeps the checkpoints. They
+            are written to `<disk>/<run>` before they are uploaded, where `<run>` is the last part
+            of the bucket URL. If a run with another URL already uses that folder, tierkeep chooses
+            another folder beside it. By default, a run in a bucket uses no disk. You cannot pass
+            `disk` if `destination` is a directory.
         storage_options: Settings for the connection to the bucket, as in
             `{"aws_endpoint": "http://host:9000"}`. The keys are those of the Rust library
             `object_store`. They apply in addition to the environment variables `AWS_*`, `GOOGLE_*`
@@ -110,98 +114,102 @@ class Checkpointer:
             steps for each tier itself, based on the cost of a save and on how often failures occur.
         disk_bytes_per_day_max, object_bytes_per_day_max: With `every="auto"`, these limit how much
             each rank writes per day to the disk and to the bucket. The default for both is 1 TB.
-        every_minutes: Save at most once in this many minutes. The saved steps are still multiples
-            of `every`. At each such multiple, the ranks communicate to agree on whether to save, so
-            choose an `every` whose multiples are seconds apart. By default, there is no such limit.
+        every_minutes: Save at most once in this many minutes. By default, there is no such limit.
+            The saved steps are still multiples of `every`: at each multiple, the ranks communicate
+            to agree on whether it is time to save. To keep that communication rare, choose `every`
+            so that this many steps take at least a few seconds.
         rank, world_size: The number of this process, and the number of processes in the job. By
             default, tierkeep takes them from torch.distributed or jax.distributed, if one of these
             is initialized. Otherwise it takes them from the launcher: torchrun, mpirun, srun,
             Kubeflow or an indexed Kubernetes Job. Without any of these, it assumes a single
             process.
-        ranks: The ranks that save. Pass the same list on all ranks. By default, all ranks save, but
-            if they all have the same state, you can pass `[0]`. The other ranks still call `save`
-            and `restore`. On such a rank, `save` copies nothing, and returns a `Save` with which
-            you can wait for the saving ranks. `restore` gives it the state of the nearest saving
-            rank with a lower number, or of the first saving rank if there is no lower one. A rank
-            that does not save logs a warning if its own state differs from the one that it would
-            restore.
+        ranks: The ranks that save. By default, all ranks save. If they all have the same state, you
+            can pass `[0]` to store it only once. Pass the same list on all ranks. The other ranks
+            must still call `save` and `restore`, as described below this list.
         replicated: Declares which CPU tensors are identical on several ranks, so that tierkeep
-            stores each of them only once. You do not need it if the state holds a DDP model, or
-            comes from `tierkeep.torch.training_state`: tierkeep then finds those tensors itself, on
-            any device, unless you pass False. To declare them yourself, pass the same value on all
-            ranks, in one of four forms. True declares all tensors identical on all saving ranks. A
-            list of path patterns, such as `["model/*"]`, declares only those tensors identical. A
-            list of ranks or a process group declares all tensors identical on those ranks. A dict
-            maps patterns to one of these forms, or to False for tensors that differ, such as
-            BatchNorm's running statistics and RNG states, and its first matching pattern applies.
-            The ranks divide the work of storing the identical tensors. Every save compares their
-            checksums, and fails with the tensor's name if they differ. Plain values, such as
-            numbers, are always stored by each rank.
-        job: A name for the job that stays the same across restarts. tierkeep does not resume a run
-            that belongs to a job with another name. By default, it derives the name from the
-            scheduler or the launcher, if it can.
+            stores each of them only once. The possible values are described below this list. You do
+            not need this argument if the state contains a DDP model, or comes from
+            `tierkeep.torch.training_state`, because tierkeep then finds the identical tensors
+            itself, on any device. Pass False to turn that detection off.
+        job: A name for the job that stays the same across restarts. It keeps the job from resuming
+            another job's run that happens to have the same path. If you have named a job, resuming
+            its run under another name raises `InvalidError`. By default, tierkeep derives a name
+            from the scheduler or the launcher, if it can. Unlike a name that you set, a derived
+            name may usually change between restarts. The manual's page "Several nodes" explains
+            when it may not.
         attempt_id: An ID of 32 hexadecimal digits, by which the ranks recognize that they belong to
-            the same launch of the job. The API calls a launch an attempt. The ID must be new at
-            each launch, and the same on all ranks. By default, rank 0 creates one and sends it over
-            the process group. Without a process group, the other ranks look for the attempt that
-            rank 0 has begun on their machine.
-        agent: The agent to use. An agent manages the node's checkpoints in RAM, and outlives this
-            process. Pass the path of an agent's socket, `"job"` to make the job start agents of its
-            own, or False to use no agent. By default, tierkeep uses the agent that listens on this
-            node. If there is none, a job on several nodes starts its own agents. On a shared
-            folder, it does without them if they do not fit or cannot reach each other.
+            the same start of the job (the API calls a start an attempt). The ID must be new at each
+            start, and the same on all ranks. By default, rank 0 creates an ID and sends it over the
+            process group. If there is no process group, the other ranks join the start that rank 0
+            has begun on their machine.
+        agent: The agent to use. An agent is a background process that manages the node's
+            checkpoints, and outlives the training process. Pass the path of an agent's socket,
+            `"job"` to make the job start agents of its own, or False to use no agent. By default,
+            tierkeep uses the agent that is installed on this node. If there is none, a job on
+            several nodes starts its own agents. A job that saves to a shared folder does not depend
+            on these agents, so it runs without them if memory is short or they cannot reach each
+            other.
         ram_dir: The directory for the checkpoints in RAM, which should be on a tmpfs. Several jobs
             may share it. The default is `/dev/shm/tierkeep-<uid>`. If the job uses an agent, the
             agent's settings determine the directory.
         ram_bytes_max: How much memory all files under `ram_dir` may use together, as in `"64GiB"`.
             The default is a share of the free memory.
-        replicas: How many other nodes keep a copy of each rank's shard in their RAM. A checkpoint
-            survives the loss of this many nodes at once. The maximum is 16. The default is 1 if the
-            nodes have agents that are connected to each other, and 0 otherwise. On a shared folder,
-            the job's own agents keep this default replica only while memory is spare.
-        redundancy: How other nodes protect a shard. With `"copies"`, the default, they keep full
-            copies. With `"xor:8"`, groups of 8 nodes keep the XOR of their shards (parity) instead,
-            and each group can lose one node. A node then needs RAM for 2.3 times the size of its
-            state, instead of 4 times.
-        slots: How many copies of its shard this rank keeps in RAM. Each copy occupies one slot,
-            which a later save reuses. With only one slot, a save has to wait until the previous
-            checkpoint is on disk.
+        replicas: How many other nodes keep a copy (a replica) of each rank's shard in their RAM. A
+            checkpoint survives the loss of this many nodes at once. The maximum is 16. The default
+            is 1 if the nodes have agents that are connected to each other, and 0 otherwise. If a
+            job saves to a shared folder and starts its own agents, it has that default replica only
+            as long as the nodes have memory to spare.
+        redundancy: How a shard is protected against the loss of its node. With `"copies"`, the
+            default, other nodes keep full copies of it. With `"xor:8"`, the nodes form groups of 8,
+            and each group keeps the XOR of its shards (parity), from which one lost node's shards
+            can be rebuilt. A node then needs RAM for 2.3 times the size of its state, instead of 4
+            times.
+        slots: How many checkpoints this rank keeps in RAM. The rank's shard of each checkpoint
+            occupies one slot, which is a file that a later save reuses. With only one slot, a save
+            has to wait until the previous checkpoint is on disk.
         disk_every: A saved step is written to disk if it is a multiple of this number. The default
             is 1.
-        disk_replicas: Whether the steps that go to disk are also written to another node's disk. By
-            default, they are if the run has replicas and no shared folder.
+        disk_replicas: Whether each shard that is written to this node's disk is also copied to
+            another node's disk. By default, this is on if the run has replicas in RAM (see
+            `replicas`) and the nodes share no folder.
         keep_last, keep_every: Which checkpoints stay on disk. tierkeep keeps the newest `keep_last`
             checkpoints, which is 2 by default, and all steps that are multiples of `keep_every`. If
             the run has no disk, both arguments apply to the bucket.
-        keep_best, metric, mode: In addition, keep the `keep_best` best checkpoints. They are stored
-            on disk and in the bucket, regardless of `disk_every` and `object_every`. `metric` names
-            the value to compare, which is a key of the `metrics` that you pass to `save`. Set
-            `mode` to `"min"` if small values are good, as for a loss, or to `"max"` if large values
-            are good, as for an accuracy. With several ranks, the lowest rank's value is used.
+        keep_best, metric, mode: Keep the `keep_best` best checkpoints, in addition to the newest
+            ones. They are stored on disk and in the bucket, regardless of `disk_every` and
+            `object_every`. `metric` names the value to compare, which is a key of the `metrics`
+            that you pass to `save`. Set `mode` to `"min"` if small values are good, as for a loss,
+            or to `"max"` if large values are good, as for an accuracy. With several ranks, the
+            lowest rank's value is used.
         object_every: A saved step is uploaded to the bucket if it is a multiple of this number. The
-            default is the value of `disk_every`. tierkeep uploads one checkpoint at a time, so a
-            slow bucket gets fewer checkpoints, but each of them is complete.
+            default is the value of `disk_every`. tierkeep uploads one checkpoint at a time. If the
+            uploads cannot keep up with the saves, some steps are left out, but each checkpoint that
+            the bucket gets is complete.
         object_every_minutes: Upload at most one checkpoint every N minutes. By default, there is no
             such limit.
-        object_keep_last, object_keep_every: These do for the bucket what `keep_last` and
-            `keep_every` do for the disk. By default, the bucket keeps the newest 3 checkpoints, and
-            no multiples.
-        object_keep_hours: In addition, the bucket keeps the first checkpoint of every N hours.
+        object_keep_last, object_keep_every: Which checkpoints stay in the bucket. tierkeep keeps
+            the newest `object_keep_last` checkpoints, which is 3 by default. If you set
+            `object_keep_every`, it also keeps all steps that are multiples of that number.
+        object_keep_hours: The bucket also keeps the first checkpoint of each period of this many
+            hours. With 24, for example, it keeps one checkpoint per day.
         object_bytes_per_second_max: The highest rate at which this rank uploads to the bucket.
         object_compress: If True, floating-point tensors are compressed without loss for the upload,
             provided that this saves space.
         capture: When the state is copied to RAM. With `"now"`, the default, `save` returns after it
-            has copied everything. With `"overlap"`, tierkeep copies some tensors in the background
-            while training continues: the parameters and state of the optimizers that you have
-            passed to `guard`. The next step of these optimizers waits for that copy.
-        busy: What a save does if all slots in RAM are in use. With `"wait"`, it waits for a free
-            slot. With `"skip"`, the step is not saved, unless it is a multiple of `keep_every`. If
-            rank 0 waits for a slot, the other ranks wait too. By default, a save waits, with one
-            exception: the method `step` skips the save during an outage, that is, while a node or a
-            tier does not answer.
+            has copied everything. With `"overlap"`, `save` returns earlier, and the parameters and
+            state of your optimizers are copied in the background while training continues. This
+            applies only to the optimizers that you have passed to the method `guard`, which makes
+            their next step wait for the copy.
+        busy: What a save does if all slots in RAM are still in use by earlier checkpoints. With
+            `"wait"`, the save waits for a free slot. With `"skip"`, the step is not saved, unless
+            it has metrics or tags, or is a multiple of `keep_every`. Whenever rank 0 waits for a
+            slot, the other ranks wait too. The default is like `"wait"`, except that the method
+            `step` skips its saves during an outage, that is, while a node or a tier does not
+            answer.
         fresh: If True, the job starts over at step 0, and abandons the run's existing checkpoints,
-            so that it will not resume from them. This happens at every start, also at a restart
-            after a crash. To start over only once, use `restore(rollback_to=0)`.
+            so that it no longer resumes from them. As long as your script passes `fresh=True`,
+            every start does this, even a restart after a crash. To start over only once, use
+            `restore(rollback_to=0)` instead.
         init_from: The weights that a new run starts from, at step 0. `restore` loads them if this
             run has no checkpoint yet, and ignores them once it has one. You can pass a model on the
             Hugging Face Hub (`hf://org/model`), a model's folder, a safetensors or `torch.save`
@@ -214,20 +222,21 @@ class Checkpointer:
             pass a folder with several of these, tierkeep loads the newest.
         resume_step: The step at which the checkpoint in `resume_from` was saved. By default,
             tierkeep reads it from that checkpoint's content or name.
-        max_failures: After this many saves in a row have failed, the next save raises the last
-            error. By default, there is no such limit.
+        max_failures: After this many saves in a row have failed, the next save raises the error of
+            the last failed one. By default, there is no such limit.
         check_state: By default, the first save warns about objects that you seem to have left out
             of the state. Pass False to turn this warning off.
         stop_signals: The signals that make `loop` and `stop_requested` stop the job, as in
-            `["SIGUSR1"]`. The default is SIGTERM, SIGUSR1 and SIGUSR2. Slurm and submitit send
-            SIGUSR1 or SIGUSR2 before they end a job. If your script has its own handler for one of
-            these two, that signal is left out of the default. `loop` also stops on SIGINT (Ctrl-C).
+            `["SIGUSR1"]`. The default is SIGTERM, SIGUSR1 and SIGUSR2, because Slurm and submitit
+            send one of the last two before they end a job. If your script has its own handler for
+            SIGUSR1 or SIGUSR2, that signal does not stop the job unless you list it here. `loop`
+            also stops on SIGINT (Ctrl-C).
         threads: The number of threads that copy the state. By default, it depends on the size of
             the state and on the number of cores.
         publish: A repository on the Hugging Face Hub, as in `"hf://org/model"`. The lowest rank
-            uploads the state's entry `model` to it, for each step that you `pin` and for the last
-            step. `close` waits for the upload of the last step. A failed upload is logged, and does
-            not affect training.
+            uploads `state["model"]` to this repository, for each step that you `pin` and for the
+            last step. `close` waits for the upload of the last step. A failed upload is logged, and
+            does not affect training.
         allow_pickle: The types whose instances tierkeep may pickle and unpickle. Write each type as
             `"module:Name"`.
         timeouts_s: Timeouts that replace the defaults, as a mapping from a name to a number of
@@ -235,10 +244,30 @@ class Checkpointer:
             `disk_wait_s`, `object_wait_s` and `object_grace_s`. The manual's page "Settings"
             explains each of them.
 
+    A rank that is not listed in `ranks` stores nothing. Its `save` only returns a `Save`, with
+    which you can wait for the ranks that do save. Its `restore` loads the state of the nearest
+    lower rank that saves, or of the first saving rank if there is no lower one. With
+    `ranks=[0, 4]`, for example, ranks 1 to 3 get the state of rank 0. Because such a rank's own
+    state is lost at a restart, the rank logs a warning if that state differs from the one that it
+    would get.
+
+    If you set `replicated`, pass the same value on all ranks, in one of these forms:
+
+    - True: all tensors are identical on all ranks that save.
+    - A list of path patterns, such as `["model/*"]`: only the matching tensors are identical.
+    - A list of ranks, or a process group: all tensors are identical on those ranks.
+    - A dict that maps each pattern to True, a list of ranks, a process group or False. Use False
+      for tensors that differ between ranks, such as BatchNorm's running statistics and RNG states.
+      The first pattern that matches a tensor applies.
+
+    The ranks divide the work of storing the tensors that you have declared identical. Every save
+    compares the ranks' checksums of each such tensor, and fails with the tensor's name if they
+    differ. Plain values, such as numbers, are always stored by each rank.
+
     Only one job at a time can save to a run, so a Checkpointer locks the run when you first save or
-    call `restore`. Merely creating one takes no lock and leaves no file. Neither do `steps`,
-    `latest_step` and `restore(read_only=True)`, so another process can make these calls without
-    affecting the job that is training.
+    call `restore`. Merely creating a Checkpointer takes no lock and leaves no file. The same is
+    true of `steps`, `latest_step` and `restore(read_only=True)`, so another process can make these
+    calls without affecting the job that is training.
 
     Raises:
         InvalidError: An argument is wrong. The message explains what it must be.
@@ -350,7 +379,7 @@ class Checkpointer:
     @property
     def every(self) -> int:
         """The number of steps between two saves: the method `step` saves each multiple of it. With
-        `every="auto"`, this property is 1.
+        `every="auto"`, there is no fixed interval, and this property is 1.
         """
         return self._policy.every
 
@@ -403,30 +432,34 @@ class Checkpointer:
 
         At the end of each step, the loop saves the state if a save is due. It always saves the last
         step. Along with your state, it saves the global random number generators and the position
-        in the data. If you leave the loop with `break` or an exception, it does not save, and the
-        next start continues training from the newest checkpoint. To end a run early and for good,
-        call `Loop.finish`.
+        in the data.
 
-        After one of the `stop_signals` or a first Ctrl-C, all ranks save the same step within
-        seconds, regardless of `every`. The loop then closes the Checkpointer, and exits the process
-        with the code 128 plus the signal's number. In a notebook, Ctrl-C saves and then raises
-        `KeyboardInterrupt`.
+        If you leave the loop with `break` or an exception, the current step is not saved, and the
+        run does not count as finished: the next start continues training from the newest
+        checkpoint. To end a run early and for good, call `Loop.finish`.
+
+        When the job receives one of the `stop_signals`, or you press Ctrl-C once, all ranks save
+        the same step within seconds, regardless of `every`. The loop then closes the Checkpointer,
+        and exits the process with the code 128 plus the signal's number. In a notebook, the loop
+        raises `KeyboardInterrupt` after Ctrl-C has made it save.
 
         Args:
             state: The state to restore and to save, as for `restore`. JAX arrays cannot be changed
                 in place, so with JAX, read the state from `Loop.state` in each step, and assign the
                 new state to it.
             total: The number of steps in the whole run.
-            data: A `DataLoader`, or any other iterable of batches. The loop iterates over it again
-                for each epoch, and calls `set_epoch` on it, or on its sampler and data set. If you
-                pass no data, the loop yields only the step numbers.
-            epochs: The number of epochs in the whole run, in place of `total`. It stays
-                right if you resume with another batch size or other ranks. The data must have a
-                length. If that differs between ranks, the longest one counts, and the other ranks
-                begin their data again early.
+            data: A `DataLoader`, or any other iterable of batches. For each epoch, the loop calls
+                `set_epoch` on the loader, or on its sampler and data set, and iterates over the
+                loader again. If you pass no data, the loop yields only the step numbers.
+            epochs: The number of epochs in the whole run, in place of `total`. The run trains this
+                many epochs even if you resume with another batch size or number of ranks.
+                `len(data)` must work. If the ranks' data differ in length, an epoch is as long as
+                the longest, and a rank with fewer batches starts over with its data before the
+                epoch ends.
             accumulate: The number of batches in each step, for gradient accumulation. The loop then
-                yields a list of this many batches. With `total`, they may come from two epochs.
-                With `epochs`, the last list of an epoch may be shorter.
+                yields a list of this many batches. If you pass `total`, a list may have the last
+                batches of one epoch and the first of the next. If you pass `epochs`, a list never
+                spans two epochs, so the last list of an epoch may be shorter.
             restore: Other keyword arguments are passed to the method `restore`. With
                 `read_only=True`, the loop saves nothing.
 
@@ -503,58 +536,68 @@ class Checkpointer:
     ) -> Restored | None:
         """Restores the newest complete checkpoint into `state`, from the nearest tier that has it.
 
-        Call `restore` on all ranks before the first save, because it also registers this start of
-        the job with the run.
+        Call `restore` on all ranks before the first save, even in a new run. Besides loading the
+        checkpoint, the call records in the run that a new start of the job has begun.
 
-        tierkeep first compares all names, shapes and dtypes with those in the checkpoint. If
-        anything differs, it raises an error and leaves `state` unchanged. Otherwise it reads the
-        bytes directly into the tensors of `state`, and loads objects with their `load_state_dict`.
-        It also creates the tensors that do not exist yet, such as the moments of a new optimizer.
+        `restore` first compares all names, shapes and dtypes in `state` with those in the
+        checkpoint. If anything differs, it raises an error and leaves `state` unchanged. Otherwise
+        it reads the bytes directly into the tensors of `state`, and loads objects with their
+        `load_state_dict`. It also creates the tensors that do not exist yet, such as the moments of
+        a new optimizer.
 
         If the run has no checkpoint and you have passed `init_from` to the Checkpointer, `restore`
-        loads the weights from that source. It loads each torch module as the module's own library
-        would, and also fills the tensors and JAX arrays in `state`. It is an error if the source
-        has only some of a model's tensors. But once one model is filled completely, the state may
-        have other entries that the source lacks, such as a counter or a new module. If your model
-        has a new head or adapter, pass `strict=False`. All tensors that the source lacks, or has in
-        another shape, then keep the values that your script gave them, and a warning names them.
+        loads the weights from that source instead. Each torch module is loaded as the module's own
+        library would load it. The other tensors and JAX arrays in `state` are filled too.
+
+        By default, the source must have all the tensors of at least one model in `state`. The state
+        may have other entries that the source lacks, such as a counter or a new module.
+
+        If the source has only some of a model's tensors, `restore` raises an error. To load a model
+        that has a new head or adapter, pass `strict=False`. All tensors that the source lacks, or
+        has in another shape, then keep the values that your script gave them, and a warning names
+        them.
 
         `init_from` normally loads only weights, and leaves optimizers, other objects and plain
-        values unchanged. If it names another tierkeep run, you can load these too by listing them
-        in `include`. Remove that `include` once your run has checkpoints of its own, because a
-        resume would otherwise restore only the listed parts.
+        values unchanged. If `init_from` names another tierkeep run, you can load those parts of the
+        state too by listing them in `include`. Remove `include` from your script once your run has
+        checkpoints of its own, because it also applies to a resume, which would then restore only
+        the listed parts.
 
         Args:
             state: The same tree that you pass to `save`.
             step: The step to restore instead of the newest one. To restore an older step, you must
                 also pass `rollback=True` or `read_only=True`.
-            attempt: If several starts of the job have saved this step, the number of the start
-                whose checkpoint you want. `steps` lists these numbers.
-            rollback: If True, abandon the checkpoints that are newer than `step`, so that the run
-                continues from `step`. This happens at every call, so a restart goes back again
-                unless you remove the argument.
+            attempt: The number of the start whose checkpoint you want, if several starts of the job
+                have saved the same step, as happens after a rollback. The method `steps` lists the
+                `attempt` of each checkpoint.
+            rollback: If True, the run continues from `step`, and abandons its newer checkpoints, so
+                that it no longer resumes from them. As long as your script passes this argument,
+                every restart goes back to `step` again. To go back only once, use `rollback_to`.
             rollback_to: Go back to this step, but only once: later starts resume from the newest
-                checkpoint, even if they still pass this argument. If your script has changed
-                settings of a torch optimizer, such as the learning rate, the rollback keeps the new
-                values. Pass 0 to start over. To go back to the same step a second time, add a label
-                that you have not used before, as in `"500:again"`.
+                checkpoint, even if they still pass this argument. Pass 0 to start over. To go back
+                to the same step a second time, add a label that you have not used before, as in
+                `"500:again"`. If you have changed settings of a torch optimizer in your script,
+                such as the learning rate, training continues with your new values instead of the
+                saved ones.
             read_only: If True, take no lock and write nothing. Such a restore is safe while another
                 job is training the run.
-            accept_older: Whether to fall back to an older step if a newer one is on a node or a
-                tier that cannot be reached. By default, `restore` falls back with a warning, but
-                raises an error if too much progress would be lost. With True, it falls back however
-                old the step is. With False, it raises an error instead of falling back.
-            strict: What to do if the state and the checkpoint have different names. With True, a
-                name that only one of them has is an error. With False, `restore` skips such names,
-                casts floats that have another dtype, and logs both. With `"state"`, it skips only
-                the names that are in the checkpoint but not in the state. If the checkpoint was
-                saved by a different set of ranks, for example before you changed their number, True
-                also skips those names.
+            accept_older: Whether to restore an older step if a newer one is on a node or a tier
+                that cannot be reached. By default, `restore` does so with a warning, unless much of
+                the run's progress could be lost, in which case it raises an error. With True, it
+                accepts the older step however much progress is lost. With False, it raises an error
+                instead of restoring an older step.
+            strict: What to do about a name, such as that of a layer, that is only in the state or
+                only in the checkpoint. With True, both cases are errors. With `"state"`, a name
+                that is only in the checkpoint is skipped, but one that is only in the state is an
+                error. With False, `restore` skips both kinds, also casts floats that have another
+                dtype, and logs what it has skipped and cast. If the set of saving ranks has changed
+                since the save, even True skips the names that are only in the checkpoint, because
+                they may now belong to another rank.
             include: Restore only the values whose paths match one of these glob patterns, as in
                 `["model/*"]`. A path consists of the keys that lead to a value, joined by `/`.
-            exclude: Leave the values unchanged whose paths match one of these glob patterns. A
-                pattern can also reach inside an object, as in
-                `["optim/param_groups/*/lr", "sched/base_lrs"]`.
+            exclude: Do not restore the values whose paths match one of these glob patterns, so that
+                they stay as your script has set them. A pattern can also match a value inside an
+                object's `state_dict()`, as in `["optim/param_groups/*/lr", "sched/base_lrs"]`.
             rename: Translates the paths in the checkpoint to those in `state`. Pass either a dict
                 from old to new paths, or a function that gets each tensor's saved path and returns
                 the new one.
@@ -563,13 +606,14 @@ class Checkpointer:
                 After you have enlarged the vocabulary, for example, pass
                 `["model/*embed_tokens.weight", "model/lm_head.weight"]`. The new rows keep the
                 values that your script gave them, and tierkeep logs this. The optimizer's saved
-                moments for such a tensor no longer fit, so list them in `exclude`.
-            apply_changes: If True, the settings of PyTorch's optimizers and learning rate
-                schedulers that you have changed in your script get their new values, such as `lr`,
-                `weight_decay` or `T_max`. A changed schedule continues at its saved step, with the
-                rates that a new run would have there. Each change is applied only once, so you can
-                leave the argument in your script. The default is False, unless the environment
-                variable `TIERKEEP_APPLY_CHANGES` is 1.
+                moments for such a tensor still have the old shape, so list them in `exclude`.
+            apply_changes: Normally, `restore` overwrites the settings of PyTorch's optimizers and
+                learning rate schedulers, such as `lr`, `weight_decay` or `T_max`, with the saved
+                values. With True, the settings that you have changed in your script keep their new
+                values. A changed schedule continues at its saved step, with the rates that a new
+                run would have at that step. Each change is applied only once, so you can leave the
+                argument in your script. The default is False, unless the environment variable
+                `TIERKEEP_APPLY_CHANGES` is 1.
 
         Returns:
             A `Restored` with the step and the restored state, or None if the run has no checkpoint.
@@ -585,8 +629,8 @@ class Checkpointer:
                 while it is reading, the tensors of `state` are left with a mix of old and new
                 bytes.
             UnavailableError: A tier that may have a newer checkpoint does not answer.
-            FencedError: Another running process is using the run as this rank. The message has its
-                process ID.
+            FencedError: Another running process with the same rank number is using the run. The
+                message has that process's ID.
             InvalidError: tierkeep would not be able to save this state later, because it contains
                 an unsupported value or exceeds the memory budget.
         """
@@ -632,15 +676,16 @@ class Checkpointer:
         """Saves `state` if a save is due at this step. Call it after every training step.
 
         A save is due if `step` is a multiple of `every`, or if the step number has jumped over such
-        a multiple since the last call. It is also due if `every="auto"` chooses this step, or if
-        `keep_best` needs it. The arguments are those of `save`.
+        a multiple since the last call. With `every="auto"`, tierkeep decides which steps are due.
+        In a single-process job with `keep_best`, a step can also be due because its `metrics` are
+        among the best so far. The arguments are those of `save`.
 
         Returns:
             The `Save`, or None if no save was due. In that case, the method returns at once.
 
         Raises:
-            InvalidError: It is raised for the same reasons as in `save`. The first call already
-                raises it, even if no save is due yet.
+            InvalidError: It is raised for the same reasons as in `save`. So that you learn of a
+                mistake early, the first call of `step` already raises it, even if no save is due.
         """
         if self._saver.wants(step, metrics):
             return self.save(step, state, metrics=metrics, tags=tags)
@@ -659,32 +704,32 @@ class Checkpointer:
 
         Normally, the method returns once the state has been copied to RAM. With
         `capture="overlap"`, it returns earlier, and the parameters and state of the optimizers that
-        you have passed to `guard` are copied in the background. On CUDA, the CPU then does not wait
-        for the remaining tensors either. Instead, the current CUDA stream waits until they have
-        been copied.
+        you have passed to `guard` are copied in the background. On CUDA, an overlapped save does
+        not block the CPU for the state's other tensors either. Instead, the current CUDA stream
+        waits until those tensors have been copied.
 
         If a save fails after this method has returned, training continues. tierkeep logs the error
         at the level ERROR, and keeps it in `last_error`. If you call `wait` on the returned `Save`,
         that call raises the error.
 
-        If you save the same step a second time, you get the first `Save` back, and any new metrics
-        and tags are added to the checkpoint. You can use this to record an evaluation that ran
-        after the save. If the weights have changed in between, the new weights are not stored, and
-        tierkeep logs that at the level ERROR.
+        If you save the same step a second time, the state is not copied again. You get the first
+        `Save` back, and any new metrics and tags are added to the checkpoint. You can use this to
+        record an evaluation that ran after the save. If the weights have changed between the two
+        calls, the checkpoint keeps the old weights, and tierkeep logs an error.
 
-        tierkeep warns when it first finds NaN or infinity in the weights, and it always keeps the
-        newest checkpoint that has no such values.
+        tierkeep warns when it first finds NaN or infinity in the weights. It always keeps the
+        newest checkpoint that has no such values, so that you can roll back to it.
 
-        With `busy="skip"`, tierkeep may skip a save for which no memory is free. It never skips a
-        save that has metrics or tags. If a single-process job has skipped a step and you save that
-        step again, the second call waits for memory. So `save(total, state)` after the loop stores
-        the last step even if the loop has skipped it. With several ranks, give that save a tag.
+        With `busy="skip"`, tierkeep may skip a save for which no memory is free, even that of the
+        run's last step. To be sure that the last step is stored, call `save(total, state)` after
+        the loop. In a single-process job, this second save of a skipped step waits for memory. With
+        several ranks, also pass a tag, because a save that has tags or metrics is never skipped.
 
         Suppose that a signal ends your loop at step 17 through `stop_requested`, and that step 17
-        is saved. If the script then makes its usual final call, such as `save(100, state)`,
-        tierkeep stores that checkpoint, but the restarted job resumes from step 17. The reason is
-        that tierkeep cannot know whether step 100 was trained, unless you have also passed that
-        step to the method `step`.
+        is saved. If the script then makes its usual final call, such as `save(100, state)`, the
+        checkpoint is labelled step 100 although steps 18 to 100 may never have been trained.
+        tierkeep stores that checkpoint, but to be safe, the restarted job resumes from step 17. If
+        your script really has trained on, call `step(100, state)` before the final save.
 
         Args:
             step: The number of completed training steps. It must increase from one save to the
@@ -695,13 +740,14 @@ class Checkpointer:
             tags: Strings to store with the checkpoint.
 
         Raises:
-            InvalidError: There are three causes. A value in the state cannot be stored, and the
-                message has its path. Or the run already has checkpoints, and you have neither
-                called `restore` nor passed `fresh=True`. Or the last `restore` failed, so this
-                state does not continue the run.
+            InvalidError: A value in the state cannot be stored, and the message has its path. You
+                also get this error if the state does not continue the run's existing checkpoints:
+                either you have neither called `restore` nor passed `fresh=True`, or your last
+                `restore` failed.
             FencedError: This process may not save to the run. Either a newer start of the job has
-                taken over, or this process is a forked child, or another running process is using
-                the run as this rank. In the last case, the message has its process ID.
+                taken over, or this process is a forked child, or another running process with the
+                same rank number is using the run. In the last case, the message has that process's
+                ID.
             TierkeepError: The last `max_failures` saves have all failed.
         """
         return self._saver.save(step, state, metrics, tags)
@@ -710,9 +756,9 @@ class Checkpointer:
         """Reserves RAM for the saves of `state` in the background, so that the first save does not
         have to wait for memory.
 
-        `restore` does this too. However, a new optimizer creates its moments only in its first
-        step, so the state is still smaller before then. To reserve the full size, call `prepare`
-        after the optimizer's first step.
+        `restore` also reserves RAM, but only for the size that the state has at that time. A new
+        optimizer creates its moments in its first step, which makes the state larger. To reserve
+        the full size, call `prepare` after the optimizer's first step.
 
         Raises:
             InvalidError: The memory budget is too small, or a value in the state cannot be stored.
@@ -724,13 +770,15 @@ class Checkpointer:
     def guard(self, *optimizers: Any) -> None:
         """Makes `optimizers` wait for the copy that `capture="overlap"` takes in the background.
 
-        tierkeep may then copy the parameters and state of these optimizers while the forward and
-        backward passes run. Each optimizer waits for that copy before it steps or loads a state. On
-        CUDA, the optimizer's stream waits, and the CPU does not.
+        After this call, a save may copy the parameters and state of these optimizers while the next
+        forward and backward passes run. Each optimizer waits for that copy before it steps or loads
+        a state, so that it does not change tensors that are still being copied. On CUDA, the
+        optimizer's stream waits, and the CPU does not.
 
-        Only the optimizers wait for the background copy automatically, and your other code does
-        not. Call `fence` before you write to their parameters or state in place yourself, before
-        you capture a CUDA graph, and before you replay a graph that changes these tensors.
+        Your other code does not wait for the background copy automatically. Call `fence`, which
+        waits for it, before you change the optimizers' parameters or state in place yourself. Also
+        call `fence` before you capture a CUDA graph, and before you replay a graph that changes
+        these tensors.
 
         Args:
             optimizers: PyTorch optimizers, or other objects that have `register_step_pre_hook`.
@@ -756,13 +804,15 @@ class Checkpointer:
 
     def pin(self, step: int) -> None:
         """Pins the checkpoint of `step`, so that tierkeep never removes it when it deletes old
-        checkpoints. You may call this on one rank or on all ranks. If other ranks are still saving
-        the step, the call waits up to 30 seconds for them. It does not wait until the checkpoint is
-        on disk or in the bucket: use `Save.wait` for that.
+        checkpoints. You may call this on one rank or on all ranks.
+
+        If other ranks are still saving the step, `pin` waits up to 30 seconds for them. It does not
+        wait until the checkpoint is on disk or in the bucket: use `Save.wait` for that.
 
         Raises:
             CheckpointNotFoundError: There is no complete checkpoint of that step.
-            UnavailableError: No tier that can keep the checkpoint has stored the pin.
+            UnavailableError: The pin could not be recorded in any tier that can keep the
+                checkpoint.
         """
         count("step", step)
         self._session.handle.pin(step, True)
@@ -777,9 +827,9 @@ class Checkpointer:
     def wait_all(self, level: Level | None = None, timeout_s: float = _CLOSE_SECONDS) -> None:
         """Waits until all saves are done, and the newest one has reached the tier `level`.
 
-        `level` is `"ram"`, `"peer"`, `"disk"` or `"object"`. By default, the method waits for the
-        most durable tier that the newest save goes to. If the run has a disk, `"object"` includes
-        the wait for that disk, even if the upload ends first.
+        `level` is `"ram"`, `"peer"` (another node's RAM), `"disk"` or `"object"` (the bucket). By
+        default, the method waits for the most durable tier that the newest save goes to. If the run
+        has both a disk and a bucket, `"object"` waits until the checkpoint is in both.
 
         Raises:
             DeadlineError: The wait took longer than `timeout_s` seconds.
@@ -797,31 +847,36 @@ class Checkpointer:
             if ckpt.stop_requested():
                 break
 
-        Call it after each call of the method `step`, as in the example. In a single-process job,
-        `step` saves at its first call after the signal, even if no save is due, and this method
-        then returns True. If the signal arrives in the middle of gradient accumulation, both wait
-        for the next step at which no gradients would be lost.
+        Call `stop_requested` after each call of `ckpt.step`, as in the example.
+
+        In a single-process job, the first `ckpt.step` after the signal saves, even if no save is
+        due, and `stop_requested` then returns True. A checkpoint contains no gradients, so if the
+        signal arrives in the middle of gradient accumulation, the save and the stop are put off
+        until the next step at which no gradients would be lost.
 
         In a job with several ranks, all ranks stop after the same step, at most `3 * every` steps
         after the signal. That step is a multiple of `every`, so the method `step` saves it. This
         last save is never skipped, and goes to disk regardless of `disk_every`.
 
-        The ranks agree on the last step without waiting for each other. A rank that has received
-        the signal trains on to the next multiple of `every`, and there proposes to stop `2 * every`
-        steps later. The other ranks check for such a proposal at each multiple of `every`. The
-        first proposal counts, even if the rank that made it dies.
+        That delay lets the ranks agree on the last step without waiting for each other. A rank that
+        has received the signal trains on to the next multiple of `every`, and there proposes to
+        stop `2 * every` steps later. The other ranks check for such a proposal at each multiple of
+        `every`. With `every=10`, for example, a signal at step 13 stops the job at step 40. All
+        ranks follow the first proposal, even if the rank that made it dies.
 
         If one rank is `every` or more steps ahead of another, it may learn of a stop only after it
         has passed the agreed step. It then stops at once, and logs a warning with both step
         numbers.
 
-        Several ranks can agree on a stop only after `restore` or the first save, so until then this
-        method returns False. If they cannot agree because the run's directory does not answer,
-        tierkeep logs this, and training continues.
+        In a job with several ranks, `stop_requested` returns False until you have called `restore`
+        or saved once, because the ranks cannot agree on a stop before then. They also cannot agree
+        while the run's directory is unreachable. tierkeep then logs the problem, and training
+        continues.
 
-        The first call of this method installs handlers for the stop signals, and `close` removes
-        them. Python allows that only on the main thread. If your loop runs in another thread, call
-        this method once on the main thread first, or it cannot see signals, and logs a warning.
+        The first call of `stop_requested` installs handlers for the stop signals, and `close`
+        removes them. Python can install signal handlers only on the main thread. If your loop runs
+        in another thread, first call `stop_requested` once on the main thread. Otherwise, the
+        method does not notice any signal, and logs a warning.
 
         If your script has its own handler for SIGTERM, or for a signal that you have named in
         `stop_signals`, tierkeep calls that handler too. A second SIGTERM ends the process at once
@@ -832,8 +887,8 @@ class Checkpointer:
     # -- closing -----------------------------------------------------------------------------
 
     def close(self, timeout_s: float | None = None) -> None:
-        """Waits until the newest checkpoint is on disk and in the bucket, and then releases the
-        run, so that another process can use it as this rank.
+        """Waits until the newest checkpoint is on disk and in the bucket, and then releases this
+        rank's lock on the run, so that another process can take its place.
 
         `close` writes the newest checkpoint to the disk and the bucket even if settings such as
         `disk_every` and `object_every` would skip that step. It logs a warning if the last steps

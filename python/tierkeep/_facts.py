@@ -12,8 +12,8 @@ class Restored:
 
     Attributes:
         step: The checkpoint's step, which is the number of completed training steps.
-        attempt: The number of the start of the job that saved the checkpoint. It is 0 if the state
-            came from `init_from` or `resume_from`, and not from this run.
+        attempt: Which start (launch) of the job saved the checkpoint, as a number. It is 0 if the
+            state came from `init_from` or `resume_from`, and not from this run.
         tier: The tier that most of the bytes were read from: `"ram"`, `"peer"` (another node's
             RAM), `"disk"` or `"object"` (the bucket).
         state: The restored state. It reuses the containers and tensors that you passed to
@@ -21,7 +21,8 @@ class Restored:
         meta: A dict with three keys. `metrics` is a dict of floats and `tags` is a tuple of
             strings, both from the call of `save`. `saved_unix_ms` is the time of the save, as an
             integer number of milliseconds since the Unix epoch.
-        damaged: One message for each corrupt copy that `restore` has skipped and repaired.
+        damaged: One message for each copy of the checkpoint's data that `restore` found to be
+            corrupt. `restore` has read an intact copy instead, and repaired the corrupt one.
     """
 
     step: int
@@ -38,10 +39,10 @@ class StepInfo:
 
     Attributes:
         step: The checkpoint's step, which is the number of completed training steps.
-        attempt: The number of the start of the job that saved the checkpoint.
+        attempt: Which start (launch) of the job saved the checkpoint, as a number.
         complete: True if the shards of all ranks can be read.
         sealed: True if all shards are on disk or in the bucket, and a marker file there records
-            this.
+            that the checkpoint is complete.
         in_lineage: True if `restore` may choose this checkpoint. It is False if a later start has
             abandoned the checkpoint, for example by a rollback.
         pinned: True if the checkpoint is pinned, so that rules such as `keep_last` never delete it.

@@ -27,18 +27,19 @@ class Rng:
     the CPU and on every CUDA device).
 
     Put an `Rng` into the state, as in `{"model": model, "rng": tierkeep.Rng()}`. tierkeep restores
-    it last, because restoring other objects may draw random numbers. It does not include generators
-    that you have created yourself (`torch.Generator`, `numpy.random.Generator`), so add their state
-    separately.
+    the `Rng` last, because restoring other objects may draw random numbers. An `Rng` does not cover
+    generators that you have created yourself (`torch.Generator`, `numpy.random.Generator`), so add
+    their state separately.
 
     If you resume with more saving ranks than before, the checkpoint has no generators for the new
     ranks. Each of them then gets a random sequence of its own, which is derived from the saved
     generators and from its rank number.
 
     If only some ranks save, as with `ranks=[0]`, the generators of the other ranks are not in the
-    checkpoint. If your script has given such a rank a seed of its own with `manual_seed`, a resume
-    derives a new sequence for it. Otherwise, it continues the sequence of the saving rank, even if
-    it uses another CUDA device.
+    checkpoint. At a resume, such a rank normally continues the random sequence of the rank whose
+    state it restores, even if the two use different CUDA devices. But if your script has given the
+    rank a different seed with `manual_seed`, tierkeep derives a new sequence for it, so that the
+    two ranks still draw different numbers.
     """
 
     def state_dict(self) -> dict[str, Any]:

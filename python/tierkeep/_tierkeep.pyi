@@ -129,12 +129,12 @@ class Save:
     """A handle on one save, which `Checkpointer.save` returns. Use it to wait for the save, or to
     check its progress.
 
-    With `capture="overlap"`, tierkeep may still be copying the parameters and state of the
-    optimizers that you have passed to `Checkpointer.guard`. Call `staged`, which waits for that
-    copy, before you change them in place yourself.
+    With `capture="overlap"`, `save` returns while tierkeep may still be copying the parameters and
+    state of the optimizers that you have passed to `Checkpointer.guard`. Before you change these
+    tensors in place yourself, call `Save.staged`, which waits for the copy.
 
-    A new checkpoint is at first only in RAM. Until `wait("disk")` has returned, a reboot of the
-    machine can lose it, but never an older one that is already on disk.
+    A new checkpoint is at first only in RAM, so a reboot of the machine can lose it until
+    `wait("disk")` has returned. Older checkpoints that are already on disk are not at risk.
     """
 
     @property
@@ -154,7 +154,7 @@ class Save:
         """Whether this step was skipped because a tier or the agent did not answer."""
 
     def staged(self, timeout_s: float | None = None) -> Self:
-        """Waits until the state has been copied to RAM. After that, you may change it in place.
+        """Waits until the state has been copied to RAM, so that you may change it in place.
 
         Raises:
             DeadlineError: The copy did not finish within `timeout_s` seconds, or within an hour if
@@ -171,23 +171,22 @@ class Save:
         """Waits until the checkpoint has reached the tier `level`.
 
         The tiers are `"ram"`, `"peer"` (another node's RAM), `"disk"` and `"object"` (the bucket).
-        `"staged"` comes before all of them: this rank has copied its state, so training may
-        change it again.
+        You can also pass `"staged"`, which is the earliest point: it waits only until this rank has
+        copied its state, so that training may change the state again.
 
-        By default, the method waits for the shards of all ranks. With `scope="shard"`, it waits
-        only for this rank's shard. A rank that does not save has no shard, so it always waits for
-        the complete checkpoint.
+        By default, the method waits for the shards (the parts of the checkpoint) of all ranks. With
+        `scope="shard"`, it waits only for this rank's shard. A rank that does not save has no
+        shard, so it always waits for the complete checkpoint.
 
         Raises:
             DeadlineError: The tier was not reached within `timeout_s` seconds, or within an hour if
                 `timeout_s` is None. The message names the ranks that were missing.
-            UnavailableError: The step will not reach the tier: it was skipped, the storage was
-                unavailable, or the run has no such tier. A run has no tier `"object"` without a
-                bucket, and no tier `"peer"` without other nodes or with `replicas=0`. If there are
-                other nodes, but too few of them are alive, a wait for `"peer"` raises this after
-                the timeout `peer_wait_s`, and not at once.
-            InvalidError: `level` is not the name of a tier, or you wait for the disk although this
-                step does not go to disk.
+            UnavailableError: The step will not reach the tier, because its save was skipped, the
+                storage was unavailable, or the run has no such tier. `"object"` needs a bucket, and
+                `"peer"` needs other nodes and `replicas` above 0. If too few of the other nodes are
+                alive, a wait for `"peer"` raises this error only after the timeout `peer_wait_s`.
+            InvalidError: `level` is not the name of a tier, or it is `"disk"` although this step is
+                not scheduled to go to disk (see `is_due_for_disk`).
             TierkeepError: The save failed for any other reason. You get the subclass for that
                 reason, such as `FencedError` if another job has taken over the run.
         """

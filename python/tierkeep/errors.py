@@ -33,8 +33,9 @@ class CorruptError(TierkeepError, OSError):
 
 
 class FencedError(TierkeepError, PermissionError):
-    """A newer start of the job, or another running process, has taken over this run. The process
-    that gets this error can no longer save, so you should stop it.
+    """Another process has taken over this run, for example because the job was launched again while
+    this process was still running. The process that gets this error can no longer save, so you
+    should stop it.
     """
 
 
@@ -47,7 +48,7 @@ class OldAgentError(InvalidError):
 
 
 class MismatchError(InvalidError):
-    """The checkpoint does not fit the state that your script wants to restore. That state is left
+    """The checkpoint does not match the state that you want to restore it into. Your state is left
     unchanged.
 
     The attribute `differences` is a list with one sentence for each name, shape or dtype that
@@ -69,7 +70,9 @@ class UnavailableError(TierkeepError, OSError):
 
 
 class DeadlineError(UnavailableError, TimeoutError):
-    """A wait took longer than its timeout. The message names the ranks that were missing."""
+    """A call that waits, such as `Save.wait` or `Checkpointer.close`, has timed out. If it was
+    waiting for other ranks, the message names the ones that were missing.
+    """
 
 
 class BugError(TierkeepError, RuntimeError):

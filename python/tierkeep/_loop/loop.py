@@ -65,9 +65,10 @@ class Loop:
     `len(loop)` is the number of these steps.
 
     Attributes:
-        start: The number of steps that earlier starts of the job have completed. It is 0 in a new
-            run.
-        total: The number of the run's last step. With `epochs`, the loop computes it at each start.
+        start: The step that was restored, so the loop begins with step `start + 1`. It is 0 in a
+            new run.
+        total: The number of the run's last step. If you have passed `epochs`, the loop computes
+            this number from the length of the data whenever the job starts.
         restored: The result of `Checkpointer.restore`, which is a `Restored` or None.
     """
 
@@ -148,8 +149,10 @@ class Loop:
 
     @property
     def epoch(self) -> int:
-        """The epoch that the current step belongs to. The first epoch is 0. With `epochs`, all
-        ranks are in the same epoch. With `total`, each rank counts the epochs of its own data.
+        """The epoch that the current step belongs to. The first epoch is 0.
+
+        If you have passed `epochs` to `Checkpointer.loop`, all ranks are in the same epoch. If you
+        have passed `total`, each rank counts the passes over its own data, so the ranks may differ.
         """
         counter = self._progress.epochs or self._progress.data
         return counter.epoch if counter else 0
@@ -157,7 +160,8 @@ class Loop:
     @property
     def ends_epoch(self) -> bool:
         """Whether the current step is the last one of an epoch. Use it for work that happens once
-        per epoch, such as an evaluation. It stays right if you resume with another batch size.
+        per epoch, such as an evaluation. The value is correct even after you have resumed with
+        another batch size, which changes the number of steps in an epoch.
 
         Raises:
             InvalidError: The data has no length, so its end is not known in advance.
@@ -169,7 +173,7 @@ class Loop:
 
     def report(self, metrics: Mapping[str, float | None] | None = None, /, **named: Any) -> None:
         """Records metrics for the current step, as in `loop.report(val_loss=0.3)`. When the step
-        ends, the loop saves it with these metrics, even if no save was due.
+        ends, the loop saves a checkpoint with these metrics, even if no save was due.
 
         Call this method after an evaluation, on every rank. `keep_best` compares the values that
         the lowest rank has reported.

@@ -40,25 +40,28 @@ def load(
 ) -> Any:
     """Reads a checkpoint into newly allocated CPU memory, and returns the saved state.
 
-    `load` takes no lock and writes nothing, so you can call it while the job is running. An object,
-    such as a model, is returned as the dict that its `state_dict()` gave. Tensors are returned as
-    torch tensors or numpy arrays, depending on which of the two was saved. Without torch, all
-    tensors are returned as numpy arrays, provided that numpy has their dtype.
+    `load` takes no lock and writes nothing, so you can call it while the job is running.
 
-    If several ranks saved the checkpoint, `load` merges their shards and returns unsharded tensors.
-    If only some ranks have a key, as with the stages of a pipeline, its value comes from the lowest
-    of those ranks. If a value differs between ranks, as an RNG state does, it also comes from the
-    lowest rank, and a warning lists the paths of such values.
+    An object, such as a model, is returned as the dict that its `state_dict()` gave. Tensors are
+    returned as torch tensors or numpy arrays, depending on which of the two was saved. If torch is
+    not installed, all tensors are returned as numpy arrays, provided that numpy has their dtype.
+
+    If several ranks saved the checkpoint, `load` merges their parts and returns unsharded tensors.
+    A key that only some ranks have saved, such as a layer of one pipeline stage, gets its value
+    from the lowest of those ranks. If the ranks have saved different values under one key, as with
+    an RNG state, you get the lowest rank's value, and a warning lists the paths of such values.
 
     Args:
         destination: The run's directory, or its bucket URL, such as `s3://bucket/root/run`. A URL
             may also begin with `gs://` or `az://`, or with `file://` for a shared directory.
         step: The step to read. By default, `load` reads the newest complete checkpoint.
-        attempt: If several starts of the job have saved this step, the number of the start whose
-            checkpoint you want. `steps` lists these numbers.
+        attempt: The number of the start (launch) of the job whose checkpoint you want, if several
+            starts have saved the same step, as happens after a rollback. `tierkeep.steps` lists the
+            `attempt` of each checkpoint.
         include: Read only the values whose paths match one of these glob patterns, as in
             `["model/*"]`. In a list or a tuple, the items that do not match are returned as None.
-        rank: Read only the state that the rank with this number would restore.
+        rank: Return only the state that the rank with this number would restore, instead of merging
+            the states of all ranks.
         ram_dir: The directory of the checkpoints in RAM, as for `Checkpointer`.
         allow_pickle: The types that tierkeep may unpickle. Write each type as `"module:Name"`.
         threads: The number of threads that copy the data. By default, it depends on the size of the
@@ -74,7 +77,8 @@ def load(
             could not be reached.
         CorruptError: No tier has an intact copy of the checkpoint.
         InvalidError: A pattern in `include` matches nothing.
-        MismatchError: The slices that the ranks have saved of a tensor do not cover all of it.
+        MismatchError: A sharded tensor cannot be put together, because the slices that the ranks
+            have saved do not cover all of it.
     """
     reader = _reader(destination, ram_dir, storage_options)
     how = (rank, include, frozenset(allow_pickle), threads)

@@ -17,15 +17,18 @@ class Removed:
     """The result of `remove`, which describes what was deleted and what was left.
 
     Attributes:
-        steps: The steps of which the bucket or this node had files, in ascending order.
+        steps: The deleted steps, in ascending order. Only steps that had files in the bucket or on
+            this node are listed.
         objects: The number of the run's objects in the bucket.
-        folders: The local folders that belonged to a run in a bucket.
+        folders: For a run in a bucket, the local folders in which it also kept checkpoints.
         nodes: The nodes on which the run was deleted from RAM and disk.
         left: The paths and URLs that were left in place because they are not part of the run, such
             as your own files and other runs. A name that ends in `/` stands for a directory.
-        unreached: The nodes that may still have a part of the run.
-        keeps_record: Whether the bucket keeps a small record of the removal, because a copy of the
-            run may be out of reach. A job that finds such a copy then still begins at step 0.
+        unreached: The nodes that `remove` could not reach, which may still have a part of the run.
+        keeps_record: True if `remove` has left a small record in the bucket, which marks the run as
+            removed. It does so if checkpoints may remain in a node's RAM or on a disk that it could
+            not reach. Because of the record, a job that later finds those checkpoints begins at
+            step 0 instead of resuming from them.
     """
 
     steps: list[int]
@@ -46,20 +49,25 @@ def remove(
     ram_dir: str | os.PathLike[str] | None = None,
     storage_options: Mapping[str, str] | None = None,
 ) -> Removed:
-    """Deletes a run from RAM, from disk and from its bucket, so that the next start begins at step
-    0. It does the same as `tierkeep rm --yes`, and does not ask.
+    """Deletes a run from RAM, from disk and from its bucket, so that the next start begins at
+    step 0. Like `tierkeep rm --yes`, it does not ask for confirmation.
 
-    All checkpoints are deleted, including the pinned ones, and so are the results that `tierkeep
-    run` has stored. Your own files and other runs below the same path stay. Call this function in
-    one process, while no job uses the run. If it is interrupted, call it again.
+    All checkpoints are deleted, including the pinned ones. So are any results, such as the final
+    model, that the command `tierkeep run` has stored in the run. Your own files and other runs
+    below the same path stay.
+
+    Call `remove` in only one process, while no job uses the run. If the call is interrupted, repeat
+    it.
 
     Args:
         destination: The run's directory or bucket URL, as the job passes it to `Checkpointer`.
-        disk: The job's `disk=`. You need it only if the bucket does not record the run's local
-            folder, or if that folder has another path on this machine.
-        dry_run: Only return what would be deleted.
-        force: Remove the run even if none of the nodes on which it last trained answers. If the
-            bucket has only the record of an earlier removal, delete that record.
+        disk: For a run in a bucket, the directory that the job passes as `disk=` to `Checkpointer`.
+            `remove` normally finds the run's local folder from a record in the bucket. Pass `disk`
+            only if that record is missing, or if the folder has another path on this machine.
+        dry_run: If True, delete nothing, and only return what would be deleted.
+        force: Normally, `remove` refuses if it reaches none of the nodes on which the run last
+            trained. Pass True to remove the run anyway. If an earlier removal has left nothing but
+            its record in the bucket (see `Removed.keeps_record`), True deletes that record.
         ram_dir: The directory of the checkpoints in RAM, as for `Checkpointer`.
         storage_options: Settings for the connection to the bucket, as for `load`.
 

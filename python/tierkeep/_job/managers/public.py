@@ -28,7 +28,9 @@ def attach(
         tierkeep.attach("gs://bucket/llama")
         manager = ocp.CheckpointManager(...)
 
-    Call it on all ranks, after you have imported the framework and before its manager is created.
+    Call `attach` on all ranks, after you have imported the framework and before the framework's
+    checkpoint manager is created.
+
     The manager still writes its own checkpoints too. At each start, the job resumes from the
     manager's newest checkpoint or from tierkeep's, whichever is newer. After SIGTERM, the manager's
     `save` stores the current step, and exits the process with the code 143.
