@@ -38,7 +38,8 @@ def save(sharded_state_dict: dict[str, Any], path: str | os.PathLike[str], **opt
 
     Args:
         sharded_state_dict: The state to save, as for Megatron's `dist_checkpointing.save`.
-        path: The run, followed by a name that ends in the step number, as in `<run>/iter_0000100`.
+        path: The run's directory or bucket URL, followed by a name that ends in the step number, as
+            in `<run>/iter_0000100`.
         options: Other keyword arguments are passed to `tierkeep.torch.StorageWriter`. With
             `level="ram"`, the call returns as soon as the state has been copied to RAM. Use that
             setting in place of Megatron's asynchronous save.

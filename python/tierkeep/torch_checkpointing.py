@@ -55,20 +55,23 @@ def configured(
     config: CheckpointManager.Config | None = None, /, **options: Any
 ) -> CheckpointManager.Config:
     """Returns a copy of `config` that makes a `CheckpointManager` save to a tierkeep run, and load
-    from it. In the copy, tierkeep provides both the storage and the barrier at which the ranks wait
-    until a checkpoint is complete.
+    from it. The copy replaces two parts of the configuration with tierkeep's own: the storage, and
+    the barrier at which the ranks wait until a checkpoint is complete.
 
-    The manager never skips a save. If you pass `busy="skip"`, tierkeep warns that the setting has
-    no effect. Each of the manager's saves has the tag `tierkeep.torch_checkpointing`.
+    The `Checkpointer` option `busy="skip"` has no effect here, because the manager never skips a
+    save. If you pass that option, you get a warning.
+
+    tierkeep labels each checkpoint that the manager saves with the tag
+    `tierkeep.torch_checkpointing`.
 
     Args:
         config: The manager's configuration. If you omit it, the manager's default configuration is
             used.
-        options: Keyword arguments for this module's `StorageConfig`. It accepts the arguments of
-            `tierkeep.Checkpointer`, and `level`, which is the tier that a save waits for: `"ram"`,
-            `"peer"` (another node's RAM), `"disk"` or `"object"` (the bucket). By default, a save
-            waits for the disk. If the step does not go to disk, the save waits for the most durable
-            tier that the step does go to.
+        options: The arguments of `tierkeep.Checkpointer`, and `level`. They are passed to this
+            module's `StorageConfig`. `level` is the tier that a save waits for: `"ram"`, `"peer"`
+            (another node's RAM), `"disk"` or `"object"` (the bucket). By default, a save waits for
+            the disk. If the step is not written to disk, for example because `disk_every` skips it,
+            the save waits for the most durable tier that does get the step.
     """
     config = config or CheckpointManager.Config()
     storage = StorageConfig(**options)

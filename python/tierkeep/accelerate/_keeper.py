@@ -48,26 +48,28 @@ class Keeper:
 
     To resume at the right position in the data, create the `Accelerator` with
     `DataLoaderConfiguration(use_stateful_dataloader=True, use_seedable_sampler=True)`. These
-    settings give you torchdata's stateful loaders, and a seed for their shuffling. With other
-    loaders, tierkeep restores only the epoch, so you must skip the batches that were already
-    trained with `accelerator.skip_first_batches`. The random numbers after a resume then differ
-    from those of an uninterrupted run.
+    settings give you torchdata's stateful loaders, and a seed for their shuffling.
+
+    Without stateful loaders, tierkeep restores only which epoch the job was in. You must then call
+    `accelerator.skip_first_batches` to skip the batches of that epoch that were already trained.
+    Even so, the random numbers after the resume differ from those of an uninterrupted job.
 
     If all ranks have the same model (DistributedDataParallel), only the first rank saves it, as
     Accelerate itself does. If the model is sharded (FSDP2, ZeRO, tensor parallelism), every rank
     saves its own part.
 
-    With `capture="overlap"`, the state is copied in the background, and the prepared optimizers
-    wait for that copy before they step. Your script may also write to the parameters itself, for
-    example to evaluate an average of the weights, or to load the best weights at the end. Before
-    such a write, call `keeper.ckpt.fence()`, which waits for the copy.
+    With `capture="overlap"`, a save copies the state in the background, and the parameters must not
+    change until the copy is done. The prepared optimizers wait for the copy by themselves before
+    they step. If your script also writes to the parameters, for example to evaluate averaged
+    weights or to load the best weights at the end, call `keeper.ckpt.fence()` first to wait for the
+    copy. Here `keeper` is your `Keeper`.
 
     Args:
         accelerator: Your `Accelerator`. Call its `prepare` and `register_for_checkpointing` before
             the first restore or save.
-        destination, every, options: These are passed to `tierkeep.Checkpointer`, and the resulting
-            object is available as `keeper.ckpt`. If the accelerator's project configuration has a
-            `total_limit`, that is the default for `keep_last`.
+        destination, every, options: These are passed to `tierkeep.Checkpointer`, and that
+            `Checkpointer` is available as `keeper.ckpt`. If the accelerator's project configuration
+            sets `total_limit`, tierkeep uses that number as the default for `keep_last`.
         trainable_only: If True, frozen parameters are left out of the checkpoints, as described for
             `tierkeep.torch.training_state`.
 
@@ -159,8 +161,8 @@ class Keeper:
     def step(
         self, step: int, *, metrics: Mapping[str, float] | None = None, tags: Iterable[str] = ()
     ) -> Save | None:
-        """Saves if a save is due at `step`, according to `every`. Otherwise it returns None at
-        once.
+        """Saves a checkpoint if one is due at `step`, according to the interval `every`. If none is
+        due, the method returns None at once.
 
         tierkeep does not save gradients. So with gradient accumulation, call this method only after
         the optimizer has stepped, which is when `accelerator.sync_gradients` is true.
@@ -188,8 +190,9 @@ class Keeper:
         return self.ckpt.stop_requested()
 
     def close(self) -> None:
-        """Waits until the newest checkpoint is on disk and in the bucket, if the run has these
-        tiers, and then releases the run. See `Checkpointer.close` for the details.
+        """Waits until the newest checkpoint is on disk and in the bucket, or in whichever of the
+        two the run has. It then releases the run, so that another job can use it. See
+        `Checkpointer.close` for the details.
         """
         self.ckpt.close()
 

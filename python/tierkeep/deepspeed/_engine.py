@@ -47,14 +47,15 @@ def attach(
         engine: The engine that `deepspeed.initialize` has returned.
         destination: The run's directory or bucket URL, as for `tierkeep.Checkpointer`. It may be
             the same directory that you pass to `save_checkpoint`.
-        own: Per-rank state that DeepSpeed does not save. See `CheckpointEngine`.
+        own: State that differs between ranks and that DeepSpeed does not save, such as RNG states.
+            See `CheckpointEngine`.
         options: Other keyword arguments are passed to `CheckpointEngine`.
 
     Raises:
-        InvalidError: The DeepSpeed config has a setting that does not work with tierkeep. One is a
-            `writer` in its `checkpoint` section, which selects another way to write checkpoints.
-            The other is offloading the optimizer's state to NVMe, because DeepSpeed copies those
-            files without going through its checkpoint engine.
+        InvalidError: The DeepSpeed config has one of two settings that do not work with tierkeep.
+            The first is a `writer` in the section `checkpoint`, which selects another way to write
+            checkpoints. The second is offloading the optimizer's state to NVMe, because DeepSpeed
+            copies the offloaded files itself, and tierkeep never gets them.
     """
     check_engine(engine)
     before = engine.checkpoint_engine
@@ -86,15 +87,17 @@ def resume(
     """Loads the newest complete checkpoint with `engine.load_checkpoint`, and then restores the
     per-rank state that you passed to `attach` as `own`. Call it on all ranks.
 
-    This function works even if the node has lost DeepSpeed's checkpoint directory, and it does not
-    rely on the file `latest`, in which DeepSpeed records its newest tag. One rank on each node
-    recreates the files that DeepSpeed looks for, while the other ranks wait at a barrier.
+    DeepSpeed normally finds its newest checkpoint through files in `load_dir`, such as `latest`.
+    This function asks tierkeep instead, so it works even if the node has lost that directory. One
+    rank on each node recreates the files that DeepSpeed looks for, while the other ranks wait at a
+    barrier.
 
     The job may have more or fewer ranks than the job that saved the checkpoint. tierkeep then
-    reshards ZeRO's partitions, at any ZeRO stage. The per-rank state that you passed to `attach` as
-    `own` does not exist for an added rank, so that rank gets the state of the last rank in the
-    checkpoint. Any `tierkeep.Rng` and data loaders in that state are adapted to the new rank, as
-    `Checkpointer.restore` adapts them.
+    reshards ZeRO's partitions, at any ZeRO stage.
+
+    If the job has more ranks, the checkpoint has no `own` state for the added ones. Each added rank
+    therefore gets the `own` state of the last rank in the checkpoint. Any `tierkeep.Rng` and data
+    loaders in that state are adapted to the new rank, in the same way as by `Checkpointer.restore`.
 
     Args:
         engine: An engine that you have passed to `attach`.
@@ -113,8 +116,9 @@ def resume(
     Raises (each of these leaves the engine unchanged):
         CheckpointNotFoundError: No complete checkpoint has this tag.
         InvalidError: The number of ranks has changed, and the state cannot be resharded. This is
-            the case if the model has mixture-of-experts layers, or if the optimizer's state is not
-            element-wise. 8-bit optimizers are an example of the latter.
+            the case if the model has mixture-of-experts layers. It is also the case if the
+            optimizer's state does not have one value for each element of a parameter, as with 8-bit
+            optimizers.
         UnavailableError: A tier that may have a newer checkpoint does not answer.
     """
     ours = engine.checkpoint_engine
@@ -134,29 +138,33 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
     """The object through which a DeepSpeed engine saves to a tierkeep run, and loads from it.
     `attach` creates one and installs it in your engine.
 
-    `save_checkpoint` returns after the shards of all ranks have reached the tier `level`. DeepSpeed
-    writes its file `latest` only after that, so this file always names a complete checkpoint. If
-    the save fails, all ranks raise an error. Each step has one checkpoint with one tag, and
-    tierkeep never overwrites it.
+    `save_checkpoint` returns once the data of all ranks has reached the tier that `level` names,
+    which is RAM by default. DeepSpeed updates its file `latest` only after that, so this file
+    always names a complete checkpoint. If the save fails, all ranks raise an error.
+
+    tierkeep never overwrites a checkpoint, so each step can have only one tag. Saving the same step
+    again under another tag is an error.
 
     When DeepSpeed loads a checkpoint, tierkeep finds the requested data, no matter which rank saved
-    it. It reads the data into newly allocated CPU memory and verifies every byte, and DeepSpeed
-    then copies it from there. tierkeep unpickles only the types that you list in `allow_pickle`.
+    it. tierkeep reads the data into newly allocated CPU memory and verifies every byte. DeepSpeed
+    then copies the data from there into the model and the optimizer. tierkeep unpickles only the
+    types that you list in the option `allow_pickle`.
 
     Args:
         destination: The run's directory or bucket URL, as for `tierkeep.Checkpointer`.
         own: State that differs between ranks and that DeepSpeed does not save, such as RNG states,
-            the position in the data, and BatchNorm's running statistics. Pass a tree, as for
-            `Checkpointer.save`. Buffers and `client_state` are no substitute: except with ZeRO 3,
-            DeepSpeed saves them only from the first data-parallel rank.
+            the position in the data, and BatchNorm's running statistics. Pass it in the same form
+            as the state of `Checkpointer.save`, for example as a dict. Do not rely on module
+            buffers or `client_state` for such values: unless you use ZeRO 3, DeepSpeed saves only
+            those of the first data-parallel rank.
         step: A function that returns the number of completed training steps. By default, tierkeep
             takes the step from the number in the tag.
         level: The tier that a save waits for: `"ram"`, `"peer"` (another node's RAM), `"disk"` or
             `"object"` (the bucket).
         timeout_s: The longest time that a save waits for that tier, in seconds.
         options: Other keyword arguments are passed to `tierkeep.Checkpointer`. If you use
-            `keep_best`, its `metric` is a key of the `client_state` that you pass to
-            `save_checkpoint`.
+            `keep_best`, put the metric's value into the `client_state` that you pass to
+            `save_checkpoint`, and set `metric` to its key.
 
     Raises:
         InvalidError: You have passed `busy="skip"`. No save may be skipped, because DeepSpeed's

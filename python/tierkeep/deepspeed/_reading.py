@@ -106,8 +106,9 @@ def export(
 ) -> str:
     """Writes a checkpoint into `directory`, as the torch files that DeepSpeed itself would write.
 
-    You can pass the result to DeepSpeed's scripts `zero_to_fp32.py` and `ds_to_universal.py`. The
-    export takes no lock on the run, and needs enough memory to hold one of these files at a time.
+    You can pass the exported directory to DeepSpeed's scripts `zero_to_fp32.py` and
+    `ds_to_universal.py`. The export takes no lock on the run, so a job can keep training meanwhile.
+    The export loads one torch file at a time, so it needs enough memory for the largest one.
 
     Args:
         destination: The directory or bucket URL of the run to read from.

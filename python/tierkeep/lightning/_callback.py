@@ -49,48 +49,60 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     the same weights as an uninterrupted one, bit for bit, even if it resumes in the middle of an
     epoch.
 
-    Each rank copies its own tensors once, and nothing is gathered between ranks. This holds both
-    for DDPStrategy and for ModelParallelStrategy (FSDP2, tensor parallelism). Under DDP, each node
-    stores only one copy of the tensors that are identical on all ranks.
+    At a save, each rank copies its own tensors to RAM, and no tensors are gathered between ranks.
+    This is true both for DDPStrategy and for ModelParallelStrategy (FSDP2, tensor parallelism).
+    Under DDP, the tensors that are identical on all ranks are stored only once on each node.
 
     The callback works alongside Lightning's `ModelCheckpoint`. If you do not want Lightning's own
     checkpoints, pass `enable_checkpointing=False` to the `Trainer`.
 
-    The step of a checkpoint is `trainer.global_step`. If that counter jumps over a step at which a
-    save is due, the next step is saved instead. A save happens either between two epochs or between
-    two batches, after the hooks, schedulers and validation of the earlier batch have run. A resume
-    therefore neither repeats nor skips anything.
+    The step of a checkpoint is `trainer.global_step`. That counter can grow by more than 1 in a
+    batch, for example with several optimizers. If it jumps over a step at which a save is due, the
+    callback saves the step that the counter has reached instead.
+
+    The callback saves only between two batches or two epochs, after the hooks, schedulers and
+    validation of the earlier batch have run. A resume therefore neither repeats nor skips any of
+    these.
 
     If you pass `keep_best`, the callback saves after each validation, together with the metric that
-    the validation has logged. Even without `keep_best`, tierkeep keeps a checkpoint of the best and
-    the newest model of each `ModelCheckpoint`, so that it can write their `.ckpt` files again if
-    they are lost.
+    the validation has logged.
 
-    Once the run has a checkpoint, the argument `ckpt_path` of `fit` is ignored. If you start a
-    finished job again, it does not train. A job counts as finished if it has reached `max_steps` or
-    `max_epochs`, if `EarlyStopping` has stopped it, or if the callback or module that stopped it
-    has set `self.tierkeep_finished = True`. After any other stop, the next start continues
-    training.
+    tierkeep also protects the best and the newest `.ckpt` file of each `ModelCheckpoint`, even
+    without `keep_best`. It keeps its own checkpoints of those steps, and writes the files again
+    from these checkpoints if the files are lost.
+
+    Once the run has a checkpoint, `fit` resumes from that checkpoint, and ignores its argument
+    `ckpt_path`.
+
+    If you start a finished job again, it does not train. A job is finished if it has reached
+    `max_steps` or `max_epochs`, or if `EarlyStopping` has stopped it. After any other stop, the
+    next start continues training. If your own callback or module stops training for good, let it
+    set `self.tierkeep_finished = True` to mark the job as finished.
 
     A resume respects the module's `strict_loading`, and the changes that your `on_load_checkpoint`
     hook makes to the checkpoint. However, tierkeep compares the tensors' names and shapes before
     that hook runs, so the hook cannot fix a mismatch. If names or shapes have changed, pass
     `rename` or `exclude` to this callback.
 
-    If your data is a stream, or uses a sampler of your own, it resumes within an epoch only if you
-    load it with torchdata's `StatefulDataLoader`. If a loader has no length, Lightning fetches one
-    batch in advance, so a resume skips that batch and logs a warning. Gradients and the RNG state
-    of data loader workers are not saved.
+    If your data is a stream, or uses a sampler of your own, a resume starts the epoch's data again
+    at its first row. To continue at the right position, load the data with torchdata's
+    `StatefulDataLoader`. If that loader has no length, Lightning reads one batch ahead, so a resume
+    skips one batch and logs a warning.
+
+    Gradients are not saved, and neither is the RNG state of the data loader's worker processes.
+
+    If you pass `stop_on_sigterm=True`, SIGTERM makes all ranks save the same step and stop, and
+    `fit` returns. tierkeep then exits with the code 143 before the script can write the partly
+    trained model. To handle the stop in your script instead, read the property `stopped` after
+    `fit`.
 
     Args:
         destination: The run's directory or bucket URL, as for `tierkeep.Checkpointer`.
         every: The number of optimizer steps between two saves, or `"auto"` to let tierkeep choose.
-        stop_on_sigterm: If True, SIGTERM makes all ranks save the same step and stop, and `fit`
-            returns. tierkeep then keeps the script from writing the partly trained model, and exits
-            with the code 143, unless the script reads the property `stopped`. If False, SIGTERM
-            makes the process exit with 143 at once, without a last save. tierkeep does not handle
-            the signal on which Lightning requeues a Slurm job, unless you name that signal in
-            `stop_signals`.
+        stop_on_sigterm: If True, the job saves and stops after SIGTERM, as described above. If
+            False, SIGTERM makes the process exit with 143 at once, without a last save. The signal
+            on which Lightning requeues a Slurm job is left to Lightning. To save and stop on that
+            signal too, pass True and name the signal in the option `stop_signals`.
         trainable_only: If True, frozen parameters are left out of the checkpoints, as described for
             `tierkeep.torch.training_state`.
         options: The keyword arguments `strict`, `exclude`, `rename`, `cast`, `grow`, `step`,
@@ -158,9 +170,10 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     def stopped(self) -> bool:
         """Whether a signal such as SIGTERM has ended `fit` early.
 
-        After such a stop, tierkeep normally keeps the script from writing the partly trained model,
-        and exits with the code 143. If your script reads this property after `fit`, tierkeep does
-        neither, and leaves both decisions to the script.
+        `fit` returns normally after such a stop, so the script could mistake the partly trained
+        model for the final one. tierkeep therefore exits with the code 143 as soon as the script
+        tries to write the model, or else when the script ends. If your script reads this property
+        after `fit`, tierkeep does not intervene, and the script must handle the stop itself.
         """
         unfinished.acknowledge()
         return self._stopped

@@ -26,48 +26,52 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
         trainer = Trainer(plugins=[tierkeep.lightning.CheckpointIO()], ...)
         trainer.fit(model, ckpt_path="last")
 
-    Each checkpoint is copied to RAM, with checksums and without pickle, and from there to the other
-    tiers. At the path that Lightning has chosen, tierkeep writes only a small pointer file, which
-    names the run and the step. Because a file exists at that path, versioned names (`-v1`),
-    `save_last="link"`, `ckpt_path="last"`, `ckpt_path="best"` and `save_top_k` work as usual. You
-    can also still load checkpoints that `torch.save` wrote.
+    Each checkpoint is copied to RAM, with checksums and without pickle, and from there to the run's
+    other tiers, such as the disk. The `.ckpt` file that Lightning asks for is only a small pointer
+    file, which names the run and the step. Because that file exists, versioned names (`-v1`),
+    `save_last="link"`, `ckpt_path="last"`, `ckpt_path="best"` and `save_top_k` work as usual. The
+    plugin can also load ordinary `.ckpt` files that `torch.save` has written.
 
-    Each `.ckpt` file that this plugin writes is only a pointer to a checkpoint in tierkeep. While
-    the file exists, that checkpoint is pinned, which protects it from deletion. When Lightning
-    removes or overwrites the file, the checkpoint is unpinned, and stays only if it is one of the
-    newest `keep_last`, which is 1 by default here. If you delete a `.ckpt` file by hand, also unpin
-    its checkpoint with `tierkeep pin RUN STEP --remove`.
+    While a pointer file exists, its checkpoint is pinned, which protects the checkpoint from
+    deletion. When Lightning removes or overwrites the file, the plugin removes the pin. The
+    checkpoint is then deleted, unless it is among the `keep_last` newest ones (1 by default with
+    this plugin). If you delete a `.ckpt` file by hand, the pin stays, so remove it with
+    `tierkeep pin RUN STEP --remove`.
 
-    The plugin records each change to a pin in the file `tierkeep.pins` beside the run while the
-    change is pending. If the process is killed before it has finished, the next process completes
-    the change at its first save.
+    A process may be killed after it has changed a pointer file, but before it has updated the pins.
+    While such an update is under way, the plugin therefore notes it in a file that is named after
+    the run, `tierkeep.pins` by default. The next process finds that note at its first save, and
+    completes the update.
 
-    tierkeep normally numbers a checkpoint with Lightning's `global_step`. It never overwrites a
-    checkpoint, however, so it uses the next free number if that step has been saved before. This
-    happens when Lightning also writes `last.ckpt` for the same step, or when training has gone back
-    to an earlier step.
+    A checkpoint's step number in tierkeep is normally Lightning's `global_step`. If the run already
+    has that step or a later one, the checkpoint gets the number after the run's newest step
+    instead, because tierkeep never overwrites a checkpoint. This happens when Lightning also writes
+    `last.ckpt` for the same step, or when training has gone back to an earlier step.
 
-    This plugin never skips a save. If you pass `busy="skip"`, it warns that the setting has no
-    effect.
+    The `Checkpointer` option `busy="skip"` has no effect here, because this plugin never skips a
+    save. If you pass that option, you get a warning.
 
     Only rank 0 saves, so use this plugin under DDP or on a single device. FSDPStrategy,
-    ModelParallelStrategy and DeepSpeedStrategy do not call it. For ModelParallelStrategy, use
-    `tierkeep.lightning.CheckpointCallback` instead. `LightningModule.load_from_checkpoint` cannot
-    read pointer files, so use `tierkeep.lightning.load_from_checkpoint` in its place.
+    ModelParallelStrategy and DeepSpeedStrategy write their checkpoints without calling the plugin.
+    For ModelParallelStrategy, use `tierkeep.lightning.CheckpointCallback` instead.
+
+    `LightningModule.load_from_checkpoint` cannot read pointer files, so use
+    `tierkeep.lightning.load_from_checkpoint` in its place.
 
     Args:
         destination: The run's directory or bucket URL. By default, the run is a folder named
             `tierkeep` in the directory that Lightning saves the checkpoint to.
         level: The tier that a save waits for: `"ram"`, `"peer"` (another node's RAM), `"disk"` or
-            `"object"` (the bucket). By default, a save waits for the disk. If the step does not go
-            to disk, the save waits for the most durable tier that the step does go to. With
-            `"ram"`, a save returns right after the copy to RAM, so the loss of a node may leave a
-            pointer file whose checkpoint is gone.
+            `"object"` (the bucket). By default, a save waits for the disk. If the step is not
+            written to disk, for example because `disk_every` skips it, the save waits for the most
+            durable tier that does get the step. With `"ram"`, a save returns right after the copy
+            to RAM. If the node fails before the checkpoint is copied elsewhere, the pointer file
+            names a checkpoint that is gone.
         timeout_s: The longest time that a save waits for that tier, in seconds.
-        options: Other keyword arguments are passed to `tierkeep.Checkpointer`. One of them is
-            `allow_pickle`, which matters if a value can only be stored by pickling it. If such a
-            value is a hyperparameter whose type is not in `allow_pickle`, tierkeep leaves it out
-            and logs that. Anywhere else in the checkpoint, an unlisted type is an error.
+        options: Other keyword arguments are passed to `tierkeep.Checkpointer`. If Lightning's
+            checkpoint contains a value that can only be stored by pickling, list its type in the
+            option `allow_pickle`. Otherwise the save fails, unless the value is a hyperparameter,
+            which tierkeep leaves out with a message in the log.
     """
 
     def __init__(

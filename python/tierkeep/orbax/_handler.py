@@ -20,35 +20,41 @@ class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
         ocp.CheckpointManager("/ckpt/gpt", item_handlers=tierkeep.orbax.Handler(level="ram"))
 
     You need to create a handler only if you want to change its settings. Otherwise, `Save` and
-    `Restore` use one with the default settings. If the manager saves several named items, each item
-    has its own run.
+    `Restore` use a handler with the default settings. If the manager saves several named items,
+    each item is stored in a separate tierkeep run.
 
     The manager's `save` returns once the arrays have been copied to RAM, and the rest happens in
-    the background. With `capture="overlap"`, it returns at once, without waiting for that copy.
-    This is safe because JAX arrays are immutable, and a donated array keeps its memory until it has
-    been copied.
+    the background. With the option `capture="overlap"`, `save` does not even wait for the copy to
+    RAM. The arrays cannot change during that copy, because JAX arrays are immutable, and an array
+    that you donate keeps its memory until it has been copied.
 
     Saving through Orbax adds two waits that you would not have with a `tierkeep.Checkpointer`.
-    Orbax synchronizes the processes with barriers, and it does not start a save until it has marked
-    the previous one as finished (committed it).
+    First, Orbax synchronizes the processes with barriers. Second, Orbax does not start a save until
+    it has committed the previous one, which means that it has marked that step as finished.
 
-    This handler never skips a save. If you pass `busy="skip"`, it warns that the setting has no
-    effect.
+    Orbax commits a step once the step has reached the tier that `level` names. By default, Orbax
+    waits for the most durable tier that gets the step. For a run in a bucket with
+    `object_every=100`, for example, only every 100th step waits for its upload.
+
+    Orbax resumes from its newest committed step. If that step was stored only on a machine that has
+    since been lost, `restore` raises an error.
+
+    The `Checkpointer` option `busy="skip"` has no effect here, because this handler never skips a
+    save. If you pass that option, you get a warning.
 
     Args:
         run: The directory or bucket URL where the arrays are stored. The default is
             `<directory of the manager>/tierkeep/<item>`.
-        level: The tier that a step must reach before Orbax commits it: `"ram"`, `"peer"` (another
-            node's RAM), `"disk"` or `"object"` (the bucket). By default, this is the most durable
-            tier that the step goes to according to `disk_every` and `object_every`. If you set a
-            level, every step goes to that tier, and these two settings apply only to the more
-            durable tiers. If a committed step was stored only on a machine that is then lost,
-            `restore` raises an error.
+        level: The tier that every step must reach before Orbax commits it: `"ram"`, `"peer"`
+            (another node's RAM), `"disk"` or `"object"` (the bucket). A level overrides
+            `disk_every` and `object_every` up to that tier. With `"disk"`, for example, every step
+            is written to disk, and `object_every` still decides which steps are uploaded.
         timeout_s: The longest time that a save waits for that tier, in seconds.
         multiprocessing_options: Pass the same options that you give the manager. If they set
-            `active_processes`, also pass `ranks=`.
-        options: Other keyword arguments are passed to `tierkeep.Checkpointer`. The checkpoints that
-            `keep_last` keeps are in addition to those that Orbax keeps.
+            `active_processes`, also pass the option `ranks=`, which lists the processes that save.
+        options: Other keyword arguments are passed to `tierkeep.Checkpointer`. `keep_last` does not
+            limit the steps that Orbax keeps: tierkeep keeps those, and also the `keep_last` newest
+            ones.
     """
 
     __module__ = "tierkeep.orbax"  # Part of the name by which Orbax finds it again.
@@ -138,15 +144,19 @@ class Restore(ocp.args.CheckpointArgs):  # type: ignore[misc]
     """The argument that makes an Orbax manager restore a tree from a tierkeep run, as in
     `manager.restore(step, args=tierkeep.orbax.Restore(abstract_state))`.
 
+    tierkeep never casts or truncates an array. If any name, shape or dtype in `item` differs from
+    the checkpoint, the restore raises one error that lists every difference.
+
+    If you omit `item`, you get the tree as it was saved, with dicts in place of classes that
+    tierkeep does not know. If the job has the same devices as the job that saved, the arrays get
+    their saved sharding. Otherwise they are restored unsharded, on the first device of each
+    process.
+
     Attributes:
         item: A tree with the same structure as the saved one. Its leaves are arrays or
             `jax.ShapeDtypeStruct`s, and give the sharding of each restored array. If a leaf has no
             sharding, its array goes to the first device of the process. If a leaf is
-            `ocp.PLACEHOLDER`, nothing is read for it. tierkeep never casts or truncates: if any
-            name, shape or dtype differs, it raises one error that lists every difference. If you
-            omit `item`, you get the tree as it was saved, with dicts in place of classes that
-            tierkeep does not know. The arrays then get their saved sharding if the job has the same
-            devices. Otherwise they are restored unsharded, on the first device of each process.
+            `ocp.PLACEHOLDER`, nothing is read for it.
         partial_restore: If True, skip the names that are in the checkpoint but not in `item`.
         restore_args: A tree of Orbax's `ArrayRestoreArgs`. tierkeep uses only their shardings.
     """

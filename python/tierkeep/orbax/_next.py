@@ -28,8 +28,9 @@ class PyTreeHandler:
 
         with tierkeep.orbax.context(Quick): ...
 
-    Each path that you save to must end in the step number. The run stays open until the process
-    ends, or until you call `tierkeep.orbax.close_all()`.
+    Each path that you save to must end in the step number, as in `/ckpt/gpt/100`. After a save, the
+    process keeps the run open for further saves until the process ends, or until you call
+    `tierkeep.orbax.close_all()`.
     """
 
     __module__ = "tierkeep.orbax"  # Part of the name by which Orbax finds it again.

@@ -40,18 +40,20 @@ class StorageReader(_StorageReader):
         reader = tierkeep.torch.StorageReader("/ckpt/gpt/step-100")
         dcp.load(state_dict, storage_reader=reader)
 
-    The reader fetches only the chunks that the job needs, from the nearest tier, and verifies their
-    checksums. It takes no lock and writes nothing. Shards that are stored on other nodes are read
-    through agents, which are tierkeep's background processes. If no agents are installed and all
-    ranks take part in the load, the job starts agents of its own.
+    The reader fetches only the chunks that the job needs, from the nearest tier that has them, and
+    verifies their checksums. It takes no lock on the run, and writes nothing.
+
+    To read data that is stored on other nodes, the reader needs agents, which are tierkeep's
+    background processes. If no agents are installed, the job starts its own, provided that all
+    ranks take part in the load.
 
     Args:
         path: The checkpoint to read, as in `<run>/step-100`. If you pass only the run, the reader
             loads its newest complete checkpoint.
         ram_dir, storage_options: These mean the same as in `tierkeep.load`.
         allow_pickle: The types that tierkeep may unpickle if a `Checkpointer` saved the run. Write
-            each type as `"module:Name"`. This list does not limit DCP's planners, which unpickle
-            the values that they have saved themselves.
+            each type as `"module:Name"`. The list does not apply to values that were saved through
+            DCP, because DCP unpickles those itself.
         threads: The number of threads that copy the data. By default, it depends on the size of the
             data and on the number of cores.
 

@@ -38,24 +38,28 @@ def training_state(
     state is stored by parameter name (see `OptimizerState`), so you can restore it with another
     device mesh, number of ranks or pipeline split.
 
-    A run can move between this state and a plain dict with the keys `model` and `optimizer`, in
-    both directions. The restore needs no further arguments for that.
+    You can switch an existing run between this function's result and a plain state such as
+    `{"model": model, "optimizer": optimizer}`. A checkpoint of either form restores into the other,
+    and you need no further arguments for that.
+
+    With `trainable_only=True`, the checkpoints lack the frozen parameters, so your script must load
+    those itself at every start, before it calls this function. A restore checks by a hash that they
+    are the same as when the checkpoint was saved. If the frozen parameters are sharded, call this
+    function on all ranks.
 
     Args:
-        model: The module to save. If it is wrapped by DDP or `torch.compile`, the state contains
-            the inner module. Under DDP, still pass the wrapper, because each node can then store
-            the tensors that are identical on all ranks only once. With pipeline parallelism, pass
-            the list of this rank's model parts. Their entries are merged under the names that they
-            have in their parts, so each layer needs a name that no other stage uses.
+        model: The module to save. If it is wrapped by DDP or `torch.compile`, tierkeep saves the
+            inner module. Under DDP, pass the wrapper anyway: it shows tierkeep which tensors are
+            identical on all ranks, so that each node stores them only once. With pipeline
+            parallelism, pass the list of this rank's model parts. tierkeep merges the parts without
+            adding a prefix to their names, so each layer needs a name that no other stage uses.
         optimizer: The optimizer of this model, or several of them, such as one for each part.
         scheduler, loader: The learning rate scheduler and the data loader. Each can be any object
             that has `state_dict` and `load_state_dict`. torchdata's `StatefulDataLoader` is such an
             object, so its position in the data is restored too.
         trainable_only: If True, the parameters that are frozen at the time of this call, such as
-            the base model under LoRA, are left out of the checkpoints for as long as they stay
-            unchanged. Your script must then load them itself at every start, before this call. A
-            restore compares their hash with the saved one. If they are sharded, call this function
-            on all ranks.
+            the base model under LoRA, are left out of the checkpoints (see above). If such a
+            parameter changes later, it is saved from then on.
         more: Other keyword arguments become further entries of the state, such as `scaler=`,
             `ema=`, or plain values.
 

@@ -70,8 +70,8 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
 
     Each rank copies its part of the state dict to RAM once, with checksums. From there the data
     goes to disk, to other nodes and to the bucket, as with any save in tierkeep. The checkpoint is
-    complete when all ranks have stored their parts. `dcp.save` returns after the checkpoint has
-    reached the tier `level`.
+    complete when all ranks have stored their parts. `dcp.save` returns once the checkpoint has
+    reached the tier that `level` names, which is normally the disk.
 
     The positional arguments are those of DCP's `FileSystemWriter`, in the same order. Three of them
     concern only that writer's files, and have no effect here: `single_file_per_rank`,
@@ -79,26 +79,30 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
 
     Args:
         path: The run's directory or bucket URL, followed by a name with the step number, as in
-            `<run>/step-100`. Names such as `checkpoint-100`, `epoch_3` and `100` work too. Such a
-            name is always taken for a step, so it cannot be the name of a run. If the path does not
-            end in a step, it names the run itself, and each save becomes that run's next step.
+            `<run>/step-100`. Names such as `checkpoint-100`, `epoch_3` and `100` work too. tierkeep
+            always reads such a name as a step, so do not give one to the run's own directory. You
+            can also pass only the run, without a step. Each save then gets the number after the
+            run's newest step.
         sync_files: If False, and you pass no `level`, `dcp.save` returns as soon as the checkpoint
             is in RAM.
         thread_count: The number of threads that copy the data. If it is 1, which is PyTorch's
             default, tierkeep chooses the number itself.
         cache_staged_state_dict: This applies to `async_save`, and means the same as in
             `FileSystemWriter`.
-        overwrite: What happens if you save a step that already exists. If False, that is an error.
-            If True, the new checkpoint replaces the existing one, and the run no longer resumes
-            from any checkpoint of a later step either. However, once a process has saved a step, it
-            cannot overwrite an earlier one.
+        overwrite: Whether you may save a step that the run already has. If False, that is an error.
+            If True, the new checkpoint replaces the existing one, and any checkpoints of later
+            steps are abandoned, so the run no longer resumes from them. Within one process, the
+            steps cannot go backwards: after it has saved step 200, saving step 100 is an error even
+            with True.
         level: The tier that a save waits for: `"ram"`, `"peer"` (another node's RAM), `"disk"` or
-            `"object"` (the bucket). By default, a save waits for the disk. If the step does not go
-            to disk, the save waits for the most durable tier that the step does go to.
+            `"object"` (the bucket). By default, a save waits for the disk. If the step is not
+            written to disk, for example because `disk_every` skips it, the save waits for the most
+            durable tier that does get the step.
         timeout_s: The longest time that a save waits for that tier, in seconds.
         pin: If True, pin this step, so that rules such as `keep_last` never delete it.
         options: Other keyword arguments are passed to `tierkeep.Checkpointer`. With `fresh=True`,
-            the first save of this process abandons the run's existing checkpoints.
+            the run starts over at this process's first save, and no longer resumes from its earlier
+            checkpoints.
 
     Raises:
         InvalidError: You have passed `_extensions`. tierkeep does not support DCP's extensions,

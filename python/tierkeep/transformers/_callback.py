@@ -73,43 +73,51 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     """Saves the Trainer's full training state at the interval `every`. Training waits only while
     the state is copied to RAM.
 
-    The saved state consists of the model, the optimizer, the scheduler, the gradient scaler, each
-    rank's random number generators, the `TrainerState` with the state of stateful callbacks, the
-    seed that determines the order of the data, and the running sums, such as the loss, that the
-    Trainer has not logged yet. If all ranks have the same model (DistributedDataParallel), only the
-    first rank saves it, as the Trainer itself does. If the model is sharded (FSDP2, DeepSpeed),
-    every rank saves its own part.
+    The saved state consists of the model, the optimizer, the scheduler, the gradient scaler, and
+    each rank's random number generators. It also has the `TrainerState` with the state of stateful
+    callbacks, the seed that determines the order of the data, and the running sums that the Trainer
+    has not logged yet, such as the loss.
 
-    If a subclass of the Trainer adds files to its checkpoints, tierkeep saves these files too. To
-    get them, it has the Trainer write one of its own checkpoints at each save, and training waits
-    for that as well.
+    If all ranks have the same model (DistributedDataParallel), only the first rank saves it, as the
+    Trainer itself does. If the model is sharded (FSDP2, DeepSpeed), every rank saves its own part.
+
+    Some subclasses of the Trainer add files to the Trainer's checkpoints, and tierkeep saves these
+    files too. To get them, tierkeep has the Trainer write a checkpoint in the Trainer's own format
+    at each save. With such a subclass, training therefore also waits for that write.
 
     After SIGTERM, all ranks save the same step and stop within seconds, regardless of `every`, and
-    `train` returns. The model is only partly trained at that point, so tierkeep keeps the script
-    from writing it, and exits with the code 143. To handle the stop yourself instead, read the
-    property `stopped` after `train`. If the script calls `train` again with the same callback, the
-    earlier signal no longer counts, and only a new one stops the training.
+    `train` returns. The model is only partly trained at that point, so tierkeep exits with the code
+    143 before the script can write it as the final model. To handle the stop in your script
+    instead, read the property `stopped` after `train`.
 
-    If you start a finished job again, it does not train. A job counts as finished if it has reached
-    its limit of steps or epochs, if `EarlyStoppingCallback` has stopped it, or if the callback that
-    stopped it has set `self.tierkeep_finished = True`. After any other stop, the next start
-    continues training.
+    If the script calls `train` again with the same callback after such a stop, training continues
+    until a new signal arrives.
 
-    With `keep_best`, each step that has an evaluation is saved with its metric. If you use the
-    Trainer's `load_best_model_at_end`, `keep_best` defaults to 1, and the best model is loaded from
-    the run if it is no longer in `output_dir`.
+    If you start a finished job again, it does not train. A job is finished if it has reached its
+    limit of steps or epochs, or if `EarlyStoppingCallback` has stopped it. After any other stop,
+    the next start continues training. If your own callback stops training for good, let it set
+    `self.tierkeep_finished = True` to mark the job as finished.
 
-    With `capture="overlap"`, the state is copied in the background, and the optimizer waits for
-    that copy before it steps. The Trainer also waits for it at the end of each epoch, because other
-    weights may be loaded afterwards, as `load_best_model_at_end` does. If one of your callbacks
-    writes to parameters in place between the beginning of a step and the optimizer's update, it
-    must call `keeper.ckpt.fence()` first.
+    If you pass `keep_best`, the callback saves after each evaluation, together with the
+    evaluation's metric. If you use the Trainer's `load_best_model_at_end`, `keep_best` defaults to
+    1. If the best model is missing from `output_dir` at the end of training, it is then loaded from
+    tierkeep's checkpoint.
+
+    With `capture="overlap"`, a save copies the state in the background, and the parameters must not
+    change until the copy is done. The optimizer therefore waits for the copy before it steps. The
+    Trainer also waits at the end of each epoch, because it may load other weights next, as it does
+    for `load_best_model_at_end`.
+
+    If you use `capture="overlap"`, and one of your own callbacks changes parameters in place
+    between the beginning of a step and the optimizer's update, that callback must first call
+    `keeper.ckpt.fence()` to wait for the copy.
 
     Args:
-        destination, every, options: These are passed to `tierkeep.Checkpointer`. The resulting
-            object is available as `keeper.ckpt`, from your call of `newest` until training ends.
-            With `fresh=True`, training starts over. If you also pass one of the Trainer's own
-            checkpoints as `resume_from_checkpoint`, it starts from that checkpoint.
+        destination, every, options: These are passed to `tierkeep.Checkpointer`. That
+            `Checkpointer` is available as `keeper.ckpt` from the time you call `keeper.newest`
+            until training ends. With `fresh=True`, training ignores the run's checkpoints and
+            starts over: at step 0, or from one of the Trainer's own checkpoints if you pass that as
+            `resume_from_checkpoint`.
         trainable_only: If True, frozen parameters are left out of the checkpoints, as described for
             `tierkeep.torch.training_state`. With PEFT, this means that the adapters are saved
             without the base model.
@@ -173,9 +181,10 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     def stopped(self) -> bool:
         """Whether a signal such as SIGTERM has ended the training early.
 
-        After such a stop, tierkeep normally keeps the script from writing the partly trained model,
-        and exits with the code 143. If your script reads this property after `train`, tierkeep does
-        neither, and leaves both decisions to the script.
+        `train` returns normally after such a stop, so the script could mistake the partly trained
+        model for the final one. tierkeep therefore exits with the code 143 as soon as the script
+        tries to write the model, or else when the script ends. If your script reads this property
+        after `train`, tierkeep does not intervene, and the script must handle the stop itself.
         """
         unfinished.acknowledge()
         return self._stopped
@@ -204,13 +213,15 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         `resume_from_checkpoint`. That is a path, or None if there is nothing to resume from. Call
         this method on all ranks, before `train`.
 
-        If the Trainer has written a complete checkpoint to `output_dir` that is newer than
-        tierkeep's newest, that one wins. It must come from the same training: it is ignored if
-        another run has written it, or if its logged losses differ from those of this run.
+        The Trainer may also have written checkpoints of its own to `output_dir`. If one of those is
+        complete and newer than tierkeep's newest checkpoint, this method chooses it. It ignores a
+        Trainer checkpoint that belongs to another experiment: one that another run has written, or
+        whose logged losses differ from those of this run.
 
-        The keyword arguments mean the same as in `Checkpointer.restore`, and apply only to
-        tierkeep's checkpoints. The exceptions are `rollback_to`, which also accepts a step that
-        only the Trainer has kept, and `apply_changes`, which also applies to such a step.
+        The keyword arguments mean the same as in `Checkpointer.restore`. Most of them apply only to
+        tierkeep's checkpoints. Two also apply to the Trainer's own: `rollback_to` can go back to a
+        step of which only the Trainer has a checkpoint, and `apply_changes` works for such a step
+        too.
 
         Raises:
             InvalidError: The Trainer uses FSDP1 or `auto_find_batch_size`. tierkeep supports
