@@ -115,40 +115,39 @@ class Checkpointer:
         disk_bytes_per_day_max, object_bytes_per_day_max: With `every="auto"`, these limit how much
             each rank writes per day to the disk and to the bucket. The default for both is 1 TB.
         every_minutes: Save at most once in this many minutes. By default, there is no such limit.
-            The saved steps are still multiples of `every`: at each multiple, the ranks communicate
-            to agree on whether it is time to save. To keep that communication rare, choose `every`
-            so that this many steps take at least a few seconds.
+            The saved steps are still multiples of `every`. At each multiple, the ranks communicate
+            to agree on whether it is time to save, so set `every` high enough that this happens at
+            most once in a few seconds.
         rank, world_size: The number of this process, and the number of processes in the job. By
             default, tierkeep takes them from torch.distributed or jax.distributed, if one of these
             is initialized. Otherwise it takes them from the launcher: torchrun, mpirun, srun,
             Kubeflow or an indexed Kubernetes Job. Without any of these, it assumes a single
             process.
         ranks: The ranks that save. By default, all ranks save. If they all have the same state, you
-            can pass `[0]` to store it only once. Pass the same list on all ranks. The other ranks
-            must still call `save` and `restore`, as described below this list.
+            can pass `[0]` to store it only once. Every rank must pass the same list, and must call
+            `save` and `restore` even if it is not listed. The text below the arguments explains
+            what these calls do on such a rank.
         replicated: Declares which CPU tensors are identical on several ranks, so that tierkeep
-            stores each of them only once. The possible values are described below this list. You do
-            not need this argument if the state contains a DDP model, or comes from
+            stores each of them only once. The possible values are listed below the arguments. You
+            do not need this argument if the state contains a DDP model, or comes from
             `tierkeep.torch.training_state`, because tierkeep then finds the identical tensors
             itself, on any device. Pass False to turn that detection off.
         job: A name for the job that stays the same across restarts. It keeps the job from resuming
-            another job's run that happens to have the same path. If you have named a job, resuming
-            its run under another name raises `InvalidError`. By default, tierkeep derives a name
-            from the scheduler or the launcher, if it can. Unlike a name that you set, a derived
-            name may usually change between restarts. The manual's page "Several nodes" explains
-            when it may not.
-        attempt_id: An ID of 32 hexadecimal digits, by which the ranks recognize that they belong to
-            the same start of the job (the API calls a start an attempt). The ID must be new at each
-            start, and the same on all ranks. By default, rank 0 creates an ID and sends it over the
-            process group. If there is no process group, the other ranks join the start that rank 0
-            has begun on their machine.
-        agent: The agent to use. An agent is a background process that manages the node's
-            checkpoints, and outlives the training process. Pass the path of an agent's socket,
-            `"job"` to make the job start agents of its own, or False to use no agent. By default,
-            tierkeep uses the agent that is installed on this node. If there is none, a job on
-            several nodes starts its own agents. A job that saves to a shared folder does not depend
-            on these agents, so it runs without them if memory is short or they cannot reach each
-            other.
+            another job's run that happens to have the same path. If a run was saved with `job="a"`,
+            resuming it with `job="b"` raises `InvalidError`. By default, tierkeep derives a name
+            from the scheduler or the launcher, and checks it less strictly, as the manual's page
+            "Several nodes" explains.
+        attempt_id: An ID by which the ranks recognize that they belong to the same start (attempt)
+            of the job. By default, rank 0 creates the ID and sends it over the process group.
+            Without a process group, the other ranks look on their own machine for the start that
+            rank 0 has begun. If you pass an ID, it must have 32 hexadecimal digits, be the same on
+            all ranks, and be new at each start.
+        agent: Which agent (tierkeep's background process on each node) the job uses. Pass the path
+            of an agent's socket, `"job"` to make the job start agents of its own, or False to use
+            no agent. By default, the job uses the agent that is installed on this node. If there is
+            none, a job on several nodes starts its own agents. For a job that saves to a shared
+            folder, these agents are optional: if the nodes lack the memory for agents or cannot
+            connect to each other, the job starts without agents.
         ram_dir: The directory for the checkpoints in RAM, which should be on a tmpfs. Several jobs
             may share it. The default is `/dev/shm/tierkeep-<uid>`. If the job uses an agent, the
             agent's settings determine the directory.
@@ -156,17 +155,18 @@ class Checkpointer:
             The default is a share of the free memory.
         replicas: How many other nodes keep a copy (a replica) of each rank's shard in their RAM. A
             checkpoint survives the loss of this many nodes at once. The maximum is 16. The default
-            is 1 if the nodes have agents that are connected to each other, and 0 otherwise. If a
-            job saves to a shared folder and starts its own agents, it has that default replica only
-            as long as the nodes have memory to spare.
+            is 1 if the nodes have agents that are connected to each other, and 0 otherwise. A job
+            that saves to a shared folder and starts its own agents drops its replicas when memory
+            runs short, unless you have set `replicas` yourself.
         redundancy: How a shard is protected against the loss of its node. With `"copies"`, the
-            default, other nodes keep full copies of it. With `"xor:8"`, the nodes form groups of 8,
-            and each group keeps the XOR of its shards (parity), from which one lost node's shards
-            can be rebuilt. A node then needs RAM for 2.3 times the size of its state, instead of 4
-            times.
-        slots: How many checkpoints this rank keeps in RAM. The rank's shard of each checkpoint
-            occupies one slot, which is a file that a later save reuses. With only one slot, a save
-            has to wait until the previous checkpoint is on disk.
+            default, other nodes keep full copies of the shard. With `"xor:8"`, the nodes form
+            groups of 8, and each group keeps the XOR of its shards (parity), from which one lost
+            node's shards can be rebuilt. Parity saves memory: a node needs RAM for 2.3 times the
+            size of its state, compared with 4 times for `"copies"`.
+        slots: How many checkpoints this rank keeps in RAM. A slot is a file in RAM that holds the
+            rank's shard of one checkpoint, until a later save reuses the file. The default is 2, or
+            3 for a run without a disk, and tierkeep may add slots if a tier is slow. With
+            `slots=1`, a save has to wait until the previous checkpoint is on disk.
         disk_every: A saved step is written to disk if it is a multiple of this number. The default
             is 1.
         disk_replicas: Whether each shard that is written to this node's disk is also copied to
@@ -175,12 +175,12 @@ class Checkpointer:
         keep_last, keep_every: Which checkpoints stay on disk. tierkeep keeps the newest `keep_last`
             checkpoints, which is 2 by default, and all steps that are multiples of `keep_every`. If
             the run has no disk, both arguments apply to the bucket.
-        keep_best, metric, mode: Keep the `keep_best` best checkpoints, in addition to the newest
-            ones. They are stored on disk and in the bucket, regardless of `disk_every` and
-            `object_every`. `metric` names the value to compare, which is a key of the `metrics`
-            that you pass to `save`. Set `mode` to `"min"` if small values are good, as for a loss,
-            or to `"max"` if large values are good, as for an accuracy. With several ranks, the
-            lowest rank's value is used.
+        keep_best, metric, mode: `keep_best=3` keeps the three best checkpoints, in addition to the
+            newest ones. `metric` names the value to compare, which is a key of the `metrics` that
+            you pass to `save`. Set `mode` to `"min"` if small values are good, as for a loss, or to
+            `"max"` if large values are good, as for an accuracy. With several ranks, the lowest
+            rank's value is used. The best checkpoints go to the disk and the bucket even if
+            `disk_every` and `object_every` would skip their steps.
         object_every: A saved step is uploaded to the bucket if it is a multiple of this number. The
             default is the value of `disk_every`. tierkeep uploads one checkpoint at a time. If the
             uploads cannot keep up with the saves, some steps are left out, but each checkpoint that
@@ -201,11 +201,10 @@ class Checkpointer:
             applies only to the optimizers that you have passed to the method `guard`, which makes
             their next step wait for the copy.
         busy: What a save does if all slots in RAM are still in use by earlier checkpoints. With
-            `"wait"`, the save waits for a free slot. With `"skip"`, the step is not saved, unless
-            it has metrics or tags, or is a multiple of `keep_every`. Whenever rank 0 waits for a
-            slot, the other ranks wait too. The default is like `"wait"`, except that the method
-            `step` skips its saves during an outage, that is, while a node or a tier does not
-            answer.
+            `"wait"`, the save waits for a free slot. With `"skip"`, training continues without
+            saving the step (the exceptions are listed below the arguments). By default, a save
+            waits. However, during an outage (while a node or a tier does not answer), the default
+            lets `loop` and `step` skip their saves, so that training continues.
         fresh: If True, the job starts over at step 0, and abandons the run's existing checkpoints,
             so that it no longer resumes from them. As long as your script passes `fresh=True`,
             every start does this, even a restart after a crash. To start over only once, use
@@ -227,8 +226,8 @@ class Checkpointer:
         check_state: By default, the first save warns about objects that you seem to have left out
             of the state. Pass False to turn this warning off.
         stop_signals: The signals that make `loop` and `stop_requested` stop the job, as in
-            `["SIGUSR1"]`. The default is SIGTERM, SIGUSR1 and SIGUSR2, because Slurm and submitit
-            send one of the last two before they end a job. If your script has its own handler for
+            `["SIGUSR1"]`. The default is SIGTERM, plus SIGUSR1 and SIGUSR2, which Slurm and
+            submitit use to warn a job before they end it. If your script has its own handler for
             SIGUSR1 or SIGUSR2, that signal does not stop the job unless you list it here. `loop`
             also stops on SIGINT (Ctrl-C).
         threads: The number of threads that copy the state. By default, it depends on the size of
@@ -244,12 +243,13 @@ class Checkpointer:
             `disk_wait_s`, `object_wait_s` and `object_grace_s`. The manual's page "Settings"
             explains each of them.
 
-    A rank that is not listed in `ranks` stores nothing. Its `save` only returns a `Save`, with
-    which you can wait for the ranks that do save. Its `restore` loads the state of the nearest
-    lower rank that saves, or of the first saving rank if there is no lower one. With
-    `ranks=[0, 4]`, for example, ranks 1 to 3 get the state of rank 0. Because such a rank's own
-    state is lost at a restart, the rank logs a warning if that state differs from the one that it
-    would get.
+    A rank that is not listed in `ranks` stores nothing. On such a rank, `save` only returns a
+    `Save`, with which you can wait for the ranks that do save. `restore` loads the state of the
+    nearest lower rank that saves, or of the first saving rank if there is no lower one.
+
+    With `ranks=[0, 4]`, for example, ranks 1 to 3 resume with the state of rank 0. If one of them
+    has values that differ from rank 0's, it logs a warning, because a restart would lose those
+    values.
 
     If you set `replicated`, pass the same value on all ranks, in one of these forms:
 
@@ -263,6 +263,15 @@ class Checkpointer:
     The ranks divide the work of storing the tensors that you have declared identical. Every save
     compares the ranks' checksums of each such tensor, and fails with the tensor's name if they
     differ. Plain values, such as numbers, are always stored by each rank.
+
+    Even with `busy="skip"`, some saves wait for a free slot instead of being skipped:
+
+    - A save that has tags or metrics, which includes every candidate for `keep_best`.
+    - The save of a multiple of `keep_every` or `object_keep_every`, unless that setting is 1.
+    - The last save after a stop signal.
+
+    Pass the same value of `busy` on all ranks. Unless rank 0 has `busy="skip"`, the other ranks
+    skip saves only during an outage.
 
     Only one job at a time can save to a run, so a Checkpointer locks the run when you first save or
     call `restore`. Merely creating a Checkpointer takes no lock and leaves no file. The same is
@@ -453,9 +462,8 @@ class Checkpointer:
                 loader again. If you pass no data, the loop yields only the step numbers.
             epochs: The number of epochs in the whole run, in place of `total`. The run trains this
                 many epochs even if you resume with another batch size or number of ranks.
-                `len(data)` must work. If the ranks' data differ in length, an epoch is as long as
-                the longest, and a rank with fewer batches starts over with its data before the
-                epoch ends.
+                `len(data)` must work. If some ranks have fewer batches than others, they fill up
+                the epoch by starting their data again, so that all ranks end the epoch together.
             accumulate: The number of batches in each step, for gradient accumulation. The loop then
                 yields a list of this many batches. If you pass `total`, a list may have the last
                 batches of one epoch and the first of the next. If you pass `epochs`, a list never
@@ -546,16 +554,18 @@ class Checkpointer:
         a new optimizer.
 
         If the run has no checkpoint and you have passed `init_from` to the Checkpointer, `restore`
-        loads the weights from that source instead. Each torch module is loaded as the module's own
-        library would load it. The other tensors and JAX arrays in `state` are filled too.
+        loads the weights from that source instead, into the torch modules, tensors and JAX arrays
+        of `state`. For a model of Transformers, Diffusers, timm or PEFT, it applies that library's
+        loading rules, such as the renaming of old keys.
 
-        By default, the source must have all the tensors of at least one model in `state`. The state
-        may have other entries that the source lacks, such as a counter or a new module.
+        By default, the `init_from` source must fill at least one model in `state` completely. Other
+        entries of `state` may be missing from the source altogether, such as a counter or a second
+        module that you train from scratch. They keep their initial values.
 
-        If the source has only some of a model's tensors, `restore` raises an error. To load a model
-        that has a new head or adapter, pass `strict=False`. All tensors that the source lacks, or
-        has in another shape, then keep the values that your script gave them, and a warning names
-        them.
+        If the source fills a model only in part, for example because you have added a head or an
+        adapter to the model, `restore` raises an error. To load such a model, pass `strict=False`.
+        All tensors that the source lacks, or has in another shape, then keep the values that your
+        script gave them, and a warning names them.
 
         `init_from` normally loads only weights, and leaves optimizers, other objects and plain
         values unchanged. If `init_from` names another tierkeep run, you can load those parts of the
@@ -576,23 +586,23 @@ class Checkpointer:
             rollback_to: Go back to this step, but only once: later starts resume from the newest
                 checkpoint, even if they still pass this argument. Pass 0 to start over. To go back
                 to the same step a second time, add a label that you have not used before, as in
-                `"500:again"`. If you have changed settings of a torch optimizer in your script,
-                such as the learning rate, training continues with your new values instead of the
-                saved ones.
+                `"500:again"`. Unlike a normal resume, this rollback keeps the settings of a torch
+                optimizer that you have changed in your script, such as `lr`. To change a learning
+                rate schedule too, add `apply_changes=True`.
             read_only: If True, take no lock and write nothing. Such a restore is safe while another
                 job is training the run.
-            accept_older: Whether to restore an older step if a newer one is on a node or a tier
-                that cannot be reached. By default, `restore` does so with a warning, unless much of
-                the run's progress could be lost, in which case it raises an error. With True, it
-                accepts the older step however much progress is lost. With False, it raises an error
-                instead of restoring an older step.
-            strict: What to do about a name, such as that of a layer, that is only in the state or
-                only in the checkpoint. With True, both cases are errors. With `"state"`, a name
-                that is only in the checkpoint is skipped, but one that is only in the state is an
-                error. With False, `restore` skips both kinds, also casts floats that have another
-                dtype, and logs what it has skipped and cast. If the set of saving ranks has changed
-                since the save, even True skips the names that are only in the checkpoint, because
-                they may now belong to another rank.
+            accept_older: Whether to restore an older step if the newest one is on a node or a tier
+                that cannot be reached. With True, `restore` always accepts the older step. With
+                False, it raises an error instead. By default, it accepts the older step with a
+                warning, but raises an error if much of the run's progress could be lost. The
+                manual's page "Disaster recovery" lists those cases.
+            strict: What to do if the state and the checkpoint do not have the same names, for
+                example after you have added or removed a layer. With True, `restore` raises an
+                error. With `"state"`, it skips the checkpoint's extra names, but still requires
+                every name of the state. With False, it skips the extra names on both sides, casts
+                floats that have another dtype, and logs what it has skipped and cast. If you resume
+                with a different set of saving ranks, True acts like `"state"`, because a layer that
+                this rank lacks may now belong to another rank.
             include: Restore only the values whose paths match one of these glob patterns, as in
                 `["model/*"]`. A path consists of the keys that lead to a value, joined by `/`.
             exclude: Do not restore the values whose paths match one of these glob patterns, so that
@@ -609,11 +619,11 @@ class Checkpointer:
                 moments for such a tensor still have the old shape, so list them in `exclude`.
             apply_changes: Normally, `restore` overwrites the settings of PyTorch's optimizers and
                 learning rate schedulers, such as `lr`, `weight_decay` or `T_max`, with the saved
-                values. With True, the settings that you have changed in your script keep their new
-                values. A changed schedule continues at its saved step, with the rates that a new
-                run would have at that step. Each change is applied only once, so you can leave the
-                argument in your script. The default is False, unless the environment variable
-                `TIERKEEP_APPLY_CHANGES` is 1.
+                values. With True, the settings that you have edited in your script since the save
+                keep their new values. A changed schedule continues at the saved step, with the rate
+                that a new run would have at that step. You can leave the argument in your script,
+                because later restarts do not apply the same edit again. The default is False,
+                unless the environment variable `TIERKEEP_APPLY_CHANGES` is 1.
 
         Returns:
             A `Restored` with the step and the restored state, or None if the run has no checkpoint.
@@ -675,10 +685,12 @@ class Checkpointer:
     ) -> Save | None:
         """Saves `state` if a save is due at this step. Call it after every training step.
 
-        A save is due if `step` is a multiple of `every`, or if the step number has jumped over such
-        a multiple since the last call. With `every="auto"`, tierkeep decides which steps are due.
+        A save is due if `step` is a multiple of `every`. It is also due if your step numbers have
+        jumped over a multiple, as from 8 to 12 with `every=10`. With `every="auto"`, tierkeep
+        decides which steps are due.
+
         In a single-process job with `keep_best`, a step can also be due because its `metrics` are
-        among the best so far. The arguments are those of `save`.
+        among the best so far. All arguments mean the same as in `save`.
 
         Returns:
             The `Save`, or None if no save was due. In that case, the method returns at once.
@@ -704,9 +716,11 @@ class Checkpointer:
 
         Normally, the method returns once the state has been copied to RAM. With
         `capture="overlap"`, it returns earlier, and the parameters and state of the optimizers that
-        you have passed to `guard` are copied in the background. On CUDA, an overlapped save does
-        not block the CPU for the state's other tensors either. Instead, the current CUDA stream
-        waits until those tensors have been copied.
+        you have passed to `guard` are copied in the background.
+
+        On CUDA, `capture="overlap"` also lets `save` return before the GPU tensors outside those
+        optimizers have been copied. Your next GPU operations cannot change these tensors too early,
+        because the current CUDA stream waits for their copy.
 
         If a save fails after this method has returned, training continues. tierkeep logs the error
         at the level ERROR, and keeps it in `last_error`. If you call `wait` on the returned `Save`,
@@ -720,16 +734,20 @@ class Checkpointer:
         tierkeep warns when it first finds NaN or infinity in the weights. It always keeps the
         newest checkpoint that has no such values, so that you can roll back to it.
 
-        With `busy="skip"`, tierkeep may skip a save for which no memory is free, even that of the
-        run's last step. To be sure that the last step is stored, call `save(total, state)` after
-        the loop. In a single-process job, this second save of a skipped step waits for memory. With
-        several ranks, also pass a tag, because a save that has tags or metrics is never skipped.
+        With `busy="skip"`, tierkeep may skip any save that finds no free slot in RAM, even the save
+        of the run's last step. To be sure that the last step is stored, call
+        `save(total, state, tags=["final"])` on all ranks after the loop. A save that has a tag
+        waits for a free slot. A single-process job needs no tag, because a repeated save of a
+        skipped step waits too.
 
-        Suppose that a signal ends your loop at step 17 through `stop_requested`, and that step 17
-        is saved. If the script then makes its usual final call, such as `save(100, state)`, the
-        checkpoint is labelled step 100 although steps 18 to 100 may never have been trained.
-        tierkeep stores that checkpoint, but to be safe, the restarted job resumes from step 17. If
-        your script really has trained on, call `step(100, state)` before the final save.
+        Suppose that `stop_requested` ends a loop of 100 steps at step 17, which is saved. If the
+        script then makes its usual final call, `save(100, state)`, the state of step 17 is stored
+        as step 100, and the run looks finished. To keep you from losing steps 18 to 100, tierkeep
+        ignores that checkpoint at the next start, and resumes from step 17.
+
+        If your script really does train up to step 100 after the stop, call `step(100, state)`
+        before the final save. That call tells tierkeep that the step was trained, so the next start
+        resumes from step 100.
 
         Args:
             step: The number of completed training steps. It must increase from one save to the
@@ -740,10 +758,10 @@ class Checkpointer:
             tags: Strings to store with the checkpoint.
 
         Raises:
-            InvalidError: A value in the state cannot be stored, and the message has its path. You
-                also get this error if the state does not continue the run's existing checkpoints:
-                either you have neither called `restore` nor passed `fresh=True`, or your last
-                `restore` failed.
+            InvalidError: A value in the state cannot be stored, and the message has its path. To
+                protect the run's checkpoints from an untrained state, `save` also raises this error
+                if your last `restore` failed, or if the run has checkpoints and you have neither
+                called `restore` nor passed `fresh=True`.
             FencedError: This process may not save to the run. Either a newer start of the job has
                 taken over, or this process is a forked child, or another running process with the
                 same rank number is using the run. In the last case, the message has that process's
@@ -850,9 +868,9 @@ class Checkpointer:
         Call `stop_requested` after each call of `ckpt.step`, as in the example.
 
         In a single-process job, the first `ckpt.step` after the signal saves, even if no save is
-        due, and `stop_requested` then returns True. A checkpoint contains no gradients, so if the
-        signal arrives in the middle of gradient accumulation, the save and the stop are put off
-        until the next step at which no gradients would be lost.
+        due, and `stop_requested` then returns True. In the middle of gradient accumulation, both
+        the save and the stop are put off until the optimizer has stepped, because a checkpoint
+        contains no gradients.
 
         In a job with several ranks, all ranks stop after the same step, at most `3 * every` steps
         after the signal. That step is a multiple of `every`, so the method `step` saves it. This
@@ -864,14 +882,14 @@ class Checkpointer:
         `every`. With `every=10`, for example, a signal at step 13 stops the job at step 40. All
         ranks follow the first proposal, even if the rank that made it dies.
 
-        If one rank is `every` or more steps ahead of another, it may learn of a stop only after it
-        has passed the agreed step. It then stops at once, and logs a warning with both step
-        numbers.
+        The ranks are sure to stop together only if they are fewer than `every` steps apart. A rank
+        that is further ahead may already have passed the agreed step when it sees the proposal.
+        That rank stops at once, and logs a warning with the agreed step and its own.
 
-        In a job with several ranks, `stop_requested` returns False until you have called `restore`
-        or saved once, because the ranks cannot agree on a stop before then. They also cannot agree
-        while the run's directory is unreachable. tierkeep then logs the problem, and training
-        continues.
+        Several ranks can agree on a stop only after you have called `restore` or saved once. Until
+        then, `stop_requested` returns False. If the run's directory becomes unreachable later, the
+        ranks cannot exchange their proposals, so tierkeep logs the problem and training continues
+        despite the signal.
 
         The first call of `stop_requested` installs handlers for the stop signals, and `close`
         removes them. Python can install signal handlers only on the main thread. If your loop runs

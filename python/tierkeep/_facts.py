@@ -22,7 +22,8 @@ class Restored:
             strings, both from the call of `save`. `saved_unix_ms` is the time of the save, as an
             integer number of milliseconds since the Unix epoch.
         damaged: One message for each copy of the checkpoint's data that `restore` found to be
-            corrupt. `restore` has read an intact copy instead, and repaired the corrupt one.
+            corrupt. The state is still correct, because `restore` has read an intact copy instead.
+            A rank that saves also tries to repair the corrupt copies of its own shard.
     """
 
     step: int

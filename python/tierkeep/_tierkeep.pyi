@@ -182,9 +182,9 @@ class Save:
             DeadlineError: The tier was not reached within `timeout_s` seconds, or within an hour if
                 `timeout_s` is None. The message names the ranks that were missing.
             UnavailableError: The step will not reach the tier, because its save was skipped, the
-                storage was unavailable, or the run has no such tier. `"object"` needs a bucket, and
-                `"peer"` needs other nodes and `replicas` above 0. If too few of the other nodes are
-                alive, a wait for `"peer"` raises this error only after the timeout `peer_wait_s`.
+                storage was unavailable, or the run has no such tier. For example, a run with
+                `replicas=0` or with only one node has no tier `"peer"`. If the run has that tier
+                but too few other nodes are alive, the error comes after the timeout `peer_wait_s`.
             InvalidError: `level` is not the name of a tier, or it is `"disk"` although this step is
                 not scheduled to go to disk (see `is_due_for_disk`).
             TierkeepError: The save failed for any other reason. You get the subclass for that

@@ -47,9 +47,11 @@ def load(
     not installed, all tensors are returned as numpy arrays, provided that numpy has their dtype.
 
     If several ranks saved the checkpoint, `load` merges their parts and returns unsharded tensors.
-    A key that only some ranks have saved, such as a layer of one pipeline stage, gets its value
-    from the lowest of those ranks. If the ranks have saved different values under one key, as with
-    an RNG state, you get the lowest rank's value, and a warning lists the paths of such values.
+    The result includes the keys that only some ranks have saved, such as the layers of one pipeline
+    stage.
+
+    If several ranks have saved different values under the same key, as with an RNG state, you get
+    the value of the lowest-numbered of these ranks. A warning lists the paths of such values.
 
     Args:
         destination: The run's directory, or its bucket URL, such as `s3://bucket/root/run`. A URL

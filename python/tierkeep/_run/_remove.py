@@ -26,8 +26,8 @@ class Removed:
             as your own files and other runs. A name that ends in `/` stands for a directory.
         unreached: The nodes that `remove` could not reach, which may still have a part of the run.
         keeps_record: True if `remove` has left a small record in the bucket, which marks the run as
-            removed. It does so if checkpoints may remain in a node's RAM or on a disk that it could
-            not reach. Because of the record, a job that later finds those checkpoints begins at
+            removed. This happens if a node or a disk that could not be reached may still have
+            checkpoints. A job that later finds those checkpoints sees the record, and begins at
             step 0 instead of resuming from them.
     """
 
@@ -59,15 +59,21 @@ def remove(
     Call `remove` in only one process, while no job uses the run. If the call is interrupted, repeat
     it.
 
+    If a run in a bucket may still have checkpoints on a node or a disk that cannot be reached,
+    `remove` leaves a small record in the bucket, which marks the run as removed. The record keeps a
+    later job from resuming from those checkpoints. Once you know that they are gone, call `remove`
+    again with `force=True` to delete the record too.
+
     Args:
         destination: The run's directory or bucket URL, as the job passes it to `Checkpointer`.
         disk: For a run in a bucket, the directory that the job passes as `disk=` to `Checkpointer`.
             `remove` normally finds the run's local folder from a record in the bucket. Pass `disk`
             only if that record is missing, or if the folder has another path on this machine.
         dry_run: If True, delete nothing, and only return what would be deleted.
-        force: Normally, `remove` refuses if it reaches none of the nodes on which the run last
-            trained. Pass True to remove the run anyway. If an earlier removal has left nothing but
-            its record in the bucket (see `Removed.keeps_record`), True deletes that record.
+        force: If none of the nodes on which the run last trained answers, a job may still be
+            running there, so `remove` raises `FencedError`. If you know that the job has ended,
+            pass True to remove the run anyway. For a run that you have already removed, True
+            deletes the record in the bucket that is described above.
         ram_dir: The directory of the checkpoints in RAM, as for `Checkpointer`.
         storage_options: Settings for the connection to the bucket, as for `load`.
 
