@@ -36,7 +36,7 @@ Exit codes:
 ///
 /// Most commands take a RUN, which is the path that your job passes to `Checkpointer(...)` or to `tierkeep
 /// run`. It is a folder such as ckpt/gpt, or a bucket URL such as s3://bucket/gpt (gs://, az:// and file://
-/// work too). You can also pass the folder in shared memory that has the run's checkpoints.
+/// work too). RUN can also be the run's folder in RAM, which `tierkeep ls --json` shows as `ram_dir`.
 ///
 /// Besides the checkpoints at that path, the commands find the run's checkpoints in this node's RAM. If this
 /// node has an agent (tierkeep's background service), the commands also find the checkpoints on other nodes.
@@ -130,8 +130,8 @@ Examples:
     Pin(Pin),
     /// Delete old checkpoints, and files that killed jobs left behind
     ///
-    /// By default, this command deletes no complete checkpoint that the job could resume from. To delete the
-    /// older ones of those too, pass --keep-last.
+    /// By default, this command keeps every complete checkpoint that the job could resume from. With
+    /// --keep-last N, it keeps the newest N of them, and deletes older ones.
     ///
     /// The command never deletes the newest checkpoint, a pinned one, or one that a running job is writing.
     /// To delete all checkpoints of a run, use `tierkeep rm`.
@@ -160,7 +160,7 @@ Examples:
     /// To start over and delete the old checkpoints, use `tierkeep rm` instead.
     ///
     /// Stop the job before you run this command. If your trainer writes checkpoints to an output folder of
-    /// its own, delete that folder too.
+    /// its own, delete that folder too, so that the trainer cannot resume from an old checkpoint there.
     ///
     /// If you want to delete the old checkpoints later, run `tierkeep gc --abandoned` once the job has saved
     /// a new checkpoint.
@@ -233,8 +233,8 @@ pub(crate) struct Doctor {
     pub(crate) seeds: Vec<String>,
     /// Check whether an agent can start on this machine.
     ///
-    /// With this flag, an unavailable disk or bucket is only a warning and not a failure, because the agent
-    /// can still store checkpoints elsewhere
+    /// With this flag, an unavailable disk or bucket is only a warning and not a failure, because an agent
+    /// can run without it and keep checkpoints in RAM
     #[arg(long)]
     pub(crate) for_agent: bool,
     /// Also test each GPU: a test process saves tensors from the GPU and is killed, and the tensors are then
@@ -462,15 +462,16 @@ pub(crate) struct Restore {
     /// merge the parts
     #[arg(value_name = "FOLDER", value_parser = path())]
     pub(crate) others: Vec<PathBuf>,
-    /// The folder or bucket URL to copy to. It must be new, or already belong to the run that you copy from
+    /// The folder or bucket URL to copy to. It must be new or empty, or contain checkpoints of the same run,
+    /// for example from an earlier copy
     #[arg(long, value_name = "RUN", value_parser = path())]
     pub(crate) to: PathBuf,
     /// Copy the checkpoint in tierkeep's format, instead of writing the trainer's original files. This
     /// matters only for checkpoints of `tierkeep run --folder` and `tierkeep put`
     #[arg(long)]
     pub(crate) as_run: bool,
-    /// Write the output files that `tierkeep run` has stored, such as the final model, the best model and the
-    /// logs
+    /// Instead of a checkpoint, write the other files that `tierkeep run` has stored, such as the final
+    /// model, the best model and the logs
     #[arg(long, conflicts_with_all = ["as_run", "all"])]
     pub(crate) results: bool,
     /// Copy the whole run, including its earlier steps, such as the best and the pinned ones. Implies
@@ -537,10 +538,10 @@ pub(crate) struct Export {
     /// from]
     #[arg(long, value_name = "FOLDER|HF", requires = "merge", value_parser = path())]
     pub(crate) base: Option<PathBuf>,
-    /// Write the tensors as they are in the saved state.
+    /// Write the tensors with the names and shapes that they have in the checkpoint.
     ///
-    /// Without this flag, an export to a folder uses the model's config, which the checkpoint has recorded,
-    /// to write the tensors as `save_pretrained` would
+    /// Without this flag, an export to a folder renames and rearranges the tensors as `save_pretrained`
+    /// would. It does so according to the model's config, which is recorded in the checkpoint
     #[arg(long)]
     pub(crate) raw: bool,
     /// Write the training state, including the optimizer, so that you can resume without tierkeep. --to is
@@ -550,8 +551,8 @@ pub(crate) struct Export {
     /// With --state: the tool that will resume from the exported folder [default: trainer for a run of the
     /// Transformers Trainer, orbax for JAX, else dcp].
     ///
-    /// Use `native` for a torchtitan, MaxText or Orbax job that ran under `tierkeep run`. The export is then
-    /// a checkpoint in that job's own format
+    /// If a torchtitan, MaxText or Orbax job ran under `tierkeep run`, pass `native` to get the checkpoint
+    /// that this job would have written without tierkeep
     #[arg(long, value_name = "TOOL", requires = "state")]
     pub(crate) format: Option<StateFormat>,
     /// From the Python package: the file in which it expects a task that needs Python
@@ -620,13 +621,15 @@ pub(crate) struct Gc {
     /// checkpoint
     #[arg(long)]
     pub(crate) abandoned: bool,
-    /// Skip the safety checks.
+    /// Skip three safety checks.
     ///
-    /// Without this flag, the command deletes nothing if half or more of the run's nodes do not answer,
-    /// because steps may be pinned on those nodes.
+    /// First, gc normally deletes nothing if half or more of the run's nodes do not answer, because those
+    /// nodes may have pinned steps.
     ///
-    /// With --keep-last, the command normally also spares checkpoints that are not uploaded yet, and checks
-    /// that an intact checkpoint will remain. This flag turns both off too
+    /// Second, --keep-last normally deletes nothing if all the remaining checkpoints would be damaged.
+    ///
+    /// Third, --keep-last normally leaves a step on disk if the bucket is meant to keep that step
+    /// (`object_keep_every`), because its upload may not have finished
     #[arg(long)]
     pub(crate) force: bool,
     /// Show what would be deleted, and delete nothing
@@ -652,9 +655,9 @@ pub(crate) struct Rm {
     pub(crate) dry_run: bool,
     /// Remove the run even if none of the nodes on which it last trained answers.
     ///
-    /// This flag has a second use. If `tierkeep rm` cannot reach every node, it leaves a small record in the
-    /// bucket, so that no job resumes from a copy on such a node. Once no copy is left, run the command again
-    /// with --force to delete that record
+    /// This flag also cleans up after an earlier `tierkeep rm` that could not reach every node. Such a
+    /// removal leaves a small record in the bucket, which keeps jobs from resuming from the checkpoints on
+    /// the unreached nodes. Once those checkpoints are gone, run `tierkeep rm --force` to delete the record
     #[arg(long)]
     pub(crate) force: bool,
 }

@@ -59,7 +59,8 @@ def load(
 ) -> dict[str, Any]:
     """Loads a checkpoint into the tensors of a sharded state dict. Call it on all ranks.
 
-    Megatron unpickles all values that are not tensors, just as it does with its own files.
+    Load only checkpoints that you trust. Megatron unpickles all values that are not tensors, just
+    as it does with its own files, and unpickling can run arbitrary code.
 
     Args:
         sharded_state_dict: The state to fill, as for Megatron's `dist_checkpointing.load`. If you

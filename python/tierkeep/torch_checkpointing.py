@@ -61,17 +61,17 @@ def configured(
     The `Checkpointer` option `busy="skip"` has no effect here, because the manager never skips a
     save. If you pass that option, you get a warning.
 
-    tierkeep labels each checkpoint that the manager saves with the tag
+    You can recognize the checkpoints that the manager has saved by their tag,
     `tierkeep.torch_checkpointing`.
 
     Args:
         config: The manager's configuration. If you omit it, the manager's default configuration is
             used.
-        options: The arguments of `tierkeep.Checkpointer`, and `level`. They are passed to this
-            module's `StorageConfig`. `level` is the tier that a save waits for: `"ram"`, `"peer"`
-            (another node's RAM), `"disk"` or `"object"` (the bucket). By default, a save waits for
-            the disk. If the step is not written to disk, for example because `disk_every` skips it,
-            the save waits for the most durable tier that does get the step.
+        options: Any arguments of `tierkeep.Checkpointer`. You can also pass `level`, which is the
+            tier that a save waits for: `"ram"`, `"peer"` (another node's RAM), `"disk"` or
+            `"object"` (the bucket). By default, a save waits for the disk. If the step is not
+            written to disk, for example because `disk_every` skips it, the save waits for the
+            bucket if the step is uploaded, and otherwise only for RAM.
     """
     config = config or CheckpointManager.Config()
     storage = StorageConfig(**options)

@@ -47,9 +47,11 @@ settings! {
     /// The socket through which commands such as `tierkeep status` reach the agent. Only root and the agent's
     /// own user may use it [default: control.sock beside --socket]
     control: "TIERKEEP_CONTROL", "PATH";
-    /// The directory in which the agent records which runs have checkpoints on this node's disk. It needs
-    /// that list to repair their copies after a reboot [default: /var/lib/tierkeep for root, else
-    /// ~/.local/state/tierkeep; with --identity kubernetes, the folder .agent in --disk-dir]
+    /// The directory in which the agent lists the runs that have checkpoints on this node's disk
+    /// [default: /var/lib/tierkeep for root, else ~/.local/state/tierkeep; with --identity kubernetes, the
+    /// folder .agent in --disk-dir].
+    ///
+    /// After a reboot, the agent uses the list to find these checkpoints again, and to repair their copies
     state_dir: "TIERKEEP_STATE_DIR", "PATH";
     /// How much memory all checkpoints on this node may use, as in 160GiB [default: 80 % of the tmpfs that
     /// holds them, or of the cgroup's memory limit]
@@ -66,8 +68,8 @@ settings! {
     /// The bucket prefixes below which other users may save, separated by commas, as in s3://bucket/team
     /// [default: none].
     ///
-    /// The agent uploads with its own credentials, so this list limits where users can write with them. It
-    /// does not apply to the user who runs the agent
+    /// The agent uploads every user's checkpoints with its own credentials, so it refuses bucket URLs outside
+    /// these prefixes. This limit does not apply to the user who runs the agent
     buckets: "TIERKEEP_BUCKETS", "URLS";
     /// Memory for uploads to buckets and downloads from them. A larger buffer allows more parallel requests
     /// [default: 416MiB plus 0.1 % of --ram-bytes-max]
@@ -155,12 +157,11 @@ settings! {
     /// With --node-watch: additional taints that mean that the node is about to be removed. The agent already
     /// knows those of autoscalers and clouds
     node_taints: "TIERKEEP_NODE_TAINTS", "KEY,...";
-    /// With --node-watch: the time limit of the agent's request that autoscalers keep this node
-    /// [default: 15m].
+    /// With --node-watch: how long the agent keeps autoscalers from removing an idle node [default: 15m].
     ///
     /// While the node has checkpoints that are not in a bucket yet, the agent asks autoscalers not to remove
-    /// the node. The agent withdraws that request if no new step has been saved, written to disk or uploaded
-    /// for this long. With 0s, it never asks
+    /// the node. It withdraws that request once no new step has been saved, written to disk or uploaded for
+    /// this long. With 0s, it never asks
     node_hold: "TIERKEEP_NODE_HOLD", "TIME";
     /// Where to look for a notice that this spot instance will be terminated [default: none].
     ///

@@ -32,8 +32,8 @@ pub(crate) struct Run {
     pub(crate) latest: Option<String>,
     /// Also store this file or directory of --folder, as in vocab.pkl or '*.yaml' (repeatable).
     ///
-    /// Apart from models, tierkeep normally stores only the files that the command has written. Use this flag
-    /// for input files that the job will also need on a new machine
+    /// tierkeep normally stores the files that the command has written, and any models in the folder. Use
+    /// this flag for other input files that the job will need on a new machine
     #[arg(long, value_name = "PATTERN", requires = "folder", value_parser = plain_path)]
     pub(crate) include: Vec<String>,
     /// Pass this if all nodes write a part of each checkpoint, but only one node writes the file that --done
@@ -50,14 +50,15 @@ pub(crate) struct Run {
     pub(crate) one_writer: bool,
     /// At a restart, put only this node's and node 0's checkpoint files back into --folder.
     ///
-    /// By default, each node gets the files of all nodes
+    /// By default, each node gets the files of all nodes. Use this flag to copy less if your trainer does not
+    /// read the other nodes' files
     #[arg(long, requires = "folder")]
     pub(crate) own_files: bool,
-    /// Take the place of the replicator service of GKE's Multi-Tier Checkpointing, which some Orbax jobs
-    /// expect.
+    /// For Orbax jobs that use GKE's Multi-Tier Checkpointing: do the work of GKE's replicator service.
     ///
-    /// tierkeep then backs up checkpoints to RUN at the backup interval that the job has given to Orbax. It
-    /// also deletes old checkpoints from --folder
+    /// Such a job saves to a local directory, which you pass as --folder, and expects a service to copy the
+    /// checkpoints from there. tierkeep backs them up to RUN at the backup interval that the job has given to
+    /// Orbax, and deletes old checkpoints from --folder
     #[arg(long, requires = "folder")]
     #[arg(conflicts_with_all = ["done", "latest", "one_marker", "one_writer", "own_files"])]
     pub(crate) replicator: bool,
@@ -75,11 +76,12 @@ pub(crate) struct Run {
     pub(crate) hang_after: Option<Duration>,
     /// Resume from this older step, or start over with 0.
     ///
-    /// The rollback happens only once: if the job restarts with the same value, it resumes from its newest
-    /// checkpoint. To go back to the same step a second time, append any new label, as in 500:again.
+    /// Each value causes only one rollback, so you can leave the flag in your command: later restarts resume
+    /// from the newest checkpoint. To go back to step 500 a second time, change the value by adding any
+    /// label, as in 500:again.
     ///
-    /// If you have also changed the learning rate in your script, and do not use --folder, training continues
-    /// with the new rate
+    /// Without --folder, a rollback also applies a learning rate that you have changed in your script, so you
+    /// do not need --apply-changes for that
     #[arg(long, value_name = "STEP", value_parser = rollback)]
     pub(crate) rollback_to: Option<String>,
     /// Resume with the optimizer and scheduler settings that you have changed in the script. Not for
@@ -89,14 +91,14 @@ pub(crate) struct Run {
     /// schedule's length
     #[arg(long, conflicts_with = "folder")]
     pub(crate) apply_changes: bool,
-    /// How long tierkeep waits before it warns that checkpoints are not being saved.
+    /// How long tierkeep waits before it warns that nothing is being saved.
     ///
-    /// With --folder, tierkeep warns if a checkpoint is still not saved this long after it has appeared in
-    /// the folder, for example because it does not look finished.
+    /// With --folder, tierkeep warns if a checkpoint has been in the folder for TIME and is still not stored,
+    /// for example because it does not look finished. It also warns if the command has run for 30 x TIME
+    /// without a new checkpoint.
     ///
-    /// Two more warnings come after a multiple of TIME, counted from the command's launch. With --folder,
-    /// tierkeep warns after 30 x TIME if it has found no new checkpoint at all. Without --folder, it warns
-    /// after 15 x TIME if no supported trainer has started
+    /// Without --folder, tierkeep warns if the command has run for 15 x TIME without starting a supported
+    /// trainer
     #[arg(long, value_name = "TIME", default_value = "1min", value_parser = super::time)]
     pub(crate) warn_after: Duration,
     /// The training command and its arguments, after `--`
@@ -139,7 +141,8 @@ pub(crate) struct FolderJob {
     /// If the bucket or the nodes that have the newest checkpoint do not answer, resume from an older
     /// checkpoint, however old it is.
     ///
-    /// Without this flag, tierkeep refuses to start if that could lose much of the run's progress
+    /// Without this flag, tierkeep normally falls back to an older checkpoint too, but refuses to start if
+    /// much of the run's progress could be lost. The manual's page "Disaster recovery" lists those cases
     #[arg(long)]
     pub(crate) accept_older: bool,
     /// The number of nodes that run this command [default: `tierkeep run` takes it from the launcher, else 1]

@@ -17,8 +17,8 @@ pub(crate) struct Rehearse {
     /// epochs are short]
     #[arg(long, value_name = "N")]
     pub(crate) steps: Option<NonZeroU64>,
-    /// Do not compare the state's paths or the script's variables that match this pattern, as in
-    /// 'stats/seconds'
+    /// Leave a value out of the comparison because it is expected to differ, such as a timing. PATTERN
+    /// matches a path in the saved state, as in 'stats/seconds', or the name of a variable in your script
     #[arg(long, value_name = "PATTERN")]
     pub(crate) ignore: Vec<String>,
     /// Give up if the script reaches no new step for this long

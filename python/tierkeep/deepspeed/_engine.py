@@ -96,8 +96,9 @@ def resume(
     reshards ZeRO's partitions, at any ZeRO stage.
 
     If the job has more ranks, the checkpoint has no `own` state for the added ones. Each added rank
-    therefore gets the `own` state of the last rank in the checkpoint. Any `tierkeep.Rng` and data
-    loaders in that state are adapted to the new rank, in the same way as by `Checkpointer.restore`.
+    therefore gets the `own` state of the last rank in the checkpoint. As with
+    `Checkpointer.restore`, any `tierkeep.Rng` and data loaders in that state are adapted to the
+    added rank, so that it draws its own random numbers, for example.
 
     Args:
         engine: An engine that you have passed to `attach`.
@@ -145,20 +146,23 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
     tierkeep never overwrites a checkpoint, so each step can have only one tag. Saving the same step
     again under another tag is an error.
 
-    When DeepSpeed loads a checkpoint, tierkeep finds the requested data, no matter which rank saved
-    it. tierkeep reads the data into newly allocated CPU memory and verifies every byte. DeepSpeed
-    then copies the data from there into the model and the optimizer. tierkeep unpickles only the
-    types that you list in the option `allow_pickle`.
+    A load needs spare CPU memory, because tierkeep reads the data into new tensors, from which
+    DeepSpeed copies it into the model and the optimizer. tierkeep verifies every byte, and any rank
+    can load data that another rank has saved.
+
+    If the checkpoint contains objects that must be unpickled, list their types in the option
+    `allow_pickle`. tierkeep unpickles no other types.
 
     Args:
         destination: The run's directory or bucket URL, as for `tierkeep.Checkpointer`.
-        own: State that differs between ranks and that DeepSpeed does not save, such as RNG states,
-            the position in the data, and BatchNorm's running statistics. Pass it in the same form
-            as the state of `Checkpointer.save`, for example as a dict. Do not rely on module
-            buffers or `client_state` for such values: unless you use ZeRO 3, DeepSpeed saves only
-            those of the first data-parallel rank.
-        step: A function that returns the number of completed training steps. By default, tierkeep
-            takes the step from the number in the tag.
+        own: State that differs between ranks, such as RNG states, the position in the data, and
+            BatchNorm's running statistics. Pass it as you would pass a state to
+            `Checkpointer.save`, for example as a dict. You need this argument because DeepSpeed
+            saves module buffers and `client_state` only from the first data-parallel rank, except
+            with ZeRO 3.
+        step: A function that returns the number of completed training steps. `attach` passes one
+            that returns `engine.global_steps`. Without a function, the step is the number at the
+            end of DeepSpeed's tag.
         level: The tier that a save waits for: `"ram"`, `"peer"` (another node's RAM), `"disk"` or
             `"object"` (the bucket).
         timeout_s: The longest time that a save waits for that tier, in seconds.

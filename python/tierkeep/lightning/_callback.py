@@ -60,16 +60,16 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     batch, for example with several optimizers. If it jumps over a step at which a save is due, the
     callback saves the step that the counter has reached instead.
 
-    The callback saves only between two batches or two epochs, after the hooks, schedulers and
-    validation of the earlier batch have run. A resume therefore neither repeats nor skips any of
-    these.
+    The callback saves only between two batches or two epochs, when all the work for the finished
+    batch is done: its hooks, its scheduler steps and any validation. A resume therefore neither
+    repeats nor skips any of this work.
 
     If you pass `keep_best`, the callback saves after each validation, together with the metric that
     the validation has logged.
 
-    tierkeep also protects the best and the newest `.ckpt` file of each `ModelCheckpoint`, even
-    without `keep_best`. It keeps its own checkpoints of those steps, and writes the files again
-    from these checkpoints if the files are lost.
+    If the best or the newest `.ckpt` file of a `ModelCheckpoint` is lost, for example together with
+    its node, the resumed job writes that file again. For this purpose, tierkeep keeps its own
+    checkpoints of these two steps, even without `keep_best`.
 
     Once the run has a checkpoint, `fit` resumes from that checkpoint, and ignores its argument
     `ckpt_path`.
@@ -96,13 +96,15 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     trained model. To handle the stop in your script instead, read the property `stopped` after
     `fit`.
 
+    Under Slurm, Lightning requeues the job when it gets a certain signal, SIGUSR1 by default.
+    tierkeep does not interfere with that. If you want the job to save and stop on that signal
+    instead, pass `stop_on_sigterm=True`, and list the signal in the option `stop_signals`.
+
     Args:
         destination: The run's directory or bucket URL, as for `tierkeep.Checkpointer`.
         every: The number of optimizer steps between two saves, or `"auto"` to let tierkeep choose.
         stop_on_sigterm: If True, the job saves and stops after SIGTERM, as described above. If
-            False, SIGTERM makes the process exit with 143 at once, without a last save. The signal
-            on which Lightning requeues a Slurm job is left to Lightning. To save and stop on that
-            signal too, pass True and name the signal in the option `stop_signals`.
+            False, SIGTERM makes the process exit with 143 at once, without a last save.
         trainable_only: If True, frozen parameters are left out of the checkpoints, as described for
             `tierkeep.torch.training_state`.
         options: The keyword arguments `strict`, `exclude`, `rename`, `cast`, `grow`, `step`,

@@ -38,10 +38,9 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
     this plugin). If you delete a `.ckpt` file by hand, the pin stays, so remove it with
     `tierkeep pin RUN STEP --remove`.
 
-    A process may be killed after it has changed a pointer file, but before it has updated the pins.
-    While such an update is under way, the plugin therefore notes it in a file that is named after
-    the run, `tierkeep.pins` by default. The next process finds that note at its first save, and
-    completes the update.
+    The pins stay correct even if the process is killed while it changes them. The plugin first
+    records each change in a file beside the run, `tierkeep.pins` by default. After a kill, the next
+    process reads that file and finishes the change at its first save.
 
     A checkpoint's step number in tierkeep is normally Lightning's `global_step`. If the run already
     has that step or a later one, the checkpoint gets the number after the run's newest step
@@ -63,10 +62,9 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
             `tierkeep` in the directory that Lightning saves the checkpoint to.
         level: The tier that a save waits for: `"ram"`, `"peer"` (another node's RAM), `"disk"` or
             `"object"` (the bucket). By default, a save waits for the disk. If the step is not
-            written to disk, for example because `disk_every` skips it, the save waits for the most
-            durable tier that does get the step. With `"ram"`, a save returns right after the copy
-            to RAM. If the node fails before the checkpoint is copied elsewhere, the pointer file
-            names a checkpoint that is gone.
+            written to disk, for example because `disk_every` skips it, the save waits for the
+            bucket if the step is uploaded, and otherwise only for RAM. If a save has waited only
+            for RAM and the node then fails, the pointer file may name a checkpoint that is gone.
         timeout_s: The longest time that a save waits for that tier, in seconds.
         options: Other keyword arguments are passed to `tierkeep.Checkpointer`. If Lightning's
             checkpoint contains a value that can only be stored by pickling, list its type in the

@@ -32,12 +32,14 @@ class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
     First, Orbax synchronizes the processes with barriers. Second, Orbax does not start a save until
     it has committed the previous one, which means that it has marked that step as finished.
 
-    Orbax commits a step once the step has reached the tier that `level` names. By default, Orbax
-    waits for the most durable tier that gets the step. For a run in a bucket with
-    `object_every=100`, for example, only every 100th step waits for its upload.
+    By default, Orbax commits a step once tierkeep has written it to disk, or has uploaded it if the
+    run is in a bucket. If `disk_every` or `object_every` skips a step, Orbax does not wait for that
+    write or upload. With `object_every=100`, for example, only every 100th step waits for the
+    bucket. To choose yourself which tier Orbax waits for, pass `level`.
 
     Orbax resumes from its newest committed step. If that step was stored only on a machine that has
-    since been lost, `restore` raises an error.
+    since been lost, `restore` raises an error. To resume from an older step, find the newest step
+    that `tierkeep ls` still shows, and delete Orbax's directories of all later steps.
 
     The `Checkpointer` option `busy="skip"` has no effect here, because this handler never skips a
     save. If you pass that option, you get a warning.
@@ -46,15 +48,14 @@ class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
         run: The directory or bucket URL where the arrays are stored. The default is
             `<directory of the manager>/tierkeep/<item>`.
         level: The tier that every step must reach before Orbax commits it: `"ram"`, `"peer"`
-            (another node's RAM), `"disk"` or `"object"` (the bucket). A level overrides
-            `disk_every` and `object_every` up to that tier. With `"disk"`, for example, every step
-            is written to disk, and `object_every` still decides which steps are uploaded.
+            (another node's RAM), `"disk"` or `"object"` (the bucket). With `"disk"`, every step is
+            written to disk, so `disk_every` has no effect. With `"object"`, every step is also
+            uploaded, so `object_every` has no effect either.
         timeout_s: The longest time that a save waits for that tier, in seconds.
         multiprocessing_options: Pass the same options that you give the manager. If they set
             `active_processes`, also pass the option `ranks=`, which lists the processes that save.
-        options: Other keyword arguments are passed to `tierkeep.Checkpointer`. `keep_last` does not
-            limit the steps that Orbax keeps: tierkeep keeps those, and also the `keep_last` newest
-            ones.
+        options: Other keyword arguments are passed to `tierkeep.Checkpointer`. tierkeep keeps every
+            step that Orbax keeps, so `keep_last` can only add to these steps.
     """
 
     __module__ = "tierkeep.orbax"  # Part of the name by which Orbax finds it again.

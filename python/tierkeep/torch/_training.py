@@ -47,12 +47,15 @@ def training_state(
     are the same as when the checkpoint was saved. If the frozen parameters are sharded, call this
     function on all ranks.
 
+    With pipeline parallelism, pass the list of this rank's model parts as `model`. tierkeep merges
+    the parts without adding a prefix to their names, so each layer needs a name that no other stage
+    uses.
+
     Args:
-        model: The module to save. If it is wrapped by DDP or `torch.compile`, tierkeep saves the
-            inner module. Under DDP, pass the wrapper anyway: it shows tierkeep which tensors are
-            identical on all ranks, so that each node stores them only once. With pipeline
-            parallelism, pass the list of this rank's model parts. tierkeep merges the parts without
-            adding a prefix to their names, so each layer needs a name that no other stage uses.
+        model: The module to save, or a list of pipeline parts. If it is wrapped by DDP or
+            `torch.compile`, tierkeep saves the inner module. Under DDP, pass the wrapper anyway: it
+            shows tierkeep which tensors are identical on all ranks, so that each node stores them
+            only once.
         optimizer: The optimizer of this model, or several of them, such as one for each part.
         scheduler, loader: The learning rate scheduler and the data loader. Each can be any object
             that has `state_dict` and `load_state_dict`. torchdata's `StatefulDataLoader` is such an

@@ -73,16 +73,18 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
     complete when all ranks have stored their parts. `dcp.save` returns once the checkpoint has
     reached the tier that `level` names, which is normally the disk.
 
+    One process cannot save its steps out of order. After it has saved step 200, saving step 100 is
+    an error, even with `overwrite=True`.
+
     The positional arguments are those of DCP's `FileSystemWriter`, in the same order. Three of them
     concern only that writer's files, and have no effect here: `single_file_per_rank`,
     `per_thread_copy_ahead` and `serialization_format`.
 
     Args:
         path: The run's directory or bucket URL, followed by a name with the step number, as in
-            `<run>/step-100`. Names such as `checkpoint-100`, `epoch_3` and `100` work too. tierkeep
-            always reads such a name as a step, so do not give one to the run's own directory. You
-            can also pass only the run, without a step. Each save then gets the number after the
-            run's newest step.
+            `<run>/step-100`. Names such as `checkpoint-100`, `epoch_3` and `100` work too. If you
+            pass only the run, each save gets the number after the run's newest step. Do not name
+            the run itself like a step, because tierkeep would read that name as the step.
         sync_files: If False, and you pass no `level`, `dcp.save` returns as soon as the checkpoint
             is in RAM.
         thread_count: The number of threads that copy the data. If it is 1, which is PyTorch's
@@ -90,14 +92,12 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         cache_staged_state_dict: This applies to `async_save`, and means the same as in
             `FileSystemWriter`.
         overwrite: Whether you may save a step that the run already has. If False, that is an error.
-            If True, the new checkpoint replaces the existing one, and any checkpoints of later
-            steps are abandoned, so the run no longer resumes from them. Within one process, the
-            steps cannot go backwards: after it has saved step 200, saving step 100 is an error even
-            with True.
+            If True, the new checkpoint replaces the existing one, and the run no longer resumes
+            from any checkpoints of later steps.
         level: The tier that a save waits for: `"ram"`, `"peer"` (another node's RAM), `"disk"` or
             `"object"` (the bucket). By default, a save waits for the disk. If the step is not
-            written to disk, for example because `disk_every` skips it, the save waits for the most
-            durable tier that does get the step.
+            written to disk, for example because `disk_every` skips it, the save waits for the
+            bucket if the step is uploaded, and otherwise only for RAM.
         timeout_s: The longest time that a save waits for that tier, in seconds.
         pin: If True, pin this step, so that rules such as `keep_last` never delete it.
         options: Other keyword arguments are passed to `tierkeep.Checkpointer`. With `fresh=True`,

@@ -99,9 +99,15 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     `self.tierkeep_finished = True` to mark the job as finished.
 
     If you pass `keep_best`, the callback saves after each evaluation, together with the
-    evaluation's metric. If you use the Trainer's `load_best_model_at_end`, `keep_best` defaults to
-    1. If the best model is missing from `output_dir` at the end of training, it is then loaded from
-    tierkeep's checkpoint.
+    evaluation's metric.
+
+    With the Trainer's `load_best_model_at_end`, the default is `keep_best=1`, so tierkeep keeps the
+    best step too. If the best model is missing from `output_dir` at the end of training, it is
+    loaded from tierkeep's checkpoint of that step.
+
+    If you pass `fresh=True`, training ignores the run's checkpoints, and starts at step 0. To start
+    from one of the Trainer's own checkpoints instead, also pass that checkpoint to `train` as
+    `resume_from_checkpoint`.
 
     With `capture="overlap"`, a save copies the state in the background, and the parameters must not
     change until the copy is done. The optimizer therefore waits for the copy before it steps. The
@@ -115,9 +121,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     Args:
         destination, every, options: These are passed to `tierkeep.Checkpointer`. That
             `Checkpointer` is available as `keeper.ckpt` from the time you call `keeper.newest`
-            until training ends. With `fresh=True`, training ignores the run's checkpoints and
-            starts over: at step 0, or from one of the Trainer's own checkpoints if you pass that as
-            `resume_from_checkpoint`.
+            until training ends.
         trainable_only: If True, frozen parameters are left out of the checkpoints, as described for
             `tierkeep.torch.training_state`. With PEFT, this means that the adapters are saved
             without the base model.
@@ -214,14 +218,15 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         this method on all ranks, before `train`.
 
         The Trainer may also have written checkpoints of its own to `output_dir`. If one of those is
-        complete and newer than tierkeep's newest checkpoint, this method chooses it. It ignores a
-        Trainer checkpoint that belongs to another experiment: one that another run has written, or
-        whose logged losses differ from those of this run.
+        complete and newer than tierkeep's newest checkpoint, this method chooses it.
 
-        The keyword arguments mean the same as in `Checkpointer.restore`. Most of them apply only to
-        tierkeep's checkpoints. Two also apply to the Trainer's own: `rollback_to` can go back to a
-        step of which only the Trainer has a checkpoint, and `apply_changes` works for such a step
-        too.
+        This method ignores checkpoints that another experiment has left in `output_dir`. Those are
+        the ones that were written during a different tierkeep run, or whose logged losses differ
+        from this run's.
+
+        The keyword arguments mean the same as in `Checkpointer.restore`. `rollback_to` can also go
+        back to one of the Trainer's own checkpoints, and `apply_changes` works for that checkpoint
+        too. The other arguments apply only to tierkeep's checkpoints.
 
         Raises:
             InvalidError: The Trainer uses FSDP1 or `auto_find_batch_size`. tierkeep supports
