@@ -231,6 +231,12 @@ fn deprecated_and_new_import_paths_name_the_same_type() {
     assert_eq!(step.to_string(), "step 7");
 }
 
+/// A released type keeps its auto traits. `make semver` checks all types.
+const _: () = {
+    const fn is_unwind_safe<T: std::panic::UnwindSafe + std::panic::RefUnwindSafe>() {}
+    is_unwind_safe::<tierkeep::agent::server::Listener>();
+};
+
 /// Items that were renamed after their release.
 mod renamed {
     use tierkeep::{
