@@ -135,29 +135,29 @@ class Checkpointer:
         job: A name for the job that stays the same across restarts. It keeps the job from resuming
             another job's run that happens to have the same path. If a run was saved with `job="a"`,
             resuming it with `job="b"` raises `InvalidError`. By default, tierkeep derives a name
-            from the scheduler or the launcher, and checks it less strictly, as the manual's page
-            "Several nodes" explains.
+            from the scheduler or the launcher. A job whose derived name has changed normally still
+            resumes, as the manual's page "Several nodes" explains.
         attempt_id: An ID by which the ranks recognize that they belong to the same start (attempt)
             of the job. By default, rank 0 creates the ID and sends it over the process group.
-            Without a process group, the other ranks look on their own machine for the start that
-            rank 0 has begun. If you pass an ID, it must have 32 hexadecimal digits, be the same on
-            all ranks, and be new at each start.
+            Without a process group, the other ranks wait until they find rank 0's record of the new
+            start on their own machine. An ID that you pass must have 32 hexadecimal digits, be the
+            same on all ranks, and be new at each start.
         agent: Which agent (tierkeep's background process on each node) the job uses. Pass the path
             of an agent's socket, `"job"` to make the job start agents of its own, or False to use
             no agent. By default, the job uses the agent that is installed on this node. If there is
-            none, a job on several nodes starts its own agents. For a job that saves to a shared
-            folder, these agents are optional: if the nodes lack the memory for agents or cannot
-            connect to each other, the job starts without agents.
+            none, a job on several nodes starts its own agents. If that is impossible, because the
+            nodes lack the memory or cannot connect to each other, a job that saves to a shared
+            folder runs without agents.
         ram_dir: The directory for the checkpoints in RAM, which should be on a tmpfs. Several jobs
             may share it. The default is `/dev/shm/tierkeep-<uid>`. If the job uses an agent, the
             agent's settings determine the directory.
         ram_bytes_max: How much memory all files under `ram_dir` may use together, as in `"64GiB"`.
-            The default is a share of the free memory.
+            The default is up to 80 % of the available shared memory.
         replicas: How many other nodes keep a copy (a replica) of each rank's shard in their RAM. A
             checkpoint survives the loss of this many nodes at once. The maximum is 16. The default
-            is 1 if the nodes have agents that are connected to each other, and 0 otherwise. A job
-            that saves to a shared folder and starts its own agents drops its replicas when memory
-            runs short, unless you have set `replicas` yourself.
+            is 1 if the nodes have agents that are connected to each other, and 0 otherwise. If a
+            job saves to a shared folder and starts its own agents, it keeps this default replica
+            only while there is spare memory. It does not drop replicas that you have asked for.
         redundancy: How a shard is protected against the loss of its node. With `"copies"`, the
             default, other nodes keep full copies of the shard. With `"xor:8"`, the nodes form
             groups of 8, and each group keeps the XOR of its shards (parity), from which one lost
@@ -202,9 +202,9 @@ class Checkpointer:
             their next step wait for the copy.
         busy: What a save does if all slots in RAM are still in use by earlier checkpoints. With
             `"wait"`, the save waits for a free slot. With `"skip"`, training continues without
-            saving the step (the exceptions are listed below the arguments). By default, a save
-            waits. However, during an outage (while a node or a tier does not answer), the default
-            lets `loop` and `step` skip their saves, so that training continues.
+            saving the step (the exceptions are listed below the arguments). If you pass neither,
+            saves wait, except during an outage: while a node or a tier does not answer, the methods
+            `loop` and `step` skip the save, so that training continues.
         fresh: If True, the job starts over at step 0, and abandons the run's existing checkpoints,
             so that it no longer resumes from them. As long as your script passes `fresh=True`,
             every start does this, even a restart after a crash. To start over only once, use
@@ -243,9 +243,10 @@ class Checkpointer:
             `disk_wait_s`, `object_wait_s` and `object_grace_s`. The manual's page "Settings"
             explains each of them.
 
-    A rank that is not listed in `ranks` stores nothing. On such a rank, `save` only returns a
-    `Save`, with which you can wait for the ranks that do save. `restore` loads the state of the
-    nearest lower rank that saves, or of the first saving rank if there is no lower one.
+    A rank that is not listed in the argument `ranks` stores nothing. On such a rank, the method
+    `save` only returns a `Save`, with which you can wait for the listed ranks. The method `restore`
+    loads the state of the nearest listed rank with a lower number. If there is none, it loads the
+    state of the first listed rank.
 
     With `ranks=[0, 4]`, for example, ranks 1 to 3 resume with the state of rank 0. If one of them
     has values that differ from rank 0's, it logs a warning, because a restart would lose those
@@ -267,16 +268,18 @@ class Checkpointer:
     Even with `busy="skip"`, some saves wait for a free slot instead of being skipped:
 
     - A save that has tags or metrics, which includes every candidate for `keep_best`.
-    - The save of a multiple of `keep_every` or `object_keep_every`, unless that setting is 1.
+    - The save of a step that `keep_every` or `object_keep_every` keeps, such as step 3000 with
+      `keep_every=1000`. A value of 1 has no such effect.
     - The last save after a stop signal.
 
-    Pass the same value of `busy` on all ranks. Unless rank 0 has `busy="skip"`, the other ranks
-    skip saves only during an outage.
+    Pass the same value of `busy` on all ranks, because rank 0 decides whether all of them skip a
+    step. If only another rank has `busy="skip"`, that rank still waits for a free slot, except
+    during an outage.
 
     Only one job at a time can save to a run, so a Checkpointer locks the run when you first save or
-    call `restore`. Merely creating a Checkpointer takes no lock and leaves no file. The same is
-    true of `steps`, `latest_step` and `restore(read_only=True)`, so another process can make these
-    calls without affecting the job that is training.
+    call `restore`. Another process can still inspect the run without affecting that job: it can
+    create a Checkpointer, and call `steps`, `latest_step` or `restore(read_only=True)`. None of
+    this takes a lock or leaves a file.
 
     Raises:
         InvalidError: An argument is wrong. The message explains what it must be.
@@ -468,12 +471,12 @@ class Checkpointer:
                 yields a list of this many batches. If you pass `total`, a list may have the last
                 batches of one epoch and the first of the next. If you pass `epochs`, a list never
                 spans two epochs, so the last list of an epoch may be shorter.
-            restore: Other keyword arguments are passed to the method `restore`. With
-                `read_only=True`, the loop saves nothing.
+            restore: All other keyword arguments, such as `strict=False`, are passed to the method
+                `restore`. If you pass `read_only=True`, the loop also saves nothing.
 
         Raises:
-            InvalidError: It is raised for the same reasons as in `restore` and `save`. The loop
-                also raises it if the data yields no more batches.
+            InvalidError: `data` is empty, or it has run out and cannot be iterated again, as with a
+                generator. The loop also passes on this error from the methods `restore` and `save`.
         """
         check_options(restore, inspect.signature(self.restore), inspect.signature(Checkpointer))
         if total is None and epochs is None:
@@ -568,10 +571,13 @@ class Checkpointer:
         script gave them, and a warning names them.
 
         `init_from` normally loads only weights, and leaves optimizers, other objects and plain
-        values unchanged. If `init_from` names another tierkeep run, you can load those parts of the
-        state too by listing them in `include`. Remove `include` from your script once your run has
-        checkpoints of its own, because it also applies to a resume, which would then restore only
-        the listed parts.
+        values unchanged. If the source is another tierkeep run, you can choose what to load with
+        the argument `include`. It is a filter, so list everything that you want, including the
+        weights: `include=["model/*", "optim/*"]` loads the model and the optimizer, and nothing
+        else.
+
+        Remove `include` from your script once your run has checkpoints of its own. Otherwise it
+        also filters every resume, and the parts that you have not listed are not restored.
 
         Args:
             state: The same tree that you pass to `save`.
@@ -583,26 +589,27 @@ class Checkpointer:
             rollback: If True, the run continues from `step`, and abandons its newer checkpoints, so
                 that it no longer resumes from them. As long as your script passes this argument,
                 every restart goes back to `step` again. To go back only once, use `rollback_to`.
-            rollback_to: Go back to this step, but only once: later starts resume from the newest
-                checkpoint, even if they still pass this argument. Pass 0 to start over. To go back
-                to the same step a second time, add a label that you have not used before, as in
-                `"500:again"`. Unlike a normal resume, this rollback keeps the settings of a torch
-                optimizer that you have changed in your script, such as `lr`. To change a learning
-                rate schedule too, add `apply_changes=True`.
+            rollback_to: Go back to this step, or start over if it is 0. This happens only once:
+                later starts resume from the newest checkpoint, even if they still pass this
+                argument. To go back to the same step a second time, add a new label, as in
+                `"500:again"`. If you have edited a torch optimizer's settings in your script, such
+                as `lr`, this rollback uses the edited values instead of the saved ones. To apply an
+                edited learning rate schedule too, add `apply_changes=True`.
             read_only: If True, take no lock and write nothing. Such a restore is safe while another
                 job is training the run.
             accept_older: Whether to restore an older step if the newest one is on a node or a tier
-                that cannot be reached. With True, `restore` always accepts the older step. With
-                False, it raises an error instead. By default, it accepts the older step with a
-                warning, but raises an error if much of the run's progress could be lost. The
-                manual's page "Disaster recovery" lists those cases.
-            strict: What to do if the state and the checkpoint do not have the same names, for
-                example after you have added or removed a layer. With True, `restore` raises an
-                error. With `"state"`, it skips the checkpoint's extra names, but still requires
-                every name of the state. With False, it skips the extra names on both sides, casts
-                floats that have another dtype, and logs what it has skipped and cast. If you resume
-                with a different set of saving ranks, True acts like `"state"`, because a layer that
-                this rank lacks may now belong to another rank.
+                that cannot be reached. By default, `restore` does so with a warning, unless much of
+                the run's progress could be lost (see the manual's page "Disaster recovery"). With
+                True, it always accepts the older step. With False, it raises an error instead.
+                False also turns off the job's lease, the small object in the bucket that shows that
+                the job is alive. A second job with the same URL can then take over the run while
+                this one is still training.
+            strict: What to do if a name is only in the state or only in the checkpoint, for example
+                after you have added or removed a layer. With True, `restore` raises an error. With
+                `"state"`, only a name that the checkpoint lacks is an error. With False, `restore`
+                skips all such names, casts floats that have another dtype, and logs both. If the
+                set of saving ranks has changed since the save, a layer may have moved to another
+                rank, so True then acts like `"state"`.
             include: Restore only the values whose paths match one of these glob patterns, as in
                 `["model/*"]`. A path consists of the keys that lead to a value, joined by `/`.
             exclude: Do not restore the values whose paths match one of these glob patterns, so that
@@ -627,9 +634,10 @@ class Checkpointer:
 
         Returns:
             A `Restored` with the step and the restored state, or None if the run has no checkpoint.
-            There is one special case: `init_from` cannot fill an immutable state, such as a Flax
-            `TrainState`, in place. `restore` then returns a `Restored` whose `step` is 0, and whose
-            `state` is a new state with the loaded weights. Train with that new state.
+            After loading weights from `init_from`, the result is None too, unless the state is
+            immutable, such as a Flax `TrainState`. Such a state cannot be filled in place, so you
+            get a `Restored` whose `step` is 0. Train with its attribute `state`, which has the
+            loaded weights.
 
         Raises:
             MismatchError: The checkpoint does not fit `state`. The error's attribute `differences`
@@ -690,14 +698,17 @@ class Checkpointer:
         decides which steps are due.
 
         In a single-process job with `keep_best`, a step can also be due because its `metrics` are
-        among the best so far. All arguments mean the same as in `save`.
+        among the best so far.
+
+        The arguments mean the same as in the method `save`.
 
         Returns:
-            The `Save`, or None if no save was due. In that case, the method returns at once.
+            A `Save` if a save was due. Otherwise, the method returns None at once.
 
         Raises:
-            InvalidError: It is raised for the same reasons as in `save`. So that you learn of a
-                mistake early, the first call of `step` already raises it, even if no save is due.
+            InvalidError: The state cannot be saved, for one of the reasons listed under `save`. The
+                first call of `step` checks this even if no save is due, so that you learn of a
+                mistake early.
         """
         if self._saver.wants(step, metrics):
             return self.save(step, state, metrics=metrics, tags=tags)
@@ -718,9 +729,9 @@ class Checkpointer:
         `capture="overlap"`, it returns earlier, and the parameters and state of the optimizers that
         you have passed to `guard` are copied in the background.
 
-        On CUDA, `capture="overlap"` also lets `save` return before the GPU tensors outside those
-        optimizers have been copied. Your next GPU operations cannot change these tensors too early,
-        because the current CUDA stream waits for their copy.
+        On CUDA, `capture="overlap"` also lets `save` return while the state's other GPU tensors are
+        still being copied. These tensors need no `guard`: your next operations on the current CUDA
+        stream run only after the copy, so they cannot change what is saved.
 
         If a save fails after this method has returned, training continues. tierkeep logs the error
         at the level ERROR, and keeps it in `last_error`. If you call `wait` on the returned `Save`,
@@ -736,18 +747,18 @@ class Checkpointer:
 
         With `busy="skip"`, tierkeep may skip any save that finds no free slot in RAM, even the save
         of the run's last step. To be sure that the last step is stored, call
-        `save(total, state, tags=["final"])` on all ranks after the loop. A save that has a tag
-        waits for a free slot. A single-process job needs no tag, because a repeated save of a
-        skipped step waits too.
+        `save(total, state, tags=["final"])` on all ranks after the loop. The tag makes the save
+        wait for a free slot. In a single-process job, you can instead save the skipped step again
+        without a tag, because the second try always waits.
 
-        Suppose that `stop_requested` ends a loop of 100 steps at step 17, which is saved. If the
-        script then makes its usual final call, `save(100, state)`, the state of step 17 is stored
-        as step 100, and the run looks finished. To keep you from losing steps 18 to 100, tierkeep
-        ignores that checkpoint at the next start, and resumes from step 17.
+        A final `save` after the loop is safe even if a signal has ended the loop early. Suppose
+        that `stop_requested` ends a loop of 100 steps at step 17, and the script then calls
+        `save(100, state)` as usual. That checkpoint has the state of step 17, but would make the
+        run look finished. The next start therefore ignores it, and resumes from step 17.
 
-        If your script really does train up to step 100 after the stop, call `step(100, state)`
-        before the final save. That call tells tierkeep that the step was trained, so the next start
-        resumes from step 100.
+        If your script ignores the stop and trains on to step 100, its final checkpoint is valid.
+        Tell tierkeep so by calling `ckpt.step(100, state)` before the final save. The next start
+        then resumes from step 100.
 
         Args:
             step: The number of completed training steps. It must increase from one save to the
@@ -758,14 +769,15 @@ class Checkpointer:
             tags: Strings to store with the checkpoint.
 
         Raises:
-            InvalidError: A value in the state cannot be stored, and the message has its path. To
-                protect the run's checkpoints from an untrained state, `save` also raises this error
-                if your last `restore` failed, or if the run has checkpoints and you have neither
-                called `restore` nor passed `fresh=True`.
-            FencedError: This process may not save to the run. Either a newer start of the job has
-                taken over, or this process is a forked child, or another running process with the
-                same rank number is using the run. In the last case, the message has that process's
-                ID.
+            InvalidError: A value in the state cannot be stored, and the message has its path. You
+                also get this error if the state has not been restored, so that untrained weights
+                cannot replace the run's checkpoints. That is the case if your last `restore`
+                failed, or if the run has checkpoints and you have not called `restore`. To start
+                over on purpose, pass `fresh=True` to the Checkpointer.
+            FencedError: This process may not save to the run, for one of three reasons. A newer
+                start of the job has taken over the run. Or this process was forked from the one
+                that created the Checkpointer. Or another process, whose ID is in the message, is
+                using the run with the same rank number.
             TierkeepError: The last `max_failures` saves have all failed.
         """
         return self._saver.save(step, state, metrics, tags)
@@ -886,10 +898,11 @@ class Checkpointer:
         that is further ahead may already have passed the agreed step when it sees the proposal.
         That rank stops at once, and logs a warning with the agreed step and its own.
 
-        Several ranks can agree on a stop only after you have called `restore` or saved once. Until
-        then, `stop_requested` returns False. If the run's directory becomes unreachable later, the
-        ranks cannot exchange their proposals, so tierkeep logs the problem and training continues
-        despite the signal.
+        In a job with several ranks, `stop_requested` returns False until you have called `restore`
+        or saved once, because the ranks cannot agree on a stop before that.
+
+        The ranks exchange their proposals to stop through the run's directory. If it becomes
+        unreachable, tierkeep logs the problem, and training continues despite the signal.
 
         The first call of `stop_requested` installs handlers for the stop signals, and `close`
         removes them. Python can install signal handlers only on the main thread. If your loop runs

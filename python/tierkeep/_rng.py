@@ -35,11 +35,11 @@ class Rng:
     ranks. Each of them then gets a random sequence of its own, which is derived from the saved
     generators and from its rank number.
 
-    If only some ranks save, as with `ranks=[0]`, the checkpoint has only their generators. What
-    rank 1 gets at a resume then depends on how your script has called `torch.manual_seed`. If ranks
-    0 and 1 have the same seed, rank 1 continues the random sequence of rank 0, on its own CUDA
-    device too. If their seeds differ, tierkeep derives a new sequence for rank 1, so that the two
-    ranks still draw different numbers.
+    With `ranks=[0]`, the checkpoint has only the generators of rank 0, so the other ranks resume
+    from those. If your script has passed the same seed to `torch.manual_seed` on ranks 0 and 1,
+    rank 1 gets a copy of rank 0's generators, and applies the CUDA generator's state to its own
+    GPU. If the seeds differ, tierkeep derives a new sequence for rank 1, so that the two ranks
+    still draw different numbers.
     """
 
     def state_dict(self) -> dict[str, Any]:

@@ -183,8 +183,9 @@ class Save:
                 `timeout_s` is None. The message names the ranks that were missing.
             UnavailableError: The step will not reach the tier, because its save was skipped, the
                 storage was unavailable, or the run has no such tier. For example, a run with
-                `replicas=0` or with only one node has no tier `"peer"`. If the run has that tier
-                but too few other nodes are alive, the error comes after the timeout `peer_wait_s`.
+                `replicas=0` or with only one node has no tier `"peer"`. If too few other nodes are
+                alive to take the replicas, `wait("peer")` raises this error after the timeout
+                `peer_wait_s`.
             InvalidError: `level` is not the name of a tier, or it is `"disk"` although this step is
                 not scheduled to go to disk (see `is_due_for_disk`).
             TierkeepError: The save failed for any other reason. You get the subclass for that

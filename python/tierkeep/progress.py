@@ -34,7 +34,7 @@ def bar(
         save: The `Save` that `Checkpointer.save` has returned.
         file: The stream to draw on. The default is standard error.
         disable: Pass True to hide the bar. Pass False to draw it on any rank, even if the output is
-            not a terminal. With None, the default rule above applies.
+            not a terminal. With None, only rank 0 draws it, and only on a terminal.
         timeout_s: After this many seconds, the function returns even if the save is not done.
     """
     out = sys.stderr if file is None else file

@@ -61,7 +61,8 @@ def load(
             starts have saved the same step, as happens after a rollback. `tierkeep.steps` lists the
             `attempt` of each checkpoint.
         include: Read only the values whose paths match one of these glob patterns, as in
-            `["model/*"]`. In a list or a tuple, the items that do not match are returned as None.
+            `["model/*"]`. If only some items of a saved list or tuple match, the other items are
+            returned as None.
         rank: Return only the state that the rank with this number would restore, instead of merging
             the states of all ranks.
         ram_dir: The directory of the checkpoints in RAM, as for `Checkpointer`.

@@ -52,9 +52,9 @@ def remove(
     """Deletes a run from RAM, from disk and from its bucket, so that the next start begins at
     step 0. Like `tierkeep rm --yes`, it does not ask for confirmation.
 
-    All checkpoints are deleted, including the pinned ones. So are any results, such as the final
-    model, that the command `tierkeep run` has stored in the run. Your own files and other runs
-    below the same path stay.
+    `remove` deletes all checkpoints, including the pinned ones. It also deletes the results that
+    the command `tierkeep run` has stored in the run, such as the final model. Your own files and
+    other runs below the same path stay.
 
     Call `remove` in only one process, while no job uses the run. If the call is interrupted, repeat
     it.
@@ -70,10 +70,10 @@ def remove(
             `remove` normally finds the run's local folder from a record in the bucket. Pass `disk`
             only if that record is missing, or if the folder has another path on this machine.
         dry_run: If True, delete nothing, and only return what would be deleted.
-        force: If none of the nodes on which the run last trained answers, a job may still be
-            running there, so `remove` raises `FencedError`. If you know that the job has ended,
-            pass True to remove the run anyway. For a run that you have already removed, True
-            deletes the record in the bucket that is described above.
+        force: Pass True to remove the run even if none of the nodes on which it last trained
+            answers. Without it, `remove` raises `FencedError` in that case, because a job may still
+            be running there. True also deletes the record that an earlier `remove` has left in the
+            bucket to mark the run as removed.
         ram_dir: The directory of the checkpoints in RAM, as for `Checkpointer`.
         storage_options: Settings for the connection to the bucket, as for `load`.
 

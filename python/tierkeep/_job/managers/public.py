@@ -40,8 +40,8 @@ def attach(
             manager's own folder.
         folder: If the script has several managers, pass the folder of the one that saves the full
             training state.
-        options: Other keyword arguments are passed to `Checkpointer`. Here, `every` is `"auto"`
-            by default.
+        options: All other keyword arguments are passed to `Checkpointer`. If you leave out `every`,
+            `attach` uses `every="auto"`.
 
     Raises:
         InvalidError: None of these frameworks has been imported, or tierkeep does not support the
