@@ -111,10 +111,11 @@ Examples:
     ///
     /// If a checkpoint is only in memory, you can write it to disk by passing the run's own path as --to.
     ///
-    /// A checkpoint that `tierkeep run --folder` or `tierkeep put` has stored consists of a trainer's own
-    /// files. For such a checkpoint, this command normally writes those original files to the folder that
-    /// --to names. You get a copy in tierkeep's format instead if you pass --as-run, or if --to is a bucket
-    /// URL or an existing run.
+    /// `tierkeep run --folder` and `tierkeep put` store a trainer's own files as a checkpoint. If you copy
+    /// such a checkpoint, you normally get those original files back, in the folder that --to names.
+    ///
+    /// To get a copy in tierkeep's format instead, pass --as-run. If --to is a bucket URL or an existing run,
+    /// the copy is always in tierkeep's format.
     #[command(after_help = "Example: tierkeep restore s3://bucket/gpt --to ./gpt")]
     Restore(Restore),
     /// Write a checkpoint's model, tensors or training state to files that other programs load
@@ -147,9 +148,8 @@ Examples:
     /// in a script, it cannot ask. A run in a folder is then deleted at once, but the checkpoints in a bucket
     /// are deleted only if you pass --yes.
     ///
-    /// To delete the run's files on other nodes, the command needs an agent on this node. Without an agent,
-    /// the files on other nodes stay. With agents, a node that is offline during the removal deletes its
-    /// files when it comes back.
+    /// If this node has an agent, the command also deletes the run's files on other nodes. A node that is
+    /// offline deletes its files when it comes back. Without agents, run the command on each node in turn.
     #[command(after_help = "\
 Examples:
   tierkeep rm /nvme/ckpt/gpt --dry-run
@@ -507,16 +507,20 @@ pub(crate) struct Export {
     /// character, `[0-3]` one of a set, and `[!0-3]` one that is not in the set
     #[arg(long, value_name = "GLOB")]
     pub(crate) include: Vec<String>,
-    /// Export only the tensors below this path, and remove the path from their names. With `--prefix model`,
-    /// `model/layers.0.weight` becomes `layers.0.weight` [default for a folder: model]
+    /// Export only the tensors below this path, and remove the path from their names [default: `model` if
+    /// --to is a folder, else no prefix].
+    ///
+    /// With `--prefix model`, the tensor `model/layers.0.weight` is exported as `layers.0.weight`
     #[arg(long, value_name = "PATH")]
     pub(crate) prefix: Option<String>,
     /// Keep `_orig_mod.` and `module.` in the tensors' names. torch.compile and DistributedDataParallel add
     /// these parts, and the export normally removes them
     #[arg(long)]
     pub(crate) keep_names: bool,
-    /// Convert floating-point tensors to this type. If a 16-bit model keeps some tensors in f32, those are
-    /// not converted [default: the saved types]
+    /// Convert floating-point tensors to this type [default: the saved types].
+    ///
+    /// A model that is mostly in 16 bits may keep a few tensors in f32 for precision. Those tensors stay in
+    /// f32
     #[arg(long, value_name = "TYPE")]
     pub(crate) dtype: Option<Float>,
     /// With --dtype: do not convert the tensors whose names match this pattern, as in '*.router.*'
@@ -548,8 +552,8 @@ pub(crate) struct Export {
     /// then a .pt file or a folder
     #[arg(long, conflicts_with_all = ["merge", "dtype", "rename", "prefix"])]
     pub(crate) state: bool,
-    /// With --state: the tool that will resume from the exported folder [default: trainer for a run of the
-    /// Transformers Trainer, orbax for JAX, else dcp].
+    /// With --state: the tool that will resume from the exported folder [default: `trainer` for a run of the
+    /// Transformers Trainer, `orbax` for a JAX run, else `dcp`].
     ///
     /// If a torchtitan, MaxText or Orbax job ran under `tierkeep run`, pass `native` to get the checkpoint
     /// that this job would have written without tierkeep
@@ -655,9 +659,9 @@ pub(crate) struct Rm {
     pub(crate) dry_run: bool,
     /// Remove the run even if none of the nodes on which it last trained answers.
     ///
-    /// This flag also cleans up after an earlier `tierkeep rm` that could not reach every node. Such a
-    /// removal leaves a small record in the bucket, which keeps jobs from resuming from the checkpoints on
-    /// the unreached nodes. Once those checkpoints are gone, run `tierkeep rm --force` to delete the record
+    /// The flag has a second use. If `tierkeep rm` cannot reach some nodes, their checkpoints remain. The
+    /// command then records the deletion in the bucket, so that no job resumes from those checkpoints. If the
+    /// nodes are gone for good, run the command again with --force to delete that record
     #[arg(long)]
     pub(crate) force: bool,
 }

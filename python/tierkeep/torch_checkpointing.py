@@ -71,7 +71,7 @@ def configured(
             tier that a save waits for: `"ram"`, `"peer"` (another node's RAM), `"disk"` or
             `"object"` (the bucket). By default, a save waits for the disk. If the step is not
             written to disk, for example because `disk_every` skips it, the save waits for the
-            bucket if the step is uploaded, and otherwise only for RAM.
+            bucket instead. If the step is not uploaded either, the save waits only for RAM.
     """
     config = config or CheckpointManager.Config()
     storage = StorageConfig(**options)

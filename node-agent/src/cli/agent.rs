@@ -60,16 +60,16 @@ settings! {
     run_bytes_max: "TIERKEEP_RUN_BYTES_MAX", "SIZE";
     /// Disk quota of one run on this node [default: none]
     run_disk_bytes_max: "TIERKEEP_RUN_DISK_BYTES_MAX", "SIZE";
-    /// RAM quota of one user on this node; with --identity kubernetes, of one namespace
-    /// [default: none]
+    /// RAM quota of one user on this node. With --identity kubernetes, the quota applies to each namespace
+    /// instead [default: none]
     user_bytes_max: "TIERKEEP_USER_BYTES_MAX", "SIZE";
     /// With --identity kubernetes: disk quota of one namespace on this node [default: none]
     user_disk_bytes_max: "TIERKEEP_USER_DISK_BYTES_MAX", "SIZE";
-    /// The bucket prefixes below which other users may save, separated by commas, as in s3://bucket/team
+    /// The bucket prefixes below which users may save, separated by commas, as in s3://bucket/team
     /// [default: none].
     ///
-    /// The agent uploads every user's checkpoints with its own credentials, so it refuses bucket URLs outside
-    /// these prefixes. This limit does not apply to the user who runs the agent
+    /// The agent uploads with its own credentials, so without this limit any user could write wherever the
+    /// agent can. The limit does not apply to the user who runs the agent
     buckets: "TIERKEEP_BUCKETS", "URLS";
     /// Memory for uploads to buckets and downloads from them. A larger buffer allows more parallel requests
     /// [default: 416MiB plus 0.1 % of --ram-bytes-max]
@@ -151,8 +151,10 @@ settings! {
     /// Watch this node in Kubernetes. When the node is about to leave the cluster, the agent copies the
     /// newest checkpoints to disk, to the bucket and to other nodes [default: off]
     node_watch: "TIERKEEP_NODE_WATCH", "off|kubernetes";
-    /// With --node-watch: take entries of --labels from the labels of the Kubernetes Node. Each KEY gets the
-    /// value of the Node's label LABEL [default: zone=topology.kubernetes.io/zone]
+    /// With --node-watch: the labels of the Kubernetes Node that say where this node is
+    /// [default: zone=topology.kubernetes.io/zone].
+    ///
+    /// For each pair, the agent reads the Node's label LABEL, and uses its value for KEY in --labels
     node_labels: "TIERKEEP_NODE_LABELS", "KEY=LABEL,...";
     /// With --node-watch: additional taints that mean that the node is about to be removed. The agent already
     /// knows those of autoscalers and clouds

@@ -44,8 +44,8 @@ pub(crate) struct Run {
     pub(crate) one_marker: bool,
     /// Pass this if only node 0 writes checkpoints, as is usual with DDP.
     ///
-    /// Otherwise, if each node has its own --folder, tierkeep normally waits for every node to write a part
-    /// of each checkpoint
+    /// If each node has its own --folder, tierkeep normally expects a part of each checkpoint from every
+    /// node. Without this flag, it would wait for parts that never come
     #[arg(long, requires = "folder")]
     pub(crate) one_writer: bool,
     /// At a restart, put only this node's and node 0's checkpoint files back into --folder.
@@ -65,40 +65,40 @@ pub(crate) struct Run {
     /// Restart a failed command up to this many times
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) restarts: u32,
-    /// Kill the command if no training step has ended for this long. Not for --folder [default: off].
+    /// Kill the command if no training step has ended for this long. You cannot use this flag with --folder
+    /// [default: off].
     ///
-    /// tierkeep first logs the Python stack of each rank on this node. After the kill, tierkeep exits with
+    /// Before the kill, tierkeep logs the Python stack of each rank on this node. Afterwards it exits with
     /// the code 124, or starts the command again if --restarts allows that.
     ///
-    /// Choose a time that is longer than your longest evaluation. The time before the first step does not
-    /// count, and neither does time in which the job waits for tierkeep
+    /// Choose a time that is longer than your longest evaluation. The limit does not apply before the first
+    /// step, or while the job waits for tierkeep
     #[arg(long, value_name = "TIME", conflicts_with = "folder", value_parser = hang_time)]
     pub(crate) hang_after: Option<Duration>,
     /// Resume from this older step, or start over with 0.
     ///
-    /// Each value causes only one rollback, so you can leave the flag in your command: later restarts resume
-    /// from the newest checkpoint. To go back to step 500 a second time, change the value by adding any
-    /// label, as in 500:again.
+    /// tierkeep rolls back only once for each value, so you can leave the flag in your command: later
+    /// restarts resume from the newest checkpoint. To repeat a rollback, add any label to the step, as in
+    /// `--rollback-to 500:again`.
     ///
-    /// Without --folder, a rollback also applies a learning rate that you have changed in your script, so you
-    /// do not need --apply-changes for that
+    /// If you have changed the learning rate in your script, the job uses the new rate after the rollback,
+    /// even without --apply-changes. This does not apply with --folder
     #[arg(long, value_name = "STEP", value_parser = rollback)]
     pub(crate) rollback_to: Option<String>,
-    /// Resume with the optimizer and scheduler settings that you have changed in the script. Not for
-    /// --folder.
+    /// Resume with the optimizer and scheduler settings that you have changed in the script. You cannot use
+    /// this flag with --folder.
     ///
     /// By default, a resume restores the saved settings, which undoes a change of the learning rate or of the
     /// schedule's length
     #[arg(long, conflicts_with = "folder")]
     pub(crate) apply_changes: bool,
-    /// How long tierkeep waits before it warns that nothing is being saved.
+    /// The time on which tierkeep bases its warnings that nothing is being saved.
     ///
     /// With --folder, tierkeep warns if a checkpoint has been in the folder for TIME and is still not stored,
-    /// for example because it does not look finished. It also warns if the command has run for 30 x TIME
+    /// for example because it does not look finished. It also warns after 30 x TIME (30 minutes by default)
     /// without a new checkpoint.
     ///
-    /// Without --folder, tierkeep warns if the command has run for 15 x TIME without starting a supported
-    /// trainer
+    /// Without --folder, tierkeep warns if the command has not started a supported trainer after 15 x TIME
     #[arg(long, value_name = "TIME", default_value = "1min", value_parser = super::time)]
     pub(crate) warn_after: Duration,
     /// The training command and its arguments, after `--`
@@ -138,14 +138,16 @@ pub(crate) struct FolderJob {
     /// For a run in a bucket: also keep checkpoints on this node's disk, below this directory
     #[arg(long, value_name = "DIR")]
     pub(crate) disk: Option<PathBuf>,
-    /// If the bucket or the nodes that have the newest checkpoint do not answer, resume from an older
-    /// checkpoint, however old it is.
+    /// If the newest checkpoint cannot be reached, resume from an older one, however much progress that
+    /// loses.
     ///
-    /// Without this flag, tierkeep normally falls back to an older checkpoint too, but refuses to start if
-    /// much of the run's progress could be lost. The manual's page "Disaster recovery" lists those cases
+    /// When nodes or the bucket do not answer, tierkeep normally falls back to an older checkpoint by itself.
+    /// But if that could lose much of the run, the job refuses to start unless you pass this flag. The
+    /// manual's page "Disaster recovery" lists those cases
     #[arg(long)]
     pub(crate) accept_older: bool,
-    /// The number of nodes that run this command [default: `tierkeep run` takes it from the launcher, else 1]
+    /// The number of nodes that run this command [default: 1, unless `tierkeep run` finds the number in the
+    /// settings of a launcher such as torchrun]
     #[arg(long, value_name = "N")]
     pub(crate) nodes: Option<u32>,
     /// The index of this node, counted from 0 [default: the one that the launcher, such as torchrun, uses]

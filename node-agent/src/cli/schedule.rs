@@ -9,11 +9,14 @@ use tierkeep::config::best::Mode;
 #[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Schedule and retention")]
 pub(crate) struct Schedule {
-    /// Save every N steps. With `auto`, tierkeep chooses the interval. Not for --folder
-    /// [default: TIERKEEP_EVERY, else auto for a trainer that tierkeep attaches to]
+    /// Save every N steps. With `auto`, tierkeep chooses the interval [default: TIERKEEP_EVERY, else `auto`
+    /// if tierkeep attaches to your trainer].
+    ///
+    /// You cannot use this flag with --folder, because the trainer then decides when to save
     #[arg(long, value_name = "N|auto", value_parser = every)]
     pub(crate) every: Option<Every>,
-    /// Save at most once in N minutes. Not for --folder [default: TIERKEEP_EVERY_MINUTES]
+    /// Save at most once in N minutes. You cannot use this flag with --folder
+    /// [default: TIERKEEP_EVERY_MINUTES]
     #[arg(long, value_name = "N", value_parser = minutes)]
     pub(crate) every_minutes: Option<f64>,
     /// Keep this many of the newest checkpoints on disk, or in the bucket if the run has no disk [default:

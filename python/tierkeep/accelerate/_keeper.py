@@ -60,9 +60,11 @@ class Keeper:
 
     With `capture="overlap"`, a save copies the state in the background, and the parameters must not
     change until the copy is done. The prepared optimizers wait for the copy by themselves before
-    they step. If your script also writes to the parameters, for example to evaluate averaged
-    weights or to load the best weights at the end, call `keeper.ckpt.fence()` first to wait for the
-    copy. Here `keeper` is your `Keeper`.
+    they step.
+
+    Your script may also write to the parameters, for example to evaluate averaged weights or to
+    load the best weights. Before it does, wait for the copy by calling `keeper.ckpt.fence()`, where
+    `keeper` is your `Keeper`.
 
     Args:
         accelerator: Your `Accelerator`. Call its `prepare` and `register_for_checkpointing` before

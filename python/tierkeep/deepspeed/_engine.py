@@ -95,10 +95,10 @@ def resume(
     The job may have more or fewer ranks than the job that saved the checkpoint. tierkeep then
     reshards ZeRO's partitions, at any ZeRO stage.
 
-    If the job has more ranks, the checkpoint has no `own` state for the added ones. Each added rank
-    therefore gets the `own` state of the last rank in the checkpoint. As with
-    `Checkpointer.restore`, any `tierkeep.Rng` and data loaders in that state are adapted to the
-    added rank, so that it draws its own random numbers, for example.
+    If the job has more ranks than before, the checkpoint has no per-rank state (`own`) for the
+    added ranks. They get a copy of the last saved rank's state. tierkeep adjusts any `tierkeep.Rng`
+    and data loaders in that copy, as `Checkpointer.restore` does, so that each added rank draws
+    different random numbers, for example.
 
     Args:
         engine: An engine that you have passed to `attach`.
@@ -143,8 +143,9 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
     which is RAM by default. DeepSpeed updates its file `latest` only after that, so this file
     always names a complete checkpoint. If the save fails, all ranks raise an error.
 
-    tierkeep never overwrites a checkpoint, so each step can have only one tag. Saving the same step
-    again under another tag is an error.
+    With this integration, each step has one checkpoint and one tag. If you save a step again under
+    the same tag, the first checkpoint stays as it is. Saving the step under another tag is an
+    error.
 
     A load needs spare CPU memory, because tierkeep reads the data into new tensors, from which
     DeepSpeed copies it into the model and the optimizer. tierkeep verifies every byte, and any rank
@@ -157,9 +158,9 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
         destination: The run's directory or bucket URL, as for `tierkeep.Checkpointer`.
         own: State that differs between ranks, such as RNG states, the position in the data, and
             BatchNorm's running statistics. Pass it as you would pass a state to
-            `Checkpointer.save`, for example as a dict. You need this argument because DeepSpeed
-            saves module buffers and `client_state` only from the first data-parallel rank, except
-            with ZeRO 3.
+            `Checkpointer.save`, for example as a dict. Unless you use ZeRO 3, DeepSpeed saves
+            module buffers and `client_state` only from the first data-parallel rank, so the other
+            ranks' values would be lost without this argument.
         step: A function that returns the number of completed training steps. `attach` passes one
             that returns `engine.global_steps`. Without a function, the step is the number at the
             end of DeepSpeed's tag.

@@ -64,12 +64,12 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     batch is done: its hooks, its scheduler steps and any validation. A resume therefore neither
     repeats nor skips any of this work.
 
-    If you pass `keep_best`, the callback saves after each validation, together with the metric that
-    the validation has logged.
+    If you pass `keep_best`, the callback also saves a checkpoint after each validation, and records
+    the validation's metric in it.
 
-    If the best or the newest `.ckpt` file of a `ModelCheckpoint` is lost, for example together with
-    its node, the resumed job writes that file again. For this purpose, tierkeep keeps its own
-    checkpoints of these two steps, even without `keep_best`.
+    A `ModelCheckpoint` can lose its best or its newest `.ckpt` file, for example if the job moves
+    to another node. The resumed job then recreates the file from tierkeep's checkpoint of the same
+    step. tierkeep keeps those checkpoints even if you do not pass `keep_best`.
 
     Once the run has a checkpoint, `fit` resumes from that checkpoint, and ignores its argument
     `ckpt_path`.
@@ -86,8 +86,10 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     If your data is a stream, or uses a sampler of your own, a resume starts the epoch's data again
     at its first row. To continue at the right position, load the data with torchdata's
-    `StatefulDataLoader`. If that loader has no length, Lightning reads one batch ahead, so a resume
-    skips one batch and logs a warning.
+    `StatefulDataLoader`.
+
+    If that loader has no length, Lightning fetches each batch one step early, so the saved position
+    is one batch too far. A resume then skips that batch, and logs a warning.
 
     Gradients are not saved, and neither is the RNG state of the data loader's worker processes.
 
@@ -163,8 +165,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     @property
     def checkpointer(self) -> Checkpointer | None:
-        """The callback's `Checkpointer` while `fit` is running, and None at other times. Use it for
-        `pin`, `steps` or `last_error`, for example.
+        """The callback's `Checkpointer` while `fit` is running, and None at other times. Use it to
+        call the methods `pin` and `steps`, or to read `last_error`, for example.
         """
         return self._ckpt
 

@@ -38,14 +38,14 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
     this plugin). If you delete a `.ckpt` file by hand, the pin stays, so remove it with
     `tierkeep pin RUN STEP --remove`.
 
-    The pins stay correct even if the process is killed while it changes them. The plugin first
-    records each change in a file beside the run, `tierkeep.pins` by default. After a kill, the next
-    process reads that file and finishes the change at its first save.
+    You do not have to repair the pins if the process is killed while it adds or removes one. The
+    plugin records each such change beforehand in a file beside the run, `tierkeep.pins` by default.
+    The next process finishes the change at its first save.
 
-    A checkpoint's step number in tierkeep is normally Lightning's `global_step`. If the run already
-    has that step or a later one, the checkpoint gets the number after the run's newest step
-    instead, because tierkeep never overwrites a checkpoint. This happens when Lightning also writes
-    `last.ckpt` for the same step, or when training has gone back to an earlier step.
+    A checkpoint's step number in tierkeep is normally Lightning's `global_step`, but this plugin
+    needs a higher number for each save. Lightning may save the same step twice, for example once
+    more as `last.ckpt`, or may go back to an earlier step. Such a checkpoint gets the run's newest
+    step number plus 1.
 
     The `Checkpointer` option `busy="skip"` has no effect here, because this plugin never skips a
     save. If you pass that option, you get a warning.
@@ -63,13 +63,13 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
         level: The tier that a save waits for: `"ram"`, `"peer"` (another node's RAM), `"disk"` or
             `"object"` (the bucket). By default, a save waits for the disk. If the step is not
             written to disk, for example because `disk_every` skips it, the save waits for the
-            bucket if the step is uploaded, and otherwise only for RAM. If a save has waited only
-            for RAM and the node then fails, the pointer file may name a checkpoint that is gone.
+            bucket instead. If the step is not uploaded either, the save waits only for RAM. If the
+            node fails after such a save, the pointer file may name a checkpoint that is gone.
         timeout_s: The longest time that a save waits for that tier, in seconds.
-        options: Other keyword arguments are passed to `tierkeep.Checkpointer`. If Lightning's
-            checkpoint contains a value that can only be stored by pickling, list its type in the
-            option `allow_pickle`. Otherwise the save fails, unless the value is a hyperparameter,
-            which tierkeep leaves out with a message in the log.
+        options: Other keyword arguments are passed to `tierkeep.Checkpointer`. If a value in
+            Lightning's checkpoint needs pickling, list its type in the option `allow_pickle`, or
+            else the save fails. If that value is a hyperparameter, the save does not fail, but
+            leaves the value out and logs a message.
     """
 
     def __init__(

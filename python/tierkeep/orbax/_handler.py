@@ -52,10 +52,12 @@ class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
             written to disk, so `disk_every` has no effect. With `"object"`, every step is also
             uploaded, so `object_every` has no effect either.
         timeout_s: The longest time that a save waits for that tier, in seconds.
-        multiprocessing_options: Pass the same options that you give the manager. If they set
-            `active_processes`, also pass the option `ranks=`, which lists the processes that save.
-        options: Other keyword arguments are passed to `tierkeep.Checkpointer`. tierkeep keeps every
-            step that Orbax keeps, so `keep_last` can only add to these steps.
+        multiprocessing_options: The same `MultiprocessingOptions` that you give the manager. If you
+            set `active_processes` there, also pass `ranks=` to this handler, with the list of the
+            processes that save.
+        options: Other keyword arguments are passed to `tierkeep.Checkpointer`. The option
+            `keep_last` can make tierkeep keep more steps than Orbax does, but never deletes a step
+            that Orbax keeps.
     """
 
     __module__ = "tierkeep.orbax"  # Part of the name by which Orbax finds it again.
@@ -148,10 +150,10 @@ class Restore(ocp.args.CheckpointArgs):  # type: ignore[misc]
     tierkeep never casts or truncates an array. If any name, shape or dtype in `item` differs from
     the checkpoint, the restore raises one error that lists every difference.
 
-    If you omit `item`, you get the tree as it was saved, with dicts in place of classes that
-    tierkeep does not know. If the job has the same devices as the job that saved, the arrays get
-    their saved sharding. Otherwise they are restored unsharded, on the first device of each
-    process.
+    If you omit `item`, you get the tree as it was saved, except that instances of classes that
+    tierkeep does not know come back as dicts. The arrays get their saved sharding if the job has
+    the same devices as the job that saved them. On other devices, they are restored unsharded, on
+    the first device of each process.
 
     Attributes:
         item: A tree with the same structure as the saved one. Its leaves are arrays or

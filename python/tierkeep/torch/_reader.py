@@ -44,8 +44,8 @@ class StorageReader(_StorageReader):
     verifies their checksums. It takes no lock on the run, and writes nothing.
 
     To read data that is stored on other nodes, the reader needs agents, which are tierkeep's
-    background processes. If no agents are installed, the job starts its own, provided that all
-    ranks take part in the load.
+    background processes. If none are installed, the job starts agents for itself. It can do that
+    only if all ranks take part in the load.
 
     Args:
         path: The checkpoint to read, as in `<run>/step-100`. If you pass only the run, the reader

@@ -83,8 +83,8 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
     Args:
         path: The run's directory or bucket URL, followed by a name with the step number, as in
             `<run>/step-100`. Names such as `checkpoint-100`, `epoch_3` and `100` work too. If you
-            pass only the run, each save gets the number after the run's newest step. Do not name
-            the run itself like a step, because tierkeep would read that name as the step.
+            pass only the run, each save gets the run's newest step number plus 1. In that case, the
+            run's own name must not look like `step-100`, or tierkeep takes it for the step.
         sync_files: If False, and you pass no `level`, `dcp.save` returns as soon as the checkpoint
             is in RAM.
         thread_count: The number of threads that copy the data. If it is 1, which is PyTorch's
@@ -97,7 +97,7 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         level: The tier that a save waits for: `"ram"`, `"peer"` (another node's RAM), `"disk"` or
             `"object"` (the bucket). By default, a save waits for the disk. If the step is not
             written to disk, for example because `disk_every` skips it, the save waits for the
-            bucket if the step is uploaded, and otherwise only for RAM.
+            bucket instead. If the step is not uploaded either, the save waits only for RAM.
         timeout_s: The longest time that a save waits for that tier, in seconds.
         pin: If True, pin this step, so that rules such as `keep_last` never delete it.
         options: Other keyword arguments are passed to `tierkeep.Checkpointer`. With `fresh=True`,

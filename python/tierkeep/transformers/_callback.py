@@ -81,9 +81,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     If all ranks have the same model (DistributedDataParallel), only the first rank saves it, as the
     Trainer itself does. If the model is sharded (FSDP2, DeepSpeed), every rank saves its own part.
 
-    Some subclasses of the Trainer add files to the Trainer's checkpoints, and tierkeep saves these
-    files too. To get them, tierkeep has the Trainer write a checkpoint in the Trainer's own format
-    at each save. With such a subclass, training therefore also waits for that write.
+    Some subclasses of the Trainer add their own files to a checkpoint. To get these files, tierkeep
+    makes such a subclass write one of its usual checkpoints at each save. Training then waits for
+    that write, as well as for the copy to RAM.
 
     After SIGTERM, all ranks save the same step and stop within seconds, regardless of `every`, and
     `train` returns. The model is only partly trained at that point, so tierkeep exits with the code
@@ -98,12 +98,12 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     the next start continues training. If your own callback stops training for good, let it set
     `self.tierkeep_finished = True` to mark the job as finished.
 
-    If you pass `keep_best`, the callback saves after each evaluation, together with the
-    evaluation's metric.
+    If you pass `keep_best`, the callback also saves a checkpoint after each evaluation, and records
+    the evaluation's metric in it.
 
-    With the Trainer's `load_best_model_at_end`, the default is `keep_best=1`, so tierkeep keeps the
-    best step too. If the best model is missing from `output_dir` at the end of training, it is
-    loaded from tierkeep's checkpoint of that step.
+    If you set the Trainer's `load_best_model_at_end`, this callback's option `keep_best` defaults
+    to 1, so tierkeep keeps its checkpoint of the best step. If the best model is missing from
+    `output_dir` at the end of training, it is loaded from that checkpoint.
 
     If you pass `fresh=True`, training ignores the run's checkpoints, and starts at step 0. To start
     from one of the Trainer's own checkpoints instead, also pass that checkpoint to `train` as
@@ -114,9 +114,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     Trainer also waits at the end of each epoch, because it may load other weights next, as it does
     for `load_best_model_at_end`.
 
-    If you use `capture="overlap"`, and one of your own callbacks changes parameters in place
-    between the beginning of a step and the optimizer's update, that callback must first call
-    `keeper.ckpt.fence()` to wait for the copy.
+    Your own callbacks do not wait for the copy that `capture="overlap"` makes. If one of them
+    changes parameters in place between the beginning of a step and the optimizer's update, it must
+    first call `keeper.ckpt.fence()`, which waits until the copy is done.
 
     Args:
         destination, every, options: These are passed to `tierkeep.Checkpointer`. That
@@ -220,13 +220,13 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         The Trainer may also have written checkpoints of its own to `output_dir`. If one of those is
         complete and newer than tierkeep's newest checkpoint, this method chooses it.
 
-        This method ignores checkpoints that another experiment has left in `output_dir`. Those are
-        the ones that were written during a different tierkeep run, or whose logged losses differ
-        from this run's.
+        This method ignores checkpoints that another experiment has left in `output_dir`. It treats
+        a checkpoint as another experiment's if it was written during a different tierkeep run, or
+        if its logged losses differ from this run's.
 
-        The keyword arguments mean the same as in `Checkpointer.restore`. `rollback_to` can also go
-        back to one of the Trainer's own checkpoints, and `apply_changes` works for that checkpoint
-        too. The other arguments apply only to tierkeep's checkpoints.
+        The keyword arguments mean the same as in `Checkpointer.restore`. Two of them, `rollback_to`
+        and `apply_changes`, also work with the Trainer's own checkpoints. The others apply only to
+        tierkeep's checkpoints.
 
         Raises:
             InvalidError: The Trainer uses FSDP1 or `auto_find_batch_size`. tierkeep supports
