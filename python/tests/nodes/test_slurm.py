@@ -176,8 +176,13 @@ def test_job_that_ends_by_itself_keeps_its_exit_code(slurm: Slurm, tmp_path: Pat
         assert f" ExitCode={code}:0" in slurm.ask("scontrol", "show", "job", job.number)
 
 
-def test_job_that_is_cancelled_during_its_stop_stays_so(slurm: Slurm, tmp_path: Path) -> None:
+@pytest.mark.parametrize("step_ends_first", [False, True])
+def test_job_that_is_cancelled_during_its_stop_stays_so(
+    slurm: Slurm, tmp_path: Path, step_ends_first: bool
+) -> None:
     text = documented_with("sh -c 'echo training; sleep 600'")
+    if step_ends_first:  # The script goes on as if its own SIGTERM had yet to arrive.
+        text = text.replace("trap 'wait $!; exit' TERM", "trap : TERM")
     text = text.replace("timeout 240", "echo stopping; timeout 240")
     job = slurm.submit(script(tmp_path, text, tmp_path / "run"), "--nodes=2")
     job.wait_for_output("training")
