@@ -93,7 +93,7 @@ class SmallJob(Job):
             return self.train()
 
 
-@pytest.fixture(scope="module", params=list(FIRST_STEP))
+@pytest.fixture(scope="module", params=["torchtitan", "maxtext"])
 def finished(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[tuple[SmallJob, dict[int, float], Path]]:
