@@ -9,6 +9,7 @@ import processes
 import pytest
 
 import tierkeep
+from tierkeep._checkpointer import driver
 from tierkeep._job import decisions, defaults, job
 from tierkeep._job.decisions import Action, Origin
 
@@ -58,6 +59,19 @@ def test_all_ways_in_stop_identically_under_the_launcher(way):
     assert row.stops_at_signals and row.stops_at_ctrl_c
     received = (None, signal.SIGTERM, signal.SIGUSR1, signal.SIGINT)
     assert [128 + decisions.exit_signal(row, one) for one in received] == [143, 143, 143, 130]
+
+
+@pytest.mark.parametrize("saves_in_a_later_hook", [False, True])
+@pytest.mark.parametrize(("keep_every", "warnings"), [(10, 1), (12, 0)])
+def test_steps_to_keep_that_are_never_saved_give_one_warning(
+    run, caplog, saves_in_a_later_hook, keep_every, warnings
+):
+    with tierkeep.Checkpointer(run, every=4, keep_every=keep_every) as ckpt:
+        ckpt.restore({"weight": 0})
+        training = job.Job(ckpt, driver(ckpt), defaults.of(defaults.TRAINER, is_launched=False))
+        for step in (1, 2, 3):
+            training.after_step(step, before=step - 1 if saves_in_a_later_hook else None)
+    assert caplog.text.count("keeps only the multiples of") == warnings
 
 
 def train_until_sigterm(run):

@@ -25,9 +25,13 @@ class RetentionCheck:
             for name in ("keep_every", "object_keep_every")
             if (settings.get(name) or 0) > every
         }
+        self._has_checked = False
 
     def check_multiples(self) -> None:
-        """Warns if `every` leaves out steps that should stay for ever."""
+        """Warns once if `every` leaves out steps that should stay for ever."""
+        if self._has_checked:
+            return
+        self._has_checked = True
         for name, kept in self._multiples.items():
             if self._leads and kept % self._every:
                 logger.warning(

@@ -146,8 +146,6 @@ class Saver:
         """Whether `step` has to be saved. Called once for each step."""
         before, number = self._restorer.newest_step, self.note_step(step)
         self._steps += 1
-        if self._steps == 1:
-            self._keeping.check_multiples()
         if number < before and not self._went_back:
             self._went_back = True
             logger.warning(
@@ -184,6 +182,7 @@ class Saver:
 
     def is_scheduled(self, step: int, before: int) -> bool:
         """Whether `step`, which follows `before`, is due. Call it before `stop_requested`."""
+        self._keeping.check_multiples()
         if not self._policy.auto:
             return step // self._policy.every > before // self._policy.every and self._is_due(step)
         self._restorer.begin_if_new()
