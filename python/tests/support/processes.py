@@ -25,10 +25,13 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import IO, Any, Self, TypeAlias
+from typing import IO, TYPE_CHECKING, Any, TypeAlias
 
 import fork_server
 import ports
+
+if TYPE_CHECKING:  # `make test-packages` imports this module on Python 3.10.
+    from typing import Self
 
 HERE = Path(__file__).parent
 
