@@ -26,8 +26,9 @@ ADAPTER_TESTS := $(call test-files,accelerate dcp deepspeed deepspeed_ranks expo
 QUICK_TESTS := $(call test-files,accelerate killed_adapters nnx trainable_only transformers \
 	trainer_versions) python/tests/adapters/test_dcp.py::test_async_save_captures_the_state_at_call_time
 
-# $(call older-tests,REPORT,ARGUMENTS)
-older-tests = build/$*/bin/pytest $(2) -m "not long" --numprocesses 2 --dist loadfile \
+# $(call older-tests,REPORT,ARGUMENTS). Without the variable, an old torch starts its compiler's worker processes
+# at an import, and the test that imported it fails for leaving them behind.
+older-tests = TORCHINDUCTOR_COMPILE_THREADS=1 build/$*/bin/pytest $(2) -m "not long" --numprocesses 2 --dist loadfile \
 	--junitxml $(REPORTS)/python-$*-$(1).xml $(PYTEST_ARGS)
 
 # The oldest releases have no wheels for a recent Python. uv downloads 3.11 if the machine lacks it.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import signal
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any
 import numpy
 import pytest
 import torch
+import transformers.trainer
 from accelerate.utils import DistributedType
 from processes import ended, start
 from same import fingerprint
@@ -24,12 +26,13 @@ from transformers import (
     TrainingArguments,
 )
 from transformers.trainer_callback import ExportableState
-from versions import needs
+from versions import has, needs
 
 import tierkeep
 from tierkeep._run import _stop
 from tierkeep._state import _trainer_log
 from tierkeep._tierkeep import Reader
+from tierkeep.accelerate._compat import _skip_within_epoch
 from tierkeep.transformers import CheckpointCallback
 
 ROWS, BATCH = 40, 4
@@ -237,7 +240,7 @@ def test_final_reported_loss_covers_the_steps_after_the_resume(run: Path, tmp_pa
 
 @pytest.mark.slow
 def test_newer_of_trainer_and_tierkeep_checkpoints_is_used_if_complete(
-    run: Path, tmp_path: Path
+    run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     own = {"save_strategy": "steps", "save_steps": 4}
     killed(run, tmp_path / "out", 7, **own)
@@ -278,6 +281,10 @@ def test_newer_of_trainer_and_tierkeep_checkpoints_is_used_if_complete(
     trainer.train(resume_from_checkpoint=callback.newest(trainer))
     assert tierkeep.latest_step(run) == 15
     plain = make(tmp_path / "plain", 1, **own)
+    if not has("transformers", "5.27"):
+        # Older releases finish the epoch in the order of epoch 0, which tierkeep corrects.
+        skip = functools.partial(_skip_within_epoch, transformers.trainer.skip_first_batches)
+        monkeypatch.setattr(transformers.trainer, "skip_first_batches", skip)
     plain.train(resume_from_checkpoint=str(theirs))
     weights = plain.model.state_dict()
     torch.testing.assert_close(trainer.model.state_dict(), weights, rtol=0, atol=0)
