@@ -14,6 +14,7 @@ import contextlib
 import json
 import os
 import secrets
+import select
 import shutil
 import signal
 import subprocess
@@ -231,9 +232,17 @@ class Node:
     def kill_all(self) -> None:
         """Kills those, as a power cut or the end of a control group does."""
         while pids := self.pids():
+            handles = []
             for pid in pids:
                 with contextlib.suppress(ProcessLookupError):
+                    handles.append(os.pidfd_open(pid))
                     os.kill(pid, signal.SIGKILL)
+            # A process leaves `pids` with its first thread, while the others still use its files.
+            for handle in handles:
+                ended = select.poll()
+                ended.register(handle, select.POLLIN)
+                ended.poll(20_000)
+                os.close(handle)
         self.kill()
 
     def lose(self) -> None:
