@@ -152,7 +152,7 @@ class Loop:
         """The epoch that the current step belongs to. The first epoch is 0.
 
         If you have passed `epochs` to `Checkpointer.loop`, all ranks are in the same epoch. If you
-        have passed `total`, each rank counts the passes over its own data, so the ranks may differ.
+        have passed `total`, each rank counts the epochs of its own data, so the ranks may differ.
         """
         counter = self._progress.epochs or self._progress.data
         return counter.epoch if counter else 0
