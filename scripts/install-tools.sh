@@ -81,11 +81,6 @@ for tool; do
     kube) once "$venv/kube/.installed" kubernetes ;;
     audit) once "$venv/audit/.installed" scripts/conda-create.sh "$venv/audit" actionlint shellcheck cargo-deny=0.19 ;;
     python-*) once "$venv/$tool/.installed" other_python "${tool#python-}" ;;
-    semver)
-        [ ! -x build/semver/bin/cargo-semver-checks ] || continue
-        echo "building cargo-semver-checks into build/semver" >&2
-        cargo install --locked --debug --root build/semver cargo-semver-checks
-        ;;
     arm) scripts/apt-install.sh "emulating arm64" qemu-user gcc-aarch64-linux-gnu libc6-dev-arm64-cross ;;
     rust-*) [ -x "$venv/$tool/bin/cargo" ] || scripts/conda-create.sh "$venv/$tool" "rust=${tool#rust-}" rust-src ;;
     machines)

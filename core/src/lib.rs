@@ -26,7 +26,6 @@ pub mod error;
 pub mod format;
 pub mod ids;
 pub mod persist;
-pub(crate) mod released;
 pub mod restore;
 pub(crate) mod session;
 pub mod state;
@@ -34,13 +33,6 @@ pub mod testing;
 pub mod tier;
 pub mod util;
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::released::{
-    agree, attempt, begin, bucket, cascade, chunk, clock, codec, commit, glob, host, link,
-    manifest, names, observe, ownership, packed, passing, peers, placement, probe, reader, retain,
-    save, signal, snapshot, upkeep, verify,
-};
 #[doc(hidden)]
 pub use crate::{catalog::resume::Fallback, session::last_copies::store_last_step};
 pub use crate::{

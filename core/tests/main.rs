@@ -20,7 +20,6 @@ mod model;
 mod peers;
 mod races;
 mod ranks;
-mod released;
 mod replicas;
 mod reshard;
 mod run_paths;

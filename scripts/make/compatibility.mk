@@ -9,16 +9,13 @@
 #+   make test-arm the core's tests for arm64; on other machines under qemu, which needs root and micromamba or conda
 #+   make test-upgrade
 #+                 build the first and the last release from git, and upgrade their agents under a job; as root
-#+   make test-released
-#+                 compare-releases, and the last release's tests of the public API against this build
 #+   make compare-releases
 #+                 stop and restart the last release's examples and guides on it and on this build, and compare;
 #+                 RELEASE=COMMIT takes another one, PROGRAMS="readme orbax" runs some, FRESH=1 ignores stored results
-#+   make semver   compare the Rust API with that of the releases
 #+
 
-.PHONY: install-oldest install-between test-oldest test-between quick-oldest quick-between semver test-released \
-	compare-releases released-python test-newest test-arm arm-tools test-upgrade
+.PHONY: install-oldest install-between test-oldest test-between quick-oldest quick-between \
+	compare-releases test-newest test-arm arm-tools test-upgrade
 
 # Of these files, the tests of the system tier run too.
 ADAPTER_TESTS := $(call test-files,accelerate dcp deepspeed deepspeed_ranks export_state jax \
@@ -46,21 +43,8 @@ test-oldest test-between: test-%: install-%
 quick-oldest quick-between: quick-%: install-%
 	$(call older-tests,quick,$(QUICK_TESTS))
 
-semver:
-	@$(INSTALL_TOOLS) semver
-	for release in $(RELEASED); do \
-		build/semver/bin/cargo-semver-checks semver-checks --baseline-rev $$release --release-type minor \
-			--package tierkeep --package tierkeep-agent --package tierkeep-proto || exit 1; \
-	done
-
-test-released: compare-releases released-python
-
 compare-releases: $(SETUP) develop
 	$(LAB_PYTHON) -m comparison.releases $(or $(RELEASE),$(lastword $(RELEASED))) $(PROGRAMS) $(if $(FRESH),--fresh)
-
-released-python: $(SETUP) develop
-	$(BIN)/python python/tests/labs/released.py $(lastword $(RELEASED)) --numprocesses 3 --dist loadfile \
-		--junitxml $(abspath $(REPORTS))/python-released.xml $(PYTEST_ARGS)
 
 # In an environment of its own, without the constraints.
 test-newest:

@@ -1,7 +1,7 @@
 # Long checks of today's code, and clusters to play with.
 
 #+ Long checks and labs:
-#+   make test-long STAGES="test-slurm semver"
+#+   make test-long STAGES="test-slurm gameday"
 #+                 only these stages of test-long; LONG_STAGES in scripts/make/long.mk lists all
 #+   make test-slurm
 #+                 the Slurm script under real Slurm daemons; as root
@@ -47,7 +47,7 @@
 	lab kube
 
 # Each is a target that also runs by itself.
-LONG_STAGES := semver test-released long-rust long-python test-slurm test-kube test-upgrade gameday test-newest \
+LONG_STAGES := compare-releases long-rust long-python test-slurm test-kube test-upgrade gameday test-newest \
 	test-hosts test-tools test-pretraining test-loaders compare-loop compare-managers test-oldest test-between \
 	test-machines test-packages test-arm test-ordinary
 

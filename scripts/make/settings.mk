@@ -49,8 +49,8 @@ DOCS_VENV := build/docs-venv
 MKDOCS := $(DOCS_VENV)/bin/mkdocs
 REPORTS := build/reports
 CONSTRAINTS := python/requirements/locked/newest.txt
-# The releases whose API must keep working, oldest first.
-RELEASED := 68616a9 295e7d79 4e5b677e e4a5f9e4
+# The releases after the first, oldest first. The programs of the last one must keep working.
+RELEASED := 68616a9 295e7d79 4e5b677e e4a5f9e4 b0fc44fa
 FIRST_RELEASE := 68090fc
 
 # Without stored bytecode, every process would compile torch again.

@@ -50,7 +50,6 @@ const RELEASED: &str = "Heard Mend Site Told Whole mend mends site whole wish \
 
 /// Names that one file may use: released names, and those of other libraries.
 const EXCEPTIONS: &[(&str, &str)] = &[
-    ("core/src/lib.rs", "cascade"),
     ("core/src/format/paths.rs", "WHOLE"),
     ("core/src/restore/mod.rs", "Wish"),
     ("core/src/state/copy.rs", "whole"),
@@ -71,9 +70,7 @@ static FOR_NAMES: LazyLock<Index> = LazyLock::new(|| index(&[RETIRED, RETIRED_IN
 #[test]
 fn identifiers_use_no_retired_words() {
     let paths = sources(&root(), &["rs", "py", "pyi"]);
-    // The aliases, and their test, keep old names on purpose.
-    let paths = paths.iter().filter(|path| !path.ends_with("released.rs"));
-    let faults: Vec<_> = paths.flat_map(|path| faults_in_code(path, &read(path))).collect();
+    let faults: Vec<_> = paths.iter().flat_map(|path| faults_in_code(path, &read(path))).collect();
     assert!(faults.is_empty(), "names to change:\n{}", faults.join("\n"));
 }
 

@@ -74,7 +74,6 @@ const THREAD_BYTES_MIN: usize = 4 << 20;
 const THREADS_MAX: usize = 8;
 
 /// For benchmarks: see [`fused::force_kernel`].
-// Not a re-export, because `make semver` does not follow those into other crates.
 #[doc(hidden)]
 #[must_use]
 pub fn force_kernel(name: &str) -> bool {
