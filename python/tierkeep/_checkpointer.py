@@ -452,8 +452,8 @@ class Checkpointer:
 
         When the job receives one of the `stop_signals`, or you press Ctrl-C once, all ranks save
         the same step within seconds, regardless of `every`. The loop then closes the Checkpointer,
-        and exits the process with the code 128 plus the signal's number. In a notebook, the loop
-        raises `KeyboardInterrupt` after Ctrl-C has made it save.
+        and exits the process with the code 143, or 130 after Ctrl-C. In a notebook, the loop raises
+        `KeyboardInterrupt` after Ctrl-C has made it save.
 
         Args:
             state: The state to restore and to save, as for `restore`. JAX arrays cannot be changed

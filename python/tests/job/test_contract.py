@@ -9,15 +9,7 @@ from ways_in import Result, Starts
 
 #: The exit code after a signal at which the job saves its current step and stops. After the other
 #: events, it dies and loses the steps since its last save.
-UNDER_RUN = {"SIGTERM": 143, "SIGUSR1": 143, "SIGINT": 130}
-STOPS = {
-    "own adapter": {"SIGTERM": 143, "SIGUSR1": 143},
-    "loop": {"SIGTERM": 143, "SIGUSR1": 138, "SIGINT": 130},
-    "Trainer": {"SIGTERM": 143, "SIGUSR1": 143},
-    "Lightning": {},
-    "Lightning with stop_on_sigterm": {"SIGTERM": 143, "SIGUSR1": 143},
-    "Orbax": {"SIGTERM": 143, "SIGUSR1": 143},
-}
+STOPS = {"SIGTERM": 143, "SIGUSR1": 143, "SIGINT": 130}
 EVENTS = ("SIGTERM", "SIGKILL", "SIGUSR1", "exception", "SIGINT")
 ENDLESS = 100_000
 
@@ -52,10 +44,11 @@ def assert_resumes(result: Result, step: int) -> None:
         case("Trainer", "run", 2, long),
         case("Lightning", "alone", 1, long),
         case("Lightning", "alone", 2, long),
-        case("Lightning with stop_on_sigterm", "alone", 1, long),
-        case("Lightning with stop_on_sigterm", "alone", 2, long),
         case("Lightning", "run", 1, slow),
         case("Lightning", "run", 2, long),
+        case("Accelerate", "alone", 1, slow),
+        case("Accelerate", "alone", 2, long),
+        case("Accelerate", "run", 1, long),
         case("Orbax", "alone", 1, long),
         case("Orbax", "run", 1, slow),
         case("Orbax", "run", 2, long),
@@ -68,17 +61,16 @@ def test_job_meets_each_event(run, monkeypatch, way, is_launched, ranks):
 def check_contract(run, monkeypatch, way, is_launched, ranks):
     monkeypatch.setenv("TIERKEEP_KEEP_EVERY", "5")
     job = Starts(way, run, is_launched=is_launched, ranks=ranks)
-    stops = UNDER_RUN if is_launched else STOPS[way]
     saved = 0
     for event in EVENTS:
         scheduled = saved // 5 * 5 + 5
         result = job.start(ENDLESS, event, at=scheduled + 2)
         assert_resumes(result, saved)
         assert result.weight is None, f"{event}: the script has used a half-trained model"
-        if event in stops:
+        if event in STOPS:
             saved = result.steps[-1]  # Several ranks may need some steps to agree.
             assert saved == scheduled + 2 or ranks > 1, result.log
-            assert result.code == stops[event], result.log
+            assert result.code == STOPS[event], result.log
             assert lines(result, f"has stopped training, and step {saved} is saved") == 1
         else:
             saved = scheduled
@@ -100,7 +92,8 @@ def check_contract(run, monkeypatch, way, is_launched, ranks):
     assert (result.code, result.weight) == (0, total), result.log
     result = job.start(total)
     assert (result.code, result.steps, result.weight) == (0, [], total), result.log
-    assert lines(result, "no step (is )?left to train|trained nothing") == 1, result.log
+    knows_total = way != "Accelerate"
+    assert lines(result, "no step (is )?left to train|trained nothing") == knows_total, result.log
     result = job.start(total + 3)
     assert_resumes(result, total)
     assert (result.code, result.weight) == (0, total + 3), result.log

@@ -10,7 +10,7 @@ import pytest
 
 import tierkeep
 from tierkeep._checkpointer import driver
-from tierkeep._job import decisions, defaults, job
+from tierkeep._job import decisions, job
 from tierkeep._job.decisions import Action, Origin
 
 
@@ -53,12 +53,9 @@ def test_start_takes_the_newest_step_that_all_ranks_can_load(ours, native, facts
     assert decisions.origin(ours, native, **facts) is origin
 
 
-@pytest.mark.parametrize("way", ["LOOP", "TRAINER", "LIGHTNING", "MANAGER"])
-def test_all_ways_in_stop_identically_under_the_launcher(way):
-    row = defaults.of(getattr(defaults, way), is_launched=True)
-    assert row.stops_at_signals and row.stops_at_ctrl_c
+def test_exit_code_is_143_for_every_signal_but_ctrl_c():
     received = (None, signal.SIGTERM, signal.SIGUSR1, signal.SIGINT)
-    assert [128 + decisions.exit_signal(row, one) for one in received] == [143, 143, 143, 130]
+    assert list(map(decisions.exit_code, received)) == [143, 143, 143, 130]
 
 
 @pytest.mark.parametrize("saves_in_a_later_hook", [False, True])
@@ -68,7 +65,7 @@ def test_steps_to_keep_that_are_never_saved_give_one_warning(
 ):
     with tierkeep.Checkpointer(run, every=4, keep_every=keep_every) as ckpt:
         ckpt.restore({"weight": 0})
-        training = job.Job(ckpt, driver(ckpt), defaults.of(defaults.TRAINER, is_launched=False))
+        training = job.Job(ckpt, driver(ckpt))
         for step in (1, 2, 3):
             training.after_step(step, before=step - 1 if saves_in_a_later_hook else None)
     assert caplog.text.count("keeps only the multiples of") == warnings
@@ -137,7 +134,7 @@ with tierkeep.Checkpointer(sys.argv[1], every=100) as ckpt:
 @pytest.mark.parametrize("second", ["SIGTERM", "SIGUSR1"])
 def test_second_signal_does_not_interrupt_the_last_save(run, second):
     code, _, log = processes.ended(processes.python(SIGNALS_ITSELF, run, second))
-    assert code == 128 + signal.SIGUSR1, log
+    assert code == 143, log
     assert tierkeep.load(run)["counter"] == {"steps": 3}
 
 

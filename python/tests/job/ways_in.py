@@ -46,7 +46,6 @@ def report(weight):
 _OWN_ADAPTER = """
 import numpy, tierkeep
 from tierkeep._checkpointer import driver
-from tierkeep._job import defaults
 from tierkeep._job.decisions import Action
 from tierkeep._job.job import Job
 
@@ -55,10 +54,12 @@ if RANKS > 1:
     torch.distributed.init_process_group("gloo")
 state = {"weight": numpy.zeros(1)}
 with tierkeep.Checkpointer(RUN) as ckpt:
-    job = Job(ckpt, driver(ckpt), defaults.MANAGER)
+    job = Job(ckpt, driver(ckpt))
     restored = ckpt.restore(state, rollback_to=BACK)
     start = restored.step if restored else 0
     job.report_finished(start) if start == TOTAL else job.report_start(start)
+    job.listen()
+    job.take_ctrl_c()
     for step in range(start + 1, TOTAL + 1):
         state["weight"] += in_step(step, state["weight"])
         if RANKS > 1:
@@ -124,13 +125,30 @@ net.weight = torch.nn.Parameter(torch.zeros(1))
 callbacks = []
 if not link:
     from tierkeep.lightning import CheckpointCallback
-    callbacks.append(CheckpointCallback(RUN, rollback_to=BACK, stop_on_sigterm=STOPS))
+    callbacks.append(CheckpointCallback(RUN, rollback_to=BACK))
 trainer = lightning.Trainer(
     max_steps=TOTAL, callbacks=callbacks, accelerator="cpu", devices=RANKS, logger=False,
     enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False,
 )
 trainer.fit(net, torch.utils.data.DataLoader(range(8)))
 report(net.state_dict()["weight"])
+"""
+
+_ACCELERATE = """
+import accelerate, torch, tierkeep.accelerate
+
+accelerator = accelerate.Accelerator(cpu=True)
+net = torch.nn.Module()
+net.weight = torch.nn.Parameter(torch.zeros(1))
+accelerator.prepare(net)
+with tierkeep.accelerate.Keeper(accelerator, RUN) as keeper:
+    found = keeper.restore(rollback_to=BACK)
+    for step in range(found.step + 1 if found else 1, TOTAL + 1):
+        net.weight.data += in_step(step, net.weight)
+        accelerator.wait_for_everyone()
+        keeper.step(step)
+    keeper.save(TOTAL)
+report(net.weight.detach())
 """
 
 _ORBAX = """
@@ -193,8 +211,8 @@ SCRIPTS = {
     "own adapter": _OWN_ADAPTER,
     "loop": _LOOP,
     "Trainer": _TRAINER,
-    "Lightning": "STOPS = False" + _LIGHTNING,
-    "Lightning with stop_on_sigterm": "STOPS = True" + _LIGHTNING,
+    "Lightning": _LIGHTNING,
+    "Accelerate": _ACCELERATE,
     "Orbax": _ORBAX,
     "Megatron": _MEGATRON,
 }

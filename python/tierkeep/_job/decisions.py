@@ -6,8 +6,6 @@ import enum
 import signal
 from collections.abc import Collection, Sequence
 
-from tierkeep._job.defaults import Defaults
-
 
 class Origin(enum.Enum):
     """Whose step a start resumes from."""
@@ -61,12 +59,8 @@ def after_step(*, is_due: bool, is_asked_to_stop: bool, has_gradients: bool, ran
     return Action.SAVE if is_due else Action.CONTINUE
 
 
-def exit_signal(defaults: Defaults, received: int | None) -> int:
-    """The signal that the exit code of a stopped job names. `received` is None on a rank that
-    stops because another one has got a signal.
+def exit_code(received: int | None) -> int:
+    """The exit code of a stopped job: 130 after Ctrl-C, and otherwise 143. `received` is None on a
+    rank that stops because another one has got a signal.
     """
-    if received is None:
-        return signal.SIGTERM
-    if received == signal.SIGINT or defaults.exit_names_signal:
-        return received
-    return signal.SIGTERM
+    return 128 + (signal.SIGINT if received == signal.SIGINT else signal.SIGTERM)

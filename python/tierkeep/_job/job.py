@@ -2,7 +2,7 @@
 
 An adapter translates its framework's hooks into these calls, and saves if the action is to save:
 
-    job = Job(ckpt, driver(ckpt), defaults.MANAGER)
+    job = Job(ckpt, driver(ckpt))
     ...                                   # restore, with `begin` if there are native steps
     job.report_start(step)
     job.listen()
@@ -30,12 +30,11 @@ import logging
 import signal
 import sys
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NoReturn, Protocol
 
 from tierkeep._job import decisions, unfinished
 from tierkeep._job.decisions import Action, Origin
-from tierkeep._job.defaults import Defaults
 from tierkeep._job.native import NativeRecord, NativeSteps, RollbackPoint, Start
 from tierkeep._ranks import group
 from tierkeep._run import _stop
@@ -45,7 +44,9 @@ from tierkeep._run._rollback import Rollback
 logger = logging.getLogger("tierkeep")
 
 #: The exit code of a job that SIGTERM has stopped.
-TERMINATED = unfinished.EXIT_CODE
+TERMINATED = decisions.exit_code(signal.SIGTERM)
+#: The same for Ctrl-C.
+INTERRUPTED = decisions.exit_code(signal.SIGINT)
 
 
 class Saves(Protocol):
@@ -65,17 +66,26 @@ class Job:
     Args:
         has_default_signals: the Checkpointer's `stop_signals` are the adapter's choice and not the
             script's, so Ctrl-C may be added to them.
+        is_own_loop: the script decides when to restore and to close, so these calls go on
+            reporting what this start does.
     """
 
     def __init__(
-        self, ckpt: Saves, driver: Driver, defaults: Defaults, *, has_default_signals: bool = False
+        self,
+        ckpt: Saves,
+        driver: Driver,
+        *,
+        has_default_signals: bool = False,
+        is_own_loop: bool = False,
     ) -> None:
         self._ckpt = ckpt
         self._driver = driver
-        self._defaults = defaults
         self._has_default_signals = has_default_signals
         self._status = driver.status
-        self._status.leave_to_job()
+        if not is_own_loop:
+            self._status.leave_to_job()
+        #: The stop signal at the time of `end`. Closing forgets a Ctrl-C.
+        self._received: int | None = None
         self._ctrl_c: contextlib.ExitStack | None = None
         #: Our handler of SIGTERM, if the framework is going to replace it.
         self._sigterm: Any = None
@@ -143,12 +153,11 @@ class Job:
 
     def listen(self) -> None:
         """Installs the signal handlers before the first `after_step` does."""
-        if self._defaults.stops_at_signals:
-            self._driver.listen()
+        self._driver.listen()
 
     def take_ctrl_c(self) -> None:
-        """Makes the first Ctrl-C a stop signal, if this way in does that."""
-        if self._defaults.stops_at_ctrl_c and self._ctrl_c is None:
+        """Makes the first Ctrl-C a stop signal, unless the script has chosen the signals."""
+        if self._ctrl_c is None:
             self._ctrl_c = contextlib.ExitStack()
             self._ctrl_c.enter_context(self._driver.stopping_at_ctrl_c(self._has_default_signals))
 
@@ -156,14 +165,13 @@ class Job:
         """`listen` for a framework that installs handlers of its own. It gets the signal `leave`,
         unless the script handles or ignores that. Call `take_sigterm_back` afterwards.
         """
-        is_main_thread = threading.current_thread() is threading.main_thread()
-        if not (self._defaults.stops_at_signals and is_main_thread):
+        if threading.current_thread() is not threading.main_thread():
             return
         left = leave if leave is not None and _stop.is_free(leave) else None
         self.listen()
         if left is not None:
             signal.signal(left, signal.SIG_DFL)
-        if left != signal.SIGTERM:
+        if _stop.is_ours(signal.SIGTERM):
             self._sigterm = signal.getsignal(signal.SIGTERM)
 
     def take_sigterm_back(self) -> None:
@@ -184,6 +192,7 @@ class Job:
         self,
         step: int,
         *,
+        metrics: Mapping[str, float | None] | None = None,
         before: int | None = None,
         may_stop: bool = True,
         is_preempted: Callable[[], bool] | None = None,
@@ -192,13 +201,17 @@ class Job:
         """Decides about a step that has been trained. All ranks call this once for each step.
 
         Args:
+            metrics: as in `Checkpointer.step`.
             before: the step of the last call, for an adapter that saves in a later hook. It must
                 then call `Driver.allow_skip` itself.
             may_stop: False if a signal is the framework's business.
             is_preempted: whether the framework's ranks have agreed to stop.
             has_gradients: for a script that may accumulate gradients over several steps.
         """
-        is_due = self._is_due(step, before)
+        if before is None:
+            is_due = self._driver.wants(step, metrics)
+        else:
+            is_due = self._driver.is_scheduled(self._driver.note_step(step), before)
         is_asked = may_stop and self._is_asked_to_stop(step, is_preempted)
         if not is_due and not is_asked:  # Most steps end here.
             return Action.CONTINUE
@@ -217,14 +230,7 @@ class Job:
             )
         return action
 
-    def _is_due(self, step: int, before: int | None) -> bool:
-        if before is None:
-            return self._driver.wants(step)
-        return self._driver.is_scheduled(self._driver.note_step(step), before)
-
     def _is_asked_to_stop(self, step: int, is_preempted: Callable[[], bool] | None) -> bool:
-        if not self._defaults.stops_at_signals:
-            return False
         if self._driver.stops_soon():
             return True
         if is_preempted is None or not is_preempted():
@@ -241,21 +247,20 @@ class Job:
 
     def stop(self, step: int, wait: Callable[[], None] | None = None) -> NoReturn:
         """Stores `step`, which the adapter has saved, and exits. `wait` runs in between."""
-        number = self._exit_signal()
+        received = _stop.first_signal()
+        self._status.leave_to_job()
         if self._ckpt.world_size > 1:
             _stop.ignore_repeats()  # torchrun signals all ranks when the first one exits.
         self._driver.best.may_be_misspelt = False  # The first evaluation may be yet to come.
-        is_interactive = number == signal.SIGINT and hasattr(sys, "ps1")
-        if is_interactive:
+        if _is_interactive_ctrl_c(received):
             self._ckpt.wait_all()
+            self.release_ctrl_c()
             raise KeyboardInterrupt(f"step {step} is saved")
         self._ckpt.close()
         if wait is not None:
             wait()
         self._status.stopped(step)
-        if self._defaults.ends_main_thread:
-            _stop.exit_for(number)
-        raise SystemExit(128 + number)
+        _stop.exit_with(decisions.exit_code(received), received or signal.SIGTERM)
 
     def stop_if_interrupted(self, step: int) -> None:
         """After the last step: a Ctrl-C that came during it must still end the script."""
@@ -266,18 +271,29 @@ class Job:
         """Closes the job of a trainer, whose loop returns to the script also after a stop. Returns
         the exit code for that case.
         """
-        code = 128 + self._exit_signal()  # Closing forgets a Ctrl-C.
+        self._received = _stop.first_signal()
         self._ckpt.close()
         self.release_ctrl_c()
-        return code
+        return decisions.exit_code(self._received)
 
     def guard_unfinished(self, step: int, run: str, owners: Iterable[object]) -> None:
         """After `end`, if a signal has cut the training short. `owners` can write the model."""
         self._status.stopped(step)
-        unfinished.guard(run, owners)
+        if _is_interactive_ctrl_c(self._received):
+            raise KeyboardInterrupt(f"step {step} is saved")
+        unfinished.guard(run, owners, decisions.exit_code(self._received))
 
-    def _exit_signal(self) -> int:
-        return decisions.exit_signal(self._defaults, _stop.first_signal())
+    def exit_if_interrupted(self) -> None:
+        """After `end` otherwise: a Ctrl-C that came too late to stop training ends the script."""
+        if _is_interactive_ctrl_c(self._received):
+            raise KeyboardInterrupt
+        if self._received == signal.SIGINT:
+            exit_with(INTERRUPTED)
+
+
+def _is_interactive_ctrl_c(received: int | None) -> bool:
+    """A notebook or a prompt expects `KeyboardInterrupt`, and trains again afterwards."""
+    return received == signal.SIGINT and hasattr(sys, "ps1")
 
 
 def of_first_rank(ckpt: Saves, seen: Any) -> Any:

@@ -1,15 +1,15 @@
 """Keeps a script from taking a training run that a signal has stopped for a finished one.
 
 `train` or `fit` returns in both cases, and the next lines usually write the final model. So until
-the script shows that it knows of the stop, the process exits with 143: at its end, or as soon as it
-would write the model or train it in another run.
+the script shows that it knows of the stop, the process exits with the stop's code: at its end, or
+as soon as it would write the model or train it in another run.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
-import signal
 from collections.abc import Iterable
 from typing import NoReturn
 
@@ -17,33 +17,33 @@ from tierkeep._tierkeep import replace_exit_code
 
 logger = logging.getLogger("tierkeep")
 
-EXIT_CODE = 128 + signal.SIGTERM
-
 #: The last two are how `torch.save` and safetensors get a model.
 _WRITERS = ("save_model", "push_to_hub", "save_pretrained", "state_dict", "__reduce_ex__")
 
-#: The run that is stopped, with what undoes `guard`.
-_stopped: dict[str, contextlib.ExitStack] = {}
+#: The run that is stopped, with its exit code and what undoes `guard`.
+_stopped: dict[str, tuple[int, contextlib.ExitStack]] = {}
 
 
-def guard(run: str, owners: Iterable[object]) -> None:
+def guard(run: str, owners: Iterable[object], code: int) -> None:
     """Called after `run` was stopped. `owners` are the trainer and the modules of its model."""
-    undo = _stopped[run] = contextlib.ExitStack()
-    replace_exit_code(EXIT_CODE)
+    undo = contextlib.ExitStack()
+    _stopped[run] = code, undo
+    replace_exit_code(code)
     undo.callback(replace_exit_code, 0)
     for owner in owners:
         fields = vars(owner)
         undo.callback(fields.update, {name: fields[name] for name in _WRITERS if name in fields})
         for name in _WRITERS:
             if hasattr(owner, name):
-                fields[name] = _exit
+                fields[name] = functools.partial(_exit, code)
                 undo.callback(fields.pop, name, None)
 
 
 def acknowledge() -> None:
     """Leaves all to the script, which knows of the stop."""
     while _stopped:
-        _stopped.popitem()[1].close()
+        _, (_, undo) = _stopped.popitem()
+        undo.close()
 
 
 def will_train(run: str) -> None:
@@ -51,14 +51,14 @@ def will_train(run: str) -> None:
     half-trained model.
     """
     if _stopped and run not in _stopped:
-        _exit()
+        _exit(max(code for code, _ in _stopped.values()))
     acknowledge()
 
 
-def _exit(*_: object, **__: object) -> NoReturn:
+def _exit(code: int, /, *_: object, **__: object) -> NoReturn:
     logger.warning(
         "exiting with %d before the script uses the half-trained model. To handle the stop in the "
         "script, read the callback's `stopped` right after training",
-        EXIT_CODE,
+        code,
     )
-    raise SystemExit(EXIT_CODE)
+    raise SystemExit(code)

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, Protocol
 
 from tierkeep import _jax
 from tierkeep._facts import Restored
-from tierkeep._job import defaults, launcher
+from tierkeep._job import launcher
 from tierkeep._job.decisions import Action
 from tierkeep._job.job import Job
 from tierkeep._run._driver import Driver
@@ -90,7 +90,7 @@ class Loop:
         self._saves = not flag(restore.get("read_only"))
         #: Whether `tierkeep run` has started the script for this run, and waits for its reports.
         self._is_launched = self._saves and launcher.is_launched() and launcher.is_run(driver.name)
-        self._job = Job(ckpt, driver, defaults.of(defaults.LOOP, is_launched=self._is_launched))
+        self._job = Job(ckpt, driver)
         if self._is_launched:
             restore = _with_rollback_of_launcher(restore)
             launcher.begin()

@@ -82,6 +82,8 @@ class Driver:
         self.watch_for_dead_ranks = saver.listener.watch_for_dead_ranks
         #: A block in which the first Ctrl-C is a stop signal too.
         self.stopping_at_ctrl_c = saver.listener.with_ctrl_c
+        #: Lets the workers that start before that block survive a Ctrl-C.
+        self.expect_ctrl_c = saver.listener.expect_ctrl_c
         #: In place of a save that `wants` has not asked for.
         self.skip = saver.skip
         #: Whether a save now would lose gradients.
@@ -229,6 +231,11 @@ class Driver:
     def has_begun(self) -> bool:
         """Whether `find` or a save has begun an attempt."""
         return self._restorer.has_begun
+
+    @property
+    def is_stop_checked(self) -> bool:
+        """Whether the script has called `stop_requested`, and so handles a stop itself."""
+        return self._saver.is_stop_checked
 
     @property
     def goes_back(self) -> bool:

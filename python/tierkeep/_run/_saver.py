@@ -134,6 +134,8 @@ class Saver:
         # Whether `step` was called with a smaller number than before. The warning comes only once.
         self._went_back = False
         self._warns_of_unsaved = True
+        #: Whether the script has called `stop_requested`, and so handles a stop itself.
+        self.is_stop_checked = False
         #: Whether `stop_requested` has ended the script's loop.
         self.has_stopped = False
         #: How the script can keep its last step.
@@ -306,6 +308,7 @@ class Saver:
 
     def stop_requested(self) -> bool:
         """See `Checkpointer.stop_requested`."""
+        self.is_stop_checked = True
         stops = self._ranks_stop()
         self.has_stopped |= stops
         self._restorer.after_stop.note_check(stops, calls_step=self._steps > 0)

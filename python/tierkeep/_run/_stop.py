@@ -165,6 +165,11 @@ class Listener:
         self._has_started = False
         self._has_other_ranks = session.world_size > 1
 
+    def expect_ctrl_c(self) -> None:
+        """For a loop whose data loaders start before `with_ctrl_c`."""
+        if self._wanted is None:
+            protect_workers(self._changes, frozenset({signal.SIGINT}))
+
     @contextlib.contextmanager
     def with_ctrl_c(self, are_defaults: bool = False) -> Iterator[None]:
         """Adds SIGINT to the default signals, unless the script handles or ignores it.
@@ -218,8 +223,8 @@ class Listener:
     def watch_for_dead_ranks(self) -> None:
         """Call this again if our handler of SIGTERM was replaced and put back."""
         session = self._session()
-        is_ours = isinstance(signal.getsignal(signal.SIGTERM), _Handler)
-        if session is not None and self._has_other_ranks and is_ours and is_free(signal.SIGTERM):
+        is_only_ours = is_ours(signal.SIGTERM) and is_free(signal.SIGTERM)
+        if session is not None and self._has_other_ranks and is_only_ours:
             _stuck.watch(session)
 
     def _uninstall(self, number: int, handler: _Handler) -> None:
@@ -253,6 +258,11 @@ def _chosen(wanted: frozenset[int] | None) -> frozenset[int]:
 def defaults() -> frozenset[int]:
     """The default signals without those that the script handles."""
     return frozenset({signal.SIGTERM, *filter(is_free, _UNLESS_HANDLED)})
+
+
+def is_ours(number: int) -> bool:
+    """Whether the signal's handler is tierkeep's."""
+    return isinstance(signal.getsignal(number), _Handler)
 
 
 def is_free(number: int) -> bool:
@@ -309,14 +319,14 @@ def first_signal() -> int | None:
     return _stop.first_signal if _stop.requested else None
 
 
-def exit_for(number: int) -> NoReturn:
-    """Raises `SystemExit` with the code of a signal: here, and in the main thread."""
+def exit_with(code: int, number: int) -> NoReturn:
+    """Raises `SystemExit`: here, and in the main thread, which the signal `number` wakes."""
     main = threading.main_thread().ident
     if not _is_main_thread() and main is not None:
-        if isinstance(signal.getsignal(number), _Handler):
-            _stop.exit_code = 128 + number
+        if is_ours(number):
+            _stop.exit_code = code
         signal.pthread_kill(main, number)
-    raise SystemExit(128 + number)
+    raise SystemExit(code)
 
 
 def protect_workers(changes: Changes, wanted: frozenset[int] | None) -> None:

@@ -21,6 +21,8 @@ from tierkeep._advice import WayIn
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
 from tierkeep._job.carried_files import FILES
+from tierkeep._job.decisions import Action
+from tierkeep._job.job import Job, is_success
 from tierkeep._loaders import libraries, of_accelerate
 from tierkeep._loaders.of_accelerate import Place
 from tierkeep._restore._differences import Strict
@@ -100,6 +102,8 @@ class Keeper:
         driver(self.ckpt).advisor.way_in = WayIn.ACCELERATE
         driver(self.ckpt).takes_apply_changes = True
         of_accelerate.fix_positions(driver(self.ckpt).changes)
+        self._job = Job(self.ckpt, driver(self.ckpt), is_own_loop=True)
+        driver(self.ckpt).expect_ctrl_c()
         self._hooks = Hooks(accelerator)
         self._held: RankState | None = None
         self._parts: list[int] = []
@@ -166,14 +170,24 @@ class Keeper:
         """Saves a checkpoint if one is due at `step`, according to the interval `every`. If none is
         due, the method returns None at once.
 
+        After SIGTERM or Ctrl-C, all ranks save the same step, regardless of `every`. The method
+        then closes the `Keeper`, and exits the process with the code 143, or 130 after Ctrl-C. If
+        your script calls `stop_requested`, the method only saves, and leaves the stop to you.
+
         tierkeep does not save gradients. So with gradient accumulation, call this method only after
         the optimizer has stepped, which is when `accelerator.sync_gradients` is true.
         """
-        return (
-            self.save(step, metrics=metrics, tags=tags)
-            if driver(self.ckpt).wants(step, metrics)
-            else None
+        run = driver(self.ckpt)
+        self._job.take_ctrl_c()
+        action = self._job.after_step(
+            step, metrics=metrics, may_stop=not run.is_stop_checked, has_gradients=run.has_gradients
         )
+        if action is Action.CONTINUE:
+            return None
+        save = self.save(step, metrics=metrics, tags=tags)
+        if action is Action.SAVE_AND_STOP:
+            self._job.stop(step)
+        return save
 
     def save(
         self, step: int, *, metrics: Mapping[str, float] | None = None, tags: Iterable[str] = ()
@@ -187,7 +201,8 @@ class Keeper:
 
     def stop_requested(self) -> bool:
         """Returns True if the training loop must end now, because the job has received a stop
-        signal such as SIGTERM. See `Checkpointer.stop_requested` for the details.
+        signal such as SIGTERM. Call it after each `step` if your script has work to do after a
+        stop. `step` then no longer exits. See `Checkpointer.stop_requested` for the details.
         """
         return self.ckpt.stop_requested()
 
@@ -196,7 +211,9 @@ class Keeper:
         two the run has. It then releases the run, so that another job can use it. See
         `Checkpointer.close` for the details.
         """
-        self.ckpt.close()
+        self._job.end()
+        if not driver(self.ckpt).is_stop_checked:
+            self._job.exit_if_interrupted()
 
     def __enter__(self) -> Self:
         self.ckpt.__enter__()
@@ -208,7 +225,10 @@ class Keeper:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self.ckpt.__exit__(kind, error, trace)
+        if is_success(error):
+            self.close()
+        else:
+            self.ckpt.__exit__(kind, error, trace)
 
     # -- the state ---------------------------------------------------------------------------
 

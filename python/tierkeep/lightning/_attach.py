@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from typing import Any
 
@@ -37,15 +36,12 @@ class AttachedCallback(ResultsCallback):
     _way_in = WayIn.ATTACHED
 
     def __init__(self, trainer: Any, model: Any) -> None:
-        super().__init__(
-            **launcher.options(model), stop_on_sigterm=True, rollback_to=launcher.rollback_to()
-        )
+        super().__init__(**launcher.options(model), rollback_to=launcher.rollback_to())
         self._inputs = inputs.of_model(model)
         # A second `fit` may have other arguments, but each start begins with the first.
         self._arguments = _known({name: getattr(trainer, name) for name in _OF_TRAINER})
         self._arguments.update(_hyperparameters(model, "model.hparams"))
         self.is_first_fit = True
-        self._pid = os.getpid()
         self._is_checked = False
 
     def exit_if_stopped(self) -> None:
@@ -55,7 +51,6 @@ class AttachedCallback(ResultsCallback):
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         launcher.begin()  # With `ddp_spawn`, this is another process.
-        is_spawned = os.getpid() != self._pid
         self._arguments.update(
             arguments.of_hardware(trainer.world_size, trainer.strategy.root_device)
         )
@@ -63,8 +58,6 @@ class AttachedCallback(ResultsCallback):
             self._arguments.update(_hyperparameters(trainer.datamodule, "datamodule.hparams"))
             self._arguments.update(_of_optimizers(trainer))
         super().on_fit_start(trainer, pl_module)
-        if self._job is not None and not is_spawned:
-            self._job.take_ctrl_c()
         self._is_checked = False
         if trainer.is_global_zero and self.checkpointer is not None:
             origin = f"step {trainer.global_step}" if trainer.global_step else trainer.ckpt_path

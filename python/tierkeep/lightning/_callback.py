@@ -14,7 +14,7 @@ from typing import Any, Literal
 from tierkeep._advice import WayIn, go_back
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
-from tierkeep._job import best_model, decisions, defaults, job, unfinished
+from tierkeep._job import best_model, decisions, job, unfinished
 from tierkeep._job.decisions import Action, Origin
 from tierkeep._job.patches import replaced, wrapped
 from tierkeep._job.stop_rules import ATTRIBUTE, StopRules, log_no_step_left
@@ -93,20 +93,19 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     Gradients are not saved, and neither is the RNG state of the data loader's worker processes.
 
-    If you pass `stop_on_sigterm=True`, SIGTERM makes all ranks save the same step and stop, and
-    `fit` returns. tierkeep then exits with the code 143 before the script can write the partly
-    trained model. To handle the stop in your script instead, read the property `stopped` after
-    `fit`.
+    After SIGTERM or Ctrl-C, all ranks save the same step and stop, and `fit` returns. tierkeep then
+    exits before the script can write the partly trained model: with the code 143, or 130 after
+    Ctrl-C. To handle the stop in your script instead, read the property `stopped` after `fit`.
 
     Under Slurm, Lightning requeues the job when it gets a certain signal, SIGUSR1 by default.
-    tierkeep does not interfere with that. If you want the job to save and stop on that signal
-    instead, pass `stop_on_sigterm=True`, and list the signal in the option `stop_signals`.
+    tierkeep does not interfere with that, and saves at the SIGTERM that follows. If you want the
+    job to save and stop on the first signal instead, list it in the option `stop_signals`.
 
     Args:
         destination: The run's directory or bucket URL, as for `tierkeep.Checkpointer`.
         every: The number of optimizer steps between two saves, or `"auto"` to let tierkeep choose.
-        stop_on_sigterm: If True, the job saves and stops after SIGTERM, as described above. If
-            False, SIGTERM makes the process exit with 143 at once, without a last save.
+        stop_on_sigterm: False means the same as `stop_signals=[]`: Lightning handles all signals,
+            so SIGTERM makes the process exit with 143 at once, without a last save.
         trainable_only: If True, frozen parameters are left out of the checkpoints, as described for
             `tierkeep.torch.training_state`.
         options: The keyword arguments `strict`, `exclude`, `rename`, `cast`, `grow`, `step`,
@@ -128,17 +127,19 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         destination: str | os.PathLike[str],
         *,
         every: int | Literal["auto"] | None = None,
-        stop_on_sigterm: bool = False,
+        stop_on_sigterm: bool = True,
         trainable_only: bool = False,
         allow_pickle: Iterable[str] = (),
         **options: Any,
     ) -> None:
         self._destination = destination
-        self._stop_on_sigterm = stop_on_sigterm
+        self._pid = os.getpid()
         self._trainable_only = trainable_only
         self._allow_pickle = frozenset(allow_pickle)
         self._how = {name: options.pop(name) for name in _OF_RESTORE if name in options}
         self._options = {"every": every, "allow_pickle": self._allow_pickle, **options}
+        if not stop_on_sigterm:
+            self._options["stop_signals"] = ()
         self._ckpt: Checkpointer | None = None
         #: The checkpoint from which `fit` has resumed; None if it began anew.
         self.restored: Restored | None = None
@@ -175,7 +176,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         """Whether a signal such as SIGTERM has ended `fit` early.
 
         `fit` returns normally after such a stop, so the script could mistake the partly trained
-        model for the final one. tierkeep therefore exits with the code 143 as soon as the script
+        model for the final one. tierkeep therefore exits with an error code as soon as the script
         tries to write the model, or else when the script ends. If your script reads this property
         after `fit`, tierkeep does not intervene, and the script must handle the stop itself.
         """
@@ -207,9 +208,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             self._stopped = self._is_cut_short = False
         limits = trainer.max_steps, trainer.max_epochs
         self._rules = StopRules(_host.EarlyStopping, limits, _hook_owners(trainer))
-        own = defaults.TRAINER if self._stop_on_sigterm else defaults.LIGHTNING
-        way = defaults.of(own, is_launched=self._is_attached)
-        self._job = job.Job(ckpt, driver(ckpt), way, has_default_signals=self._is_attached)
+        self._job = job.Job(ckpt, driver(ckpt), has_default_signals=self._is_attached)
         self._job.listen_before_framework(self._requeue_signal(trainer))
         self._seen, self._is_due, self.restored = trainer.global_step, False, None
         was_ahead, self._is_ahead = self._is_ahead, False
@@ -239,6 +238,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if self.restored is not None:
             self._validations.put_best_back(trainer)
         self._watch(trainer)
+        if os.getpid() == self._pid:  # With `ddp_spawn`, Ctrl-C ends the parent, and so all ranks.
+            self._job.take_ctrl_c()
 
     def _continues_in_memory(self, ckpt: Checkpointer) -> bool:
         """Whether this is a second `fit`, whose state is as far as the run or further. That is the
@@ -262,8 +263,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         ckpt = best_model.open_run(options, *_best.ranking_of(trainer), self._state)
         driver(ckpt).advisor.way_in = self._way_in
         driver(ckpt).takes_apply_changes = True
-        signals = {} if self._stop_on_sigterm else {"stop_signals": "add stop_on_sigterm=True"}
-        _ignored.warn("Lightning", ckpt.rank, options, _ignored.OVERLAP | signals)
+        _ignored.warn("Lightning", ckpt.rank, options, _ignored.OVERLAP)
         return ckpt
 
     def _restore(self, trainer: Any, ckpt: Checkpointer) -> Restored | None:
@@ -514,12 +514,17 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if ended is None:
             return
         self._exit_code = ended.end()
-        if is_unfinished:
-            run = os.fspath(self._destination)
-            ended.guard_unfinished(trainer.global_step, run, pl_module.modules())
+        try:
+            if is_unfinished:
+                run = os.fspath(self._destination)
+                ended.guard_unfinished(trainer.global_step, run, pl_module.modules())
+            else:
+                ended.exit_if_interrupted()
+        except KeyboardInterrupt:  # Lightning would exit too, and leave Ctrl-C ignored for good.
+            job.exit_with(job.INTERRUPTED)
 
     def _forget(self, trainer: Any) -> Checkpointer | None:
-        if self._ckpt is not None and self._stop_on_sigterm:
+        if self._ckpt is not None:
             # After an exception Lightning does this later, and would put our handlers back.
             _compat.remove_signal_handlers(trainer)
         self._job = None

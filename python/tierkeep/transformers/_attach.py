@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import os
 from collections.abc import Callable
@@ -37,8 +36,6 @@ class AttachedCallback(ResultsCallback):
             dropout = {"lora_dropout": getattr(config, "lora_dropout", None)}
             self._arguments.update(arguments.of_known(dropout, Effect.TRAINING, f"{name}."))
         self._changed: dict[str, arguments.Change] = {}
-        #: Ends with `train`, also after an exception.
-        self.while_training = contextlib.ExitStack()
 
     def resume_path(self, trainer: Any, requested: Any) -> Any:
         """What replaces the script's `resume_from_checkpoint`."""
@@ -72,12 +69,6 @@ class AttachedCallback(ResultsCallback):
             logs = self.ckpt.rank == 0
             arguments.report(self._changed, self._found.step, is_finished=is_finished, logs=logs)
         return is_finished
-
-    def on_train_begin(self, *args: Any, **more: Any) -> None:
-        super().on_train_begin(*args, **more)
-        assert self._job is not None
-        self._job.take_ctrl_c()
-        self.while_training.callback(self._job.release_ctrl_c)
 
     def exit_if_stopped(self) -> None:
         """After `train`: the tool would take a stopped job's model for finished."""
@@ -129,7 +120,7 @@ def train(
             return original(trainer, resume_from_checkpoint, *args, **kwargs)
     launcher.claim(trainer, continues=False)
     keeper = keeper or AttachedCallback(trainer)
-    with launcher.training(), keeper.while_training:
+    with launcher.training():
         path = keeper.resume_path(trainer, resume_from_checkpoint)
         result = original(trainer, path, *args, **kwargs)
         keeper.exit_if_stopped()

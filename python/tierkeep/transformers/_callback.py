@@ -37,7 +37,7 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 
 from tierkeep._advice import WayIn
 from tierkeep._checkpointer import Checkpointer, driver
-from tierkeep._job import best_model, defaults, job, launcher, unfinished
+from tierkeep._job import best_model, job, launcher, unfinished
 from tierkeep._job.carried_files import FILES
 from tierkeep._job.decisions import Action, Origin
 from tierkeep._job.patches import end_with, replaced, wrapped
@@ -56,6 +56,7 @@ from tierkeep.errors import InvalidError
 from tierkeep.transformers import _best, _files, _loop, _native, _overrides
 from tierkeep.transformers._compat import (
     LOAD_BEST,
+    LOOP,
     SAVE,
     RunningLoss,
     check_trainer,
@@ -85,10 +86,10 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     makes such a subclass write one of its usual checkpoints at each save. Training then waits for
     that write, as well as for the copy to RAM.
 
-    After SIGTERM, all ranks save the same step and stop within seconds, regardless of `every`, and
-    `train` returns. The model is only partly trained at that point, so tierkeep exits with the code
-    143 before the script can write it as the final model. To handle the stop in your script
-    instead, read the property `stopped` after `train`.
+    After SIGTERM or Ctrl-C, all ranks save the same step and stop within seconds, regardless of
+    `every`, and `train` returns. The model is only partly trained at that point, so tierkeep exits
+    before the script can write it as the final model: with the code 143, or 130 after Ctrl-C. To
+    handle the stop in your script instead, read the property `stopped` after `train`.
 
     If the script calls `train` again with the same callback after such a stop, training continues
     until a new signal arrives.
@@ -186,7 +187,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         """Whether a signal such as SIGTERM has ended the training early.
 
         `train` returns normally after such a stop, so the script could mistake the partly trained
-        model for the final one. tierkeep therefore exits with the code 143 as soon as the script
+        model for the final one. tierkeep therefore exits with an error code as soon as the script
         tries to write the model, or else when the script ends. If your script reads this property
         after `train`, tierkeep does not intervene, and the script must handle the stop itself.
         """
@@ -267,8 +268,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             _best.metric_of(args, self._best_is_result),
             "max" if args.greater_is_better else "min",
         )
-        way = defaults.of(defaults.TRAINER, is_launched=self._is_attached)
-        self._job = job.Job(ckpt, driver(ckpt), way, has_default_signals=self._is_attached)
+        self._job = job.Job(ckpt, driver(ckpt), has_default_signals=self._is_attached)
+        self._cleanup.enter_context(wrapped(trainer, LOOP, functools.partial(_train, self._job)))
         driver(ckpt).advisor.way_in = self._way_in
         driver(ckpt).takes_apply_changes = True
         end_with(driver(ckpt).changes, self._cleanup)
@@ -366,6 +367,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
                 "pass rollback_to=0 to newest"
             )
         assert self._job is not None
+        self._job.listen()
+        self._job.take_ctrl_c()
         if self._has_steps_left and not self._is_attached:
             self._job.report_start(state.global_step)
         self._begun_at = state.global_step
@@ -557,6 +560,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             assert self._trainer is not None
             owners = [self._trainer, *self._trainer.model.modules()]
             ended.guard_unfinished(state.global_step, os.fspath(self._open["destination"]), owners)
+        else:
+            ended.exit_if_interrupted()
 
     def _load_best(self, is_own: bool, load: Callable[[], None]) -> None:
         assert self._trainer is not None and self._held is not None
@@ -612,6 +617,14 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
 
 
 # -- the Trainer ------------------------------------------------------------------------------
+
+
+def _train(running: job.Job, loop: Callable[..., Any], /, *args: Any, **more: Any) -> Any:
+    """The Trainer has no hook for an exception, after which Ctrl-C must interrupt again."""
+    try:
+        return loop(*args, **more)
+    finally:
+        running.release_ctrl_c()
 
 
 def _step_of(found: Found | None) -> int:

@@ -12,6 +12,7 @@ from tierkeep._job.patches import wrapped
 from tierkeep._settings._versions import require_names
 
 # Methods of the Trainer that the callback replaces, or that it looks for in subclasses.
+LOOP = "_inner_training_loop"
 SAVE = "_save_checkpoint"
 LOAD_MODEL = "_load_from_checkpoint"
 LOAD_BEST = "_load_best_model"
@@ -23,14 +24,14 @@ PART_WRITERS = {part: f"_save_{part}" for part in _PARTS}
 PART_READERS = {part: f"_load_{part}" for part in _PARTS}
 #: Beside `train`, the methods that get the folder's path at a resume.
 READERS = (
-    *("_inner_training_loop", "_init_training_state", "_prepare_for_training", LOAD_MODEL),
+    *(LOOP, "_init_training_state", "_prepare_for_training", LOAD_MODEL),
     *PART_READERS.values(),
 )
 
 
 def check_trainer(trainer: Any) -> None:
     """Raises if the Trainer lacks a name that the callback replaces."""
-    loop = ("_inner_training_loop", "set_initial_training_values", "current_flos")
+    loop = (LOOP, "set_initial_training_values", "current_flos")
     files = (SAVE, LOAD_MODEL, LOAD_BEST, "_save_optimizer_and_scheduler", LOAD_OPTIMIZER)
     require_names("transformers", trainer, *loop, *files)
     module = sys.modules["transformers.trainer"]

@@ -28,7 +28,7 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from tierkeep._advice import WayIn
 from tierkeep._checkpointer import Checkpointer, driver
-from tierkeep._job import decisions, defaults, job, launcher, results
+from tierkeep._job import decisions, job, launcher, results
 from tierkeep._job.decisions import Action, Origin
 from tierkeep._job.managers import choice, plan, rollback
 from tierkeep._job.managers.base import Manager
@@ -64,10 +64,7 @@ class Run:
         self.ckpt = Checkpointer(**_options(asked, first))
         self._driver = driver(self.ckpt)
         self.job = job.Job(
-            self.ckpt,
-            self._driver,
-            defaults.of(defaults.MANAGER, is_launched=launcher.is_launched()),
-            has_default_signals="stop_signals" not in asked.options,
+            self.ckpt, self._driver, has_default_signals="stop_signals" not in asked.options
         )
         self._driver.advisor.way_in = WayIn.ATTACHED
         self._driver.expect_unsaved_steps()
