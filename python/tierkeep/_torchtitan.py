@@ -6,6 +6,7 @@ its `load_state_dict`.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import os
@@ -13,7 +14,8 @@ import pickle
 import re
 import sys
 import weakref
-from collections.abc import Callable, Mapping
+from collections import deque
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import torch
@@ -23,6 +25,7 @@ from tierkeep._job import launcher
 from tierkeep._job.managers import base, plan, run
 from tierkeep._job.managers.entries import fill_entries
 from tierkeep._job.patches import replaced
+from tierkeep._state import _pickles
 from tierkeep._tierkeep import Found
 from tierkeep.errors import InvalidError
 
@@ -46,6 +49,8 @@ _ATTRIBUTES = (
 #: What `_load_through` needs. Releases before 0.4 have `dcp_load` instead.
 _LOADING = ("_load_checkpoint", "_is_resumable_checkpoint", "_storage")
 _SCALARS = (type(None), bool, int, float, str)
+#: The keys of bytes that torchtitan's data loaders unpickle themselves.
+_NESTED_PICKLE = re.compile(r"hf|dp_rank_[0-9]+")
 
 _patched: set[type] = set()
 
@@ -145,7 +150,7 @@ def _save(
     manager = _attached(theirs)
     if manager is None or (opened := run.of(manager)) is None:
         return native()
-    state = functools.partial(_state, theirs.states)
+    state = functools.partial(_state, theirs.states, driver(opened.ckpt).allow_pickle)
     if curr_step == 0:  # A seed checkpoint has only the model.
         run.note_load(manager, 0)
         return native()
@@ -170,23 +175,23 @@ def _close(
 
 
 @torch.no_grad()
-def _state(entries: Mapping[str, Any]) -> dict[str, Any]:
+def _state(entries: Mapping[str, Any], allowed: Collection[str]) -> dict[str, Any]:
     state = {}
     for name, entry in entries.items():
         values = entry.state_dict() if hasattr(entry, "state_dict") else entry
-        state[name] = _encoded(values, is_entry=True)
+        state[name] = _encoded(values, allowed, is_entry=True)
     return state
 
 
-def _encoded(value: Any, *, is_entry: bool = False) -> Any:
-    """`value` in new containers. As in DCP, what is no tensor may be any object that pickles."""
+def _encoded(value: Any, allowed: Collection[str], *, is_entry: bool = False) -> Any:
+    """`value` in new containers. As in DCP, other values than tensors and scalars are pickled."""
     if isinstance(value, torch.Tensor) or type(value) in _SCALARS:
         return value
     if isinstance(value, Mapping) and (is_entry or _has_tensor(value)):
-        return {key: _encoded(item) for key, item in value.items()}
+        return {key: _encoded(item, allowed) for key, item in value.items()}
     if isinstance(value, list) and _has_tensor(value):
-        return [_encoded(item) for item in value]
-    return pickle.dumps(value)
+        return [_encoded(item, allowed) for item in value]
+    return _pickles.dumps(value, allowed, is_portable=True)  # An export passes it on.
 
 
 def _has_tensor(value: Any) -> bool:
@@ -197,12 +202,26 @@ def _has_tensor(value: Any) -> bool:
     return isinstance(value, torch.Tensor)
 
 
-def _decoded(value: Any) -> Any:
+def _decoded(value: Any, allowed: Collection[str]) -> Any:
     if isinstance(value, dict):
-        return {key: _decoded(item) for key, item in value.items()}
+        return {key: _decoded(item, allowed) for key, item in value.items()}
     if isinstance(value, list):
-        return [_decoded(item) for item in value]
-    return pickle.loads(value) if isinstance(value, bytes) else value
+        return [_decoded(item, allowed) for item in value]
+    return _pickles.unpickle(value, allowed) if isinstance(value, bytes) else value
+
+
+def _check_nested_pickles(values: Any, allowed: Collection[str]) -> None:
+    """Raises `InvalidError` if a data loader would unpickle a name that is not `allowed`."""
+    pending: list[tuple[Any, Any]] = [(None, values)]
+    seen: dict[int, Any] = {}
+    while pending:
+        key, value = pending.pop()
+        if isinstance(value, bytes | bytearray) and _NESTED_PICKLE.fullmatch(str(key)):
+            with contextlib.suppress(pickle.UnpicklingError, EOFError):  # They are other data.
+                pending.append((None, _pickles.unpickle(bytes(value), allowed)))
+        elif isinstance(value, dict | list | tuple | deque) and id(value) not in seen:
+            seen[id(value)] = value
+            pending.extend(value.items() if isinstance(value, dict) else enumerate(value))
 
 
 # -- loading ---------------------------------------------------------------------------------
@@ -241,9 +260,11 @@ def _is_native(theirs: Any, step: int) -> bool:
 
 @torch.no_grad()
 def _fill(opened: run.Run, found: Found, entries: Mapping[str, Any]) -> None:
-    state = fill_entries(driver(opened.ckpt), found, _state(entries), cast=True)
+    allowed = driver(opened.ckpt).allow_pickle
+    state = fill_entries(driver(opened.ckpt), found, _state(entries, allowed), cast=True)
     for name, entry in entries.items():
-        values = _decoded(state[name])
+        values = _decoded(state[name], allowed)
+        _check_nested_pickles(values, allowed)
         if hasattr(entry, "load_state_dict"):
             entry.load_state_dict(values)
         elif isinstance(entry, dict):

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import base64
 import collections
-import importlib
 import json
 import zlib
 from typing import Any
 
 from tierkeep._loaders.generators import States, origin_of, plain
 from tierkeep._state._encoded import Array, array_of
+from tierkeep.errors import InvalidError
 
 _SEQUENCES = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
 _DICTS = {"dict": dict, "OrderedDict": collections.OrderedDict, "Counter": collections.Counter}
@@ -69,10 +69,14 @@ def _value(stored: Any) -> Any:
         return _DICTS[name]({_value(key): _value(item) for key, item in content})
     if name == "deque":
         return collections.deque(map(_value, content), *form)
+    if name not in ("bytes", "numpy", "torch"):
+        raise InvalidError(
+            f"the loop's record in the checkpoint has a value of the type {name!r}, which no "
+            "release of tierkeep writes: resume from another step"
+        )
     data = base64.b64decode(content)
     if name == "bytes":
         return data
-    importlib.import_module(name)
     array = Array(name, form[0], form[1], data).decode(None)
     return array[()] if name == "numpy" else array
 

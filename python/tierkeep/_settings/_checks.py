@@ -130,6 +130,7 @@ def numbers(metrics: Mapping[str, Any] | None) -> dict[str, float]:
 
 def names(allow_pickle: Iterable[str]) -> set[str]:
     names = set(words("allow_pickle", allow_pickle))
+    names = names or set(str(setting("allow_pickle", None, "")).replace(",", " ").split())
     for name in names:
         if ":" not in name:
             raise InvalidError(f'allow_pickle has {name!r}: must be "module:Name"')

@@ -145,7 +145,7 @@ class Array(NamedTuple):
         if self.lib == "numpy":
             return _types.library("numpy").frombuffer(data, self.dtype).reshape(self.shape)
         torch = _torch()
-        dtype = getattr(torch, self.dtype)
+        dtype = vars(torch)[self.dtype]  # `getattr` may import a module.
         if not data:
             return torch.empty(self.shape, dtype=dtype, device="cpu")
         return torch.frombuffer(data, dtype=dtype).reshape(self.shape).clone()

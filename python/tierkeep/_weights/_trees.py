@@ -15,7 +15,7 @@ from typing import Any
 
 from tierkeep import _jax
 from tierkeep._restore._builder import Key, Part
-from tierkeep._state import _markers, _types
+from tierkeep._state import _markers, _pickles, _types
 from tierkeep._state._paths import Keys
 from tierkeep._state._tree import is_tensor
 from tierkeep._tierkeep import join_path
@@ -164,6 +164,22 @@ def torch_load(path: str, allow_pickle: Collection[str], data: io.BytesIO | None
 # -- torch.distributed.checkpoint ------------------------------------------------------------
 
 
+#: What the file `.metadata` consists of. DCP's reader would unpickle any name in it.
+_DCP_METADATA = frozenset({"torch.serialization:_get_layout"}).union(
+    _pickles.names_in(
+        "torch.distributed.checkpoint.metadata",
+        "Metadata MetadataIndex StorageMeta BytesStorageMetadata ChunkStorageMetadata "
+        "TensorStorageMetadata TensorProperties _MEM_FORMAT_ENCODING",
+    ),
+    _pickles.names_in(
+        "torch.distributed.checkpoint.planner",
+        "SavePlan WriteItem WriteItemType TensorWriteData BytesIOWriteData",
+    ),
+    _pickles.names_in("torch.distributed.checkpoint.filesystem", "_StorageInfo _StoragePrefix"),
+    *(_pickles.names_in(module, "PosixPath") for module in ("pathlib", "pathlib._local")),
+)
+
+
 class _Dcp:
     """A step of DCP. It is the planner of DCP's reader, so each rank reads only its own chunks."""
 
@@ -171,7 +187,8 @@ class _Dcp:
         self._path, self._allow_pickle = path, allow_pickle
         self._dcp = dcp = _library("torch.distributed.checkpoint", path)
         self._reader = dcp.FileSystemReader(path)
-        metadata = self._reader.read_metadata()
+        with open(os.path.join(path, ".metadata"), "rb") as file:
+            metadata = _pickles.unpickle(file.read(), _DCP_METADATA.union(allow_pickle))
         self._reader.set_up_storage_reader(metadata, False)
         self._check_sizes(metadata.storage_data.values())
         self.tensors: dict[str, Entry] = {}
