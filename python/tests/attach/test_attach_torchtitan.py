@@ -22,12 +22,13 @@ Manager = EXAMPLE["CheckpointManager"]
 store = torch.distributed.HashStore()
 torch.distributed.init_process_group("gloo", store=store, rank=0, world_size=1)
 
-def train(last, weight=0, is_last=False, **config):
+def train(last, weight=0, is_last=False, states={}, **config):
     tierkeep.attach(run, every=1)
     model = torch.nn.Linear(1, 1)
     model.weight.data.fill_(weight)
     progress = EXAMPLE["Progress"]()
     *_, manager = EXAMPLE["components"](model, progress, **{"folder": folder, **config})
+    manager.states.update(states)
     if last == 0:
         manager.save(0, last_step=True)
     else:
@@ -58,6 +59,36 @@ def test_manager_that_only_loads_leaves_the_run_alone(start, run):
     start("train(3)")
     assert start("train(5, load_only=True)") == "step 2, weight 2"
     assert start("train(3)") == "step 3, weight 3"
+
+
+def test_stream_of_torchtitan_resumes_without_a_setting(start):
+    source = """
+    import datasets
+    from torchtitan.components.data.sources import _HuggingFaceCursorIterator as Cursor
+    data = datasets.Dataset.from_dict({"n": list(range(9))}).to_iterable_dataset(3).shuffle(0)
+    rows = Cursor(data, repeat=True, shuffle=True)
+
+    class Loader:
+        def state_dict(self):
+            return {"dp_rank_0": rows.get_state()}
+        def load_state_dict(self, state):
+            rows.set_state(state["dp_rank_0"])
+
+    if not tierkeep.latest_step(run):
+        [next(rows) for _ in range(11)]
+    train(1, states={"stream": Loader()})
+    print(rows.get_state()["epoch"])
+    """
+    start(source)
+    assert start(source) == "step 1, weight 1\n1"
+
+
+def test_other_object_resumes_only_with_allow_pickle(start):
+    source = "import fractions; train(1, states={'own': {'part': fractions.Fraction(1, 3)}})"
+    start(source)
+    start(source, error='add "fractions:Fraction" to allow_pickle')
+    allow = "import os; os.environ['TIERKEEP_ALLOW_PICKLE'] = 'fractions:Fraction'"
+    assert start(f"{allow}; {source}") == "step 1, weight 1"
 
 
 def test_job_with_the_adapter_keeps_its_own_run(start, run, tmp_path):
