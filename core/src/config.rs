@@ -88,13 +88,18 @@ pub struct Config {
     pub slots: usize,
     /// Steps divisible by this number go to disk. `TIERKEEP_DISK_EVERY`.
     pub disk_every: u64,
-    /// How many of the newest checkpoints stay on disk. `TIERKEEP_KEEP_LAST`.
-    pub keep_last: usize,
-    /// Steps divisible by this number stay on disk for ever. `TIERKEEP_KEEP_EVERY`.
+    /// How many of the newest checkpoints stay on disk and in the bucket. For this and the other retention
+    /// settings, `None` means the value that the run has recorded. `TIERKEEP_KEEP_LAST`.
+    pub keep_last: Option<usize>,
+    /// How many the training framework would keep. This applies if the run has no `keep_last`.
+    pub default_keep_last: Option<usize>,
+    /// Steps divisible by this number stay for ever, unless it is 0. `TIERKEEP_KEEP_EVERY`.
     pub keep_every: Option<u64>,
     /// How many of the best checkpoints by `metric` stay on disk and in the bucket, in addition to the
     /// others. At most 100. `TIERKEEP_KEEP_BEST`.
     pub keep_best: Option<usize>,
+    /// True if `keep_best` is the training framework's choice, which applies if the run has no other one.
+    pub is_best_default: bool,
     /// The metric's name in `save(metrics=)`. `TIERKEEP_METRIC`.
     pub metric: Option<String>,
     /// Whether small or large values of `metric` are good. `TIERKEEP_MODE`: `min` or `max`.
@@ -146,7 +151,7 @@ impl Config {
         let seconds = Duration::from_secs;
         let wait = |name| number::<u32>(name).map(|it| it.map(|count| seconds(count.into())));
         let url = destination.to_str().filter(|text| is_url(text));
-        let bucket = url.map(Bucket::without_disk).transpose()?;
+        let bucket = url.map(|url| Bucket::new(url, 1)).transpose()?;
         // Without a disk, a checkpoint keeps its slot while it is uploaded to the bucket.
         let slots = if bucket.is_some() { SLOTS_TO_BUCKET } else { 2 };
         let mut config = Self {
@@ -163,7 +168,9 @@ impl Config {
             start: None,
             slots: number("TIERKEEP_SLOTS")?.unwrap_or(slots),
             disk_every: number("TIERKEEP_DISK_EVERY")?.unwrap_or(1),
-            keep_last: number("TIERKEEP_KEEP_LAST")?.unwrap_or(2),
+            keep_last: number("TIERKEEP_KEEP_LAST")?,
+            default_keep_last: None,
+            is_best_default: false,
             keep_every: number("TIERKEEP_KEEP_EVERY")?,
             keep_best: number("TIERKEEP_KEEP_BEST")?,
             metric: word("TIERKEEP_METRIC"),
@@ -223,9 +230,9 @@ impl Config {
                 "{}: without a disk, the destination must be the URL of the bucket",
                 self.destination.display()
             )
-        } else if self.disk_every == 0 || self.keep_every == Some(0) {
-            "disk_every and keep_every must be at least 1".into()
-        } else if self.keep_last == 0 {
+        } else if self.disk_every == 0 {
+            "disk_every = 0: must be at least 1".into()
+        } else if [self.keep_last, self.default_keep_last].contains(&Some(0)) {
             "keep_last = 0: must be at least 1, because tierkeep never deletes the last good \
              checkpoint"
                 .into()

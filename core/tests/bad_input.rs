@@ -306,7 +306,7 @@ fn full_disk_fails_the_disk_write_but_not_the_save_to_ram() {
     let destination = mount.0.join("run");
     let sizes = [1 << 20];
     let mut config = common::config(&destination, places.ram(), 0, 1);
-    config.keep_last = 10;
+    config.keep_last = Some(10);
     let ckpt = Checkpointer::open(config.clone()).unwrap();
     resume(&ckpt, &sizes).unwrap();
     train(&ckpt, &sizes, 1..=2);
@@ -318,7 +318,7 @@ fn full_disk_fails_the_disk_write_but_not_the_save_to_ram() {
     ckpt.close(Duration::ZERO, true).unwrap();
     drop(ckpt);
     places.wipe_ram();
-    config.keep_last = 1;
+    config.keep_last = Some(1);
     let ckpt = Checkpointer::open(config).unwrap();
     assert_eq!(resume(&ckpt, &sizes).unwrap(), 2);
     let step1 = destination.join(format!("{:020}", 1));

@@ -39,7 +39,7 @@ fn run(places: &Places, kind: TierKind, fault: Fault) -> (Promised, bool) {
         wrapped
     };
     let mut config = places.config();
-    config.keep_last = 1;
+    config.keep_last = Some(1);
     let Ok(ckpt) = Checkpointer::open_wrapped(config, &wrap) else {
         return (promised, false);
     };

@@ -11,7 +11,7 @@ use tierkeep::{
 use crate::common::{Model, Places, SMALL, close, events, files, resume, train, wait};
 
 fn config(places: &Places) -> Config {
-    Config { keep_last: 5, ..places.alone() }
+    Config { keep_last: Some(5), ..places.alone() }
 }
 
 /// Saves steps 1 to 3, and ends as a kill does: RAM keeps steps 2 and 3.
@@ -115,7 +115,7 @@ fn job_resumes_from_a_step_in_ram_that_never_reached_the_disk() {
 #[test]
 fn job_can_resume_from_ram_after_retention_deleted_the_disk_copy_of_the_step() {
     let places = Places::new();
-    let config = || Config { keep_last: 1, keep_every: Some(10), ..places.alone() };
+    let config = || Config { keep_last: Some(1), keep_every: Some(10), ..places.alone() };
     let ckpt = restart(config(), 0, "");
     train(&ckpt, &SMALL, 10..=12);
     crate::agent::world::until("step 11 is deleted", || !folder(&places, 11).exists());

@@ -29,7 +29,7 @@ fn wait_for_disk_succeeds_on_every_rank_for_each_committed_step() {
     let mk = |r| {
         let mut c = p.config_of(r, 2);
         c.slots = 3;
-        c.keep_last = 100;
+        c.keep_last = Some(100);
         Checkpointer::open(c).unwrap()
     };
     let two = [mk(0), mk(1)];
@@ -149,7 +149,7 @@ fn run7(ms0: u64, ms1: u64, pub1: u64) {
     let p = Places::new();
     let mk = |r: u32, ms: u64, pb: u64| {
         let mut c = p.config_of(r, 2);
-        c.keep_last = 100;
+        c.keep_last = Some(100);
         let slow = move |call: Call<'_>| {
             let manifest = call.name.ends_with(".json") && call.name.contains("rank-");
             let pause = match (call.kind, call.op) {
@@ -528,7 +528,7 @@ fn leader_that_was_frozen_during_retention_deletes_nothing_after_a_newer_start()
     let p = Places::new();
     let disk = Arc::new(DiskTier::open(&p.destination()).unwrap());
     let mut config = p.config();
-    config.keep_last = 1;
+    config.keep_last = Some(1);
     let around = |tier| -> Arc<dyn Tier> {
         let disk = disk.clone();
         // Retention reads the pins after the attempts.

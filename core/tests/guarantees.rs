@@ -88,7 +88,7 @@ fn checkpoint_exists_only_when_every_rank_has_saved() {
 fn save_never_damages_an_older_checkpoint() {
     let places = Places::new();
     let mut config = places.config();
-    config.keep_last = 1;
+    config.keep_last = Some(1);
     let ckpt = Checkpointer::open(config).unwrap();
     resume(&ckpt, &SMALL).unwrap();
     train(&ckpt, &SMALL, [1]);

@@ -358,7 +358,7 @@ fn resumed_shard_is_verified_before_it_is_committed() {
     let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let mut cfg = p.config();
-    cfg.keep_last = 1;
+    cfg.keep_last = Some(1);
     cfg.disk_every = 2;
     let c = Checkpointer::open(cfg.clone()).unwrap();
     resume(&c, &SMALL).unwrap();

@@ -353,7 +353,7 @@ fn rollback_clears_a_stop_request() {
 fn a_hard_linked_backup_is_never_overwritten() {
     let places = Places::new();
     let mut config = places.config();
-    config.keep_last = 1;
+    config.keep_last = Some(1);
     let ckpt = Checkpointer::open(config).unwrap();
     resume(&ckpt, &SMALL).unwrap();
     train(&ckpt, &SMALL, [1]);

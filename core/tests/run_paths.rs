@@ -93,7 +93,7 @@ fn gc_frees_space_on_a_completely_full_disk() {
         let mount = Mount::new(&places.destination().join("disk"), options);
         let destination = mount.0.join("run");
         let mut config = config(&destination, places.ram(), 0, 1);
-        config.keep_last = 10;
+        config.keep_last = Some(10);
         let ckpt = Checkpointer::open(config).unwrap();
         resume(&ckpt, &[1 << 20]).unwrap();
         train(&ckpt, &[1 << 20], 1..=4);
@@ -136,7 +136,7 @@ fn copy(from: &Path, to: &Path) {
 fn step_directory_copied_out_of_its_run_can_be_read_and_resumed() {
     let places = Places::new();
     let mut config = places.config();
-    config.keep_last = 10;
+    config.keep_last = Some(10);
     for steps in [1..=3, 4..=5] {
         let ckpt = Checkpointer::open(config.clone()).unwrap();
         resume(&ckpt, &SIZES).unwrap();
@@ -249,7 +249,7 @@ fn run_works_on_a_mount_without_links_with_or_without_caching() {
         let mount = Rclone::new(cache);
         let places = Places::new();
         let mut config = config(&mount.at().join("gpt"), places.ram(), 0, 1);
-        config.keep_last = 1;
+        config.keep_last = Some(1);
         let ckpt = Checkpointer::open(config.clone()).unwrap();
         resume(&ckpt, &SIZES).unwrap();
         train(&ckpt, &SIZES, 1..=4);

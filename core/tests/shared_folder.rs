@@ -125,7 +125,7 @@ fn replicate_t1(config: &mut Config) {
 #[test]
 fn nodes_that_share_a_folder_write_checkpoints_and_free_their_memory() {
     let cluster = Cluster::new();
-    let ranks = cluster.open_with(&[0, 0, 1, 1], |config| config.keep_last = 2);
+    let ranks = cluster.open_with(&[0, 0, 1, 1], |config| config.keep_last = Some(2));
     assert_eq!(resume_all(&ranks), 0);
     train(&ranks, 1..=12);
     on_all(&ranks, close);

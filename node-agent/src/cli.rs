@@ -132,7 +132,7 @@ Examples:
     /// Delete old checkpoints, and files that killed jobs left behind
     ///
     /// By default, this command keeps every complete checkpoint that the job could resume from. With
-    /// --keep-last N, it keeps the newest N of them, and deletes older ones.
+    /// --keep-last N, it keeps the newest N of them, and those that the run's other retention settings keep.
     ///
     /// The command never deletes the newest checkpoint, a pinned one, or one that a running job is writing.
     /// To delete all checkpoints of a run, use `tierkeep rm`.
@@ -594,16 +594,15 @@ pub(crate) struct Gc {
     /// Keep this many of the newest checkpoints
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) keep_last: Option<u64>,
-    /// Also keep steps that are multiples of this number
-    #[arg(long, value_name = "N", requires = "keep_last",
-          value_parser = clap::value_parser!(u64).range(1..))]
+    /// Also keep steps that are multiples of this number. 0 keeps none [default: the run's setting]
+    #[arg(long, value_name = "N", requires = "keep_last")]
     pub(crate) keep_every: Option<u64>,
-    /// Also keep the first checkpoint of each period of this many hours
-    #[arg(long, value_name = "N", requires = "keep_last",
-          value_parser = clap::value_parser!(u64).range(1..))]
+    /// Also keep the first checkpoint of each period of this many hours. 0 keeps none [default: the run's
+    /// setting]
+    #[arg(long, value_name = "N", requires = "keep_last")]
     pub(crate) keep_hours: Option<u64>,
     /// Also keep this many checkpoints with the best values of --metric [default: TIERKEEP_KEEP_BEST, else
-    /// the job's own setting]
+    /// the run's setting]
     #[arg(long, value_name = "N", requires = "keep_last")]
     pub(crate) keep_best: Option<usize>,
     /// The metric that --keep-best compares, as the job names it in `save(metrics=...)`
@@ -633,7 +632,7 @@ pub(crate) struct Gc {
     /// Second, --keep-last normally deletes nothing if all the remaining checkpoints would be damaged.
     ///
     /// Third, --keep-last normally leaves a step on disk if the bucket is meant to keep that step
-    /// (`object_keep_every`), because its upload may not have finished
+    /// (`keep_every`), because its upload may not have finished
     #[arg(long)]
     pub(crate) force: bool,
     /// Show what would be deleted, and delete nothing

@@ -201,7 +201,7 @@ impl Handle {
     /// The settings in force, as a dict.
     #[getter]
     fn settings<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
-        let settings = in_force(py, self.core.config(), &self.extra, &self.ram_dir)?;
+        let settings = in_force(py, &self.core.config_in_force(), &self.extra, &self.ram_dir)?;
         settings.set_item("attempt_id", self.core.start_id().to_string())?;
         Ok(settings)
     }

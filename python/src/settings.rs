@@ -63,7 +63,7 @@ pub(crate) fn settings_for<'py>(
     {
         config.agent = Some(socket);
     }
-    let found = in_force(py, &config, &extra, &config.ram_dir())?;
+    let found = in_force(py, &config.in_force(None), &extra, &config.ram_dir())?;
     // This reports errors in a bucket's address or options now and not at the first save.
     wait::apart(py, {
         let config = config.clone();
@@ -97,7 +97,7 @@ pub(crate) fn reader_for(
     Ok(wait::apart(py, look)?.map(Reader::new))
 }
 
-/// The settings in force, with the names that people use.
+/// The settings in force ([`Config::in_force`]), with the names that people use.
 pub(crate) fn in_force<'py>(
     py: Python<'py>,
     config: &Config,
@@ -128,7 +128,8 @@ pub(crate) fn in_force<'py>(
         settings.set_item("object", &bucket.url)?;
         settings.set_item("object_every", bucket.every)?;
         settings.set_item("object_keep_last", bucket.keep_last)?;
-        settings.set_item("object_keep_every", bucket.keep_every)?;
+        settings.set_item("object_keep_every", bucket.keep_every.filter(|steps| *steps > 0))?;
+        settings.set_item("object_keep_hours", bucket.keep_hours)?;
         settings.set_item("object_bytes_per_second_max", bucket.bytes_per_second_max)?;
     }
     settings.set_item("threads", config.threads)?;
@@ -175,7 +176,9 @@ fn configure(
                 extra.further_slots = false;
             }
             "disk_every" => config.disk_every = value.extract()?,
-            "keep_last" => config.keep_last = value.extract()?,
+            "keep_last" => config.keep_last = Some(value.extract()?),
+            "default_keep_last" => config.default_keep_last = Some(value.extract()?),
+            "is_best_default" => config.is_best_default = value.extract()?,
             "keep_every" => config.keep_every = Some(value.extract()?),
             "keep_best" => config.keep_best = Some(value.extract()?),
             "metric" => config.metric = Some(value.extract()?),
@@ -257,7 +260,7 @@ impl ForBucket {
         Ok(Some(Bucket {
             options: self.options,
             every: self.every.unwrap_or(given.every),
-            keep_last: self.keep_last.unwrap_or(given.keep_last),
+            keep_last: self.keep_last.or(given.keep_last),
             keep_every: self.keep_every.or(given.keep_every),
             bytes_per_second_max: self.bytes_per_second_max.or(given.bytes_per_second_max),
             compress: self.compress.unwrap_or(given.compress),

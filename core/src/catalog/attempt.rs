@@ -19,6 +19,7 @@
 mod claim;
 mod copied;
 mod load;
+mod retention;
 mod start_info;
 mod summary;
 mod unsynced;
@@ -41,6 +42,7 @@ pub use self::{
 };
 use crate::{
     catalog::survey::InBucket,
+    config::retention::Retention,
     error::{Error, Result},
     format::{
         paths::{ATTEMPTS, AttemptDir, CheckpointKey, attempt_file, parse_attempt_file},
@@ -107,6 +109,9 @@ pub struct AttemptRecord {
     /// True if every save waits for a free slot, so that no rank has to ask whether all skip a step.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub never_skips: bool,
+    /// The run's retention settings from this start on. All ranks follow them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retention: Option<Retention>,
     /// The host of rank 0. For people only.
     pub host: String,
     /// The process id of rank 0. For people only.
@@ -547,6 +552,7 @@ pub(crate) mod tests {
             created_unix_ms: 0,
             withdraws: None,
             passed_over: vec![],
+            retention: None,
             summary: None,
         }
     }

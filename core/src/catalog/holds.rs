@@ -9,7 +9,6 @@
 //!
 //! - A complete checkpoint of the lineage is held until this tier has a newer complete one.
 //! - A fact that cannot be read holds its checkpoint, and displaces no other one.
-//! - A start that leaves out a setting ends no hold that the setting gave to the steps of earlier starts.
 //! - Each tier ranks the checkpoints that it has, so a disk and a bucket may keep different ones.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,8 +99,7 @@ impl Hold {
 
 /// Whether `rules` give any hold that must arrive, besides pins and NaN. If not, a start seeks none.
 pub(crate) fn keeps_old_steps(rules: &Rules) -> bool {
-    let has_earlier = rules.earlier.keep_every.is_some() || rules.earlier.best.is_some();
-    rules.policy.keep_every.is_some() || rules.best.is_some() || has_earlier
+    rules.policy.keep_every.is_some() || rules.best.is_some()
 }
 
 /// The checkpoints that have at least one hold.
@@ -163,8 +161,7 @@ impl<'a> Facts<'a> {
     /// Reads the metrics and times that `rules` depend on.
     pub(crate) fn read(&mut self, tier: &dyn Tier, rules: &Rules, cache: &mut Metas) -> Result<()> {
         self.is_bucket = tier.kind() == TierKind::Object;
-        let needs_times = rules.policy.keep_hours.is_some() || rules.earlier.keep_hours.is_some();
-        if rules.best.is_none() && !needs_times {
+        if rules.best.is_none() && rules.policy.keep_hours.is_none() {
             return Ok(());
         }
         for (found, meta) in read_metas(tier, self.found, cache)? {
@@ -254,8 +251,8 @@ impl<'a> Facts<'a> {
 }
 
 /// The `keep_best` that a start has recorded.
-pub(crate) fn best_of<'a>(attempts: &'a Attempts, attempt: &AttemptRef) -> Option<&'a KeepBest> {
-    attempts.start_info(attempt)?.disk_keeps.as_ref()?.best.as_ref()
+fn best_of<'a>(attempts: &'a Attempts, attempt: &AttemptRef) -> Option<&'a KeepBest> {
+    attempts.start_info(attempt)?.disk_keeps.as_ref()?.rules.best.as_ref()
 }
 
 /// The reasons to keep each checkpoint. Reads no tier.
@@ -289,7 +286,7 @@ pub(crate) fn holds(rules: &Rules, facts: &Facts<'_>) -> Holds {
         if rules.keeps_as_multiple(key) {
             hold(key, Hold::Multiple);
         }
-        let Some(hours) = rules.keep_hours_for(key) else { continue };
+        let Some(hours) = policy.keep_hours.filter(|hours| *hours > 0) else { continue };
         match facts.saved.get(key).map(|ms| ms / hours.saturating_mul(3_600_000).max(1)) {
             Some(period) if last_period.replace(period) == Some(period) => {}
             Some(_) => hold(key, Hold::FirstOfPeriod),
@@ -302,11 +299,10 @@ pub(crate) fn holds(rules: &Rules, facts: &Facts<'_>) -> Holds {
             .clone()
             .filter(|(key, _)| !facts.partial.contains(key) && !facts.stops.contains_key(key));
         best.choose(scores).union(&best.choose(certain)).for_each(|key| hold(key, Hold::Best));
-    } else if let Some(last) = rules.earlier.best
-        && facts.attempts.newest().is_some_and(|it| best_of(facts.attempts, &it.attempt).is_none())
+    } else if !facts.is_gc
+        && let Some(last) = facts.attempts.retention().unranked_upto
     {
-        // A start without the setting reads no metrics, so any of these may be the best.
-        keys.filter(|key| key.attempt.number <= last).for_each(|key| hold(key, Hold::Best));
+        keys.filter(|key| key.attempt.number <= last).for_each(|key| hold(key, Hold::Unknown));
     }
     if let Some(mut child) = facts.attempts.newest().map(|record| record.attempt) {
         for parent in facts.attempts.ancestors(&child.clone()) {
@@ -344,10 +340,11 @@ pub(crate) fn holds(rules: &Rules, facts: &Facts<'_>) -> Holds {
 /// the bucket keeps them, and the job would otherwise have deleted them. Reads no tier.
 pub(crate) fn awaiting_upload(facts: &Facts<'_>) -> Vec<CheckpointKey> {
     let start = facts.attempts.newest().and_then(|it| facts.attempts.start_info(&it.attempt));
-    let rules = start.and_then(|it| it.disk_keeps.as_ref().zip(it.bucket_keeps.as_ref()));
-    let Some((of_disk, of_bucket)) = rules.filter(|_| !facts.is_bucket) else { return Vec::new() };
-    let on_disk = holds(of_disk, facts);
-    let mut in_bucket = holds(of_bucket, facts);
+    let has_bucket = start.is_some_and(|it| it.bucket_keeps.is_some()) && !facts.is_bucket;
+    let rules = facts.attempts.rules(TierKind::Disk).zip(facts.attempts.rules(TierKind::Object));
+    let Some((of_disk, of_bucket)) = rules.filter(|_| has_bucket) else { return Vec::new() };
+    let on_disk = holds(&of_disk, facts);
+    let mut in_bucket = holds(&of_bucket, facts);
     in_bucket.retain(|key, all| all.contains(&Hold::Multiple) && !on_disk.contains_key(key));
     in_bucket.into_keys().collect()
 }

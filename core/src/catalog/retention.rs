@@ -25,7 +25,7 @@ use crate::{
         holds::{Facts, Hold, Holds, Metas, holds, read_metas},
         survey::{CheckpointListing, lost_payloads},
     },
-    config::retention::{Earlier, Rules},
+    config::retention::Rules,
     error::Result,
     format::{
         paths::{
@@ -94,7 +94,7 @@ pub fn plan(policy: &Policy, known: &RetentionFacts<'_>) -> Vec<Victim> {
     (facts.failed, facts.saved) = (known.given_up.clone(), known.saved.clone());
     facts.is_gc = true;
     facts.hold(Hold::Copying, known.pins | known.in_flight);
-    let rules = Rules { policy: policy.clone(), best: None, earlier: Earlier::default() };
+    let rules = Rules { policy: policy.clone(), best: None };
     victims(&rules, &facts, &holds(&rules, &facts))
 }
 
@@ -452,7 +452,7 @@ mod tests {
             let gone: BTreeSet<CheckpointKey> =
                 plan(&policy, &known).into_iter().map(|v| v.key).collect();
             // The deleters' way to the same plan.
-            let rules = Rules { policy, best: keep_best, earlier: Earlier::default() };
+            let rules = Rules { policy, best: keep_best };
             let mut facts = Facts::new(&found, &lineage, &attempts);
             facts.hold(Hold::Copying, &pins | &in_flight);
             facts.failed = given_up;

@@ -19,7 +19,10 @@ mod planner;
 #[cfg(test)]
 mod simulation;
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use self::{
     intervals::Estimates,
@@ -29,6 +32,7 @@ use super::{Checkpointer, Inner};
 use crate::{
     catalog::timeline::experience::LostWork,
     cluster::decisions::plans::{Depth, Intervals, Plan},
+    config::Config,
     error::{Error, ErrorKind, Result},
     persist::save::Save,
     session::{RunningAttempt, context::SessionContext, extension::Request},
@@ -62,6 +66,8 @@ struct Warned {
 /// The schedule of one start on one rank. Times are seconds since `began`.
 pub(super) struct AutoSchedule {
     began: Duration,
+    /// With the run's retention.
+    config: Arc<Config>,
     purpose: Purpose,
     planner: Planner,
     estimates: Estimates,
@@ -89,9 +95,10 @@ fn differ(a: &Intervals, b: &Intervals, factor: f64) -> bool {
 
 impl AutoSchedule {
     /// `resumed`: the step of the checkpoint, and the size of this rank's shard.
-    pub(super) fn new(began: Duration, resumed: Option<(u64, u64)>) -> Self {
+    pub(super) fn new(config: Config, began: Duration, resumed: Option<(u64, u64)>) -> Self {
         Self {
             began,
+            config: config.into(),
             purpose: Purpose::SavesAndStop,
             planner: Planner::new(resumed.map(|it| it.0)),
             estimates: Estimates { bytes: resumed.map_or(0, |it| it.1), ..Estimates::default() },
@@ -159,7 +166,7 @@ impl AutoSchedule {
     /// Reads or makes the plans up to `step`. Without `may_save`, this rank proposes no save.
     fn advance(&mut self, inner: &Inner, step: u64, may_save: bool) -> Result<()> {
         let context = inner.context();
-        let config = &inner.context().config;
+        let config = &*self.config.clone();
         let now = self.now(context);
         let is_after_outage = self.retry_at.is_some();
         while self.planner.needs_plan(config, step, now) && self.retry_at.is_none_or(|at| now >= at)
@@ -287,7 +294,7 @@ impl Checkpointer {
         auto.estimates.bytes_per_day_max = bytes_per_day_max;
         auto.advance(&self.inner, step, true)?;
         let is_due =
-            auto.due.is_some_and(|it| it.0 == step) || kept_in(self.config(), step).is_some();
+            auto.due.is_some_and(|it| it.0 == step) || kept_in(&auto.config, step).is_some();
         Ok(is_due && auto.saved.is_none_or(|it| it.0 < step))
     }
 

@@ -350,8 +350,9 @@ impl Checkpointer {
         self.set_refusal(None);
         inner.start_stopwatch(called);
         let resumed = found.as_ref().map(|shard| (shard.step().0, shard.manifest().payload.length));
+        let config = self.config_in_force();
         *locked(&inner.auto) =
-            Some(auto::AutoSchedule::new(inner.context().clock.monotonic(), resumed));
+            Some(auto::AutoSchedule::new(config, inner.context().clock.monotonic(), resumed));
         let reading = found.as_ref().and_then(|found| found.restore_end.as_ref());
         *locked(&inner.reading) = reading.map_or_else(Weak::new, Arc::downgrade);
         Ok(found.map(|found| {
@@ -483,6 +484,13 @@ impl Checkpointer {
     #[must_use]
     pub fn config(&self) -> &Config {
         &self.inner.context().config
+    }
+
+    /// The same with the run's retention, which is known once this start has begun.
+    #[must_use]
+    pub fn config_in_force(&self) -> Config {
+        let running = self.inner.owner.running_attempt();
+        self.config().in_force(running.as_ref().and_then(|it| it.record().retention.as_ref()))
     }
 
     /// The id of this process start. If rank 0 gives its id to the other ranks, all of them belong to

@@ -71,7 +71,8 @@ impl Checkpointer {
         // Then wait for a slot. During an outage, only the metric of `keep_best` is worth that.
         let config = self.config();
         let meta = &request.meta;
-        let counts = |name| !config.never_skips || config.metric.as_ref() == Some(name);
+        let ranking = record.retention.as_ref().and_then(|run| run.ranking());
+        let counts = |name| !config.never_skips || ranking.map(|it| &it.metric) == Some(name);
         let has_metadata = meta.metrics.keys().any(counts) || !meta.tags.is_empty();
         let skip_if_busy = request.skip_if_busy && !has_metadata && !was_skipped;
         let request = SaveRequest { skip_if_busy, ..request };

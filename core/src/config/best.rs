@@ -50,7 +50,7 @@ const BEST_MAX: usize = 100;
 /// Keeps the best checkpoints by a metric.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct KeepBest {
-    /// How many to keep.
+    /// How many to keep. With 0, the other fields mean nothing.
     pub count: usize,
     /// The metric's name in `save(metrics=)`.
     pub metric: String,
@@ -72,8 +72,11 @@ impl KeepBest {
         let metric = metric.filter(|name| !name.is_empty());
         let wrong = match (count, metric, mode) {
             (None, None, _) => return Ok(None),
-            (Some(count), ..) if !(1..=BEST_MAX).contains(&count) => {
-                format!("keep_best = {count}: must be 1 to {BEST_MAX}")
+            (Some(0), ..) => {
+                return Ok(Some(Self { count: 0, metric: String::new(), mode: Mode::Min }));
+            }
+            (Some(count), ..) if count > BEST_MAX => {
+                format!("keep_best = {count}: must be at most {BEST_MAX}")
             }
             (Some(count), Some(metric), Some(mode)) => {
                 return Ok(Some(Self { count, metric: metric.into(), mode }));

@@ -39,9 +39,10 @@ pub struct Bucket {
     /// Upload at most one checkpoint in this many minutes: the newest at that time.
     /// `TIERKEEP_OBJECT_EVERY_MINUTES`.
     pub every_minutes: Option<u64>,
-    /// How many of the newest checkpoints stay in the bucket. `TIERKEEP_OBJECT_KEEP_LAST`.
-    pub keep_last: usize,
-    /// Steps divisible by this number stay in the bucket for ever. `TIERKEEP_OBJECT_KEEP_EVERY`.
+    /// How many of the newest checkpoints stay in the bucket, if not as many as on disk.
+    /// `TIERKEEP_OBJECT_KEEP_LAST`.
+    pub keep_last: Option<usize>,
+    /// Replaces the run's `keep_every` in the bucket. `TIERKEEP_OBJECT_KEEP_EVERY`.
     pub keep_every: Option<u64>,
     /// The first checkpoint of each period of this many hours stays, too. `TIERKEEP_OBJECT_KEEP_HOURS`.
     pub keep_hours: Option<u64>,
@@ -89,7 +90,7 @@ impl Bucket {
             every: number("TIERKEEP_OBJECT_EVERY")?.unwrap_or(disk_every),
             every_minutes: number("TIERKEEP_OBJECT_EVERY_MINUTES")?,
             keep_hours: number("TIERKEEP_OBJECT_KEEP_HOURS")?,
-            keep_last: number("TIERKEEP_OBJECT_KEEP_LAST")?.unwrap_or(3),
+            keep_last: number("TIERKEEP_OBJECT_KEEP_LAST")?,
             keep_every: number("TIERKEEP_OBJECT_KEEP_EVERY")?,
             bytes_per_second_max: size("TIERKEEP_OBJECT_BYTES_PER_SECOND_MAX")?,
             compress: compress()?,
@@ -100,27 +101,12 @@ impl Bucket {
         })
     }
 
-    /// The same for a run that has no disk, so that `TIERKEEP_KEEP_*` are the defaults for the bucket.
-    pub(super) fn without_disk(url: &str) -> Result<Self> {
-        let mut bucket = Self::new(url, 1)?;
-        bucket.keep_every = bucket.keep_every.or(number("TIERKEEP_KEEP_EVERY")?);
-        if variable("TIERKEEP_OBJECT_KEEP_LAST")?.is_none() {
-            // Earlier releases ignored the variable here, and an upgrade must not delete steps.
-            bucket.keep_last = bucket.keep_last.max(number("TIERKEEP_KEEP_LAST")?.unwrap_or(0));
-        }
-        Ok(bucket)
-    }
-
     /// Whether `step` goes to the bucket and stays there for ever. With a schedule by time, a `keep_every`
     /// of 1 singles out no step: it keeps those that the clock chooses.
     pub(crate) fn keeps(&self, step: u64) -> bool {
-        self.keeps_with(self.keep_every, step)
-    }
-
-    /// The same by the `keep_every` of another start.
-    pub(crate) fn keeps_with(&self, keep_every: Option<u64>, step: u64) -> bool {
         let is_scheduled = self.every_minutes.is_none() && step.is_multiple_of(self.every);
-        super::retention::singles_out(keep_every, step) || (keep_every == Some(1) && is_scheduled)
+        super::retention::singles_out(self.keep_every, step)
+            || (self.keep_every == Some(1) && is_scheduled)
     }
 
     /// Checks that the fields are valid together, and with `disk_every`.
@@ -129,24 +115,21 @@ impl Bucket {
     /// [`Error::Invalid`], which names the field.
     pub fn check(&self, disk_every: u64) -> Result<()> {
         check_run_name(self.url.rsplit('/').next().unwrap_or(""))?;
-        let wrong = if self.every == 0 || self.keep_every == Some(0) {
-            "object_every and object_keep_every must be at least 1".into()
+        let wrong = if self.every == 0 {
+            "object_every = 0: must be at least 1".into()
         } else if !self.every.is_multiple_of(disk_every.max(1)) {
             format!(
                 "object_every = {}, disk_every = {disk_every}: tierkeep reads the bucket's \
                  checkpoints from disk, so object_every must be a multiple of disk_every",
                 self.every
             )
-        } else if self.keep_last == 0 {
+        } else if self.keep_last == Some(0) {
             "object_keep_last = 0: must be at least 1, because tierkeep never deletes the last \
              good checkpoint"
                 .into()
-        } else if [self.keep_hours, self.every_minutes].contains(&Some(0))
-            || self.scrub.is_some_and(|period| period.is_zero())
+        } else if self.every_minutes == Some(0) || self.scrub.is_some_and(|period| period.is_zero())
         {
-            "object_keep_hours, object_every_minutes and TIERKEEP_OBJECT_SCRUB_HOURS must be at \
-             least 1"
-                .into()
+            "object_every_minutes and TIERKEEP_OBJECT_SCRUB_HOURS must be at least 1".into()
         } else if self.bytes_per_second_max == Some(0) {
             "object_bytes_per_second_max = 0: must be at least 1".into()
         } else {
@@ -220,7 +203,7 @@ mod tests {
         for (wrong, word) in [
             (Bucket { every: 0, ..bucket() }, "object_every"),
             (Bucket { every: 15, ..bucket() }, "multiple of disk_every"),
-            (Bucket { keep_last: 0, ..bucket() }, "object_keep_last"),
+            (Bucket { keep_last: Some(0), ..bucket() }, "object_keep_last"),
             (Bucket { url: "s3://bucket/_b".into(), ..bucket() }, "_b"),
         ] {
             let e = wrong.check(10).expect_err(word);

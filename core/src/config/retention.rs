@@ -1,4 +1,5 @@
-//! The retention settings of each tier, and the ranking of the best checkpoints.
+//! The retention settings of a run, the rules that follow from them for each tier, and the ranking of the
+//! best checkpoints.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +9,77 @@ use super::{
     Config,
     best::{KeepBest, Mode},
 };
-use crate::format::{manifest::Meta, paths::CheckpointKey};
+use crate::{
+    format::{manifest::Meta, paths::CheckpointKey},
+    tier::{TierKind, object::address::folder_of},
+};
+
+/// A `keep_last` of at least this keeps every checkpoint.
+pub(crate) const KEEP_ALL: usize = usize::MAX / 2;
+pub(crate) const KEEP_LAST_ON_DISK: usize = 2;
+const KEEP_LAST_IN_BUCKET: usize = 3;
+
+/// Nodes without agents write to this subfolder of a `file://` bucket first (`tierkeep._nodes`).
+const STAGING_FOLDER: &str = "_disk";
+
+/// The retention settings that a start gives, or that a run has. `None`: not set. 0 turns a rule off.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Retention {
+    pub(crate) keep_last: Option<usize>,
+    pub(crate) keep_every: Option<u64>,
+    pub(crate) object_keep_last: Option<usize>,
+    pub(crate) object_keep_every: Option<u64>,
+    pub(crate) object_keep_hours: Option<u64>,
+    pub(crate) best: Option<KeepBest>,
+    /// What the training framework would keep. These apply only if the user has set nothing else.
+    pub(crate) default_keep_last: Option<usize>,
+    pub(crate) default_best: Option<KeepBest>,
+    /// Any step of the attempts up to this one may be the best, by a metric whose record is gone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) unranked_upto: Option<u32>,
+}
+
+impl Retention {
+    /// The settings of `run` after a start that gives these: it inherits each one that it leaves out.
+    pub(crate) fn over(&self, run: &Self) -> Self {
+        Self {
+            keep_last: self.keep_last.or(run.keep_last),
+            keep_every: self.keep_every.or(run.keep_every),
+            object_keep_last: self.object_keep_last.or(run.object_keep_last),
+            object_keep_every: self.object_keep_every.or(run.object_keep_every),
+            object_keep_hours: self.object_keep_hours.or(run.object_keep_hours),
+            best: self.best.as_ref().or(run.best.as_ref()).cloned(),
+            default_keep_last: self.default_keep_last.or(run.default_keep_last),
+            default_best: self.default_best.as_ref().or(run.default_best.as_ref()).cloned(),
+            unranked_upto: run.unranked_upto.filter(|_| self.best.is_none()),
+        }
+    }
+
+    /// The rules of the disk or the bucket, whose schedule takes the multiples of `every`.
+    pub(crate) fn rules(&self, tier: TierKind, every: u64) -> Rules {
+        let keep_last = self.keep_last.or(self.default_keep_last);
+        let (keep_last, keep_every, keep_hours) = if tier == TierKind::Object {
+            let keep_last = self.object_keep_last.or(keep_last).unwrap_or(KEEP_LAST_IN_BUCKET);
+            (keep_last, self.object_keep_every.or(self.keep_every), self.object_keep_hours)
+        } else {
+            (keep_last.unwrap_or(KEEP_LAST_ON_DISK), self.keep_every, None)
+        };
+        let policy = Policy {
+            keep_last,
+            every: if keep_last >= KEEP_ALL { 1 } else { every },
+            keep_every: keep_every.filter(|steps| *steps > 0),
+            keep_hours: keep_hours.filter(|hours| *hours > 0),
+            abandoned: false,
+        };
+        Rules { policy, best: self.ranking().cloned() }
+    }
+
+    /// The `keep_best` that applies, in all tiers.
+    pub(crate) fn ranking(&self) -> Option<&KeepBest> {
+        self.best.as_ref().or(self.default_best.as_ref()).filter(|best| best.count > 0)
+    }
+}
 
 /// The rules for which checkpoints stay.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -27,79 +98,90 @@ pub struct Policy {
     pub abandoned: bool,
 }
 
-/// All retention settings of one tier.
+/// All retention rules of one tier.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Rules {
     #[serde(flatten)]
     pub(crate) policy: Policy,
     pub(crate) best: Option<KeepBest>,
-    /// Filled by `Attempts::with_earlier`. A `gc` has none.
-    #[serde(default)]
-    pub(crate) earlier: Earlier,
-}
-
-/// The settings that keep steps for good, which earlier starts had and this one leaves out.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Earlier {
-    pub(crate) keep_every: Option<LastSet>,
-    pub(crate) keep_hours: Option<LastSet>,
-    /// The last attempt that had `keep_best`.
-    pub(crate) best: Option<u32>,
-}
-
-/// The last attempt that had a setting. The value stays in force for its steps, and for all older ones.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct LastSet {
-    pub(crate) attempt: u32,
-    pub(crate) value: u64,
-}
-
-impl LastSet {
-    fn value_for(self, key: &CheckpointKey) -> Option<u64> {
-        (key.attempt.number <= self.attempt).then_some(self.value)
-    }
 }
 
 impl Rules {
     pub(crate) fn new(keep_last: usize, every: u64, keep_every: Option<u64>) -> Self {
         let policy = Policy { keep_last, every, keep_every, keep_hours: None, abandoned: false };
-        Self { policy, best: None, earlier: Earlier::default() }
-    }
-
-    /// The `keep_every` that applies to a checkpoint.
-    pub(crate) fn keep_every_for(&self, key: &CheckpointKey) -> Option<u64> {
-        self.policy.keep_every.or_else(|| self.earlier.keep_every?.value_for(key))
-    }
-
-    /// The `keep_hours` that applies to a checkpoint.
-    pub(crate) fn keep_hours_for(&self, key: &CheckpointKey) -> Option<u64> {
-        self.policy.keep_hours.or_else(|| self.earlier.keep_hours?.value_for(key))
+        Self { policy, best: None }
     }
 
     pub(crate) fn keeps_as_multiple(&self, key: &CheckpointKey) -> bool {
-        self.keep_every_for(key).is_some_and(|every| every > 0 && key.step.0.is_multiple_of(every))
+        self.policy.keep_every.is_some_and(|every| every > 0 && key.step.0.is_multiple_of(every))
     }
 }
 
 impl Config {
+    /// The retention settings among these.
+    pub(crate) fn retention(&self) -> Retention {
+        let bucket = self.bucket.as_ref();
+        let ranking = self.best().unwrap_or_default(); // `check` has reported an error.
+        let (best, default_best) =
+            if self.is_best_default { (None, ranking) } else { (ranking, None) };
+        Retention {
+            keep_last: self.keep_last,
+            keep_every: self.keep_every,
+            object_keep_last: bucket.and_then(|bucket| bucket.keep_last),
+            object_keep_every: bucket.and_then(|bucket| bucket.keep_every),
+            object_keep_hours: bucket.and_then(|bucket| bucket.keep_hours),
+            best,
+            default_keep_last: self.default_keep_last,
+            default_best,
+            unranked_upto: None,
+        }
+    }
+
+    /// A copy whose retention fields hold the rules of their tiers, by the settings of the `run`. Until a
+    /// start has read those, its own settings apply.
+    #[must_use]
+    pub fn in_force(&self, run: Option<&Retention>) -> Self {
+        let run = run.cloned().unwrap_or_else(|| self.retention());
+        let mut config = self.clone();
+        let Rules { policy, best } = run.rules(TierKind::Disk, self.disk_every);
+        config.keep_last = Some(if self.is_staging() { 1 } else { policy.keep_last });
+        config.keep_every = policy.keep_every.filter(|_| self.keeps_steps_on_disk());
+        config.keep_best = best.as_ref().map(|best| best.count);
+        config.mode = best.as_ref().map(|best| best.mode);
+        config.metric = best.map(|best| best.metric);
+        config.is_best_default = run.best.is_none();
+        if let Some(bucket) = &mut config.bucket {
+            let policy = run.rules(TierKind::Object, bucket.every).policy;
+            (bucket.keep_last, bucket.keep_hours) = (Some(policy.keep_last), policy.keep_hours);
+            // Without a value, the bucket would follow the disk.
+            bucket.keep_every = policy.keep_every.or(config.keep_every.and(Some(0)));
+        }
+        config
+    }
+
+    /// False if the run has no disk, or if its folder only stages the steps for the bucket.
+    pub(crate) fn keeps_steps_on_disk(&self) -> bool {
+        !self.is_bucket_only() && !self.is_staging()
+    }
+
+    fn is_staging(&self) -> bool {
+        self.bucket.as_ref().is_some_and(|bucket| folder_of(&bucket.url).is_some())
+            && self.destination.parent().is_some_and(|root| root.ends_with(STAGING_FOLDER))
+    }
+
     pub(crate) fn disk_rules(&self) -> Rules {
-        let best = self.best().unwrap_or_default(); // `check` has reported an error.
-        Rules { best, ..Rules::new(self.keep_last, self.disk_every, self.keep_every) }
+        self.retention().rules(TierKind::Disk, self.disk_every)
     }
 
     pub(crate) fn bucket_rules(&self) -> Option<Rules> {
-        let bucket = self.bucket.as_ref()?;
-        let mut rules = Rules::new(bucket.keep_last, bucket.every, bucket.keep_every);
-        (rules.policy.keep_hours, rules.best) = (bucket.keep_hours, self.disk_rules().best);
-        Some(rules)
+        Some(self.retention().rules(TierKind::Object, self.bucket.as_ref()?.every))
     }
 
     /// Whether `keep_every` or `object_keep_every` singles out `step`, so that no schedule leaves it out. A
     /// value of 1 singles out no step: it keeps those that the schedule chooses.
     pub(crate) fn singles_out(&self, step: u64) -> bool {
         let in_bucket = self.bucket.as_ref().and_then(|bucket| bucket.keep_every);
-        singles_out(in_bucket, step)
-            || (singles_out(self.keep_every, step) && !self.is_bucket_only())
+        singles_out(in_bucket, step) || singles_out(self.keep_every, step)
     }
 }
 

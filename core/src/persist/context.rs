@@ -49,6 +49,7 @@ pub(super) const IDLE: Duration = Duration::from_secs(1);
 
 /// The settings, tiers and services of one `Persister`.
 pub(crate) struct PersistContext {
+    /// With the run's retention ([`Config::in_force`]).
     pub(crate) config: Config,
     pub(crate) record: AttemptRecord,
     pub(crate) ram: Arc<dyn Tier>,

@@ -202,7 +202,7 @@ impl Planner<'_> {
             || (self.is_earlier_multiple(step) && self.waited_at_start(step))
     }
 
-    /// This start may lack the setting that keeps a step of its backlog.
+    /// A step of the backlog may be kept for another tier's `keep_every`.
     fn is_earlier_multiple(self, step: u64) -> bool {
         self.ledger.backlog.get(&step).is_some_and(|earlier| earlier.reason == Reason::Multiple)
     }

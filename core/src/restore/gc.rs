@@ -14,10 +14,7 @@ use crate::{
         retention::{self, Collected, Grace, Policy, Victim},
         survey::{CheckpointListing, bad_marks, look_for_seals, survey},
     },
-    config::{
-        best::KeepBest,
-        retention::{Earlier, Rules},
-    },
+    config::{best::KeepBest, retention::Rules},
     error::{Error, ErrorKind, Result},
     format::paths::{CheckpointKey, parse_step_dir},
     ids::{AttemptRef, Rank, Step},
@@ -88,7 +85,8 @@ pub fn may_miss_pins(reader: &Reader) -> bool {
     is_local && reader.view.as_ref().is_some_and(|view| view.absent.len() >= view.folders.max(1))
 }
 
-/// Plans a collection of the disk tier, or of a bucket.
+/// Plans a collection of the disk tier, or of a bucket. The run's own rules apply in place of those that
+/// `policy` leaves out, and 0 turns one off.
 ///
 /// # Errors
 /// There is no such tier, or it did not answer.
@@ -96,7 +94,7 @@ pub fn plan(reader: &Reader, policy: &Policy) -> Result<Plan> {
     plan_beside(reader, policy, None)
 }
 
-/// Same as [`plan`], but also keeps the best checkpoints by a metric.
+/// Same as [`plan`], but with `best` in place of the run's `keep_best`.
 ///
 /// # Errors
 /// As [`plan`].
@@ -132,7 +130,13 @@ pub fn plan_beside(reader: &Reader, policy: &Policy, best: Option<&KeepBest>) ->
     };
     // A job also writes the kept steps of its earlier attempts.
     let unsealed = found.iter().filter(|f| !f.sealed() && (is_own(f) || lineage.contains(&f.key)));
-    let rules = Rules { policy: policy.clone(), best: best.cloned(), earlier: Earlier::default() };
+    let of_run = attempts.retention().rules(disk.kind(), 1);
+    let policy = Policy {
+        keep_every: policy.keep_every.or(of_run.policy.keep_every),
+        keep_hours: policy.keep_hours.or(of_run.policy.keep_hours),
+        ..policy.clone()
+    };
+    let rules = Rules { policy, best: best.cloned().or(of_run.best).filter(|it| it.count > 0) };
     let mut facts = Facts::new(&found, &lineage, &attempts);
     facts.is_gc = true;
     facts.read_stop(&[disk])?;
@@ -153,11 +157,7 @@ pub fn plan_beside(reader: &Reader, policy: &Policy, best: Option<&KeepBest>) ->
     let mut victims = Vec::new();
     let held = holds(&rules, &facts);
     let unheld = retention::victims(&rules, &facts, &held).into_iter();
-    let of_job = attempts.with_earlier(Rules::new(1, 1, None), disk.kind());
-    for mut victim in unheld.filter(|victim| !held.contains_key(&victim.key)) {
-        if lineage.contains(&victim.key) && of_job.keeps_as_multiple(&victim.key) {
-            victim.why.push_str("; the job's keep_every had kept it");
-        }
+    for victim in unheld.filter(|victim| !held.contains_key(&victim.key)) {
         let listing = found.iter().find(|f| f.key == victim.key).map(|f| &f.listings[0]);
         let sizes = spread.and_then(|view| view.sizes.get(&victim.key));
         let mut bytes: u64 = sizes.map_or(0, |all| all.values().sum());

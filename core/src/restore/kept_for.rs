@@ -7,7 +7,7 @@ use crate::{
     catalog::{
         availability::Availability,
         commit::TierListing,
-        holds::{Facts, Hold, awaiting_upload, best_of, holds},
+        holds::{Facts, Hold, awaiting_upload, holds},
         survey::CheckpointListing,
     },
     config::best::KeepBest,
@@ -17,11 +17,10 @@ use crate::{
 };
 
 impl Reader {
-    /// The `keep_best` of the last start that had one. Earlier releases do not record it.
+    /// The run's `keep_best`, if it has recorded one.
     #[doc(hidden)]
     pub fn recorded_best(&self) -> Result<Option<KeepBest>> {
-        let attempts = self.attempts()?;
-        Ok(attempts.newest_first().find_map(|it| best_of(&attempts, &it).cloned()))
+        Ok(self.attempts()?.retention().ranking().cloned())
     }
 
     /// The last attempt on the way to `key` that had a bucket, if this reader only sees the run's folder.
@@ -55,7 +54,7 @@ impl Reader {
         ))
     }
 
-    /// The reasons to keep each of `steps` on the disk or in the bucket, by the settings of the last start.
+    /// The reasons to keep each of `steps` on the disk or in the bucket, by the run's settings.
     /// `None` if those are unknown: earlier releases do not record them.
     #[doc(hidden)]
     #[must_use]
@@ -65,10 +64,8 @@ impl Reader {
     ) -> Option<BTreeMap<CheckpointKey, Vec<&'static str>>> {
         let attempts = self.attempts().ok()?;
         let kind = self.home().kind();
-        let start = attempts.start_info(&attempts.newest()?.attempt)?;
         let is_bucket = kind == TierKind::Object;
-        let rules = if is_bucket { &start.bucket_keeps } else { &start.disk_keeps }.clone()?;
-        let rules = &attempts.with_earlier(rules, kind);
+        let rules = &attempts.rules(kind)?;
         let (steps, found): (Vec<_>, Vec<_>) =
             steps.iter().filter_map(|info| Some((info, listing(info, kind)?))).unzip();
         let lineage = attempts.lineage(steps.iter().filter(|it| it.in_lineage).map(|it| &it.key));

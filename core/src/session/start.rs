@@ -15,7 +15,6 @@
 //!   abandoned at once.
 
 pub(crate) mod backlog;
-mod changed_retention;
 mod choice;
 pub(crate) mod deleted;
 pub(crate) mod failure;

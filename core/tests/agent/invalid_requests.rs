@@ -102,7 +102,7 @@ fn open(destination: &Path) -> Open {
         nonce: vec![2; 16],
         slots: 2,
         disk_every: 1,
-        keep_last: 2,
+        keep_last: Some(2),
         lock_wait_ms: 1000,
         attempt_wait_ms: 1000,
         slot_wait_ms: 300,
@@ -190,7 +190,7 @@ fn invalid_settings_are_named_in_the_error() {
         (Open { destination: relative, ..good() }, "absolute"),
         (Open { destination: b"/x/..".to_vec(), ..good() }, "run name"),
         (Open { disk_every: 0, ..good() }, "disk_every"),
-        (Open { keep_last: 0, ..good() }, "keep_last"),
+        (Open { keep_last: Some(0), ..good() }, "keep_last"),
     ] {
         let failure = client.refused(Call::Open(wrong));
         assert_eq!(failure.kind(), Kind::Invalid, "{}", failure.message);

@@ -25,7 +25,7 @@ fn uploads(
 ) -> Vec<u64> {
     let places = Places::new();
     let rank = |rank| {
-        let mut bucket = Bucket { every_minutes: Some(60), keep_last: 9, ..bucket(&places) };
+        let mut bucket = Bucket { every_minutes: Some(60), keep_last: Some(9), ..bucket(&places) };
         set(&mut bucket);
         let Config { keep_best, metric, mode, .. } = keeping_best(&places, 1, Mode::Min);
         let config =

@@ -77,7 +77,8 @@ fn step_that_the_bucket_is_deleting_is_restored_from_disk() {
     let root = places.destination().with_file_name("bucket").join("run");
     fs::create_dir_all(&root).unwrap();
     let bucket = Bucket::new(&format!("file://{}", root.display()), 1).unwrap();
-    let config = Config { bucket: Some(Bucket { keep_last: 1, ..bucket }), ..places.config() };
+    let config =
+        Config { bucket: Some(Bucket { keep_last: Some(1), ..bucket }), ..places.config() };
     let ckpt = Checkpointer::open(config.clone()).unwrap();
     resume(&ckpt, &SIZES).unwrap();
     for step in 1..=2 {

@@ -102,7 +102,7 @@ fn sealed(destination: &Path, ram: &Path) -> Vec<u64> {
 
 fn keeping_best(places: &Places, count: usize, mode: Mode) -> Config {
     let mut config = places.config();
-    (config.keep_last, config.keep_best) = (1, Some(count));
+    (config.keep_last, config.keep_best) = (Some(1), Some(count));
     (config.metric, config.mode) = (Some("loss".into()), Some(mode));
     config
 }
@@ -157,7 +157,7 @@ fn metrics_are_kept_while_storage_that_may_hold_their_step_is_unreachable() {
     let places = Places::new();
     let silent = Arc::new(AtomicBool::new(false));
     let mut config = places.config();
-    config.keep_last = 1;
+    config.keep_last = Some(1);
     let hooked = |tier: Arc<dyn Tier>| -> Arc<dyn Tier> {
         let silent = silent.clone();
         Arc::new(Hooked::before(tier, move |call| {
@@ -219,7 +219,7 @@ fn saving_a_step_again_with_different_weights_is_reported_as_an_error() {
 fn checkpoints_with_nan_or_infinity_never_evict_the_last_finite_one() {
     let places = Places::new();
     let mut config = places.config();
-    config.keep_last = 1;
+    config.keep_last = Some(1);
     let ckpt = Checkpointer::open(config.clone()).unwrap();
     ckpt.begin(&StartOptions::default()).unwrap();
     for (step, value) in [(1, 1.0), (2, 2.0), (3, f32::INFINITY), (4, f32::NAN), (5, f32::NAN)] {

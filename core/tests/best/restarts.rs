@@ -32,7 +32,7 @@ pub(super) fn bucket_dir(places: &Places) -> PathBuf {
 pub(super) fn bucket(places: &Places) -> Bucket {
     std::fs::create_dir_all(bucket_dir(places)).unwrap();
     let bucket = Bucket::new(&format!("file://{}", bucket_dir(places).display()), 1).unwrap();
-    Bucket { keep_last: 1, grace: Duration::ZERO, ..bucket }
+    Bucket { keep_last: Some(1), grace: Duration::ZERO, ..bucket }
 }
 
 /// Saves steps 1 to 5 on `before` ranks while the tier `slow` takes no shard, and kills the job. Then `after`
@@ -58,7 +58,7 @@ fn steps_after_a_kill(
         |world: u32, steps: std::ops::RangeInclusive<u64>, end: &(dyn Fn(&Checkpointer) + Sync)| {
             let rank = |rank| {
                 let config = places.config_of(rank, world);
-                let mut config = Config { agent: None, slots: 5, keep_last: 1, ..config };
+                let mut config = Config { agent: None, slots: 5, keep_last: Some(1), ..config };
                 configure(&places, &mut config);
                 let ckpt = Checkpointer::open_wrapped(config, &slowed).unwrap();
                 ckpt.begin(&StartOptions::default()).unwrap();
@@ -202,7 +202,7 @@ fn steps_after_a_stop(slow: TierKind, latency: Duration, beside: fn(&Path)) -> V
     };
     for steps in [1..=9, 10..=11] {
         let bucket = Some(Bucket { keep_every: Some(2), ..bucket(&places) });
-        let config = Config { agent: None, keep_last: 1, bucket, ..places.config_of(0, 1) };
+        let config = Config { agent: None, keep_last: Some(1), bucket, ..places.config_of(0, 1) };
         let ckpt = Checkpointer::open_wrapped(config, &slowed).unwrap();
         ckpt.begin(&StartOptions::default()).unwrap();
         for step in steps {

@@ -68,12 +68,12 @@ impl Job {
 
     fn config(&self, rank: u32) -> Config {
         let mut config = self.places.config_of(rank, self.world);
-        (config.slots, config.keep_last, config.slot_wait) = (3, 1, Duration::from_secs(120));
+        (config.slots, config.keep_last, config.slot_wait) = (3, Some(1), Duration::from_secs(120));
         let url = format!("file://{}", self.bucket().display());
         if self.tiers != Tiers::Disk {
             std::fs::create_dir_all(self.bucket()).unwrap();
             let bucket = Bucket::new(&url, 1).unwrap();
-            config.bucket = Some(Bucket { keep_last: 1, grace: Duration::ZERO, ..bucket });
+            config.bucket = Some(Bucket { keep_last: Some(1), grace: Duration::ZERO, ..bucket });
         }
         if self.tiers == Tiers::Bucket {
             config.destination = Config::new(Path::new(&url)).unwrap().destination;

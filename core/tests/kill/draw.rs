@@ -57,7 +57,7 @@ impl Settings {
     pub fn set(&self, config: &mut Config) {
         config.slots = self.slots;
         config.disk_every = self.disk_every;
-        config.keep_last = self.keep_last;
+        config.keep_last = Some(self.keep_last);
         config.keep_every = self.keep_every;
         config.replicated = rules(self.replicated);
     }

@@ -91,7 +91,13 @@ impl<'a> Job<'a> {
         };
         let begin = |rank| {
             let config = places.config_of(rank, ranks);
-            let config = Config { agent: None, disk_every, keep_last, keep_every, ..config };
+            let config = Config {
+                agent: None,
+                disk_every,
+                keep_last: Some(keep_last),
+                keep_every: keep_every.or(Some(0)),
+                ..config
+            };
             let ckpt = Checkpointer::open(config).unwrap();
             let found = ckpt.begin(options).unwrap();
             assert_eq!(found.as_ref().map(|it| it.step().0), run.newest().map(|(step, _)| step));

@@ -25,11 +25,11 @@ fn world() -> (Arc<World>, tempfile::TempDir) {
 
 fn start(world: &World, nodes: &[&str]) -> Job {
     start_changed(world, nodes, "copies", |config| {
-        (config.disk_every, config.keep_last) = (1, 1);
+        (config.disk_every, config.keep_last) = (1, Some(1));
         (config.keep_best, config.metric) = (Some(1), Some("loss".into()));
         config.mode = Some(Mode::Min);
         let bucket = config.bucket.as_mut().unwrap();
-        (bucket.every, bucket.keep_last, bucket.keep_every) = (1, 1, Some(4));
+        (bucket.every, bucket.keep_last, bucket.keep_every) = (1, Some(1), Some(4));
     })
 }
 

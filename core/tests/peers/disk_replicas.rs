@@ -67,7 +67,7 @@ fn train(job: &Job, steps: impl IntoIterator<Item = u64>, level: Level) {
 
 /// Keeps the newest step, the best one and the multiples of 5.
 fn keep_some(config: &mut Config) {
-    (config.keep_last, config.keep_every) = (1, Some(5));
+    (config.keep_last, config.keep_every) = (Some(1), Some(5));
     (config.keep_best, config.metric, config.mode) =
         (Some(1), Some("loss".into()), Some(Mode::Min));
 }
@@ -231,7 +231,7 @@ fn step_pinned_by_rank_0_is_protected_from_deletion_on_all_nodes() {
     let Some(_time) = simulated_time() else { return };
     let nodes = ["a", "b", "c", "d"];
     let world = World::new(&nodes);
-    let job = start(&world, &nodes, 0, |config| config.keep_last = 1);
+    let job = start(&world, &nodes, 0, |config| config.keep_last = Some(1));
     train(&job, [1], Level::Disk);
     job.ckpts[0].1.pin(1, true).unwrap();
     settle();
@@ -245,7 +245,7 @@ fn pinning_or_unpinning_a_step_also_applies_on_nodes_that_the_job_has_left() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c", "d"]);
     let start = |nodes: &[&str], step| {
-        let job = open(&world, nodes, Some(false), |config| config.keep_last = 2);
+        let job = open(&world, nodes, Some(false), |config| config.keep_last = Some(2));
         assert_eq!(job.each(|ckpt| common::resume(ckpt, &SMALL).unwrap()), [step; 2]);
         job
     };
@@ -287,7 +287,8 @@ fn start_without_keep_every_leaves_both_copies_of_the_kept_steps() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     for (resumed, keep_every) in [(0, Some(2)), (5, None)] {
-        let change = |config: &mut Config| (config.keep_last, config.keep_every) = (1, keep_every);
+        let change =
+            |config: &mut Config| (config.keep_last, config.keep_every) = (Some(1), keep_every);
         let job = start(&world, &["a"], resumed, change);
         train(&job, resumed + 1..=resumed + 5, Level::Disk);
         job.each(common::close);
@@ -301,7 +302,7 @@ fn job_resumes_from_its_stop_after_a_later_save_and_the_loss_of_any_node() {
     let Some(_time) = simulated_time() else { return };
     for (lost, nodes) in [("a", ["c", "b"]), ("b", ["a", "c"])] {
         let world = World::new(&NODES);
-        let job = start(&world, &["a", "b"], 0, |config| config.keep_last = 1);
+        let job = start(&world, &["a", "b"], 0, |config| config.keep_last = Some(1));
         train(&job, [17], Level::Disk);
         job.each(|ckpt| {
             let model = Model::at(ckpt.config().rank, &SMALL, 100);
@@ -315,7 +316,7 @@ fn job_resumes_from_its_stop_after_a_later_save_and_the_loss_of_any_node() {
         assert_two_copies(&world, 2, &[17, 100]);
         cut_power(&world, Some(job), &[lost]);
         for (resumed, next) in [(17, 20), (20, 100), (100, 101)] {
-            let job = start(&world, &nodes, resumed, |config| config.keep_last = 1);
+            let job = start(&world, &nodes, resumed, |config| config.keep_last = Some(1));
             train(&job, [next], Level::Disk);
             job.each(common::close);
         }
@@ -328,7 +329,7 @@ fn job_resumes_from_its_stop_after_a_later_save_and_the_loss_of_any_node() {
 fn gc_on_one_node_deletes_both_copies_of_an_abandoned_step() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
-    let job = start(&world, &["a"], 0, |config| config.keep_last = 5);
+    let job = start(&world, &["a"], 0, |config| config.keep_last = Some(5));
     train(&job, 1..=3, Level::Disk);
     let mut options = StartOptions { rollback: true, ..StartOptions::default() };
     options.wish.step = Some(Step(2));
@@ -425,12 +426,12 @@ fn disk_replica_goes_to_the_only_node_that_has_space_for_it() {
 fn returning_node_keeps_its_steps_while_nodes_with_newer_ones_are_down() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
-    let job = start(&world, &["a"], 0, |config| config.keep_last = 1);
+    let job = start(&world, &["a"], 0, |config| config.keep_last = Some(1));
     train(&job, [1], Level::Disk);
     drop(job);
     world.begin("c");
     disconnect(&world, &["a".into()]);
-    let job = start(&world, &["c"], 1, |config| config.keep_last = 1);
+    let job = start(&world, &["c"], 1, |config| config.keep_last = Some(1));
     train(&job, 2..=3, Level::Disk);
     settle();
     cut_power(&world, Some(job), &["c"]);
@@ -507,7 +508,7 @@ fn disk_replicas_leave_space_for_local_checkpoints() {
     shares.run_disk_bytes_max = Some(23 << 20); // Five shards.
     let world = World::new(&nodes);
     nodes.iter().for_each(|node| world.machine(node).host.limit(shares));
-    let job = start(&world, &nodes, 0, |config| config.keep_last = 4);
+    let job = start(&world, &nodes, 0, |config| config.keep_last = Some(4));
     for step in 1..=5 {
         job.train_large([step], Level::Disk);
         settle();

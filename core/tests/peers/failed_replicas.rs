@@ -19,7 +19,7 @@ const GROWN: [usize; 1] = [2 << 20];
 
 fn start(world: &World, nodes: &[&str], disk_every: u64) -> Job {
     start_changed(world, nodes, "copies", |config| {
-        (config.disk_every, config.keep_last) = (disk_every, 1);
+        (config.disk_every, config.keep_last) = (disk_every, Some(1));
         (config.peer_wait, config.slot_wait) = (Duration::from_secs(3), Duration::from_secs(15));
     })
 }

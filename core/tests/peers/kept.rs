@@ -23,7 +23,7 @@ fn every_node_writes_the_best_and_the_long_term_checkpoints_to_disk() {
     let open = |(rank, node): (u32, &str)| {
         let mut config = world.config(node, rank, 3, 0);
         (config.attempt_id, config.slots) = (Some(start), 3);
-        (config.disk_every, config.keep_last, config.keep_every) = (2, 1, Some(10));
+        (config.disk_every, config.keep_last, config.keep_every) = (2, Some(1), Some(10));
         (config.keep_best, config.metric) = (Some(1), Some("loss".into()));
         config.mode = Some(Mode::Min);
         (node.to_owned(), Checkpointer::open(config).unwrap())

@@ -50,7 +50,8 @@ fn step_committed_while_an_agent_was_down_stays_on_its_disk() {
     let world = World::new(&["a", "b"]);
     let start = Some(Id::random().unwrap());
     let open = |(rank, node): (u32, &str)| {
-        let config = Config { attempt_id: start, keep_last: 3, ..world.config(node, rank, 2, 0) };
+        let config =
+            Config { attempt_id: start, keep_last: Some(3), ..world.config(node, rank, 2, 0) };
         (node.to_owned(), Checkpointer::open(config).unwrap())
     };
     let job = Job { ckpts: [(0, "a"), (1, "b")].map(open).into() };

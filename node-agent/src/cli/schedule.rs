@@ -19,20 +19,23 @@ pub(crate) struct Schedule {
     /// [default: TIERKEEP_EVERY_MINUTES]
     #[arg(long, value_name = "N", value_parser = minutes)]
     pub(crate) every_minutes: Option<f64>,
-    /// Keep this many of the newest checkpoints on disk, or in the bucket if the run has no disk [default:
-    /// TIERKEEP_KEEP_LAST, else 2 on disk and 3 in a bucket]
+    /// Keep this many of the newest checkpoints, on disk and in the bucket [default: TIERKEEP_KEEP_LAST, else
+    /// the run's setting, else 2 on disk and 3 in a bucket].
+    ///
+    /// The run records each --keep flag, and later starts inherit it
     #[arg(long, value_name = "N", value_parser = count::<usize>)]
     pub(crate) keep_last: Option<usize>,
-    /// Also keep every checkpoint whose step is a multiple of N. This applies to the disk, or to the bucket
-    /// if the run has no disk [default: TIERKEEP_KEEP_EVERY]
-    #[arg(long, value_name = "N", value_parser = count::<u64>)]
+    /// Also keep every checkpoint whose step is a multiple of N, on disk and in the bucket. 0 turns this off
+    /// [default: TIERKEEP_KEEP_EVERY, else the run's setting]
+    #[arg(long, value_name = "N")]
     pub(crate) keep_every: Option<u64>,
-    /// In the bucket, also keep the first checkpoint of each period of N hours
-    /// [default: TIERKEEP_OBJECT_KEEP_HOURS]
-    #[arg(long, visible_alias = "object-keep-hours", value_name = "N", value_parser = count::<u64>)]
+    /// In the bucket, also keep the first checkpoint of each period of N hours. 0 turns this off
+    /// [default: TIERKEEP_OBJECT_KEEP_HOURS, else the run's setting]
+    #[arg(long, visible_alias = "object-keep-hours", value_name = "N")]
     pub(crate) keep_hours: Option<u64>,
-    /// Also keep the N checkpoints with the best values of --metric [default: TIERKEEP_KEEP_BEST]
-    #[arg(long, value_name = "N", value_parser = count::<usize>)]
+    /// Also keep the N checkpoints with the best values of --metric. 0 turns this off
+    /// [default: TIERKEEP_KEEP_BEST, else the run's setting]
+    #[arg(long, value_name = "N")]
     pub(crate) keep_best: Option<usize>,
     /// The metric that --keep-best compares, as in eval_loss [default: TIERKEEP_METRIC]
     #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
@@ -51,12 +54,11 @@ pub(crate) struct Schedule {
     /// Upload a checkpoint to the bucket at most once in N minutes [default: TIERKEEP_OBJECT_EVERY_MINUTES]
     #[arg(long, value_name = "N", value_parser = count::<u64>)]
     pub(crate) object_every_minutes: Option<u64>,
-    /// Keep this many of the newest checkpoints in the bucket [default: TIERKEEP_OBJECT_KEEP_LAST, else 3]
+    /// Replace --keep-last in the bucket [default: TIERKEEP_OBJECT_KEEP_LAST, else the run's setting]
     #[arg(long, value_name = "N", value_parser = count::<usize>)]
     pub(crate) object_keep_last: Option<usize>,
-    /// In the bucket, also keep every checkpoint whose step is a multiple of N
-    /// [default: TIERKEEP_OBJECT_KEEP_EVERY]
-    #[arg(long, value_name = "N", value_parser = count::<u64>)]
+    /// Replace --keep-every in the bucket [default: TIERKEEP_OBJECT_KEEP_EVERY, else the run's setting]
+    #[arg(long, value_name = "N")]
     pub(crate) object_keep_every: Option<u64>,
 }
 

@@ -49,12 +49,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
         keep_hours: args.keep_hours,
         abandoned: args.abandoned,
     };
-    let best = match args.keep_best {
-        Some(0) => None,
-        count => {
-            KeepBest::or_env(count, args.metric.clone(), args.mode)?.or(reader.recorded_best()?)
-        }
-    };
+    let best = KeepBest::or_env(args.keep_best, args.metric.clone(), args.mode)?;
     let mut plan = plan_beside(&reader, &policy, best.as_ref())?;
     let spared = if args.force { 0 } else { plan.spare_uploads() };
     if spared > 0 {

@@ -41,7 +41,6 @@ struct Plan {
     replicas: Option<u32>,
     redundancy: Option<String>,
     disk_every: Option<u64>,
-    keep_last: Option<usize>,
 }
 
 /// The Python process. It ends with its input.
@@ -90,7 +89,6 @@ impl Planner {
                     (config.destination, config.agent) = (plan.path, plan.agent);
                     config.replicas = plan.replicas.or(config.replicas);
                     config.disk_every = plan.disk_every.unwrap_or(config.disk_every);
-                    config.keep_last = plan.keep_last.unwrap_or(config.keep_last);
                     if let Some(redundancy) = plan.redundancy {
                         config.redundancy = redundancy.parse()?;
                     }

@@ -143,7 +143,7 @@ fn variables(
         variables.push(("TIERKEEP_APPLY_CHANGES", "1".into()));
     }
     let own = variables.into_iter().map(|(name, value)| (name.to_owned(), value));
-    let of_flags = args.schedule.variables(config).into_iter();
+    let of_flags = args.schedule.variables().into_iter();
     own.chain(of_flags.map(|(name, value)| (name, value.into()))).collect()
 }
 

@@ -389,7 +389,7 @@ impl Rank {
 
     /// The name and the value of the metric of `keep_best`.
     fn metric(&mut self, step: &Path) -> Option<(String, f64)> {
-        let name = self.handle.config().metric.clone()?;
+        let name = self.handle.config_in_force().metric?;
         let value = metrics::of_step(step, &name).unwrap_or_else(|why| {
             if self.group.rank == 0 && !std::mem::replace(&mut self.warned_of_metric, true) {
                 warn(format_args!("keep_best cannot rank {}: {why}", step.display()));

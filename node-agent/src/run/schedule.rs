@@ -42,41 +42,28 @@ impl Schedule {
     }
 
     /// The variables that give these settings to the command.
-    pub(super) fn variables(&self, config: &Config) -> Vec<(String, String)> {
-        let mut settings = self.given();
-        if config.is_bucket_only() {
-            for (of_disk, of_bucket) in MOVED {
-                settings.extend(settings.get(of_disk).map(|value| (of_bucket, value.clone())));
-            }
-        }
+    pub(super) fn variables(&self) -> Vec<(String, String)> {
         let variable =
             |(name, value): (&str, _)| (format!("TIERKEEP_{}", name.to_uppercase()), value);
-        settings.into_iter().map(variable).collect()
+        self.given().into_iter().map(variable).collect()
     }
 
     /// The bucket of `config` must have been created with this `disk_every`, which is its default interval.
     pub(super) fn apply(&self, config: &mut Config) {
         config.disk_every = self.disk_every.unwrap_or(config.disk_every);
-        config.keep_last = self.keep_last.unwrap_or(config.keep_last);
+        config.keep_last = self.keep_last.or(config.keep_last);
         config.keep_every = self.keep_every.or(config.keep_every);
         config.keep_best = self.keep_best.or(config.keep_best);
         config.metric = self.metric.clone().or(config.metric.take());
         config.mode = self.mode.or(config.mode);
-        let has_no_disk = config.is_bucket_only();
         let Some(bucket) = &mut config.bucket else { return };
-        let keep_last = self.object_keep_last.or(self.keep_last.filter(|_| has_no_disk));
-        let keep_every = self.object_keep_every.or(self.keep_every.filter(|_| has_no_disk));
-        bucket.keep_last = keep_last.unwrap_or(bucket.keep_last);
-        bucket.keep_every = keep_every.or(bucket.keep_every);
+        bucket.keep_last = self.object_keep_last.or(bucket.keep_last);
+        bucket.keep_every = self.object_keep_every.or(bucket.keep_every);
         bucket.keep_hours = self.keep_hours.or(bucket.keep_hours);
         bucket.every = self.object_every.unwrap_or(bucket.every);
         bucket.every_minutes = self.object_every_minutes.or(bucket.every_minutes);
     }
 }
-
-/// Without a disk, the first setting stands for the second.
-const MOVED: [(&str, &str); 2] =
-    [("keep_last", "object_keep_last"), ("keep_every", "object_keep_every")];
 
 /// Refuses flags that contradict each other or cannot have an effect. They were applied to `config`.
 pub(super) fn check(args: &Run, config: &Config) -> Result<()> {
@@ -95,21 +82,9 @@ pub(super) fn check(args: &Run, config: &Config) -> Result<()> {
         let why = format!("{} is only for a run in a bucket, and {run} is a directory", flag(name));
         return refuse(why, "leave it out, or use --keep-last, --keep-every and --disk-every");
     }
-    if config.is_bucket_only() {
-        if args.schedule.disk_every.is_some() {
-            let why = format!("--disk-every has no effect, because {run} has no local folder");
-            return refuse(why, "pass --disk too, or use --object-every");
-        }
-        let are_both_given =
-            |pair: &&(&str, &str)| given.contains_key(pair.0) && given.contains_key(pair.1);
-        if let Some((of_disk, of_bucket)) = MOVED.iter().find(are_both_given) {
-            let why = format!(
-                "{} has no effect beside {}, because {run} has no local folder",
-                flag(of_disk),
-                flag(of_bucket)
-            );
-            return refuse(why, "leave one of them out, or pass --disk");
-        }
+    if config.is_bucket_only() && args.schedule.disk_every.is_some() {
+        let why = format!("--disk-every has no effect, because {run} has no local folder");
+        return refuse(why, "pass --disk too, or use --object-every");
     }
     if args.schedule.every == Some(Every::Auto) {
         let fixed = [("every_minutes", "0"), ("disk_every", "1"), ("object_every", "1")];
@@ -120,7 +95,8 @@ pub(super) fn check(args: &Run, config: &Config) -> Result<()> {
             return refuse(why, "leave one of them out, or give --every a number of steps");
         }
     }
-    let is_ranked = config.keep_best.is_some() && config.metric.is_some() && config.mode.is_some();
+    let is_ranked = config.keep_best == Some(0)
+        || (config.keep_best.is_some() && config.metric.is_some() && config.mode.is_some());
     if let Some(flag) = first_of(&["keep_best", "metric", "mode"]).filter(|_| !is_ranked) {
         let why = format!("{flag} works only if --keep-best, --metric and --mode are all set");
         return refuse(why, "pass all three, as in --keep-best 2 --metric eval_loss --mode min");

@@ -118,7 +118,7 @@ impl Place {
         config.rank = rank;
         config.world = world;
         config.savers = (0..world).collect();
-        config.keep_last = 100;
+        config.keep_last = Some(100);
         config.replicated = self.replicated.clone();
         config.attempt_wait = Duration::from_secs(20);
         Checkpointer::open(config).unwrap()

@@ -310,8 +310,15 @@ pub struct Open {
     pub slots: u32,
     #[prost(uint64, tag = "9")]
     pub disk_every: u64,
-    #[prost(uint64, tag = "10")]
-    pub keep_last: u64,
+    /// A retention setting that is absent has the value that the run has recorded.
+    #[prost(uint64, optional, tag = "10")]
+    pub keep_last: ::core::option::Option<u64>,
+    /// What the training framework would keep, if the run has no `keep_last`.
+    #[prost(uint64, optional, tag = "40")]
+    pub default_keep_last: ::core::option::Option<u64>,
+    /// `keep_best` is the training framework's choice.
+    #[prost(bool, tag = "41")]
+    pub is_best_default: bool,
     #[prost(uint64, optional, tag = "11")]
     pub keep_every: ::core::option::Option<u64>,
     #[prost(bool, tag = "12")]
@@ -364,8 +371,8 @@ pub struct Bucket {
     >,
     #[prost(uint64, tag = "3")]
     pub every: u64,
-    #[prost(uint64, tag = "4")]
-    pub keep_last: u64,
+    #[prost(uint64, optional, tag = "4")]
+    pub keep_last: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "5")]
     pub keep_every: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "6")]

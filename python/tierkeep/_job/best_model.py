@@ -20,6 +20,7 @@ from typing import Any
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._job import carried_files
 from tierkeep._settings._checks import setting
+from tierkeep._settings._retention import Default
 from tierkeep._state._markers import BEST_FILES
 from tierkeep.errors import OldAgentError, TierkeepError
 
@@ -42,7 +43,7 @@ def open_run(
     """`Checkpointer(**options)`. By default it keeps the best step by `metric`, if there is one."""
     if metric is None or is_chosen_by_user(options):
         return Checkpointer(**options)
-    best: dict[str, Any] = {"keep_best": 1, "metric": metric, "mode": mode}
+    best: dict[str, Any] = {"keep_best": Default(1), "metric": metric, "mode": mode}
     ckpt = Checkpointer(**{**options, **best})
     driver(ckpt).best.may_be_misspelt = False
     if state is not None:

@@ -346,9 +346,8 @@ class Nodes:
                 *(folder, _STAGE, folder),
             )
         settings = settings_for(self._path, self._given)
-        kept = {name: settings[name] for name in ("object_keep_last", "object_keep_every")}
         path = os.path.join(folder, _STAGE, os.path.basename(folder))
-        return path, {**self._given, **kept, "disk_every": settings["object_every"], "keep_last": 1}
+        return path, {**self._given, "disk_every": settings["object_every"]}
 
     def _without_group(self, place: Place) -> Plan:
         """The ranks can meet only in the run's folder, so each judges by itself."""

@@ -73,7 +73,7 @@ def places(
     return folder, path
 
 
-_OF_DISK = ("disk_every", "disk_replicas", "keep_last", "keep_every")
+_OF_DISK = ("disk_every", "disk_replicas")
 
 _OF_BUCKET = (
     "object_every",
@@ -84,16 +84,6 @@ _OF_BUCKET = (
     "object_bytes_per_second_max",
     "object_compress",
 )
-
-
-def with_bucket_retention(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """For a run without a disk: `keep_last` and `keep_every` become settings of its bucket."""
-    moved = dict(arguments)
-    for name in ("keep_last", "keep_every"):
-        if moved[f"object_{name}"] is None:
-            moved[f"object_{name}"] = moved[name]
-        moved[name] = None
-    return moved
 
 
 def of_disk(place: tuple[str, str | None], arguments: Mapping[str, Any]) -> dict[str, object]:
@@ -125,28 +115,6 @@ def bucket(
     if url is None and of_bucket:
         raise InvalidError(f"{path} is a directory: leave out {of_bucket}, only for a bucket")
     return {"object": url, "storage_options": None if options is None else dict(options), **named}
-
-
-def keeping(
-    destination: str | os.PathLike[str], count: int | None, options: Mapping[str, Any]
-) -> dict[str, Any]:
-    """`options` of a `Checkpointer`, and those that keep the newest `count` steps (None: all) in
-    the run's most durable tier. If an option or its variable says what to keep, that counts.
-    """
-    tier = "object_" if is_url(os.fsdecode(destination)) else ""
-    last, every = f"{tier}keep_last", f"{tier}keep_every"
-    if options.get(last) is not None or os.environ.get(f"TIERKEEP_{last.upper()}"):
-        return dict(options)
-    if tier and options.get("disk") is None:
-        if options.get("keep_last") is not None:
-            return dict(options)
-        if options.get("keep_every") is not None:
-            every = "keep_every"
-        # As in the core, this variable never makes a bucket keep fewer steps.
-        variable = os.environ.get("TIERKEEP_KEEP_LAST", "").strip()
-        if count and variable.isdecimal():
-            count = max(count, int(variable))
-    return {**options, last: count} if count else {every: 1, **options}
 
 
 def anywhere(

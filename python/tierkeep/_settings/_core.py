@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from typing import Any
 
 from tierkeep._ranks import identity
-from tierkeep._settings import _agent, _replicas
-from tierkeep._settings._address import absolute, bucket, of_disk, with_bucket_retention
+from tierkeep._settings import _agent, _replicas, _retention
+from tierkeep._settings._address import absolute, bucket, of_disk
 from tierkeep._settings._checks import size
 
-_UNCHANGED = ("job", "replicas", "redundancy", "slots", "keep_best", "metric", "mode", "threads")
+_UNCHANGED = ("job", "replicas", "redundancy", "slots", "threads")
 
 
 def core_settings(
@@ -22,9 +22,6 @@ def core_settings(
     skip_if_busy: bool,
 ) -> dict[str, object]:
     """`place` is the result of `places`. In a process group, all ranks must call this."""
-    path, url = place
-    if path == url:
-        arguments = with_bucket_retention(arguments)
     ram_dir, limit = arguments["ram_dir"], arguments["ram_bytes_max"]
     limit = None if limit is None else size("ram_bytes_max", limit)
     return {
@@ -38,6 +35,7 @@ def core_settings(
         "ram_bytes_max": limit,
         "never_skips": not skip_if_busy,
         **{name: arguments[name] for name in _UNCHANGED},
+        **_retention.for_core(arguments),
         **of_disk(place, arguments),
         **bucket((*place, arguments["storage_options"]), arguments),
         **(arguments["timeouts_s"] or {}),

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from tierkeep._settings._checks import setting
+from tierkeep._settings._retention import Default
 
 logger = logging.getLogger("tierkeep")
 
@@ -51,9 +52,10 @@ def warn_of_flags(flags: Mapping[str, str], arguments: Mapping[str, Any], has_di
                 )
             continue
         names = [name]
-        if not has_disk and name.removeprefix("object_") in ("keep_last", "keep_every"):
-            names = [f"object_{name.removeprefix('object_')}", name.removeprefix("object_")]
-        winner = next((it for it in names if arguments.get(it) is not None), None)
+        if not has_disk and name in ("keep_last", "keep_every"):
+            names.insert(0, f"object_{name}")
+        given = (it for it in names if not isinstance(arguments.get(it), Default | None))
+        winner = next(given, None)
         if winner is not None and not _is_same(arguments[winner], value):
             logger.warning(
                 "--%s %s has no effect, because the script passes %s=%r: remove that argument to "

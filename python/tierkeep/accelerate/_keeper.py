@@ -30,8 +30,8 @@ from tierkeep._restore._rename import Rename
 from tierkeep._rng import Rng
 from tierkeep._run import _rollback
 from tierkeep._settings import _versions
-from tierkeep._settings._address import keeping
-from tierkeep._settings._checks import flag
+from tierkeep._settings._checks import flag, setting
+from tierkeep._settings._retention import keeping
 from tierkeep._tierkeep import Save
 from tierkeep.accelerate import _common
 from tierkeep.accelerate._common import RankState, State, numbered
@@ -73,7 +73,9 @@ class Keeper:
             the first restore or save.
         destination, every, options: These are passed to `tierkeep.Checkpointer`, and that
             `Checkpointer` is available as `keeper.ckpt`. If the accelerator's project configuration
-            sets `total_limit`, tierkeep uses that number as the default for `keep_last`.
+            sets `total_limit`, tierkeep uses that number as the default for `keep_last`. If it sets
+            `automatic_checkpoint_naming` without a limit, all checkpoints stay by default, as they
+            do in Accelerate, unless `every` is `"auto"`.
         trainable_only: If True, frozen parameters are left out of the checkpoints, as described for
             `tierkeep.torch.training_state`.
 
@@ -95,8 +97,9 @@ class Keeper:
         if prepared(accelerator).loaders:
             _versions.require("accelerate", "0.34", "a Keeper with data loaders")
         self.accelerator = accelerator
-        if limit := accelerator.project_configuration.total_limit:
-            options = keeping(destination, limit, options)
+        project, is_auto = accelerator.project_configuration, setting("every", every, "") == "auto"
+        if project.total_limit or (project.automatic_checkpoint_naming and not is_auto):
+            options = keeping(project.total_limit, options)
         self._trained: dict[int, State] | None = {} if trainable_only else None
         self.ckpt = Checkpointer(destination, every=every, **options)
         driver(self.ckpt).advisor.way_in = WayIn.ACCELERATE

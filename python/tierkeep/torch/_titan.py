@@ -17,8 +17,8 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from tierkeep._settings._address import keeping
 from tierkeep._settings._names import place
+from tierkeep._settings._retention import keeping
 
 logger = logging.getLogger("tierkeep")
 
@@ -108,21 +108,6 @@ def options(path: str) -> dict[str, Any]:
     notice()
     run, step = place(path)
     if not is_managed(path):
-        _warn_if_missed(run)
         return {}
     is_exempt = step is not None and run in _exempt and _exempt[run](step)
-    return keeping(run, _counts()[run] or None, {"pin": is_exempt})
-
-
-@functools.cache
-def _warn_if_missed(run: str) -> None:
-    has_managers = any(
-        name.startswith("torchtitan.components.checkpoint") for name in list(sys.modules)
-    )
-    has_default_retention = bool(keeping(run, None, {}))
-    if has_managers and has_default_retention:
-        logger.warning(
-            "tierkeep has found no CheckpointManager of torchtitan for %s, so keep_latest_k and "
-            "purge_exempt do not apply: set TIERKEEP_KEEP_LAST to the number of steps to keep",
-            run,
-        )
+    return keeping(_counts()[run], {"pin": is_exempt})

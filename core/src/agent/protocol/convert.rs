@@ -50,7 +50,9 @@ pub(crate) fn open(config: &Config, start: Id, nonce: Id) -> wire::Open {
         start_is_known: config.attempt_id.is_some(),
         slots: u32::try_from(config.slots).unwrap_or(u32::MAX),
         disk_every: config.disk_every,
-        keep_last: config.keep_last as u64,
+        keep_last: config.keep_last.map(|count| count as u64),
+        default_keep_last: config.default_keep_last.map(|count| count as u64),
+        is_best_default: config.is_best_default,
         keep_every: config.keep_every,
         replicated: !config.replicated.is_empty(),
         lock_wait_ms: milliseconds(config.lock_wait),
@@ -66,7 +68,7 @@ pub(crate) fn open(config: &Config, start: Id, nonce: Id) -> wire::Open {
             url: bucket.url.clone(),
             options: bucket.options.clone().into_iter().collect(),
             every: bucket.every,
-            keep_last: bucket.keep_last as u64,
+            keep_last: bucket.keep_last.map(|count| count as u64),
             keep_every: bucket.keep_every,
             bytes_per_second_max: bucket.bytes_per_second_max,
             wait_ms: milliseconds(bucket.wait),
@@ -117,6 +119,7 @@ pub(crate) fn config(open: &wire::Open, ram_root: PathBuf) -> Result<Config> {
     }
     let run = destination.file_name().and_then(|name| name.to_str()).unwrap_or("");
     crate::format::paths::check_run_name(run)?;
+    let count = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
     let length = |ms: u64, max_s: u64| Duration::from_millis(ms).min(Duration::from_secs(max_s));
     let redundancy = open.redundancy.as_ref().and_then(|text| text.split(DISK_REPLICAS).next());
     let savers = open.savers.clone();
@@ -136,9 +139,11 @@ pub(crate) fn config(open: &wire::Open, ram_root: PathBuf) -> Result<Config> {
         attempt_id: open.start_is_known.then(|| id(&open.start)).transpose()?,
         slots: usize::try_from(open.slots).unwrap_or(usize::MAX),
         disk_every: open.disk_every,
-        keep_last: usize::try_from(open.keep_last).unwrap_or(usize::MAX),
+        keep_last: open.keep_last.map(count),
+        default_keep_last: open.default_keep_last.map(count),
+        is_best_default: open.is_best_default,
         keep_every: open.keep_every,
-        keep_best: open.keep_best.map(|count| usize::try_from(count).unwrap_or(usize::MAX)),
+        keep_best: open.keep_best.map(count),
         metric: open.metric.clone(),
         mode: open.mode.as_deref().map(str::parse).transpose()?,
         threads: None,
@@ -155,7 +160,7 @@ pub(crate) fn config(open: &wire::Open, ram_root: PathBuf) -> Result<Config> {
             url: bucket.url.clone(),
             options: bucket.options.clone().into_iter().collect(),
             every: bucket.every,
-            keep_last: usize::try_from(bucket.keep_last).unwrap_or(usize::MAX),
+            keep_last: bucket.keep_last.map(count),
             keep_every: bucket.keep_every,
             bytes_per_second_max: bucket.bytes_per_second_max,
             wait: length(bucket.wait_ms, 7 * 86_400),

@@ -147,6 +147,7 @@ fn first_record(tiers: &[&dyn Tier], steps: &[CheckpointListing]) -> Result<Opti
                     host: String::new(),
                     pid: 0,
                     created_unix_ms: manifest.meta.saved_unix_ms,
+                    retention: None,
                     passed_over: vec![
                         "made from the manifests of steps that were copied here".into(),
                     ],

@@ -1,7 +1,5 @@
 //! The member `start` of an attempt record: which job has started the attempt, and what its leader knew.
 //!
-//! The released [`AttemptRecord`] cannot get new fields, and released readers ignore this member.
-//!
 //! # Invariants
 //!
 //! - Records are copied between tiers and nodes as bytes, because encoding one again would drop the member.
@@ -11,19 +9,16 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AttemptRecord, Attempts, Lineage, Parent, read, store_once};
+use super::{AttemptRecord, Attempts, Lineage, Parent, read, retention::RecordedRules, store_once};
 use crate::{
-    config::{
-        job::JobNames,
-        retention::{LastSet, Rules},
-    },
+    config::job::JobNames,
     error::{Error, Result},
     format::{
         paths::{AttemptDir, CheckpointKey},
         record,
     },
     ids::AttemptRef,
-    tier::{Tier, TierKind},
+    tier::Tier,
 };
 
 /// See the module's documentation.
@@ -41,9 +36,9 @@ pub(crate) struct StartInfo {
     /// This is no job, but `tierkeep rm` (`restore::removal::bucket`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) removal: Option<OtherCopies>,
-    /// The retention settings, for later starts and for `tierkeep ls`.
-    pub(crate) disk_keeps: Option<Rules>,
-    pub(crate) bucket_keeps: Option<Rules>,
+    /// The retention rules of each tier that this start had (`attempt::retention`).
+    pub(crate) disk_keeps: Option<RecordedRules>,
+    pub(crate) bucket_keeps: Option<RecordedRules>,
     /// With other nodes: the newest attempts that the leader knew.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) knew: Vec<AttemptRef>,
@@ -153,31 +148,6 @@ impl Attempts {
     pub(crate) fn end_with_removal(&self) -> bool {
         let newest = self.newest().and_then(|record| self.start_info(&record.attempt));
         newest.is_some_and(|info| info.removal.is_some())
-    }
-
-    /// Adds to the `rules` of a tier the settings that they leave out, as the last start that had each has
-    /// recorded it. Every start records the result, so it survives the pruning of old records.
-    pub(crate) fn with_earlier(&self, mut rules: Rules, tier: TierKind) -> Rules {
-        let earlier = &mut rules.earlier;
-        for (attempt, info) in &self.starts {
-            let recorded =
-                if tier == TierKind::Object { &info.bucket_keeps } else { &info.disk_keeps };
-            let Some(then) = recorded else { continue };
-            let own = |value| LastSet { attempt: attempt.number, value };
-            if rules.policy.keep_every.is_none() {
-                let last = then.policy.keep_every.map(own).or(then.earlier.keep_every);
-                earlier.keep_every = earlier.keep_every.max(last);
-            }
-            if rules.policy.keep_hours.is_none() {
-                let last = then.policy.keep_hours.map(own).or(then.earlier.keep_hours);
-                earlier.keep_hours = earlier.keep_hours.max(last);
-            }
-            if rules.best.is_none() {
-                let last = then.best.as_ref().map(|_| attempt.number).or(then.earlier.best);
-                earlier.best = earlier.best.max(last);
-            }
-        }
-        rules
     }
 
     /// Whether a start has left `key` behind because it was saved after a stop.

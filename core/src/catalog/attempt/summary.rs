@@ -184,6 +184,7 @@ impl Attempts {
             host: String::new(),
             pid: 0,
             created_unix_ms: 0,
+            retention: None,
             passed_over: vec!["made from a summary of old attempts".into()],
             summary: None,
         };

@@ -45,7 +45,7 @@ impl BucketLane {
             self.settings.grace.as_secs(),
             self.settings.url,
         );
-        if count > self.settings.keep_last {
+        if Some(count) > self.settings.keep_last {
             return Some(text);
         }
         if count > 0 {

@@ -182,7 +182,6 @@ impl BucketLane {
         }
         let lineage = lineage_of(&[tier], &found, &attempts)?;
         let Some(rules) = self.context.config.bucket_rules() else { return Ok(()) };
-        let rules = attempts.with_earlier(rules, tier.kind());
         // Metrics and tags that came after a save count here too, also for readers that have only the bucket.
         let keys: BTreeSet<_> = found.iter().map(|f| f.key.clone()).collect();
         notes::copy(&*self.context.disk, tier, &keys)?;

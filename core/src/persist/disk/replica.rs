@@ -185,13 +185,14 @@ impl DiskReplica {
 
     fn rules(&self, is_on: bool) -> Rules {
         let config = &self.context.config;
+        let policy = config.disk_rules().policy;
         Rules {
             attempt: self.context.record.attempt.number,
             is_on,
             is_forced: self.target.setting == Some(true),
-            keep_last: config.keep_last,
-            disk_every: config.disk_every,
-            keep_every: config.keep_every,
+            keep_last: policy.keep_last,
+            disk_every: policy.every,
+            keep_every: policy.keep_every,
             best: config.keep_best.map(|count| Best { count, ..Best::default() }),
         }
     }

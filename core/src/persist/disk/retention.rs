@@ -179,7 +179,7 @@ impl DiskLane {
             }
         }
         facts.failed.extend(self.dropped_among(&found));
-        let rules = attempts.with_earlier(self.context.config.disk_rules(), disk.kind());
+        let rules = self.context.config.disk_rules();
         facts.read_stop(&[&*self.context.ram, disk])?;
         self.add_ranking(&rules, &mut facts)?;
         let mut held = holds(&rules, &facts);

@@ -351,8 +351,8 @@ impl Folder {
         });
 
         facts.is_gc = false;
-        let of_job = Rules::new(rules.keep_last, rules.disk_every, rules.keep_every);
-        let of_job = attempts.with_earlier(of_job, TierKind::Disk);
+        let keep_every = rules.keep_every.or(attempts.retention().keep_every);
+        let of_job = Rules::new(rules.keep_last, rules.disk_every, keep_every);
         facts.hold(Hold::Best, rules.best.iter().flat_map(|best| best.keys.clone()));
         // This node may have missed the rules, the seal of a step that stays for ever, or the last ranking.
         let is_unknown = |key: &CheckpointKey| {

@@ -25,6 +25,7 @@ use super::{
 use crate::{
     catalog::commit::{TierListing, mark_non_finite},
     cluster::{ANSWER_WITHIN, remote_tier::PeerTier},
+    config::retention::{KEEP_ALL, KEEP_LAST_ON_DISK},
     error::{Error, ErrorKind, Result},
     format::paths::CheckpointKey,
     ids::Rank,
@@ -208,11 +209,14 @@ fn room_for(run: &RunReplicas, store: &Store) -> Result<u64> {
         return Ok(store.bytes);
     }
     let best = rules.best.as_ref().map_or(0, |best| best.count);
-    let most = rules.keep_last.saturating_add(best).saturating_add(1);
+    let keeps_all = rules.keep_last >= KEEP_ALL;
+    let rotate = if keeps_all { KEEP_LAST_ON_DISK } else { rules.keep_last };
+    let most = rotate.saturating_add(best).saturating_add(1);
     // A step that stays for ever makes no room for a later one.
     let pinned = own.pins.pinned();
     let stays = |key: &CheckpointKey| {
-        pinned.contains(key)
+        keeps_all
+            || pinned.contains(key)
             || rules.keep_every.is_some_and(|every| key.step.0.is_multiple_of(every))
     };
     let rotating = || own.shards.iter().filter(|(key, _)| !stays(key)).map(|(_, ranks)| ranks);

@@ -245,6 +245,7 @@ impl<'a> BucketRun<'a> {
             host: host(),
             pid: std::process::id(),
             created_unix_ms: SystemClock.unix_ms(),
+            retention: None,
             passed_over: Vec::new(),
             summary: None,
         };

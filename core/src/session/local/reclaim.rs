@@ -45,7 +45,7 @@ use crate::{
         reader::Reader,
     },
     tier::{
-        Tier,
+        Tier, TierKind,
         disk::DiskTier,
         memory::{MemoryTier, budget::human, overflow, slots::SLOTS},
     },
@@ -164,7 +164,9 @@ fn steps_in_further_slots(dir: &Path, origin: &Origin) -> Result<Option<Vec<Step
     let disk = DiskTier::reader(&origin.destination);
     let attempts = Attempts::load(&[&disk])?;
     let Some(last) = attempts.newest() else { return Ok(None) };
-    let Some(start) = attempts.start_info(&last.attempt) else { return Ok(None) };
+    if attempts.start_info(&last.attempt).is_none() {
+        return Ok(None);
+    }
     let mut found = survey(&[ram])?;
     found.retain(|it| !it.listings[0].manifests.is_empty());
     let Some(surplus) = found.len().checked_sub(2) else { return Ok(None) };
@@ -190,8 +192,9 @@ fn steps_in_further_slots(dir: &Path, origin: &Origin) -> Result<Option<Vec<Step
         heads.insert(key.clone(), head);
     }
     let mut kept = pins(&disk)?;
-    for rules in start.disk_keeps.iter().chain(&start.bucket_keeps) {
-        for (key, holds) in holds_if_stored(rules, &attempts, &last.attempt, &heads) {
+    for rules in [TierKind::Disk, TierKind::Object].into_iter().filter_map(|it| attempts.rules(it))
+    {
+        for (key, holds) in holds_if_stored(&rules, &attempts, &last.attempt, &heads) {
             if holds.iter().any(|hold| hold.must_arrive()) {
                 kept.insert(key);
             }

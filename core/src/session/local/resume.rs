@@ -31,7 +31,14 @@ impl LocalSession {
     pub(crate) fn go_on(&self, attempt: &attempt::AttemptRecord, decisions: u32) -> Result<()> {
         let storage = &self.storage;
         let tiers = [&*storage.disk, &*storage.ram];
-        let (record, _) = attempt::read(&tiers, attempt.attempt.number)?;
+        let (mut record, _) = attempt::read(&tiers, attempt.attempt.number)?;
+        if record.retention.is_none() {
+            // An agent of an earlier release has recorded this start.
+            let (given, has_disk) =
+                (storage.config.retention(), storage.config.keeps_steps_on_disk());
+            record.retention =
+                Some(attempt::Attempts::load(&tiers)?.retention_with(&given, has_disk));
+        }
         if record.attempt != attempt.attempt {
             return Err(Error::Fenced {
                 why: format!(

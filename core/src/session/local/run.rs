@@ -104,14 +104,16 @@ impl LocalSession {
         if storage.peers.is_some() {
             deleted::note_records(&storage.config, &record.attempt)?;
         }
+        let config = storage.config.in_force(record.retention.as_ref());
+        let bucket = storage.bucket.clone().zip(config.bucket.clone());
         let ledger = SharedLedger::new(ledger::Start {
-            config: storage.config.clone().into(),
+            config: config.clone().into(),
             parent: record.parent.map(|parent| parent.step),
             is_spread: decisions.is_spread(),
             is_embedded: !storage.is_hosted,
         });
         let context = PersistContext {
-            config: storage.config.clone(),
+            config,
             record: record.clone(),
             ram: storage.ram.clone(),
             ram_dir: storage.config.ram_dir(),
@@ -140,7 +142,6 @@ impl LocalSession {
         };
         let first = found.first_for_bucket;
         let sealed = found.in_bucket;
-        let bucket = storage.bucket.clone().zip(storage.config.bucket.clone());
         let start = PersistStart {
             shards: found.shards,
             parent_waits: found.parent_waits,

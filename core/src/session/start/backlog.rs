@@ -21,10 +21,10 @@ use std::{
 
 use crate::{
     catalog::{
-        attempt::{self, AttemptRecord, Attempts, StartInfo},
+        attempt::{AttemptRecord, Attempts},
         availability::{Availability, availability},
         commit::TierListing,
-        holds::{Hold, Holds, best_of, holds_if_stored, keeps_old_steps},
+        holds::{Hold, Holds, holds_if_stored, keeps_old_steps},
         notes::Notes,
         retention::pins,
         seal_notes::SealNotes,
@@ -34,7 +34,7 @@ use crate::{
         decisions::Decisions,
         inventory::{Inventory, PeersTier},
     },
-    config::retention::{Rules, singles_out},
+    config::retention::Rules,
     error::Result,
     format::{
         manifest::head::Head,
@@ -116,11 +116,11 @@ type Candidate = (CheckpointListing, Vec<u32>);
 impl Search<'_> {
     fn run(&self) -> Result<Vec<BacklogStep>> {
         let storage = self.storage;
-        let config = &self.storage.config;
+        let config = &storage.config.in_force(self.record.retention.as_ref());
         let mut pinned = pins(&*storage.disk)?;
         pinned.extend(self.ask_bucket(pins).into_iter().flatten());
         let has_nan = self.parent_has_nan();
-        let (of_disk, of_bucket) = self.rules();
+        let (of_disk, of_bucket) = (config.disk_rules(), config.bucket_rules());
         if !of_bucket.iter().chain([&of_disk]).any(keeps_old_steps) && pinned.is_empty() && !has_nan
         {
             return Ok(Vec::new());
@@ -132,11 +132,9 @@ impl Search<'_> {
         for candidate @ (found, savers) in &candidates {
             let key = &found.key;
             let step = found.key.step.0;
-            let in_bucket = of_bucket.as_ref().and_then(|rules| rules.keep_every_for(key));
-            let keeps = config.bucket.as_ref().is_some_and(|it| it.keeps_with(in_bucket, step));
+            let keeps = config.bucket.as_ref().is_some_and(|it| it.keeps(step));
             let has = |hold| held.get(key).is_some_and(|all| all.contains(&hold));
-            let is_due = step.is_multiple_of(config.disk_every)
-                || singles_out(of_disk.keep_every_for(key), step);
+            let is_due = step.is_multiple_of(config.disk_every) || config.singles_out(step);
             let is_promoted = held
                 .get(key)
                 .into_iter()
@@ -179,15 +177,6 @@ impl Search<'_> {
         let checked =
             try_parallel_map(PARALLEL, &backlog, |(found, step)| self.check(found, step))?;
         Ok(checked.into_iter().flatten().collect())
-    }
-
-    /// The rules of the disk and of the bucket. This start's record has the settings of earlier ones too.
-    fn rules(&self) -> (Rules, Option<Rules>) {
-        let config = &self.storage.config;
-        let stored = attempt::read(&self.tiers[..2], self.record.attempt.number).ok();
-        let info = stored.and_then(|(_, bytes)| StartInfo::of(&bytes)).unwrap_or_default();
-        let of_disk = info.disk_keeps.unwrap_or_else(|| config.disk_rules());
-        (of_disk, info.bucket_keeps.or_else(|| config.bucket_rules()))
     }
 
     /// Asks for the seal by name first, because the listing of a large job has many pages.
@@ -266,12 +255,6 @@ impl Search<'_> {
         has_nan: bool,
     ) -> Result<Holds> {
         let notes = Notes::of(&[&*self.storage.disk])?;
-        // Without a ranking, every step of an earlier start would be copied as one of the best.
-        let mut rules = rules.clone();
-        if let Some(last) = rules.earlier.best.take() {
-            let attempt = attempts.newest_first().find(|it| it.number == last);
-            rules.best = attempt.and_then(|it| best_of(attempts, &it).cloned());
-        }
         let mut steps = BTreeMap::new();
         for (found, savers) in candidates {
             let mut head = Head::default();
@@ -282,7 +265,7 @@ impl Search<'_> {
             head.has_non_finite |= found.non_finite();
             steps.insert(found.key.clone(), head);
         }
-        Ok(holds_if_stored(&rules, attempts, &self.record.attempt, &steps))
+        Ok(holds_if_stored(rules, attempts, &self.record.attempt, &steps))
     }
 
     /// Judged by the leader's shard, if this node has it.

@@ -14,7 +14,7 @@ use std::{
 };
 
 use super::{
-    KnownReplicas, changed_retention,
+    KnownReplicas,
     choice::{Choice, Round, choose},
     revive::revive,
 };
@@ -93,14 +93,6 @@ pub(super) fn record_decision(
         notes(record.attempt).renew(&notes(previous.attempt), resumed.as_ref());
     }
     report(&round, &facts, &plan);
-    if let Err(e) =
-        changed_retention::warn(storage, &round.sources().tiers, &facts.attempts, &record)
-    {
-        tracing::warn!(
-            "could not list the steps that the changed retention deletes: {}",
-            e.chain()
-        );
-    }
     if let Some(answers) = &round.answers
         && plan.is_deleted
     {
@@ -168,6 +160,8 @@ fn create_record(
             bucket.and_then(|bucket| in_bucket(bucket, &parent.key(), &plan.found.savers).ok());
         seen.unwrap_or(InBucket::Incomplete)
     });
+    let retention = attempts.retention_with(&config.retention(), config.keeps_steps_on_disk());
+    let in_force = config.in_force(Some(&retention));
     let mut draft = AttemptRecord {
         format: record::FORMAT,
         required_features: AttemptRecord::features(&config.savers),
@@ -183,6 +177,7 @@ fn create_record(
         savers: config.savers.clone(),
         replicated: !config.replicated.is_empty(),
         never_skips: config.never_skips,
+        retention: Some(retention),
         host: host(),
         pid: std::process::id(),
         created_unix_ms: storage.clock.unix_ms(),
@@ -205,8 +200,8 @@ fn create_record(
         url: config.bucket.as_ref().map(|bucket| bucket.url.clone()),
         destination: config.bucket.as_ref().and(config.destination.to_str()).map(Into::into),
         removal: None,
-        disk_keeps: Some(attempts.with_earlier(config.disk_rules(), TierKind::Disk)),
-        bucket_keeps: config.bucket_rules().map(|it| attempts.with_earlier(it, TierKind::Object)),
+        disk_keeps: Some(in_force.disk_rules().into()),
+        bucket_keeps: in_force.bucket_rules().map(Into::into),
         knew: attempts.newest_first().take(known).collect(),
         took_newest: plan.takes_newest,
         stop: plan.stop,

@@ -71,6 +71,7 @@ pub(super) fn revive(
         attempt: AttemptRef { number: choice.highest + 1, id: Id::random()? },
         parent: fork(disk, attempts, saved.attempt),
         created_unix_ms: storage.clock.unix_ms(),
+        retention: None,
         passed_over: vec![format!("made for a copy of {key}")],
         ..saved
     };

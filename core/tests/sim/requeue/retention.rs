@@ -265,11 +265,11 @@ impl Run {
         trial.job = trial.setup.job(trial.cluster, trial.nodes.len());
         trial.job.has_loss_by_rank = true;
         let config = &mut trial.job.config;
-        (config.keep_last, config.keep_every) = (KEEP_LAST, Some(KEEP_EVERY));
+        (config.keep_last, config.keep_every) = (Some(KEEP_LAST), Some(KEEP_EVERY));
         (config.keep_best, config.metric) = (Some(self.keep_best), Some(METRIC.into()));
         config.mode = Some(Mode::Min);
         let bucket = config.bucket.as_mut().unwrap();
-        (bucket.keep_last, bucket.keep_every) = (KEEP_LAST, Some(OBJECT_KEEP_EVERY));
+        (bucket.keep_last, bucket.keep_every) = (Some(KEEP_LAST), Some(OBJECT_KEEP_EVERY));
         (bucket.grace, bucket.wait) = (Duration::ZERO, UPLOAD_WAIT);
         let acknowledged = self.saves.iter().rfind(|it| it.is_acknowledged).map_or(0, |it| it.step);
         match launch(&mut trial.job, &trial.nodes).result()?? {

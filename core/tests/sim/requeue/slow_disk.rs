@@ -158,7 +158,7 @@ fn rollback_abandons_a_step_that_is_being_uploaded_from_ram() {
     seeds::check(1, 1, |cluster, _| {
         let speeds = Speeds { disk: 100, bucket: 4, ..Speeds::default() };
         let mut script = Script::begin(cluster, speeds, |job| {
-            job.config.bucket.as_mut().unwrap().keep_last = 10;
+            job.config.bucket.as_mut().unwrap().keep_last = Some(10);
         })?;
         script.save_up_to(9)?;
         assert!(script.is_in_bucket(3));

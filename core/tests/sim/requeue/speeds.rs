@@ -248,11 +248,11 @@ impl Run {
         trial.job = trial.setup.job(trial.cluster, trial.nodes.len());
         let config = &mut trial.job.config;
         config.disk_every = 1;
-        config.keep_last = KEEP_LAST;
+        config.keep_last = Some(KEEP_LAST);
         config.peer_wait = Duration::from_secs(120);
         let bucket = config.bucket.as_mut().unwrap();
         bucket.every = 1;
-        bucket.keep_last = KEEP_LAST;
+        bucket.keep_last = Some(KEEP_LAST);
         bucket.keep_every = Some(self.keep_every);
         bucket.grace = Duration::ZERO;
         self.saves.clear();

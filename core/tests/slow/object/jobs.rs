@@ -242,7 +242,7 @@ fn close_finishes_garbage_collection_in_the_bucket() {
     let places = Places::new();
     let place = servers::s3_at(proxy.port);
     let mut config = config(&places, &place);
-    config.bucket.as_mut().expect("bucket").keep_last = 1;
+    config.bucket.as_mut().expect("bucket").keep_last = Some(1);
     let ckpt = Checkpointer::open(config).expect("open");
     resume(&ckpt, &SMALL).expect("resume");
     for step in 1..=2 {
@@ -328,7 +328,7 @@ fn deleted_bucket_checkpoint_is_hidden_at_once_and_removed_later() {
     let place = servers::s3();
     let mut config = config(&places, &place);
     let bucket = config.bucket.as_mut().expect("bucket");
-    (bucket.keep_last, bucket.grace) = (1, Duration::from_secs(3600));
+    (bucket.keep_last, bucket.grace) = (Some(1), Duration::from_secs(3600));
     let ckpt = Checkpointer::open(config).expect("open");
     resume(&ckpt, &SMALL).expect("resume");
     wait(&save(&ckpt, &SMALL, 1), Level::Object);

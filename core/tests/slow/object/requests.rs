@@ -199,7 +199,7 @@ fn step_is_deleted_once_while_its_readers_have_time() {
     let place = servers::s3();
     let mut config = config(&places, &place);
     let bucket = config.bucket.as_mut().unwrap();
-    bucket.keep_last = 1;
+    bucket.keep_last = Some(1);
     bucket.grace = Duration::from_secs(3600);
     let marked = Arc::new(Mutex::new(Vec::new()));
     let log = marked.clone();

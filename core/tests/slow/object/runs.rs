@@ -23,7 +23,7 @@ use crate::{
 fn backed_up() -> (Places, Place) {
     let places = Places::new();
     let mut config = places.config();
-    config.keep_last = 3;
+    config.keep_last = Some(3);
     let ckpt = tierkeep::checkpointer::Checkpointer::open(config).expect("open");
     resume(&ckpt, &SIZES).expect("resume");
     train(&ckpt, &SIZES, 1..=3);
