@@ -45,6 +45,7 @@ from tierkeep._settings._checks import (
     one_of,
     seconds,
     switch,
+    unsigned,
 )
 from tierkeep._settings._core import core_settings
 from tierkeep._state._script import has_room_for_record
@@ -344,7 +345,7 @@ class Checkpointer:
         path, url = places(destination, disk)
         policy = Policy.of(arguments)
         pickled = names(allow_pickle)
-        found = identity.detect(rank, world_size)
+        found = identity.detect(arguments["rank"], arguments["world_size"])
         savers = identity.savers(ranks, found)
         if found.rank == 0:
             _ignored.warn_of_flags(launcher.flags(), arguments, has_disk=path != url)
@@ -488,9 +489,7 @@ class Checkpointer:
                 f"total = {total!r} and epochs = {epochs!r} both say how long the run is: pass "
                 "only one. To stop earlier than the epochs say, call loop.finish()"
             )
-        count("total", total)
-        count("epochs", epochs)
-        limit = Limit(None, int(epochs or 0)) if total is None else Limit(int(total), None)
+        limit = Limit(count("total", total), count("epochs", epochs))
         if accumulate is not None:
             accumulate = at_least_one("accumulate", accumulate)
             if data is None:
@@ -592,9 +591,7 @@ class Checkpointer:
             rollback_to: Go back to this step, or start over if it is 0. This happens only once:
                 later starts resume from the newest checkpoint, even if they still pass this
                 argument. To go back to the same step a second time, add a new label, as in
-                `"500:again"`. If you have edited a torch optimizer's settings in your script, such
-                as `lr`, this rollback uses the edited values instead of the saved ones. To apply an
-                edited learning rate schedule too, add `apply_changes=True`.
+                `"500:again"`.
             read_only: If True, take no lock and write nothing. Such a restore is safe while another
                 job is training the run.
             accept_older: Whether to restore an older step if the newest one is on a node or a tier
@@ -624,13 +621,13 @@ class Checkpointer:
                 `["model/*embed_tokens.weight", "model/lm_head.weight"]`. The new rows keep the
                 values that your script gave them, and tierkeep logs this. The optimizer's saved
                 moments for such a tensor still have the old shape, so list them in `exclude`.
-            apply_changes: Normally, `restore` overwrites the settings of PyTorch's optimizers and
-                learning rate schedulers, such as `lr`, `weight_decay` or `T_max`, with the saved
-                values. With True, the settings that you have edited in your script since the save
-                keep their new values. A changed schedule continues at the saved step, with the rate
-                that a new run would have at that step. You can leave the argument in your script,
-                because later restarts do not apply the same edit again. The default is False,
-                unless the environment variable `TIERKEEP_APPLY_CHANGES` is 1.
+            apply_changes: By default, the settings of PyTorch's optimizers and learning rate
+                schedulers that you have edited in your script since the save, such as `lr`,
+                `weight_decay` or `T_max`, keep their new values. A changed schedule continues at
+                the saved step, with the rate that a new run would have at that step. With False,
+                all settings get their saved values. With True, `restore` also applies differences
+                that may be no edits, such as those from a checkpoint that does not record its
+                script's settings. The environment variable `TIERKEEP_APPLY_CHANGES` sets this too.
 
         Returns:
             A `Restored` with the step and the restored state, or None if the run has no checkpoint.
@@ -655,7 +652,7 @@ class Checkpointer:
         grow = (grow,) if isinstance(grow, str) else tuple(grow)
         rollback, read_only, accept_older = map(flag, (rollback, read_only, accept_older))
         request = Request(read_only, flag(strict), include, exclude, rename, flag(cast), grow)
-        request = request._replace(apply_changes=_new_settings.is_requested(apply_changes))
+        request = request._replace(apply_changes=_new_settings.requested(apply_changes))
         self._restorer.check(state, request)
         if not read_only and self._is_left_to_launcher():
             launcher.begin()
@@ -844,14 +841,14 @@ class Checkpointer:
             UnavailableError: The pin could not be recorded in any tier that can keep the
                 checkpoint.
         """
-        count("step", step)
+        step = unsigned("step", step)
         self._session.handle.pin(step, True)
         if self._publisher is not None:
             self._publisher.send(step)
 
     def unpin(self, step: int) -> None:
         """Undoes `pin`, so that rules such as `keep_last` may delete the checkpoint of `step`."""
-        count("step", step)
+        step = unsigned("step", step)
         self._session.handle.pin(step, False)
 
     def wait_all(self, level: Level | None = None, timeout_s: float = _CLOSE_SECONDS) -> None:

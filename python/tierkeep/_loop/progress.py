@@ -180,7 +180,7 @@ class Progress:
             logger.warning(
                 "an epoch had %d steps when this checkpoint was saved, and has %d now, so the run "
                 "now ends at step %d. The learning rate schedule continues from step %d. If it is "
-                "to end with the run, give it %d steps, and pass apply_changes=True",
+                "to end with the run, give it %d steps",
                 *(*lengths, total, self.step, total),
             )
 

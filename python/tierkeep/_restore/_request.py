@@ -22,7 +22,7 @@ class Request(NamedTuple):
     #: Whether `init_from` may lack tensors of the state, whatever `strict` is.
     partial_init: bool = False
     #: See `_run/_new_settings.py`.
-    apply_changes: bool = False
+    apply_changes: bool | None = None
 
     @property
     def is_training_state(self) -> bool:

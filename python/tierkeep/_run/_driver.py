@@ -14,7 +14,7 @@ from typing import Any
 from tierkeep._facts import Restored
 from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._request import Request
-from tierkeep._run import _abort, _new_settings, _rollback
+from tierkeep._run import _abort, _rollback
 from tierkeep._run._restorer import Part, Restorer, Tuned, fill
 from tierkeep._run._saver import Saver
 from tierkeep._run._session import Session
@@ -63,13 +63,8 @@ class Driver:
         self.advisor = session.advisor
         #: One answer from the reports of all ranks.
         self.decide = session.decide
-        #: The paths that `fill` excludes by itself, for an adapter that loads an optimizer.
-        self.kept_options = restorer.kept_options
-        #: For an adapter whose framework loads an optimizer from a checkpoint of its own.
+        #: The edits of optimizers and schedulers. An adapter calls it if its framework loads them.
         self.new_settings = restorer.new_settings
-        #: Set by an adapter that takes `apply_changes`. Otherwise `find` warns of the variable.
-        self.takes_apply_changes = False
-        self._has_warned_of_changes = False
         #: Closes after an exception.
         self.abort = saver.abort
         #: After `wants`: whether the job stops after this step, which the adapter then saves.
@@ -101,15 +96,7 @@ class Driver:
             # An adapter may save without a `fill`, and then needs no readable checkpoint.
             with contextlib.suppress(TierkeepError):
                 self.script.record_rollbacks(_rollback.listed_in(found))
-            self._warn_of_ignored_changes()
         return found
-
-    def _warn_of_ignored_changes(self) -> None:
-        if self.takes_apply_changes or self._has_warned_of_changes or self._session.rank != 0:
-            return
-        self._has_warned_of_changes = True
-        if _new_settings.is_requested(None):
-            _new_settings.warn_of_framework()
 
     @outside_inference_mode
     def fill(

@@ -13,6 +13,7 @@ from tierkeep._restore._builder import Builder, collector_paused
 from tierkeep._restore._saved_shards import SavedShards
 from tierkeep._run._beginning import warn_of_other_tools
 from tierkeep._settings._address import anywhere
+from tierkeep._settings._checks import count
 from tierkeep._state import _encoded, _markers
 from tierkeep._state._paths import Include, Keys
 from tierkeep._state._script import split_record
@@ -83,6 +84,8 @@ def load(
         MismatchError: A sharded tensor cannot be put together, because the slices that the ranks
             have saved do not cover all of it.
     """
+    step, attempt = count("step", step), count("attempt", attempt)
+    rank, threads = count("rank", rank), count("threads", threads)
     reader = _reader(destination, ram_dir, storage_options)
     how = (rank, include, frozenset(allow_pickle), threads)
     chosen: list[tuple[int, int]] = []

@@ -1,5 +1,5 @@
-"""`apply_changes`: finds the settings of optimizers and schedulers that the script has changed, and
-either applies them after a restore or reports that the restore has undone them.
+"""Finds the settings of optimizers and schedulers that the script has changed, and applies them
+after a restore.
 
 # Invariants
 
@@ -7,119 +7,112 @@ either applies them after a restore or reports that the restore has undone them.
   has. The restored value does not count, because training may have changed it.
 - The record gets the new value only when that applies. So a change takes effect once for each
   checkpoint from before it, and never for a later one.
-- Without a record, only the settings that torch never changes in training are compared.
+- Only `apply_changes=True` acts on a difference that the record does not prove: in a setting that
+  torch never changes in training, or in the result of the function of a `LambdaLR`.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection
+import os
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from tierkeep import _advice
 from tierkeep._restore._differences import some
 from tierkeep._run import _status
 from tierkeep._settings._checks import flag, switch
-from tierkeep._state._script import Script, Undone, Values
+from tierkeep._state._script import RANKS, Script, Values, describe_undone, warn_of_undone
 from tierkeep._state._types import MISSING
-from tierkeep._torch._tuning import FIRST_RATE, Starts, Tuning, has_optimizer
+from tierkeep._torch._tuning import FIRST_RATE, Starts, Tuning
+from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
 
-VARIABLE = "TIERKEEP_APPLY_CHANGES"
+_VARIABLE = "TIERKEEP_APPLY_CHANGES"
+_DEVICE = "(device)"
 _LOGGED_MAX = 6
 
 
-def is_requested(argument: bool | None) -> bool:
-    """The argument `apply_changes`, with its default."""
-    return switch(VARIABLE) if argument is None else bool(flag(argument))
-
-
-def warn_of_framework() -> None:
-    """For a resume in which tierkeep only hands the saved values to a framework."""
-    logger.warning(
-        "%s has no effect here, because the framework loads its optimizer and its schedule itself. "
-        "A changed setting applies only if it would apply after a resume from the framework's own "
-        "checkpoint, so check the learning rate in the job's log",
-        VARIABLE,
+def requested(argument: object) -> bool | None:
+    """The argument `apply_changes`, or else its variable. None if neither is set."""
+    if argument is None or (isinstance(argument, str) and not argument):
+        return switch(_VARIABLE) if os.environ.get(_VARIABLE) else None
+    value = flag(argument)
+    is_numpy_bool = type(value).__name__ in ("bool", "bool_")
+    if is_numpy_bool or (isinstance(value, int) and value in (0, 1)):
+        return bool(value)
+    raise InvalidError(
+        f"apply_changes = {argument!r:.200}: must be True or False. To change a setting such as "
+        "the learning rate, create the optimizer with the new value, and leave out apply_changes"
     )
 
 
 class NewSettings:
     """Compares the settings of one start of the script with those of each restored checkpoint."""
 
-    def __init__(self, script: Script, rank: int) -> None:
+    def __init__(self, script: Script, rank: int, world_size: int) -> None:
         self._script = script
         self._logs = rank == 0
+        self._hardware: Values = {RANKS: world_size}
         self._starts = Starts()
+        script.outdated_settings = self._starts.outdated
+        #: Whether the training state is restored. A later optimizer belongs to a later stage.
+        self.is_settled = False
+        #: Whether a tuner has chosen the learning rates of this start, so that they are no edits.
+        self.is_tuned = False
+        #: Describes the edits that the last restore has found, unless the hardware explains them.
+        self.edits: list[str] = []
 
     def look(self, state: Any) -> None:
         """Call it before each restore."""
-        if not self._script.has_saved:  # Otherwise the objects may have values from training.
+        if not (self._script.has_saved or self.is_settled):
             self._starts.note(state)
         for tuning in self._starts.tunings(state):
-            self._script.record_settings(tuning.of_script(), replaces=False)
-
-    def warn_if_without_effect(self, state: Any) -> None:
-        """For a restore of a complete training state with `apply_changes`."""
-        if not self._logs or self._starts.tunings(state):
-            return
-        if has_optimizer(state):
-            logger.warning(
-                "apply_changes (%s) has no effect, because this Checkpointer has saved before it "
-                "restored this optimizer. Restore the optimizer before the first save",
-                VARIABLE,
-            )
-        else:
-            logger.warning(
-                "apply_changes (%s) has no effect, because no optimizer of PyTorch is an entry of "
-                "the state. Settings in your code, such as a schedule of Optax, apply anyway. "
-                "Those in the state, as with optax.inject_hyperparams, get their saved values%s",
-                VARIABLE,
-                _advice.offer_exclusion(". To keep yours, use {}", None),
-            )
+            self._hardware.setdefault(_DEVICE, tuning.device())
+            self._script.record_settings(tuning.of_script() | self._hardware, replaces=False)
 
     def restored(
-        self, state: Any, record: Values, *, applies: bool, constants: Collection[str] = ()
-    ) -> Undone:
-        """Call it after all objects have loaded.
+        self, state: Any, record: Values, *, applies: bool | None, constants: Collection[str] = ()
+    ) -> Callable[[str], bool]:
+        """Call it after all objects have loaded. The result tells which paths this has dealt with.
 
         Args:
             record: the settings that the checkpoint records.
+            applies: the result of `requested`.
             constants: more options of parameter groups that this training does not change.
         """
         tunings = self._starts.tunings(state)
-        comparisons = [_Comparison(tuning, record, constants) for tuning in tunings]
-        for one in comparisons:
-            if applies:
-                self._apply(one)
+        before = {name: record.get(name, now) for name, now in self._hardware.items()}
+        has_moved = before != self._hardware
+        hardware, self.edits = self._hardware, []
+        for tuning in tunings:
+            one = _Comparison(tuning, record, constants, applies, self.is_tuned, has_moved)
+            line = one.apply()
+            if self._logs:
+                one.log(line)
+            self.edits += one.edits()
             self._script.record_settings(one.to_record(), replaces=True)
-        advice = dict.fromkeys(text for one in comparisons for text in one.advice())
-        return Undone(
-            [row for one in comparisons for row in one.undone()],
-            "".join(advice),
-            lambda path: any(tuning.owns(path) for tuning in tunings),
-            applies,
-        )
-
-    def _apply(self, comparison: _Comparison) -> None:
-        if self._logs and (unknown := comparison.unknown()):
-            logger.warning(
-                "the checkpoint does not record how its script had set %s, so they keep their "
-                "saved values, which training may have changed%s",
-                some(unknown),
-                _advice.offer(". To use yours, pass {} for one start", f"exclude={unknown}"),
-            )
-        line = comparison.apply()
-        if self._logs and line:
-            _status.report(line)
+            if one.keeps_old_schedule:
+                hardware = before  # The next start must decide in the same way.
+        if tunings:
+            self._script.record_settings(hardware, replaces=True)
+        return lambda path: any(tuning.owns(path) for tuning in tunings)
 
 
 class _Comparison:
     """The settings of one optimizer and its schedulers, after a restore."""
 
-    def __init__(self, tuning: Tuning, record: Values, constants: Collection[str]) -> None:
-        self._tuning = tuning
+    def __init__(
+        self,
+        tuning: Tuning,
+        record: Values,
+        constants: Collection[str],
+        applies: bool | None,
+        is_tuned: bool,
+        has_moved: bool,
+    ) -> None:
+        self._tuning, self._applies, self._has_moved = tuning, applies, has_moved
         self._ours = tuning.of_script()
         self._now = tuning.current()
         recorded = {path: _recorded(record, path) for path in self._ours}
@@ -133,33 +126,34 @@ class _Comparison:
         self._changed = [
             path for path, ours in self._ours.items() if _differ(self._began.get(path, ours), ours)
         ]
-        self._obstacle = tuning.obstacle() if self._changed else None
-        self._applied: set[str] = set()
-
-    def unknown(self) -> list[str]:
-        """The settings that either the script or the training has changed."""
-        return [path for path in self._ours if path not in self._began and self._is_restored(path)]
+        self._tuned = [path for path in self._changed if is_tuned and tuning.is_rate(path)]
+        self._edited = [
+            path
+            for path in self._changed
+            if path not in self._tuned and (applies or path in self._recorded)
+        ]
+        self._obstacle = tuning.obstacle() if self._edited else None
+        #: A length such as `epochs * len(loader)` changes with the number of ranks, but the saved
+        #: position still counts the old steps.
+        self.keeps_old_schedule = (has_moved and not applies) and any(
+            tuning.needs_replay(path) and self._is_restored(path) and _counts(self._ours[path])
+            for path in self._edited
+        )
+        self._applied: list[str] = []
 
     def apply(self) -> str | None:
         """Returns a line about what has changed."""
-        tuning = self._tuning
-        paths = [path for path in self._changed if not self._is_blocked(path)]
-        has_new_function = tuning.has_new_function() and tuning.obstacle() is None
-        if not paths and not has_new_function:
+        tuning = self._tuning.with_saved_rates() if self._tuned else self._tuning
+        paths = [path for path in self._edited if not self._is_blocked(path)]
+        has_new_function = bool(self._applies) and tuning.has_new_function()
+        has_new_function &= tuning.obstacle() is None
+        is_lost = any(self._is_restored(path) or tuning.is_of_function(path) for path in paths)
+        if self._applies is False or not (is_lost or has_new_function or (self._applies and paths)):
             return None
         before = tuning.rates()
-        tuning.apply(set(paths), self._began, has_new_function)
-        self._applied.update(paths)
-        # A value often is in every parameter group: show it once.
-        firsts: dict[str, str] = {}
-        for path in paths:
-            old = self._began[path]
-            new = self._ours[path]
-            may_be_secret = isinstance(old, str) or isinstance(new, str)
-            if not path.endswith(FIRST_RATE):
-                key = repr((path.rpartition("/")[2], old, new))
-                firsts.setdefault(key, path if may_be_secret else f"{path} {old!r} -> {new!r}")
-        shown = [*firsts.values(), *(["the function of LambdaLR"] if has_new_function else [])]
+        tuning.apply(set(paths), self._began, has_new_function, may_replay=self._may_replay)
+        self._applied = paths
+        shown = [*self._described(paths), *(["the function of LambdaLR"] * has_new_function)]
         line = f"applied your changed settings: {some(shown, _LOGGED_MAX)}"
         pairs = list(zip(before, tuning.rates(), strict=False))
         for old, new in pairs:
@@ -167,46 +161,106 @@ class _Comparison:
                 return f"{line}. The learning rate of {tuning.path} changes from {old:g} to {new:g}"
         return f"{line}. The learning rate of {tuning.path} is {before[0]:g}" if pairs else line
 
-    def undone(self) -> list[tuple[str, Any, Any]]:
-        """The path, the script's value and the restored one of each change that does not apply."""
-        return [
-            (path, self._ours[path], self._now[path])
-            for path in self._changed
-            if path in self._recorded and path not in self._applied and self._is_restored(path)
-            # A script may set a value in each step, as it often does with the learning rate.
-            if not _differ(self._recorded[path], self._now[path])
-        ]
+    def edits(self) -> list[str]:
+        """See `NewSettings.edits`. The record keeps the old value of an edit that does not apply,
+        so such an edit would count at each restart of the same command.
+        """
+        return self._described(
+            path
+            for path in self._edited
+            if self._applies is not False and self._takes_effect(path)
+            if not (self._has_moved and self._tuning.may_follow_hardware(path))
+        )
 
-    def advice(self) -> list[str]:
-        """Sentences about `undone`."""
-        blocked = (
-            f". tierkeep cannot compute the new schedule of {self._tuning.path}, because "
-            f"{self._obstacle}. To follow it, compute the rate from the step, and set it in "
-            "optimizer.param_groups before each step"
-        )
-        option = _advice.offer(
-            ". To apply the new settings of optimizers and schedulers, use {}",
-            "apply_changes=True",
-            otherwise=". To apply the new settings of optimizers and schedulers, use `tierkeep run "
-            f"--apply-changes`, or set {VARIABLE}=1",
-        )
-        return [blocked if self._is_blocked(path) else option for path, _, _ in self.undone()]
+    def log(self, line: str | None) -> None:
+        """`line` is the result of `apply`."""
+        if line:
+            _status.report(line)
+        undone = [
+            (path, self._ours[path], self._now[path])
+            for path in self._edited
+            if path in self._recorded and not self._takes_effect(path) and path in self._now
+        ]
+        if self._applies is False:
+            if undone:
+                shown = describe_undone(undone)
+                _status.report(f"apply_changes is False, so the saved settings are back: {shown}")
+            return
+        if undone:
+            warn_of_undone(undone, self._advice())
+        if self._tuned:
+            _status.report(f"{self._tuning.path} keeps its saved rate, and not the tuner's new one")
+        unknown = [
+            path
+            for path in self._ours
+            if path not in self._recorded and not self._takes_effect(path) and path in self._now
+        ]
+        if unknown:
+            _status.report(
+                f"the checkpoint does not record how its script had set {some(unknown)}, so they "
+                f"keep their saved values{self._how_to_use(unknown)}"
+            )
 
     def to_record(self) -> Values:
         """The settings for later checkpoints. MISSING leaves one out, as this checkpoint has."""
         values = dict(self._ours)
         for path in self._changed:
-            is_kept = path in self._now and not self._is_restored(path)  # As with `exclude`.
-            if path not in self._applied and not is_kept:
+            if not self._takes_effect(path):
                 values[path] = self._recorded.get(path, MISSING)
         return values
+
+    def _described(self, paths: Iterable[str]) -> list[str]:
+        # A value often is in every parameter group: show it once.
+        firsts: dict[str, str] = {}
+        for path in paths:
+            old, new = self._began[path], self._ours[path]
+            may_be_secret = isinstance(old, str) or isinstance(new, str)
+            if not path.endswith(FIRST_RATE):
+                key = repr((path.rpartition("/")[2], old, new))
+                firsts.setdefault(key, path if may_be_secret else f"{path} {old!r} -> {new!r}")
+        return list(firsts.values())
+
+    def _advice(self) -> str:
+        if self._obstacle is None:
+            return (
+                ". The job has other hardware now, and the schedule's position still counts the "
+                f"old steps. If the new length is right for that position, use {_how_to_force()}"
+            )
+        return (
+            f". tierkeep cannot compute the new schedule of {self._tuning.path}, because "
+            f"{self._obstacle}. To follow it, compute the rate from the step, and set it in "
+            "optimizer.param_groups before each step"
+        )
+
+    def _how_to_use(self, unknown: list[str]) -> str:
+        if not self._applies and all(path in self._began for path in unknown):
+            return f". If you have changed them, use {_how_to_force()}"
+        return _advice.offer(". To use yours, pass {} for one start", f"exclude={unknown}")
 
     def _is_restored(self, path: str) -> bool:
         """Whether the restore has replaced the script's value with another."""
         return path in self._now and _differ(self._now[path], self._ours[path])
 
+    def _takes_effect(self, path: str) -> bool:
+        """Whether `apply` has set the script's value, or the restore has left it in place."""
+        return path in self._applied or (path in self._now and not self._is_restored(path))
+
+    @property
+    def _may_replay(self) -> bool:
+        return self._obstacle is None and not self.keeps_old_schedule
+
     def _is_blocked(self, path: str) -> bool:
-        return self._obstacle is not None and self._tuning.needs_replay(path)
+        return not self._may_replay and self._tuning.needs_replay(path)
+
+
+def _how_to_force() -> str:
+    of_command = f"`tierkeep run --apply-changes`, or set {_VARIABLE}=1"
+    return _advice.offer("{}", "apply_changes=True", otherwise=of_command)
+
+
+def _counts(value: Any) -> bool:
+    """Whether `value` may be a number of steps, or a list of them."""
+    return all(map(_counts, value)) if isinstance(value, list) else type(value) is int
 
 
 def _recorded(record: Values, path: str) -> Any:

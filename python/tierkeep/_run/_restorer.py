@@ -41,7 +41,7 @@ from tierkeep._state import _tree
 from tierkeep._state._left_out import LeftOut
 from tierkeep._state._missing import MissingState
 from tierkeep._state._paths import Exclude, Include
-from tierkeep._state._script import Script, Undone, Values
+from tierkeep._state._script import Script, Values
 from tierkeep._tierkeep import Found
 from tierkeep._torch import _fsdp1, _loader_start
 from tierkeep.errors import InvalidError, TierkeepError
@@ -76,11 +76,11 @@ def fill(
     run: str,
     threads: int | None,
     script: Script | None = None,
-    finish: Callable[[Values], Undone] | None = None,
+    finish: Callable[[Values], Callable[[str], bool]] | None = None,
 ) -> Restored:
     """Restores parts of one checkpoint of `run`, and logs the warnings. Nothing changes unless all
     parts fit. The result has the state of the last part. `finish` gets the recorded settings after
-    all objects have loaded.
+    all objects have loaded, and is `NewSettings.restored`.
     """
     found = parts[-1].found
     plans = [planned(part.found, part.state, part.restore_options) for part in parts]
@@ -101,10 +101,10 @@ def fill(
         plans[-1][0].optimizers.put_rates_of(plan.optimizers)
     recorded: Values = {}
     for plan, _ in reversed(plans):  # The record of a shared optimizer is in the shard that has it.
-        recorded.update(plan.record.values if plan.record else {})
-    undone = finish(recorded) if finish else None
+        recorded.update(plan.record.settings() if plan.record else {})
+    is_handled = finish(recorded) if finish else None
     if script is not None:
-        script.restored(state, record, undone)
+        script.restored(state, record, is_handled)
     for plan, _ in plans:
         plan.report()
     damaged = tuple(message for _, messages in reads for message in messages)
@@ -144,7 +144,7 @@ class Restorer:
         resume_from: str | None = None,
         resume_step: int | None = None,
     ) -> None:
-        count("resume_step", resume_step)
+        resume_step = count("resume_step", resume_step)
         if resume_from is None and resume_step is not None:
             raise InvalidError("resume_step is the step of resume_from: pass both")
         if resume_from is not None and (fresh or init_from is not None):
@@ -167,7 +167,7 @@ class Restorer:
         #: The step of a restore that has begun and not succeeded. `save` refuses while it is set.
         self.failed_step: int | None = None
         self.script = Script(session.rank, session.world_size)
-        self.new_settings = NewSettings(self.script, session.rank)
+        self.new_settings = NewSettings(self.script, session.rank, session.world_size)
         session.advisor.used = self.script.rollbacks
         self.left_out = LeftOut(session.changes)
         self.after_stop = AfterStop(self.left_out.updates)
@@ -256,10 +256,6 @@ class Restorer:
         else:
             options = self.restore_options(request)
             if not request.read_only:
-                assert options.exclude is not None
-                options.exclude.add(self.kept_options(found))
-                if shared:
-                    options.exclude.add(self.kept_options(*shared))
                 self.failed_step = found.step
                 if session.rank == 0:
                     warn_of_newer(session.run, found.step)
@@ -288,6 +284,7 @@ class Restorer:
         if not request.read_only:
             self.failed_step, self._lacks_source = None, False
         if request.is_training_state:
+            self.new_settings.is_settled = True
             if restored and restored.state is not state and _early.has_deleted_arrays(state):
                 state = restored.state
             self.prepare(state, bool(request.strict))
@@ -297,17 +294,10 @@ class Restorer:
                 session.status.resumed(found.step)
         return restored
 
-    def _finish(self, tuned: Tuned, request: Request, recorded: Values) -> Undone:
+    def _finish(self, tuned: Tuned, request: Request, recorded: Values) -> Callable[[str], bool]:
         tuned.load()
-        if request.apply_changes and request.is_training_state:
-            self.new_settings.warn_if_without_effect(tuned.state)
-        return self.new_settings.restored(tuned.state, recorded, applies=request.apply_changes)
-
-    def kept_options(self, found: Found | None, state: Any = None) -> list[str]:
-        """The paths of the optimizers' new settings, which a start keeps if it goes back."""
-        if found is None or not self.goes_back:
-            return []
-        return self.script.edited_options(found.tree, state)
+        applies = request.apply_changes
+        return self.new_settings.restored(tuned.state, recorded, applies=applies)
 
     def prepare(self, state: Any, strict: bool = True) -> None:
         """Reserves memory for the first save of `state`, and raises what that save would raise."""
@@ -354,8 +344,8 @@ class Restorer:
         except TierkeepError as error:
             add_note(error, f"(resume_from={source!r})")
             raise
-        undone = self.new_settings.restored(state, {}, applies=request.apply_changes)
-        self.script.restored(state, None, undone)
+        is_handled = self.new_settings.restored(state, {}, applies=request.apply_changes)
+        self.script.restored(state, None, is_handled)
         if not request.read_only:
             self.newest_step = step
             self._saves.resume_from(step)
@@ -383,8 +373,7 @@ class Restorer:
         rollback_to: _rollback.Rollback | None = None,
     ) -> Found | None:
         """Chooses a checkpoint. Unless `read_only`, begins an attempt that resumes from it."""
-        count("step", step)
-        count("attempt", attempt)
+        step, attempt = count("step", step), count("attempt", attempt)
         is_named = step is not None or attempt is not None
         if rollback_to is not None and (is_named or rollback or read_only or self._was_fresh):
             raise InvalidError(

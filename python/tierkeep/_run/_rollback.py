@@ -43,7 +43,7 @@ def parse(given: int | str | None) -> Rollback | None:
     """Checks the argument `rollback_to`."""
     if given is None:
         return None
-    parts = re.fullmatch(r"([0-9]{1,18})(?::(.+))?", str(given))
+    parts = re.fullmatch(r"([0-9]{1,18})(?:\.0)?(?::(.+))?", str(given))
     if parts is None:
         raise InvalidError(
             f"rollback_to = {given!r}: must be a step, or a step and a label, as in '500:again'"

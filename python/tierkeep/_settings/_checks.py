@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import operator
 import os
@@ -24,22 +25,40 @@ class OutOfRangeError(InvalidError, OverflowError):
     """A number does not fit its argument. Released programs catch this as `OverflowError`."""
 
 
-def count(name: str, value: Any) -> None:
-    """Checks that `value` is None or fits an unsigned integer."""
-    try:
-        number = 0 if value is None else operator.index(value)
-    except TypeError as error:
-        raise TypeError(f"{name} = {value!r}: {error}") from None
+class NotWholeError(InvalidError, TypeError):
+    """An argument is no whole number. Released programs catch this as `TypeError`."""
+
+
+def whole(name: str, value: Any) -> int:
+    """A whole number, also if it is written as `3.0`, `1e5` or `"3"`."""
+    number = value
+    with contextlib.suppress(TypeError, ValueError):
+        if isinstance(value, str):
+            number = int(value) if value.strip().isdecimal() else float(value)
+        is_whole_float = isinstance(number, float) and number.is_integer()
+        return int(number) if is_whole_float else operator.index(number)
+    raise NotWholeError(f"{name} = {value!r:.200}: must be a whole number")
+
+
+def count(name: str, value: Any) -> int | None:
+    """`unsigned` for an optional argument."""
+    return None if value is None else unsigned(name, value)
+
+
+def unsigned(name: str, value: Any) -> int:
+    """A whole number that fits an unsigned integer."""
+    number = whole(name, value)
     if number < 0:
         raise OutOfRangeError(f"{name} = {number}: must not be negative")
     if number >> (bits := 32 if name in _OF_32_BITS else 64):
         raise OutOfRangeError(f"{name} = {number}: must be less than 2**{bits}")
+    return number
 
 
-def counts(arguments: Mapping[str, Any]) -> None:
-    """Checks the numbers among the arguments of `Checkpointer` that go to the core unchanged."""
+def counts(arguments: dict[str, Any]) -> None:
+    """Checks the arguments of `Checkpointer` that are counts, and turns them into integers."""
     for name in _COUNTS:
-        count(name, arguments[name])
+        arguments[name] = count(name, arguments[name])
     if not isinstance(timeouts := arguments["timeouts_s"] or {}, Mapping):
         raise TypeError(f'timeouts_s = {timeouts!r}: must be a dict, as in {{"lock_wait_s": 60}}')
 
@@ -74,12 +93,7 @@ def flag(value: Any) -> Any:
 
 
 def at_least_one(name: str, value: int | str) -> int:
-    try:
-        number = operator.index(int(value) if isinstance(value, str) else value)
-    except ValueError:
-        raise InvalidError(f"{name} = {value!r}: must be a whole number") from None
-    except TypeError:
-        raise TypeError(f"{name} = {value!r}: must be a whole number") from None
+    number = whole(name, value)
     if number < 1:
         raise InvalidError(f"{name} = {number}: must be at least 1")
     return number

@@ -54,6 +54,9 @@ _LOOSE_MAX = 1000
 # they miss the new schedule, and once a rate is 0, all later ones are.
 _OF_RECURSIVE_SCHEDULES = ("T_max", "eta_min", "total_iters", "power", "start_factor", "end_factor")
 
+#: The path in `Record.settings` of the number of ranks.
+RANKS = "(ranks)"
+
 Values = dict[str, Any]
 #: Descriptions of the model and of the data set (`_job/inputs.py`).
 Inputs = dict[str, list[str]]
@@ -85,17 +88,9 @@ class Record(NamedTuple):
     #: The requests that the run has carried out (`_run/_rollback.py`).
     rollbacks: list[str] | None = None
 
-
-class Undone(NamedTuple):
-    """What `_run/_new_settings.py` has found for the optimizers and schedulers of a restore."""
-
-    #: The path, the script's value and the restored value of each change that does not apply.
-    changes: list[tuple[str, Any, Any]]
-    advice: str
-    #: Whether a path belongs to these objects.
-    owns: Callable[[str], bool]
-    #: Whether the restore had `apply_changes`.
-    was_asked: bool
+    def settings(self) -> Values:
+        """`values`, with the number of ranks that they were chosen for."""
+        return {RANKS: self.world_size, **self.values} if self.world_size else self.values
 
 
 class _Stored(NamedTuple):
@@ -221,6 +216,8 @@ class Script:
         #: Those of the restored checkpoint.
         self.saved_inputs: Inputs | None = None
         self.saved_record: Record | None = None
+        #: Given a state, returns the paths in `record_settings` that no longer describe it.
+        self.outdated_settings: Callable[[Any], list[str]] = lambda state: []
         #: Returns `Record.loop` for each save.
         self.loop: Callable[[], dict[str, Any]] | None = None
 
@@ -263,7 +260,8 @@ class Script:
             self._params = _Params.of(state)
             self.follow(state)
             self._models.find(state)
-            self._stored = None
+            outdated = dict.fromkeys(self.outdated_settings(state), _types.MISSING)
+            self.record_settings(outdated, replaces=True)
         if self._models.update(state):
             self._stored = None
         has_content = self.loop or self._inputs or self._params.names or self._models.records()
@@ -290,14 +288,6 @@ class Script:
         described = getattr(self._stored, "models", "[]")
         return _with_record(state, _WithLoop(self._stored.text, described, self.loop()))
 
-    def edited_options(self, tree: Any, state: Any = None) -> list[str]:
-        """The paths for `exclude` that keep the optimizers' settings, as far as the script has
-        changed them since it saved `tree`. By default, `state` is that of `look`.
-        """
-        if self._has_begun:
-            return []  # The state may have values from training.
-        return _edited_options(self._values if state is None else plain_values(state), tree)
-
     def is_new(self, keys: Keys, record: Record | None) -> bool:
         """Whether the script has added the plain value at `keys` since the run began. Called for
         values that a checkpoint lacks. If not, the training had deleted the value before the save.
@@ -312,9 +302,11 @@ class Script:
             one == path or one.startswith(f"{path}/") for one in known
         )
 
-    def restored(self, state: Any, record: Record | None, undone: Undone | None = None) -> None:
-        """Warns of changed settings that a restore has undone, and notes the
-        settings that apply now.
+    def restored(
+        self, state: Any, record: Record | None, is_handled: Callable[[str], bool] | None = None
+    ) -> None:
+        """Warns of changed settings that a restore has undone, and notes the settings that apply
+        now. `is_handled` tells which paths `_run/_new_settings.py` has dealt with.
         """
         self.saved_inputs = record.inputs if record else None
         self.saved_record = record
@@ -335,35 +327,26 @@ class Script:
             for path, now in after.items()
             if path in began and not _same(before.get(path), now)
         }
-        undone = undone or Undone([], "", lambda path: False, False)
         changed: list[tuple[str, Any, Any]] = []
         for path, ours in before.items():
             now = after.get(path, ours)
             # A value that the training has changed since the run began is no setting. Checkpoints
             # of older releases have no record, so they cause no warning.
             is_setting = path in began and _same(began[path], now)
-            if is_setting and not _same(ours, now) and not undone.owns(path):
+            if is_setting and not _same(ours, now) and not (is_handled and is_handled(path)):
                 changed.append((path, ours, now))
-        if (changed or undone.changes) and self._rank == 0:
-            advice = _how_to_apply([path for path, _, _ in changed], before)
-            if changed and undone.was_asked:
-                advice = f". apply_changes does not cover {changed[0][0]}{advice}"
-            _log_changes(undone.changes + changed, undone.advice + advice)
+        if changed and self._rank == 0:
+            warn_of_undone(changed, _how_to_apply([path for path, _, _ in changed], before))
 
 
-def _edited_options(values: Values, tree: Any) -> list[str]:
-    record = split_record(tree)[1]
-    began = record.values if record else {}
-    paths = []
-    for path, ours in values.items():
-        # Training does not change an initial rate, so it needs no record.
-        is_edited = not _same(began[path], ours) if path in began else path.endswith("/initial_lr")
-        if is_edited and "/param_groups/" in path:
-            paths.append(path.replace("/initial_lr", "/lr"))
-    return paths
+def warn_of_undone(changed: list[tuple[str, Any, Any]], advice: str) -> None:
+    """Each change is a path, the script's value and the restored one."""
+    shown = describe_undone(changed)
+    logger.warning("restore put back saved settings that you have changed: %s%s", shown, advice)
 
 
-def _log_changes(changed: list[tuple[str, Any, Any]], advice: str) -> None:
+def describe_undone(changed: list[tuple[str, Any, Any]]) -> str:
+    """The list in `warn_of_undone`."""
     # A learning rate is in several places: show it once.
     firsts: dict[str, str] = {}
     for path, ours, now in changed:
@@ -371,17 +354,11 @@ def _log_changes(changed: list[tuple[str, Any, Any]], advice: str) -> None:
         shown = path if may_be_secret else f"{path} {ours!r} -> {now!r}"
         firsts.setdefault(json.dumps([ours, now]), shown)
     summary, more = ", ".join([*firsts.values()][:_LOGGED_MAX]), len(firsts) - _LOGGED_MAX
-    logger.warning(
-        "restore put back saved settings that you have changed: %s%s%s",
-        summary,
-        f" and {more} more" if more > 0 else "",
-        advice,
-    )
+    return f"{summary} and {more} more" if more > 0 else summary
 
 
 def _how_to_apply(paths: list[str], values: Values) -> str:
-    """Sentences of advice for changed settings that `apply_changes` does not cover."""
-    has_optimizer = False
+    """Sentences of advice for changed settings that a restore cannot apply."""
     has_schedule = False
     others = []
     to_reset = None
@@ -389,8 +366,6 @@ def _how_to_apply(paths: list[str], values: Values) -> str:
         owner, _, name = path.rpartition("/")
         if "/param_groups/" in path and name in ("amsgrad", "centered"):
             to_reset = path.partition("/param_groups/")[0]  # It lacks the moments for these.
-        elif "/param_groups/" in path:
-            has_optimizer = True
         elif name in _OF_RECURSIVE_SCHEDULES and f"{owner}/last_epoch" in values:
             has_schedule = True
         else:
@@ -398,12 +373,6 @@ def _how_to_apply(paths: list[str], values: Values) -> str:
     text = ""
     if to_reset is not None:
         text += _advice.offer_exclusion(". To begin with a new optimizer, use {}", to_reset)
-    if has_optimizer:
-        # With `exclude`, each restart would undo a rate that training has lowered.
-        text += (
-            f". To apply the optimizer's new settings, use {_advice.go_back('STEP')} with the "
-            "run's newest step"
-        )
     if has_schedule:
         text += (
             ". This scheduler cannot change its schedule during a run. To follow a new one, "

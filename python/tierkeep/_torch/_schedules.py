@@ -7,6 +7,7 @@ which the script has created it, and is stepped as often as the saved one was.
 
 from __future__ import annotations
 
+import functools
 import inspect
 import sys
 import warnings
@@ -66,6 +67,18 @@ def has_new_function(scheduler: Any) -> bool:
             if abs(rate - float(saved)) > 1e-6 * abs(rate):
                 return True
     return False
+
+
+def arguments_of_functions(scheduler: Any) -> Iterator[tuple[str, int | float]]:
+    """The numbers that `functools.partial` gives to the functions of each `LambdaLR`, as in the
+    schedules of Transformers.
+    """
+    functions = (one for part in _parts(scheduler) for one in getattr(part, "lr_lambdas", ()))
+    for index, function in enumerate(functions):
+        keywords = function.keywords if isinstance(function, functools.partial) else {}
+        for name, value in keywords.items():
+            if type(value) in (int, float):
+                yield f"{index}/{name}", value
 
 
 def obstacle(schedules: list[Schedule]) -> str | None:

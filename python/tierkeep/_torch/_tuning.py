@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import collections
 import numbers
+import sys
 import weakref
 import zlib
 from collections.abc import Collection, Iterator
@@ -26,6 +27,12 @@ _OF_SCHEDULE = ("initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum
 _OF_LAYOUT = ("amsgrad", "centered", "fused", "foreach", "capturable", "differentiable")
 #: The name under which the rate before the first step is recorded, if `_reductions` needs it.
 FIRST_RATE = "first_lr"
+#: The settings of optimizers and schedulers that are learning rates.
+_RATES = frozenset(
+    {"lr", "initial_lr", "max_lr", "min_lr", "swa_lr", FIRST_RATE}
+    | {"eta_min", "min_lrs", "max_lrs", "default_min_lr"}
+)
+_FUNCTION = "function"
 _ITEMS_MAX = 32
 _TEXT_MAX = 200
 
@@ -38,6 +45,8 @@ class Starts:
 
     def __init__(self) -> None:
         self._states: dict[int, tuple[weakref.ref[Any], Any]] = {}
+        #: Maps the path of each optimizer to the paths of all its settings.
+        self._settings: dict[str, list[str]] = {}
 
     def note(self, state: Any) -> None:
         """Copies those of the objects in `state` that are new."""
@@ -48,6 +57,13 @@ class Starts:
         for live in schedulers.values():
             if self.of(live) is None and isinstance(start := _state_of(live), dict):
                 self._states[id(live)] = weakref.ref(live), copied(start)
+        self._settings.update((one.path, list(one.of_script())) for one in self.tunings(state))
+
+    def outdated(self, state: Any) -> list[str]:
+        """The paths of the settings whose optimizer the script has since replaced in `state`."""
+        optimizers = _objects(state)[0] if self._settings else {}
+        replaced = (path for path, live in optimizers.items() if self.of(live) is None)
+        return [setting for path in replaced for setting in self._settings.get(path, ())]
 
     def of(self, live: Any) -> Any:
         """None if `note` has not seen the object."""
@@ -101,6 +117,44 @@ class Tuning:
         rates = (_plain(group.get("lr")) for group in self._optimizer.param_groups)
         return [rate for rate in rates if isinstance(rate, float | int)]
 
+    def device(self) -> str:
+        """The kind of device that has the parameters."""
+        params = (param for group in self._optimizer.param_groups for param in group["params"])
+        device = next((param.device for param in params), None)
+        if device is not None and device.type == "cuda":
+            return str(sys.modules["torch"].cuda.get_device_name(device))
+        return str(getattr(device, "type", None))
+
+    def with_saved_rates(self) -> Tuning:
+        """As if the script had created the objects with the rates that the restored ones began
+        with.
+        """
+        groups = []
+        for ours, saved in zip(self._groups, self._optimizer.param_groups, strict=False):
+            group = ours | {name: saved[name] for name in _RATES & ours.keys() & saved.keys()}
+            if ours.get("initial_lr"):
+                group["lr"] = ours["lr"] * group["initial_lr"] / ours["initial_lr"]
+            groups.append(group)
+        schedules = [
+            one._replace(start=_rates.with_live_groups(one.start, one.live.state_dict()))
+            if one.start is not None
+            else one
+            for one in self._schedules
+        ]
+        return Tuning(self.path, self._optimizer, groups, schedules)
+
+    def is_rate(self, path: str) -> bool:
+        """Whether this setting is a learning rate, or a limit for one."""
+        return path.rpartition("/")[2] in _RATES
+
+    def may_follow_hardware(self, path: str) -> bool:
+        """Whether scripts compute this setting from the number of devices."""
+        return self.is_rate(path) or _is_below(path, self._schedules)
+
+    def is_of_function(self, path: str) -> bool:
+        """Whether this is an argument of the function of a `LambdaLR`, which no restore changes."""
+        return any(path.startswith(f"{one.path}/{_FUNCTION}/") for one in self._schedules)
+
     def owns(self, path: str) -> bool:
         """Whether `apply` is responsible for the value at `path`."""
         if path.startswith(f"{self.path}/param_groups/"):
@@ -124,15 +178,17 @@ class Tuning:
         """Whether the rate for a new value of this setting follows only from the whole schedule."""
         return _is_below(path, self._stepped) or self._option(path) == FIRST_RATE
 
-    def apply(self, paths: Collection[str], began: Values, has_new_function: bool) -> None:
+    def apply(
+        self, paths: Collection[str], began: Values, has_new_function: bool, *, may_replay: bool
+    ) -> None:
         """Gives the settings at `paths` the script's values. `began` has their old ones."""
         is_new = has_new_function or any(
             self.needs_replay(path) or self._option(path) in _OF_SCHEDULE for path in paths
         )
-        replays = is_new and bool(self._stepped) and self.obstacle() is None
+        replays = is_new and bool(self._stepped) and may_replay
         reductions = self._reductions(began) if replays and self._metric_driven else []
         for index in range(min(len(self._groups), len(self._optimizer.param_groups))):
-            self._apply_options(index, paths)
+            self._apply_options(index, paths, began)
         if replays:
             _schedules.replay(self._stepped, [group["lr"] for group in self._groups])
         for group, factor in zip(self._optimizer.param_groups, reductions, strict=False):
@@ -140,11 +196,13 @@ class Tuning:
         for one in self._metric_driven:
             self._apply_to_metric_driven(one, paths)
 
-    def _apply_options(self, index: int, paths: Collection[str]) -> None:
+    def _apply_options(self, index: int, paths: Collection[str], began: Values) -> None:
         group = self._optimizer.param_groups[index]
         for name, value in self._groups[index].items():
             path = self._path(index, name)
-            if path in paths and name == "initial_lr":
+            # The script may create its scheduler only after the restore.
+            is_initial = name == "lr" and _plain(group.get("initial_lr", ())) == began.get(path)
+            if path in paths and (name == "initial_lr" or is_initial):
                 self._scale_rate(index, value)
             elif path in paths:
                 _schedules.set_option(group, name, value)
@@ -206,6 +264,8 @@ class Tuning:
             if state is not None:
                 values[f"{schedule.path}/class"] = type(schedule.live).__name__
                 values.update(_settings(state, schedule.path))
+                for name, number in _schedules.arguments_of_functions(schedule.live):
+                    values[f"{schedule.path}/{_FUNCTION}/{name}"] = number
         return {path: value for path, value in values.items() if value is not MISSING}
 
     def _path(self, index: int, name: str) -> str:
@@ -215,11 +275,6 @@ class Tuning:
         """The name of the option, if `path` is in a parameter group."""
         is_option = path.startswith(f"{self.path}/param_groups/")
         return path.rpartition("/")[2] if is_option else None
-
-
-def has_optimizer(state: Any) -> bool:
-    """Whether an optimizer of torch is an entry of `state`."""
-    return bool(_objects(state)[0])
 
 
 def _objects(state: Any) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -181,18 +181,15 @@ class RankState:
             skipped.append(_LOOSE)  # Earlier releases did not save them.
         schedulers = [getattr(part, "scheduler", part) for part in self.saved.values()]
         exclude = (*_patterns(exclude), *(skipped if found else ()))
-        if self._engines:
-            settings = {key: self.rest[key] for key in self.rest if key not in skipped}
-            exclude = (*exclude, *driver(self.ckpt).kept_options(found, settings))
         loads = [one.plan(self.ckpt, found, Exclude(exclude), schedulers) for one in self._engines]
         request = Request(False, flag(strict), None, exclude, rename, flag(cast), _patterns(grow))
-        request = request._replace(apply_changes=_new_settings.is_requested(apply_changes))
+        request = request._replace(apply_changes=_new_settings.requested(apply_changes))
         shared = (lambda own: (self.first(own), self.big)) if self._apart else None
 
         def load_engines() -> None:
             for engine, load in zip(self._engines, loads, strict=True):
                 load()
-                if request.apply_changes:
+                if request.apply_changes is not False:
                     engine.reset_settings(self.saved)
 
         internal = [*self._internal, *skipped]

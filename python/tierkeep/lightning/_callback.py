@@ -23,7 +23,7 @@ from tierkeep._run import _rollback
 from tierkeep._settings import _ignored, _versions
 from tierkeep._torch import _rates
 from tierkeep.errors import InvalidError, MismatchError
-from tierkeep.lightning import _best, _compat, _epoch_start, _host, _pruning, _repeats
+from tierkeep.lightning import _best, _compat, _epoch_start, _host, _pruning, _repeats, _tuner
 from tierkeep.lightning._edits import Edits
 from tierkeep.lightning._rollback import warn_of_own_file
 from tierkeep.lightning._state import LightningState, state_of, writers_of
@@ -162,6 +162,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._is_ahead = False
         # Whether `_run` is calling the hooks of a finished job.
         self._has_no_steps = False
+        # `ddp_spawn` trains in other processes than the one that has run the tuner.
+        self._is_tuned = _tuner.has_found_rate
         self._wrapped = contextlib.ExitStack()
 
     @property
@@ -202,6 +204,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             raise InvalidError("with Lightning, pass fit(ckpt_path=...) instead of resume_from")
         self._state, self._rest = state_of(trainer, self._allow_pickle, self._trainable_only)
         _compat.check_trainer(_host.PACKAGE, trainer, writers_of(trainer))
+        self._is_tuned |= _tuner.has_found_rate
         self._ckpt = ckpt = self._open(trainer)
         if self._stopped:
             job.train_again()
@@ -214,6 +217,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         was_ahead, self._is_ahead = self._is_ahead, False
         if not was_ahead and self._continues_in_memory(ckpt):
             driver(ckpt).find(rollback_to=_rollback.parse(self._how.get("rollback_to")))
+            driver(ckpt).new_settings.look(self._state)
         else:
             old, new = dict(vars(pl_module)), vars(pl_module)
             self.restored = self._restore(trainer, ckpt)
@@ -262,7 +266,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         options = {"destination": self._destination, **self._options}
         ckpt = best_model.open_run(options, *_best.ranking_of(trainer), self._state)
         driver(ckpt).advisor.way_in = self._way_in
-        driver(ckpt).takes_apply_changes = True
+        driver(ckpt).new_settings.is_tuned = self._is_tuned
         _ignored.warn("Lightning", ckpt.rank, options, _ignored.OVERLAP)
         return ckpt
 
@@ -284,8 +288,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             self._rng = Rng().state_dict()
             Rng().load_state_dict(numbers)
             schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
-            may_have_new_rate = how.get("exclude") or driver(ckpt).goes_back
-            for optimizer in trainer.optimizers if may_have_new_rate else ():
+            for optimizer in trainer.optimizers if how.get("exclude") else ():
                 _rates.put(_rates.current(optimizer), schedulers)
         return restored
 

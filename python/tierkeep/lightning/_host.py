@@ -28,6 +28,7 @@ PACKAGE = "lightning" if _trainer == "lightning.pytorch" else "pytorch-lightning
 with _versions.importing("tierkeep.lightning", "torch", PACKAGE):
     Callback: Any = importlib.import_module(f"{_trainer}.callbacks").Callback
     EarlyStopping: Any = importlib.import_module(f"{_trainer}.callbacks").EarlyStopping
+    LearningRateFinder: Any = importlib.import_module(f"{_trainer}.callbacks").LearningRateFinder
     Timer: Any = importlib.import_module(f"{_trainer}.callbacks").Timer
     CheckpointIO: Any = importlib.import_module(f"{_fabric}.plugins.io.checkpoint_io").CheckpointIO
     TorchCheckpointIO: Any = importlib.import_module(

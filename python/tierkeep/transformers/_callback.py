@@ -247,7 +247,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._cleanup = contextlib.ExitStack()
         self._trainer, self._held = trainer, None
         self._how.update(exclude=exclude, strict=strict, rename=rename, cast=cast, grow=grow)
-        applies = self._how["apply_changes"] = _new_settings.is_requested(apply_changes)
+        applies = self._how["apply_changes"] = _new_settings.requested(apply_changes)
         self._subclass = _files.SubclassFiles(trainer, self._train_gets_path)
         if self._subclass.are_needed:
             around = self._subclass.around_own_save
@@ -271,7 +271,6 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._job = job.Job(ckpt, driver(ckpt), has_default_signals=self._is_attached)
         self._cleanup.enter_context(wrapped(trainer, LOOP, functools.partial(_train, self._job)))
         driver(ckpt).advisor.way_in = self._way_in
-        driver(ckpt).takes_apply_changes = True
         end_with(driver(ckpt).changes, self._cleanup)
         follows_trainer = not best_model.is_chosen_by_user(self._open)
         self._evaluations = _best.Evaluations(ckpt.settings["metric"], follows_trainer)
@@ -301,10 +300,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._rollback_to = native.label
         if start.origin is Origin.NATIVE:
             assert native.path is not None
-            if applies:
-                _native.apply_changes(trainer, ckpt, self._cleanup)
-            elif native.is_requested:
-                _native.keep_new_settings(trainer, self._cleanup)
+            if applies is None and native.is_requested:
+                applies = True  # A rollback gives up the saved state anyway.
+            _native.apply_changes(trainer, ckpt, found, applies, self._cleanup)
             self._subclass.was_written(start.step)
             return self._resume_from(native.path)
         if found is None:

@@ -16,7 +16,9 @@ from tierkeep._job.job import of_first_rank
 from tierkeep._job.native import RollbackPoint
 from tierkeep._job.patches import wrapped
 from tierkeep._run._rollback import Rollback
-from tierkeep._torch import _rates
+from tierkeep._state._script import split_record
+from tierkeep._tierkeep import Found
+from tierkeep.accelerate._common import first_shard
 from tierkeep.errors import TierkeepError
 from tierkeep.transformers._compat import LOAD_OPTIMIZER
 from tierkeep.transformers._own_checkpoints import Log, OwnCheckpoints
@@ -107,45 +109,28 @@ class TrainerSteps:
         return None if self._back.label is None else self._own().since_rollback(*self.ours)
 
 
-def keep_new_settings(trainer: Any, undo: contextlib.ExitStack) -> None:
-    """Keeps the script's learning rate and other settings when the Trainer loads its optimizer."""
+def apply_changes(
+    trainer: Any,
+    ckpt: Checkpointer,
+    found: Found | None,
+    applies: bool | None,
+    undo: contextlib.ExitStack,
+) -> None:
+    """Applies the script's edits when the Trainer loads a checkpoint of its own. That has no record
+    of the settings, but `found` has the one of the run that it continues.
+    """
+    record = None if found is None else split_record(first_shard(ckpt, found).tree)[1]
 
     def around(load: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        optimizer = trainer.optimizer
-        groups = [dict(group) for group in optimizer.param_groups]
-        load(*args, **kwargs)
-        for index, (ours, saved) in enumerate(zip(groups, optimizer.param_groups, strict=False)):
-            for name in ours.keys() & _OF_ARGUMENTS:
-                saved[name] = ours[name]
-            rate = _rates.kept(optimizer, index, ours, saved)
-            if rate is None and ours["lr"] != saved["lr"]:
-                _warn_of_rate(trainer)
-            elif rate is not None and rate.initial != saved["initial_lr"]:
-                _rates.put([rate], [trainer.lr_scheduler])
-
-    if trainer.is_deepspeed_enabled:
-        _warn_of_rate(trainer)
-    else:
-        undo.enter_context(wrapped(trainer, LOAD_OPTIMIZER, around))
-
-
-def apply_changes(trainer: Any, ckpt: Checkpointer, undo: contextlib.ExitStack) -> None:
-    """`apply_changes` for a checkpoint of the Trainer, which has no record of the settings."""
-
-    def around(load: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        run = driver(ckpt)
+        edits = driver(ckpt).new_settings
         state = {"optimizer": trainer.optimizer, "scheduler": trainer.lr_scheduler}
-        run.new_settings.look(state)
+        edits.look(state)
         load(*args, **kwargs)
         with _advice.without_arguments():
-            run.new_settings.restored(state, {}, applies=True, constants=_OF_ARGUMENTS)
+            recorded = record.settings() if record else {}
+            edits.restored(state, recorded, applies=applies, constants=_OF_ARGUMENTS)
 
-    if trainer.is_deepspeed_enabled:
-        _warn_of_rate(trainer)
-    else:
+    if not trainer.is_deepspeed_enabled:
         undo.enter_context(wrapped(trainer, LOAD_OPTIMIZER, around))
-
-
-def _warn_of_rate(trainer: Any) -> None:
-    if trainer.is_world_process_zero():
+    elif applies and trainer.is_world_process_zero():
         logger.warning("only the Trainer's checkpoint has this step, so its learning rate applies")
