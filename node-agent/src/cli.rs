@@ -145,8 +145,8 @@ Examples:
     /// refuses to remove a run that a job is using. If the command is interrupted, run it again.
     ///
     /// On a terminal, the command shows what it will delete, and asks you to confirm. Without a terminal, as
-    /// in a script, it cannot ask. A run in a folder is then deleted at once, but the checkpoints in a bucket
-    /// are deleted only if you pass --yes.
+    /// in a script, it cannot ask. A run in a folder is then deleted at once. For a run in a bucket, the
+    /// command deletes nothing and fails, unless you pass --yes.
     ///
     /// If this node has an agent, the command also deletes the run's files on other nodes. A node that is
     /// offline deletes its files when it comes back. Without agents, run the command on each node in turn.
@@ -649,8 +649,7 @@ pub(crate) struct Rm {
     /// the run has recorded]
     #[arg(long, value_name = "DIR")]
     pub(crate) disk: Option<PathBuf>,
-    /// Do not ask for confirmation. Without a terminal, the checkpoints in a bucket are deleted only with
-    /// this flag
+    /// Do not ask for confirmation. Without a terminal, a run in a bucket is deleted only with this flag
     #[arg(long)]
     pub(crate) yes: bool,
     /// Show what would be deleted, and delete nothing

@@ -1,7 +1,4 @@
 //! `tierkeep rm`: removes a run from all nodes and from its bucket.
-//!
-//! Earlier releases never touched a bucket. So a script without `--yes` removes only the copies in RAM of a
-//! run in a bucket, with the exit codes that it has always had.
 
 use std::{
     io::{self, IsTerminal, Write},
@@ -24,28 +21,6 @@ use crate::{
 /// How many names a message lists.
 const SHOWN_MAX: usize = 10;
 
-/// How the user agrees to the deletion.
-enum Consent {
-    /// With `--yes`.
-    Given,
-    /// On the terminal.
-    Asked,
-    /// Nobody can be asked.
-    Missing,
-}
-
-impl Consent {
-    fn of(args: &Rm) -> Self {
-        if args.yes {
-            Self::Given
-        } else if has_terminal() {
-            Self::Asked
-        } else {
-            Self::Missing
-        }
-    }
-}
-
 pub(super) fn run(context: &mut Context<'_>, args: &Rm) -> Result<i32, Failure> {
     let run = shell_word(context.dest);
     let has_bucket = context.dest.to_str().is_some_and(is_url);
@@ -53,29 +28,17 @@ pub(super) fn run(context: &mut Context<'_>, args: &Rm) -> Result<i32, Failure> 
         let why = format!("{run} is a directory");
         return Err(Failure::own(USAGE, why, "--disk is only for a run in a bucket"));
     }
-    let report = match Consent::of(args) {
-        Consent::Missing if has_bucket && args.disk.is_none() && args.dry_run => {
-            preview_for_script(context, args)?
-        }
-        _ if args.dry_run => remove(context, args, true)?,
-        Consent::Missing if args.disk.is_some() => {
-            let why = "nothing was removed, because there is no terminal to ask on";
+    if !args.yes && !args.dry_run {
+        if has_terminal() {
+            ask(&remove(context, args, true)?)?;
+        } else if has_bucket {
+            // A script needs no confirmation for a folder, as with rm(1).
+            let why = format!("{run} was not removed, because there is no terminal to ask on");
             let hint = "pass --yes to delete the run and its objects in the bucket";
             return Err(Failure::own(USAGE, why, hint));
         }
-        Consent::Missing if has_bucket => {
-            print_line(&format!(
-                "note: the checkpoints in the bucket stay, because there is no terminal to ask on. \
-                 To delete them too, run `tierkeep rm --yes {run}`"
-            ));
-            remove_from_ram(context, args)?
-        }
-        Consent::Asked => {
-            ask(&remove(context, args, true)?)?;
-            remove(context, args, false)?
-        }
-        Consent::Given | Consent::Missing => remove(context, args, false)?,
-    };
+    }
+    let report = remove(context, args, args.dry_run)?;
     if context.json {
         text::json(context.out, &report)?;
     } else {
@@ -94,23 +57,6 @@ fn remove(context: &Context<'_>, args: &Rm, dry_run: bool) -> Result<RemovalRepo
     request.dry_run = dry_run;
     request.force = args.force;
     Ok(context.access().remove_everywhere(context.dest, &request)?)
-}
-
-fn remove_from_ram(context: &Context<'_>, args: &Rm) -> Result<RemovalReport, Failure> {
-    let mut report = RemovalReport::default();
-    report.on_nodes = context.access().remove(context.dest, args.dry_run, args.force)?;
-    Ok(report)
-}
-
-/// Shows what `--yes` would delete. A dry run that has succeeded without the bucket still does.
-fn preview_for_script(context: &Context<'_>, args: &Rm) -> Result<RemovalReport, Failure> {
-    print_line("note: without a terminal, only --yes deletes the bucket's objects");
-    remove(context, args, true).or_else(|failure| {
-        let why = failure.why();
-        let report = remove_from_ram(context, args).map_err(|_| failure)?;
-        print_line(&format!("warning: --yes would fail: {why}"));
-        Ok(report)
-    })
 }
 
 /// A process in the background has none, because reading would stop it.
