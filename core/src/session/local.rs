@@ -41,10 +41,7 @@ use self::{
 };
 use crate::{
     catalog::{
-        attempt::AttemptRecord,
-        bucket_lease::BucketLease,
-        copies::ShardCopy,
-        resume::{Fallback, Request},
+        attempt::AttemptRecord, bucket_lease::BucketLease, copies::ShardCopy, resume::Request,
     },
     cluster::{
         Peers,
@@ -334,10 +331,7 @@ impl LocalSession {
             self.join_as_leader(kept)?;
         }
         self.announce(&record)?;
-        // Under the released rules, a job in another cluster may take over from a live one.
-        if request.fallback != Fallback::Never {
-            self.lease_bucket(&record)?;
-        }
+        self.lease_bucket(&record)?;
         restorable.iter().for_each(|shard| self.note_source(shard, &before, &persister));
         let persister = Arc::downgrade(&persister);
         if self.has_memory_limit() || storage.pool.has_further() {
