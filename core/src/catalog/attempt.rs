@@ -227,6 +227,11 @@ impl Attempts {
         self.are_copied
     }
 
+    /// Whether a bucket was asked, and lists a record.
+    pub(crate) fn are_in_bucket(&self) -> bool {
+        self.are_in_bucket
+    }
+
     /// Attempts that have the mark of a complete checkpoint, unless a summary replaces the mark.
     pub(crate) fn joined(&self) -> &[u32] {
         &self.joined

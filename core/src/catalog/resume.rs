@@ -19,13 +19,14 @@ mod refusal;
 mod request;
 mod rules;
 mod sources;
+mod storage;
 #[cfg(test)]
 mod tests;
 
 pub use self::request::Fallback;
 use self::rules::{Stop, decide};
 pub(crate) use self::{
-    facts::{BY_RM, Checked, Facts},
+    facts::{BY_RM, Checked, Facts, OTHER_STORAGE},
     histories::Conflict,
     refusal::Refusal,
     request::{Named, Request, Target, Waited},

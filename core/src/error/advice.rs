@@ -28,12 +28,11 @@ const FOR_ONE_START: &str = " for one start (remove it before the job restarts)"
 const FRESH: &str = "fresh=True for one start (remove it before the job restarts)";
 
 /// Advice of agents up to 0.2.2, and its current form.
-const RELEASED: [(&str, &str); 5] = [
+const RELEASED: [(&str, &str); 4] = [
     ("call restore(state, step=", "use restore(state, step="),
     ("Checkpointer(..., fresh=True)", "restore(state, rollback_to=0)"),
     ("pass fresh=True once", "use fresh=True for one start (remove it before the job restarts)"),
     ("fresh=True (in a bucket, `tierkeep reset`)", FRESH),
-    ("restore(accept_older=True) does", "use restore(state, accept_older=True)"),
 ];
 
 /// A request with which the next start gets past a problem. The values are as the user types them, and may
@@ -44,8 +43,6 @@ pub(crate) enum Remedy {
     GoBack(String),
     /// Resume from this checkpoint, although the run refuses to resume by itself.
     Choose { step: String, attempt: Option<String> },
-    /// Start at step 0, although a tier that does not answer may have checkpoints.
-    StartWithoutTier,
     /// Abandon all steps of a run that refuses to resume, and so refuses a rollback too.
     Fresh,
 }
@@ -74,11 +71,8 @@ impl Remedy {
                 call.replace("{}", &arguments) + FOR_ONE_START
             }
             (Self::Choose { step, attempt }, None) => copy(step, attempt.as_deref()),
-            (Self::StartWithoutTier, Some(call)) => {
-                call.replace("{}", "accept_older=True") + FOR_ONE_START
-            }
             (Self::Fresh, Some(_)) => FRESH.into(),
-            (Self::StartWithoutTier | Self::Fresh, None) => "another run path".into(),
+            (Self::Fresh, None) => "another run path".into(),
         }
     }
 
@@ -101,7 +95,6 @@ impl Remedy {
             [("step", step), ("attempt", attempt), ("rollback", "True")] => {
                 Self::Choose { step: step.into(), attempt: Some(attempt.into()) }
             }
-            [("accept_older", "True")] => Self::StartWithoutTier,
             _ => return None,
         };
         Some((remedy, after_limit.unwrap_or(rest)))
@@ -195,7 +188,6 @@ mod tests {
             Remedy::choose(None, None),
             Remedy::choose(Some(3), None),
             Remedy::choose(Some(3), Some(2)),
-            Remedy::StartWithoutTier,
             Remedy::Fresh,
         ];
         for remedy in remedies {

@@ -97,7 +97,7 @@ impl StartOptions {
 
     /// The fallback that `wish.accept_older` stands for.
     pub(crate) fn fallback(&self) -> Fallback {
-        if self.wish.accept_older { Fallback::AnyTier } else { Fallback::Never }
+        if self.wish.accept_older { Fallback::AnyStep } else { Fallback::Never }
     }
 
     pub(crate) fn request(&self, fallback: Fallback) -> Request {

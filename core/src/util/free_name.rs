@@ -16,7 +16,6 @@
 use std::{
     fs::{self, File},
     io,
-    os::unix::ffi::OsStrExt,
     path::Path,
     sync::Once,
 };
@@ -25,6 +24,8 @@ use rustix::{
     fs::{CWD, FlockOperation, RenameFlags, flock, renameat_with},
     io::Errno,
 };
+
+use super::mount_table::mount_of;
 
 /// The type that `statfs` returns for a file system in user space.
 const FUSE: i128 = 0x6573_5546;
@@ -82,37 +83,6 @@ fn check_then_rename(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The mount that has this path, for messages: `/mnt/drive (fuse.rclone)`.
-pub(crate) fn mount_of(path: &Path) -> String {
-    let table = fs::read("/proc/self/mounts").unwrap_or_default();
-    let path = path.ancestors().find_map(|dir| dir.canonicalize().ok()).unwrap_or_default();
-    let mounts = table.split(|byte| *byte == b'\n').filter_map(|line| {
-        let mut words = line.split(|byte| *byte == b' ').skip(1);
-        let at = unescaped(words.next()?);
-        let at = Path::new(std::ffi::OsStr::from_bytes(&at)).to_path_buf();
-        path.starts_with(&at).then_some((at, String::from_utf8_lossy(words.next()?).into_owned()))
-    });
-    // If two mounts are at the same place, the later one hides the earlier one. `max_by_key` returns the
-    // last.
-    let found = mounts.max_by_key(|(at, _)| at.as_os_str().len());
-    found.map_or("a file system".into(), |(at, kind)| format!("{} ({kind})", at.display()))
-}
-
-/// Decodes a path in the mount table, which has white space and backslashes as a backslash with three
-/// octal digits.
-fn unescaped(word: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    let mut rest = word;
-    while let [first, after @ ..] = rest {
-        let octal = after.get(..3).filter(|_| *first == b'\\');
-        let octal = octal.and_then(|digits| std::str::from_utf8(digits).ok());
-        let byte = octal.and_then(|digits| u8::from_str_radix(digits, 8).ok());
-        bytes.push(byte.unwrap_or(*first));
-        rest = if byte.is_some() { &after[3..] } else { after };
-    }
-    bytes
-}
-
 #[cfg(test)]
 #[allow(clippy::disallowed_methods)] // Files of a test's own.
 mod tests {
@@ -142,11 +112,5 @@ mod tests {
             assert_eq!(first.len(), 1, "{first:?}");
             fs::remove_file(&to).unwrap();
         }
-    }
-
-    #[test]
-    fn mount_is_described_by_its_path_and_file_system_type() {
-        assert!(mount_of(Path::new("/proc/self/no such file")).starts_with("/proc (proc"));
-        assert_eq!(unescaped(br"/my\040drive\134x"), b"/my drive\\x");
     }
 }

@@ -33,8 +33,8 @@ use crate::{
     util::{
         clock::{Clock, Deadline},
         files::{make_dirs, remove, writer_suffix},
-        free_name::mount_of,
         mount::is_on_file_server,
+        mount_table::mount_of,
         notify::{Notifier, locked},
         sys,
     },

@@ -20,6 +20,7 @@ pub(crate) mod huge_pages;
 pub mod lock;
 #[doc(hidden)]
 pub mod mount;
+pub(crate) mod mount_table;
 pub mod notify;
 pub(crate) mod parallel;
 #[doc(hidden)]

@@ -301,7 +301,7 @@ impl Rank {
     ) -> Result<bool> {
         if self.newest >= Some(step) {
             drop(
-                self.begin(&StartOptions::replacing(Step(step)), Fallback::AnyTier)?
+                self.begin(&StartOptions::replacing(Step(step)), Fallback::AnyStep)?
                     .map(ShardRestore::of),
             );
         }

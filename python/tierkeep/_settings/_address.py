@@ -7,7 +7,6 @@ import os
 import re
 import sys
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from typing import Any
 
 from tierkeep._settings._checks import size
@@ -19,9 +18,6 @@ logger = logging.getLogger("tierkeep")
 
 #: Ray runs its workers in these folders.
 _RAY_SESSION = r"/session_\d{4}-[\d_-]+/(artifacts|runtime_resources)/"
-
-#: Every run's folder has such records.
-_ATTEMPTS = "attempts/[0-9]*.json"
 
 #: Set in a rehearsal: replaces the result of `anywhere`, given that and `lists`.
 redirect: Callable[[str, bool], str] | None = None
@@ -62,15 +58,7 @@ def places(
     if disk is None:
         return path, path
     root = parse_local("disk=", os.fsdecode(disk))
-    folder = os.path.join(root, os.path.basename(path))
-    if any(Path(root).glob(_ATTEMPTS)) and not os.path.exists(folder):
-        logger.warning(
-            "disk=%r is itself a run, and this job will not resume from it, because it stores its "
-            "checkpoints in %s. To add a bucket to that run, pass its parent as disk=, and end the "
-            "URL with its name",
-            *(root, folder),
-        )
-    return folder, path
+    return os.path.join(root, os.path.basename(path)), path
 
 
 _OF_DISK = ("disk_every", "disk_replicas")

@@ -8,11 +8,7 @@ use super::{
 };
 use crate::{
     agent::protocol::{convert, query::encode},
-    catalog::{
-        attempt::AttemptRecord,
-        resume::{Fallback, Refusal, Request, Target},
-        resume_point::skipped_tier,
-    },
+    catalog::{attempt::AttemptRecord, resume::Request},
     cluster::extension::trainer_request,
     config::Config,
     error::{ErrorKind, Result},
@@ -39,14 +35,5 @@ pub(super) fn ask(
     };
     let (Answer::Begun(begun), _) = answer? else { return Err(unexpected_answer("Begin")) };
     let record = convert::record_of(&begun.record)?;
-    // An older agent has taken `AnyStep` for `AnyTier`.
-    if !is_newer
-        && (request.fallback, request.target, record.parent)
-            == (Fallback::AnyStep, Target::Newest, None)
-        && let Some(tier) = skipped_tier(&record)
-    {
-        let why = Refusal::SilentTier { tier: tier.clone(), needs: Some(Fallback::AnyTier) };
-        return Err(why.into_error(&config.destination.display().to_string(), away));
-    }
     Ok((begun, record))
 }

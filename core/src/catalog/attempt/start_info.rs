@@ -30,6 +30,9 @@ pub(crate) struct StartInfo {
     /// The run's URL, if it has a bucket (`catalog::folder_owner`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) url: Option<String>,
+    /// The storage that the URL led to (`tier::object::identity`).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) store: Option<String>,
     /// With a bucket: the run's local folder, or its URL if it has none. For `tierkeep rm`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) destination: Option<String>,

@@ -17,12 +17,14 @@ use super::{
     non_finite::NonFiniteRun,
     request::{Named, Target},
     sources::{NodeLiveness, Sources, Starter},
+    storage::{EmptyBucket, RunBeside},
 };
 use crate::{
     catalog::{
         after_stop::read_stopped_at,
         attempt::{Attempts, Parent, has_records},
         last_start::LastStart,
+        nodes::ROSTER,
         resume_point::{
             BrokenStep, RestorableCache, ResumePoint, decide_before, decide_once, lineage_of,
         },
@@ -37,6 +39,8 @@ use crate::{
 
 /// Follows the attempt in a node's report of a deletion by `tierkeep rm`.
 pub(crate) const BY_RM: &str = ".rm";
+/// Follows it if the run's folder is empty, and on other storage than at that attempt.
+pub(crate) const OTHER_STORAGE: &str = ".other";
 
 /// Plain data about a run, as one node has seen it.
 #[derive(Default)]
@@ -65,6 +69,13 @@ pub(crate) struct Facts {
     pub(super) evidence: Evidence,
     /// The nodes of the last attempt that have seen the deletion of the run, unless the bucket has it.
     pub(super) deleted_on: BTreeSet<String>,
+    /// Those whose folder is empty and on other storage now, unless the bucket has the run.
+    pub(super) on_other_storage: BTreeSet<String>,
+    /// This start has no connected agent, and its RAM is from one that had.
+    pub(super) cannot_ask_nodes: bool,
+    pub(super) empty_bucket: Option<EmptyBucket>,
+    /// For the first start of a run.
+    pub(super) beside: Option<RunBeside>,
     /// `tierkeep rm` has removed the run from some node, and the rest is what it could not reach.
     pub(super) is_removed: bool,
     pub(super) deleted_step: Option<DeletedStep>,
@@ -111,6 +122,7 @@ impl Facts {
         target: Target,
     ) -> Result<Self> {
         let evidence = Evidence::gather(sources)?;
+        let empty_bucket = EmptyBucket::find(sources, &attempts)?;
         attempts.rebuild_missing(&sources.tiers, &evidence.found)?;
         let starter = sources.starter;
         let mut facts = Self {
@@ -124,17 +136,24 @@ impl Facts {
                 .map_or(!sources.home.is_shared(), |it| it.has_node_disks(&attempts)),
             needs_no_nodes: starter.is_some_and(Starter::needs_no_nodes),
             deleted_step: DeletedStep::find(sources, &attempts, target)?,
+            empty_bucket,
+            beside: starter
+                .filter(|_| attempts.newest().is_none() && sources.silent.is_empty())
+                .and_then(|it| RunBeside::find(it.config())),
             attempts,
             evidence,
             ..Self::default()
         };
         if let Some(others) = sources.others {
             facts.nodes = others.liveness().clone();
-            facts.deleted_on = facts.deletions(sources, "")?;
         } else if starter.is_some() && Evidence::has_node_files(sources) {
             facts.last_start = Some(LastStart::on(sources.home)?);
             facts.misses_agent = starter.is_some_and(Starter::misses_agent);
         }
+        facts.deleted_on = facts.deletions(sources, "")?;
+        facts.on_other_storage = facts.deletions(sources, OTHER_STORAGE)?;
+        facts.cannot_ask_nodes = sources.others.is_none()
+            && starter.is_some_and(|it| it.config().ram_dir().join(ROSTER).exists());
         let had_agents = sources.others.is_some() || facts.last_start.is_some();
         if let Some((starter, last)) = starter.zip(facts.attempts.newest())
             && had_agents
@@ -155,9 +174,13 @@ impl Facts {
 
     fn deletions(&self, sources: &Sources<'_>, suffix: &str) -> Result<BTreeSet<String>> {
         let last = self.attempts.newest().map(|last| last.attempt.dir() + suffix);
-        let own = sources.starter.and_then(Starter::deleted_after);
         let mut seen = Vec::from_iter(sources.others.iter().flat_map(|others| others.deletions()));
-        seen.extend(own.as_deref().map(|attempt| (attempt, self.nodes.me.as_str())));
+        seen.extend(
+            sources
+                .starter
+                .and_then(Starter::deleted_after)
+                .map(|attempt| (attempt, self.nodes.me.as_str())),
+        );
         seen.retain(|(attempt, _)| Some(*attempt) == last.as_deref());
         if !seen.is_empty() && sources.bucket().map_or(Ok(false), has_records)? {
             seen.clear();

@@ -4,6 +4,7 @@
 //!
 //! - The history in the bucket continues, because all clusters see it. Without one, the most recent start
 //!   does. Between different runs, only a rollback or `fresh` chooses.
+//! - Without agents and without a bucket, the run in the folder continues. Another one in RAM was deleted there.
 //! - Two attempts are of different histories if their ancestors contradict each other, or if the one with the
 //!   higher number started without knowing the other. A higher number alone decides nothing.
 //! - A history without a complete checkpoint gives way. One with a checkpoint is set aside only after the
@@ -124,10 +125,12 @@ impl Conflict {
 /// The histories of a path whose records may contradict each other.
 pub(super) struct Histories {
     branches: Vec<Branch>,
-    /// The records in the bucket, which are never set aside.
-    in_bucket: Attempts,
+    /// The records in the bucket or in the run's only folder, which are never set aside.
+    stored: Attempts,
     /// Another run on the nodes gives way to the bucket's: it has no step, or no folder on disk.
     may_give_way: bool,
+    /// The other run was deleted from the folder, so even a strict start has nothing to choose.
+    is_only_ram_foreign: bool,
 }
 
 impl Histories {
@@ -141,6 +144,14 @@ impl Histories {
         attempts: &Attempts,
     ) -> Result<Option<Self>> {
         let Some(newest) = attempts.newest() else { return Ok(None) };
+        if let Some(stored) = other_run_in_folder(sources, attempts)? {
+            return Ok(Some(Self {
+                branches: Vec::new(),
+                stored,
+                may_give_way: true,
+                is_only_ram_foreign: true,
+            }));
+        }
         let with_shards = evidence.found.iter().filter(|found| has_shards(found));
         let dirs: BTreeSet<&AttemptDir> = with_shards.map(|found| &found.key.attempt).collect();
         let nodes_agree = attempts.records().iter().all(|record| record.run_id == newest.run_id)
@@ -169,13 +180,13 @@ impl Histories {
         }
         let may_give_way = sources.dirs.as_ref().is_some_and(|(ram, home)| home.starts_with(ram))
             || survey(&sources.without_bucket())?.is_empty();
-        let in_bucket = Attempts::load(sources.bucket().as_slice())?;
-        Ok(Some(Self { branches, in_bucket, may_give_way }))
+        let stored = Attempts::load(sources.bucket().as_slice())?;
+        Ok(Some(Self { branches, stored, may_give_way, is_only_ram_foreign: false }))
     }
 
     /// Each history has its records and its restorable checkpoints.
     #[cfg(test)]
-    pub(super) fn of(all: Vec<(Attempts, Vec<CheckpointKey>)>, in_bucket: Attempts) -> Self {
+    pub(super) fn of(all: Vec<(Attempts, Vec<CheckpointKey>)>, stored: Attempts) -> Self {
         let branch = |(attempts, keys): (Attempts, Vec<CheckpointKey>)| {
             let record = attempts.newest().unwrap().clone();
             Branch {
@@ -187,7 +198,12 @@ impl Histories {
                 attempts,
             }
         };
-        Self { branches: all.into_iter().map(branch).collect(), in_bucket, may_give_way: false }
+        Self {
+            branches: all.into_iter().map(branch).collect(),
+            stored,
+            may_give_way: false,
+            is_only_ram_foreign: false,
+        }
     }
 
     /// `None`: the records do not contradict each other after all. `me` is the leader's node.
@@ -198,8 +214,8 @@ impl Histories {
         me: &str,
     ) -> Result<Option<Conflict>, Refusal> {
         let Some(newest) = attempts.newest() else { return Ok(None) };
-        if request.fallback != Fallback::Never
-            && let Some(conflict) = self.by_bucket(attempts)
+        if (request.fallback != Fallback::Never || self.is_only_ram_foreign)
+            && let Some(conflict) = self.by_storage(attempts)
         {
             return Ok(Some(conflict));
         }
@@ -224,16 +240,16 @@ impl Histories {
                 (chosen, Some(branch.attempts.clone().without(&foreign)))
             }
         };
-        if !chosen.foreign(self.in_bucket.records()).is_empty() {
+        if !chosen.foreign(self.stored.records()).is_empty() {
             return Err(Refusal::ForeignRecords);
         }
         let is_conflict = !others.is_empty() || !chosen.foreign(attempts.records()).is_empty();
         Ok(is_conflict.then(|| Conflict { chosen, given_up: describe(&others), attempts: records }))
     }
 
-    /// The bucket's history, if starts that could not reach it have used its attempt numbers again.
-    fn by_bucket(&self, attempts: &Attempts) -> Option<Conflict> {
-        let chosen = History::of_all(&self.in_bucket)?;
+    /// The stored history, if starts that could not reach it have used its attempt numbers again.
+    fn by_storage(&self, attempts: &Attempts) -> Option<Conflict> {
+        let chosen = History::of_all(&self.stored)?;
         let mut foreign = BTreeSet::new();
         for known in self.branches.iter().map(|branch| &branch.attempts).chain([attempts]) {
             if known.records().iter().any(|record| record.run_id != chosen.run_id)
@@ -245,11 +261,11 @@ impl Histories {
             foreign.extend(chosen.foreign(known.records()));
         }
         let given_up = vec![format!(
-            "the steps from {} on, because the bucket has another start in its place",
+            "the steps from {} on, because the run's storage has another start in its place",
             foreign.first()?
         )];
-        let is_consistent = chosen.foreign(self.in_bucket.records()).is_empty();
-        is_consistent.then(|| Conflict { chosen, given_up, attempts: Some(self.in_bucket.clone()) })
+        let is_consistent = chosen.foreign(self.stored.records()).is_empty();
+        is_consistent.then(|| Conflict { chosen, given_up, attempts: Some(self.stored.clone()) })
     }
 
     /// The index of the branch that `request` chooses among several.
@@ -266,6 +282,16 @@ impl Histories {
                 .max_by_key(|at| (is_restorable(&all[*at]), all[*at].began_unix_ms)),
         }
     }
+}
+
+/// The folder's records, if the newest attempt is that of another run, of which only this node's RAM is left.
+fn other_run_in_folder(sources: &Sources<'_>, attempts: &Attempts) -> Result<Option<Attempts>> {
+    let ids = |all: &Attempts| BTreeSet::from_iter(all.records().iter().map(|it| it.run_id));
+    if sources.others.is_some() || sources.bucket().is_some() || ids(attempts).len() < 2 {
+        return Ok(None);
+    }
+    let stored = Attempts::load(&[sources.home])?;
+    Ok((ids(&stored).len() == 1).then_some(stored))
 }
 
 /// Whether the bucket has other records than the nodes under the same numbers. It has another run if a job

@@ -3,11 +3,12 @@
 
 use std::time::Duration;
 
-use super::{doubt::Risk, request::Fallback};
+use super::{doubt::Risk, storage::RunBeside};
 use crate::{
     config::job::JobNames,
     error::{Error, ErrorKind, Hint, advice::Remedy},
     format::paths::CheckpointKey,
+    util::text::shell_word,
 };
 
 /// A checkpoint, and for messages its nodes.
@@ -40,10 +41,22 @@ pub(crate) enum Refusal {
         nodes: String,
         away: Option<String>,
     },
-    /// `needs`: what would let the start do without the tier.
+    /// The run's folder is on other storage than at the last start, and only RAM has the run.
+    OtherStorage {
+        /// Empty without agents.
+        nodes: String,
+    },
+    /// The bucket has lost the run. If it `is_same_store`, disks still have steps.
+    EmptyBucket {
+        url: String,
+        is_same_store: bool,
+    },
+    /// The job would start a new run beside the one that the user has named.
+    Beside(RunBeside),
     SilentTier {
         tier: String,
-        needs: Option<Fallback>,
+        /// `accept_older` would let the start do without the tier.
+        has_older: bool,
     },
     MissingNodes {
         risk: Box<Risk>,
@@ -62,6 +75,15 @@ impl Refusal {
              bucket, give its URL), or use {}",
             Remedy::Fresh
         );
+        let or_choose = |what_is_left: &str| {
+            format!(
+                "To start at step 0, run `tierkeep rm --yes {}`, or use {}. To resume from step N \
+                 {what_is_left}, which `tierkeep ls` lists, use {}",
+                shell_word(path),
+                Remedy::Fresh,
+                Remedy::choose(None, None)
+            )
+        };
         match self {
             Self::NotNew => Error::invalid(format!(
                 "{path} already has checkpoints or attempts: a save without a restore before it would \
@@ -105,7 +127,25 @@ impl Refusal {
                     Remedy::choose(None, None)
                 ))
             }
-            Self::SilentTier { tier, needs } => silent_tier(&tier, needs),
+            Self::OtherStorage { nodes } => of_kind(ErrorKind::Unavailable, format!(
+                "{path} is empty{}{nodes}, and is on other storage than at the last start, whose \
+                 checkpoints are still in memory. To continue the run, mount its storage and start the \
+                 job again. {}",
+                if nodes.is_empty() { "" } else { " on " },
+                or_choose("in memory")
+            )),
+            Self::EmptyBucket { url, is_same_store: true } => Error::invalid(format!(
+                "{url} was deleted, but its local folder {path} still has checkpoints. {}",
+                or_choose("in that folder")
+            )),
+            Self::EmptyBucket { url, is_same_store: false } => of_kind(ErrorKind::Unavailable, format!(
+                "{url} is empty, and may lead to other storage than at the last start, whose checkpoints \
+                 are still on the job's nodes. To continue the run, check the URL's endpoint or mount, \
+                 and start the job again. {}",
+                or_choose("on the nodes")
+            )),
+            Self::Beside(run) => beside(&run),
+            Self::SilentTier { tier, has_older } => silent_tier(&tier, has_older),
             Self::MissingNodes { risk, older, has_waited } => {
                 let who = &risk.who;
                 let at_stake = risk.at_stake();
@@ -139,24 +179,36 @@ impl Refusal {
     }
 }
 
-fn silent_tier(tier: &str, needs: Option<Fallback>) -> Error {
-    let error = |message| Error::Shared { kind: ErrorKind::Unavailable, message };
-    match needs {
-        None => error(format!(
-            "this run had checkpoints, and they can only be in {tier}. Start the job again when it is back. \
-             accept_older=True does not start a run over: that needs {}",
-            Remedy::Fresh
-        )),
-        Some(Fallback::AnyTier) => error(format!(
-            "could not look for checkpoints in {tier}. Start the job again when it is back. \
-             TIERKEEP_ACCEPT_OLDER does not start at step 0 without that tier. To do that, use {}",
-            Remedy::StartWithoutTier
-        )),
-        Some(_) => {
-            error(format!("could not look for checkpoints in {tier}. It may hold a newer one"))
-                .with_hint(Hint::AcceptOlder)
-        }
+fn silent_tier(tier: &str, has_older: bool) -> Error {
+    let error = |next: &str| Error::Shared {
+        kind: ErrorKind::Unavailable,
+        message: format!("could not look for checkpoints in {tier}. {next}"),
+    };
+    if has_older {
+        return error("It may hold a newer one").with_hint(Hint::AcceptOlder);
     }
+    error(&format!(
+        "Start the job again when it is back. accept_older does not start at step 0 without that tier: \
+         to do that, set it and also use {}",
+        Remedy::Fresh
+    ))
+}
+
+fn beside(run: &RunBeside) -> Error {
+    let mistake = match run {
+        RunBeside::WithoutSpace(path) => format!(
+            "{path}, because its own path has white space at the end. To resume that run, remove the \
+             white space"
+        ),
+        RunBeside::Disk(disk) => format!(
+            "{disk}, because disk= names the directory that contains a run's folder. To add a bucket to \
+             that run, pass the parent of {disk} as disk=, and end the URL with the run's name"
+        ),
+    };
+    Error::invalid(format!(
+        "this job would start at step 0 instead of resuming the run {mistake}. To start a new run, use {}",
+        Remedy::Fresh
+    ))
 }
 
 fn keep((key, place): &Placed) -> String {

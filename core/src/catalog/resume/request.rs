@@ -28,10 +28,8 @@ pub enum Fallback {
     /// It resumes from the newest step that it can restore, unless that is far behind a durable one.
     #[default]
     Automatic,
-    /// It also resumes from such a step. `TIERKEEP_ACCEPT_OLDER=1`.
+    /// It also resumes from such a step. `accept_older=True`.
     AnyStep,
-    /// It also takes the run for a new one if the bucket does not answer. `accept_older=True`.
-    AnyTier,
 }
 
 impl Fallback {
@@ -42,7 +40,7 @@ impl Fallback {
         let variable =
             || word(NAME).map(|text| boolean(&text).ok_or_else(|| wrong(text))).transpose();
         if accept_older == Some(true) {
-            return Ok(Self::AnyTier);
+            return Ok(Self::AnyStep);
         }
         Ok(match variable()?.or(accept_older) {
             Some(true) => Self::AnyStep,

@@ -13,11 +13,13 @@
 
 use super::{
     doubt::{Doubt, Risk, Situation},
+    evidence::has_shards,
     facts::{Checked, Facts},
     histories::Conflict,
     identity,
     refusal::Refusal,
     request::{Fallback, Named, Request, Target, Waited},
+    storage::EmptyBucket,
 };
 use crate::{
     catalog::{attempt::Parent, nodes::names, resume_point::BrokenStep},
@@ -107,7 +109,7 @@ fn refuse(why: Refusal) -> Result<(), Stop> {
 /// A fallback is far if it repeats more than one in so many of the run's steps.
 const FAR: u64 = 10;
 
-pub(super) const RULE_COUNT: usize = 10;
+pub(super) const RULE_COUNT: usize = 11;
 
 pub(super) fn decide(facts: &Facts, request: Request, waited: Waited) -> Stop {
     decide_without(None, facts, request, waited)
@@ -122,6 +124,7 @@ pub(super) fn decide_without(
 ) -> Stop {
     let rules: [_; RULE_COUNT] = [
         Decision::deleted_run,
+        Decision::missing_storage,
         Decision::one_history,
         Decision::deleted_step,
         Decision::newest_restorable,
@@ -162,12 +165,25 @@ impl<'a> Decision<'a> {
         let Facts { deleted_on, nodes, evidence, attempts, silent, .. } = self.facts;
         let Some(last) = attempts.newest() else { return Ok(()) };
         let is_unnamed = matches!(self.plan.target, Target::Newest | Target::New);
-        if self.facts.is_removed && is_unnamed && silent.is_empty() {
+        if !is_unnamed || !silent.is_empty() {
+            return Ok(());
+        }
+        let is_only_in_ram = |it: &EmptyBucket| it.is_same_store && !evidence.has_seal_on_disk;
+        if self.facts.is_removed || self.facts.empty_bucket.as_ref().is_some_and(is_only_in_ram) {
             (self.plan.target, self.plan.is_deleted) = (Target::Fresh, true);
             return Ok(());
         }
-        if deleted_on.is_empty() || !is_unnamed || !silent.is_empty() {
+        // A purge of old files takes the records first. Only agents seal steps after their job has ended.
+        if deleted_on.is_empty() || (evidence.has_seal_on_disk && !nodes.has_agents()) {
             return Ok(());
+        }
+        if self.facts.cannot_ask_nodes && evidence.found.iter().any(has_shards) {
+            let away =
+                "the other nodes of the last start, to which this job has no connected agent";
+            return refuse(Refusal::PartlyDeleted {
+                nodes: "this node".into(),
+                away: Some(away.into()),
+            });
         }
         let roster = nodes.roster.as_ref().filter(|roster| roster.is_of(last.attempt.number));
         let have_all_seen =
@@ -189,6 +205,34 @@ impl<'a> Decision<'a> {
         }
         away.iter().try_for_each(|who| self.wait_for_nodes(Waited::Long, who))?;
         refuse(Refusal::PartlyDeleted { nodes: names(deleted_on), away })
+    }
+
+    /// If the run's storage is empty and may only be unmounted, or if disks have what the bucket has lost, the
+    /// user chooses between the old run and a new one.
+    fn missing_storage(&mut self) -> Result<(), Stop> {
+        let Facts { job, empty_bucket, on_other_storage, nodes, evidence, silent, .. } = self.facts;
+        let is_unnamed = matches!(self.plan.target, Target::Newest | Target::New);
+        if job.is_none()
+            || !is_unnamed
+            || !silent.is_empty()
+            || !evidence.found.iter().any(has_shards)
+        {
+            return Ok(());
+        }
+        if let Some(EmptyBucket { url, is_same_store }) = empty_bucket {
+            return refuse(Refusal::EmptyBucket {
+                url: url.clone(),
+                is_same_store: *is_same_store,
+            });
+        }
+        if on_other_storage.is_empty() || evidence.has_records_on_disk || evidence.has_seal_on_disk
+        {
+            return Ok(());
+        }
+        if nodes.is_incomplete() {
+            self.wait_for_nodes(Waited::Long, &nodes.who())?;
+        }
+        refuse(Refusal::OtherStorage { nodes: names(on_other_storage) })
     }
 
     /// If records contradict each other, the run goes on with one history.
@@ -284,14 +328,13 @@ impl<'a> Decision<'a> {
             Some(_) => Some(Fallback::AnyStep),
             None if self.facts.has_bucket => Some(Fallback::Automatic),
             None if self.plan.target.goes_back() => Some(Fallback::AnyStep),
-            None if self.facts.had_checkpoint() => None,
-            None => Some(Fallback::AnyTier),
+            None => None,
         };
         if needs.is_none_or(|needs| fallback < needs) {
             if !self.is_strict() {
                 self.wait(Waited::Long, tier)?;
             }
-            return refuse(Refusal::SilentTier { tier: tier.clone(), needs });
+            return refuse(Refusal::SilentTier { tier: tier.clone(), has_older: needs.is_some() });
         }
         if fallback == Fallback::Automatic && !self.facts.has_bucket {
             self.wait(if self.facts.meets_in_bucket { Waited::Long } else { Waited::Short }, tier)?;
@@ -375,6 +418,10 @@ impl<'a> Decision<'a> {
     /// A job does not resume the run of another one.
     fn same_job(&mut self) -> Result<(), Stop> {
         let Facts { job: Some(job), attempts, nodes, path, .. } = self.facts else { return Ok(()) };
+        if self.plan.is_deleted {
+            self.plan.job = job.clone();
+            return Ok(());
+        }
         let found = &self.plan.found;
         let is_fresh = self.plan.target == Target::Fresh;
         let mut former = nodes.roster.iter().flat_map(|roster| roster.nodes());
@@ -427,18 +474,22 @@ impl<'a> Decision<'a> {
         Ok(())
     }
 
-    /// A run that had a checkpoint never begins at step 0 silently, and not at all because of damage.
+    /// A run that had a checkpoint never begins at step 0 silently, and not at all because of damage. A new
+    /// run does not begin beside the one that was meant.
     fn step_zero(&mut self) -> Result<(), Stop> {
         let plan = &mut self.plan;
         let path = &self.facts.path;
         if let Some(why) = &plan.found.damage {
             return refuse(Refusal::AllDamaged(why.clone()));
         }
-        if plan.found.parent.is_some() {
-            let text =
-                || format!("{path} was deleted: this job does not resume from what is left of it");
-            plan.warnings.extend(plan.is_deleted.then(|| ("deleted", None, text())));
-        } else if plan.takes_newest && plan.skipped.is_empty() && self.facts.had_checkpoint() {
+        if let Some(run) = self.facts.beside.as_ref().filter(|_| !plan.target.goes_back()) {
+            return refuse(Refusal::Beside(run.clone()));
+        }
+        if plan.found.parent.is_none()
+            && plan.takes_newest
+            && plan.skipped.is_empty()
+            && self.facts.had_checkpoint()
+        {
             let text = format!(
                 "the last start of {path} had a checkpoint, but no tier has it now, so training starts at \
                  step 0. It was deleted, or it was only in the RAM of nodes that have lost power or are away"

@@ -9,7 +9,7 @@ use crate::{
         commit::TierListing,
         nodes::{Roster, names},
     },
-    config::job::JobNames,
+    config::{Config, job::JobNames},
     error::Result,
     format::paths::CheckpointKey,
     tier::{Tier, TierKind},
@@ -50,6 +50,7 @@ pub(crate) trait OtherNodes {
 /// What only the leader of a job knows, or can do.
 pub(crate) trait Starter {
     fn job(&self) -> &JobNames;
+    fn config(&self) -> &Config;
     /// Whether nodes keep steps on disks that other nodes cannot mount.
     fn has_node_disks(&self, attempts: &Attempts) -> bool;
     /// Whether the nodes share the run's folder, and nobody has asked for the replicas that they may have.
@@ -60,8 +61,8 @@ pub(crate) trait Starter {
     fn meets_in_bucket(&self) -> bool;
     /// Whether this node's agent is down, and not turned off.
     fn misses_agent(&self) -> bool;
-    /// If this node has seen the deletion of the run: its last attempt here.
-    fn deleted_after(&self) -> Option<String>;
+    /// If this node's folder has lost the run: its last attempt here, and how it was lost.
+    fn deleted_after(&self) -> Option<&str>;
     /// Whether the ranks of an attempt have recorded that they share this folder from several nodes.
     fn has_several_nodes(&self, attempt: &AttemptRecord) -> Result<bool>;
     /// Whether they have recorded the commit of a step.

@@ -199,10 +199,8 @@ fn every_small_history_follows_the_resume_rules() {
         assert!(plans[2].is_some() || best.is_none(), "the variable does not help: {world:?}");
         if let Verdict::Refuse(why) = world.verdict(&mut facts, Fallback::Never, Waited::Long) {
             let text = why.into_error("run", Default::default()).chain();
-            let starts_over = plans[2].is_some() && best.is_none();
-            let denies = |what| text.contains(&format!("accept_older=True does not {what}"));
-            assert!(!(plans[2].is_some() && denies("help")), "{text}: {world:?}");
-            assert!(!(starts_over && denies("start a run over")), "{text}: {world:?}");
+            let denies = text.contains("accept_older does not start at step 0");
+            assert!(!(plans[2].is_some() && denies), "{text}: {world:?}");
         }
 
         let is_current = |it: &Saved| it.0 == 2 || world.resumed.is_none_or(|step| it.1 <= step);

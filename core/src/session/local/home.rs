@@ -23,9 +23,10 @@ use crate::{
     util::{
         clock::SharedClock,
         files::{remove, staging_path},
-        free_name::{is_by_program, mount_of},
+        free_name::is_by_program,
         lock::{Ownership, is_held, lease::Lease, live_lock, rank_lock},
         mount::is_local,
+        mount_table::mount_of,
     },
 };
 

@@ -101,9 +101,7 @@ impl LocalSession {
         let node =
             saver.map(|peers| peers.cluster.add_saver(&peers.location, record.attempt.dir()));
         let decisions = self.decisions(&record)?;
-        if storage.peers.is_some() {
-            deleted::note_records(&storage.config, &record.attempt)?;
-        }
+        deleted::note_records(&storage.config, &record.attempt)?;
         let config = storage.config.in_force(record.retention.as_ref());
         let bucket = storage.bucket.clone().zip(config.bucket.clone());
         let ledger = SharedLedger::new(ledger::Start {

@@ -26,7 +26,10 @@ use crate::{
         resume_point::{ResumeRequest, answering, describe_silent},
     },
     cluster::{ANSWER_WITHIN, answers::NodeAnswers, inventory::Inventory, notice::Notice},
-    config::job::{JobNames, is_marked_as_shared},
+    config::{
+        Config,
+        job::{JobNames, is_marked_as_shared},
+    },
     error::{Error, ErrorKind, Result},
     restore::probe::filesystem,
     session::context::RankStorage,
@@ -114,6 +117,7 @@ pub(super) struct Round<'a> {
     /// Those of RAM, disk and bucket that answer.
     tiers: Vec<&'a dyn Tier>,
     silent: Vec<String>,
+    deleted_after: Option<String>,
 }
 
 impl<'a> Round<'a> {
@@ -140,7 +144,8 @@ impl<'a> Round<'a> {
             let error = read_error(&storage.config.home());
             silent.extend(error.map(|e| describe_silent(TierKind::Disk, Some(&nodes.me), &e)));
         }
-        Ok(Self { storage, fallback, decision, answers, tiers, silent })
+        let deleted_after = deleted_after(&storage.config.ram_dir(), &storage.config.home());
+        Ok(Self { storage, fallback, decision, answers, tiers, silent, deleted_after })
     }
 
     pub(super) fn sources(&self) -> Sources<'_> {
@@ -201,6 +206,10 @@ impl Starter for Round<'_> {
         &self.storage.job
     }
 
+    fn config(&self) -> &Config {
+        &self.storage.config
+    }
+
     fn has_node_disks(&self, attempts: &Attempts) -> bool {
         let config = &self.storage.config;
         let disk = &*self.storage.disk;
@@ -236,8 +245,8 @@ impl Starter for Round<'_> {
             && !filesystem(&self.storage.config.home()).is_ok_and(|found| found.is_network)
     }
 
-    fn deleted_after(&self) -> Option<String> {
-        deleted_after(&self.storage.config.ram_dir(), &self.storage.config.home())
+    fn deleted_after(&self) -> Option<&str> {
+        self.deleted_after.as_deref()
     }
 
     fn has_several_nodes(&self, attempt: &AttemptRecord) -> Result<bool> {

@@ -2,26 +2,27 @@
 //! path does not resume from them.
 //!
 //! A missing directory proves nothing, because the node may be new or its disk may have failed. So each node
-//! of an attempt notes in RAM on which file system it stores the attempt's record. A node has seen the
-//! deletion if that file system is still mounted, has had a record, and has none any more.
+//! of an attempt notes in RAM on which storage it keeps the attempt's record. A node has seen the deletion if
+//! that storage is still mounted, has had a record, and has none any more. Other storage without a record may
+//! be a new volume or an empty mount point.
 //! `catalog::resume` decides what follows.
 
-use std::{
-    fs, io,
-    os::unix::fs::{MetadataExt, symlink},
-    path::Path,
-};
+use std::{fs, io, os::unix::fs::symlink, path::Path};
 
 use crate::{
-    catalog::{attempt::has_records, resume::BY_RM},
+    catalog::{
+        attempt::has_records,
+        resume::{BY_RM, OTHER_STORAGE},
+    },
     config::Config,
     error::{Context, Result},
     ids::AttemptRef,
     restore::removal::removed_after,
     tier::{disk::DiskTier, fallback::has_refused_records},
+    util::mount_table::storage_of,
 };
 
-/// A symbolic link in the run's RAM directory, whose text is `<attempt> <file system>`.
+/// A symbolic link in the run's RAM directory, whose text is `<attempt> <storage>`.
 const NOTE: &str = "_disk";
 
 /// Ends the note if the disk had refused all records. It has had one as soon as none waits in RAM any more.
@@ -39,7 +40,7 @@ pub(crate) fn note_records(config: &Config, attempt: &AttemptRef) -> Result<()> 
     }
     let is_on_disk = has_records(&DiskTier::reader(&home)).unwrap_or(false);
     let ending = if is_on_disk { "" } else { REFUSED };
-    let note = file_system(&home).map(|id| format!("{} {id}{ending}", attempt.dir()));
+    let note = storage_of(&home).map(|id| format!("{} {id}{ending}", attempt.dir()));
     if note.is_some() && fs::read_link(&link).ok() == note.as_ref().map(Into::into) {
         return Ok(());
     }
@@ -54,8 +55,8 @@ pub(crate) fn note_records(config: &Config, attempt: &AttemptRef) -> Result<()> 
     }
 }
 
-/// If this node has seen the deletion of the run: the last attempt that ran here. It ends with [`BY_RM`] if
-/// `tierkeep rm` has deleted it.
+/// If this node's folder has lost the run: the last attempt that ran here. It ends with [`BY_RM`] if `tierkeep
+/// rm` has deleted the run, and with [`OTHER_STORAGE`] if nothing shows that it was deleted.
 pub(crate) fn deleted_after(ram_dir: &Path, home: &Path) -> Option<String> {
     if let Some(attempt) = removed_after(home) {
         return Some(attempt + BY_RM);
@@ -66,12 +67,9 @@ pub(crate) fn deleted_after(ram_dir: &Path, home: &Path) -> Option<String> {
         Some(_) if has_refused_records(ram_dir) => return None,
         id => id.unwrap_or(noted),
     };
-    let is_deleted = file_system(home)? == noted && !has_records(&DiskTier::reader(home)).ok()?;
-    is_deleted.then(|| attempt.into())
-}
-
-/// Identifies the file system on which `dir` is, or would be. A new one on the same device has another id.
-fn file_system(dir: &Path) -> Option<String> {
-    let (dir, meta) = dir.ancestors().find_map(|dir| Some((dir, fs::metadata(dir).ok()?)))?;
-    Some(format!("{}:{}", meta.dev(), rustix::fs::statvfs(dir).ok()?.f_fsid))
+    if has_records(&DiskTier::reader(home)).ok()? {
+        return None;
+    }
+    let ending = if storage_of(home)? == noted { "" } else { OTHER_STORAGE };
+    Some(format!("{attempt}{ending}"))
 }

@@ -34,7 +34,7 @@ use crate::{
         advice::{self, Remedy},
     },
     format::{
-        paths::{ATTEMPTS, CheckpointKey, ranks},
+        paths::{CheckpointKey, ranks},
         record,
     },
     ids::{AttemptRef, Id, Rank},
@@ -43,6 +43,7 @@ use crate::{
         Tier, TierKind,
         disk::DiskTier,
         fallback::{FallbackTier, is_broken},
+        object::identity::store_of,
         retry::RetryTier,
     },
     util::sys::host,
@@ -77,7 +78,6 @@ pub(super) fn record_decision(
         Ok(choice) => choice,
         Err(why) => return Ok(Err(why)),
     };
-    choice.plan.warnings.extend(only_in_memory(storage, &choice.plan));
     choice.facts.attempts.keep_copied(&choice.round.deciding())?;
     if choice.facts.conflict.is_none() {
         keep_records(&choice.round, &choice.facts.attempts)?;
@@ -160,7 +160,9 @@ fn create_record(
             bucket.and_then(|bucket| in_bucket(bucket, &parent.key(), &plan.found.savers).ok());
         seen.unwrap_or(InBucket::Incomplete)
     });
-    let retention = attempts.retention_with(&config.retention(), config.keeps_steps_on_disk());
+    // A new run inherits no settings from a deleted one.
+    let earlier = if plan.is_deleted { &Attempts::default() } else { attempts };
+    let retention = earlier.retention_with(&config.retention(), config.keeps_steps_on_disk());
     let in_force = config.in_force(Some(&retention));
     let mut draft = AttemptRecord {
         format: record::FORMAT,
@@ -199,6 +201,7 @@ fn create_record(
         job: plan.job.clone(),
         url: config.bucket.as_ref().map(|bucket| bucket.url.clone()),
         destination: config.bucket.as_ref().and(config.destination.to_str()).map(Into::into),
+        store: config.bucket.as_ref().and_then(|bucket| store_of(&bucket.url, &bucket.options)),
         removal: None,
         disk_keeps: Some(in_force.disk_rules().into()),
         bucket_keeps: in_force.bucket_rules().map(Into::into),
@@ -222,7 +225,10 @@ fn report(round: &Round<'_>, facts: &Facts, plan: &Plan) {
     for (kind, step, text) in &plan.warnings {
         storage.event_log.warn(kind, *step, text.clone());
     }
-    if let Err(e) = report_parent(storage, plan, &round.deciding(), &facts.attempts) {
+    if plan.is_deleted {
+        let path = storage.config.destination.display();
+        storage.event_log.info("deleted", None, format!("{path} was deleted, so a new run begins"));
+    } else if let Err(e) = report_parent(storage, plan, &round.deciding(), &facts.attempts) {
         // The check only gives advice, so its failure must not stop the resume.
         tracing::warn!("could not check whether older steps have NaN or infinity: {}", e.chain());
     }
@@ -362,28 +368,6 @@ fn keep_records(round: &Round<'_>, attempts: &Attempts) -> Result<()> {
     }
     let joined = attempts.joined().iter();
     joined.copied().try_for_each(|number| attempt::join_number(own[0], number))
-}
-
-/// The warning if only this machine's memory has the run, because a person has deleted its directory. With
-/// other nodes an empty directory is normal: every replacement node has one.
-fn only_in_memory(
-    storage: &RankStorage,
-    plan: &Plan,
-) -> Option<(&'static str, Option<u64>, String)> {
-    let parent = plan.parent()?;
-    let is_empty = |tier: &Arc<dyn Tier>| {
-        tier.list(ATTEMPTS).is_ok_and(|names| names.is_empty())
-            && TierListing::of(&**tier, &parent.key()).is_ok_and(|found| found.manifests.is_empty())
-    };
-    let path = storage.config.destination.display();
-    let step = parent.step;
-    let text = format!(
-        "{path} did not exist or was empty, but this machine's memory still has the run: it resumes from \
-         step {step}. To start over at step 0, stop the job and run `tierkeep rm {path}`, or use {}",
-        Remedy::go_back(0)
-    );
-    (storage.peers.is_none() && is_empty(&storage.disk) && storage.bucket.iter().all(is_empty))
-        .then_some(("only_in_memory", Some(step), text))
 }
 
 /// Warns about a start that the user may not want: a fresh start of a run that has checkpoints, or a

@@ -8,20 +8,14 @@
 //!
 //! Whatever a user names as a run goes through [`parse`], also from Python.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-    path::PathBuf,
-    str::FromStr,
-    sync::Mutex,
-};
+use std::{collections::BTreeMap, fmt, path::PathBuf, str::FromStr};
 
 use object_store::path::Path;
 
 use crate::{
     error::{Error, Result},
     format::paths::ATTEMPTS,
-    util::{self, notify::locked},
+    util,
 };
 
 /// Options with the names that `object_store` uses, such as `aws_endpoint`.
@@ -96,7 +90,6 @@ pub fn parse(given: impl AsRef<std::path::Path>) -> Result<PathBuf> {
                  path. Give credentials in the store's variables or options",
             ));
         }
-        warn_of_trailing_space(url);
         return Ok(normalized(url).into());
     }
     if let Some(mistake) = mistake_in(given) {
@@ -113,18 +106,6 @@ pub fn parse(given: impl AsRef<std::path::Path>) -> Result<PathBuf> {
         );
     }
     util::parse::path(given)
-}
-
-/// The space stays a part of the name, because an existing run may have it. Logs each URL once.
-fn warn_of_trailing_space(url: &str) {
-    static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let trimmed = url.trim_end();
-    if trimmed != url && locked(&WARNED).insert(normalized(url)) {
-        tracing::warn!(
-            "{url:?} ends with white space, so it is another run than {trimmed}. If you mean that run, \
-             remove the white space"
-        );
-    }
 }
 
 /// Such a URL is not repeated in a message.

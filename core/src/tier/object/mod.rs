@@ -27,6 +27,7 @@ mod errors;
 mod federation;
 mod generic;
 mod http;
+pub(crate) mod identity;
 #[doc(hidden)]
 pub mod limits;
 mod memory;

@@ -12,6 +12,7 @@ use crate::{
             deleted_step::DeletedStep,
             histories::Histories,
             rules::{RULE_COUNT, Stop, decide_without},
+            storage::EmptyBucket,
         },
     },
     config::job::JobNames,
@@ -28,6 +29,12 @@ enum Event {
     FoldersDeleted,
     /// A node outside the job still has its folder.
     SomeFoldersDeleted,
+    /// Every node's folder is an empty mount point.
+    FoldersUnmounted,
+    /// The same on one node.
+    NewDisk,
+    BucketDeleted,
+    BucketUnmounted,
     NewestStepDeleted,
     AllStepsDamaged,
     /// Step 30 has reached only one disk.
@@ -46,12 +53,16 @@ enum Rival {
     OtherRun,
 }
 
-const EVENTS: [Event; 14] = [
+const EVENTS: [Event; 18] = [
     Event::Nothing,
     Event::NoAgents,
     Event::Removed,
     Event::FoldersDeleted,
     Event::SomeFoldersDeleted,
+    Event::FoldersUnmounted,
+    Event::NewDisk,
+    Event::BucketDeleted,
+    Event::BucketUnmounted,
     Event::NewestStepDeleted,
     Event::AllStepsDamaged,
     Event::HalfWritten,
@@ -128,6 +139,8 @@ impl Case {
             Event::Nothing => true,
             _ if !self.all_answer() => false,
             Event::FoldersDeleted => !has_sealed,
+            Event::FoldersUnmounted => !has_sealed && !self.restorable.is_empty(),
+            Event::BucketDeleted | Event::BucketUnmounted => !self.restorable.is_empty(),
             Event::AllStepsDamaged => has_sealed,
             Event::NewestStepDeleted => self.current.len() > 1 && target == Target::Newest,
             Event::Rival(rival) => {
@@ -157,6 +170,16 @@ impl Case {
             Event::FoldersDeleted | Event::SomeFoldersDeleted => {
                 facts.deleted_on = facts.nodes.answering.clone();
                 facts.evidence.has_records_on_disk = self.event == Event::SomeFoldersDeleted;
+            }
+            Event::FoldersUnmounted => {
+                facts.on_other_storage = facts.nodes.answering.clone();
+                facts.evidence.has_records_on_disk = false;
+            }
+            Event::NewDisk => facts.on_other_storage = ["1".into()].into(),
+            Event::BucketDeleted | Event::BucketUnmounted => {
+                let is_same_store = self.event == Event::BucketDeleted;
+                facts.empty_bucket = Some(EmptyBucket { url: "url".into(), is_same_store });
+                facts.evidence.has_seal_on_disk = self.world.saved(Reached::Disk).next().is_some();
             }
             Event::NewestStepDeleted => {
                 let [older, newest] = self.current.last_chunk().unwrap().map(|it| parent(it).key());
@@ -278,7 +301,19 @@ impl Case {
             (Event::Removed | Event::FoldersDeleted, Target::Newest | Target::New) => {
                 Outcome::StartsAtZero
             }
-            (Event::SomeFoldersDeleted | Event::AllStepsDamaged, Target::Newest) => Outcome::Fails,
+            (Event::BucketDeleted, Target::Newest | Target::New)
+                if self.world.saved(Reached::Disk).next().is_none() =>
+            {
+                Outcome::StartsAtZero
+            }
+            (
+                Event::SomeFoldersDeleted
+                | Event::FoldersUnmounted
+                | Event::BucketDeleted
+                | Event::BucketUnmounted
+                | Event::AllStepsDamaged,
+                Target::Newest,
+            ) => Outcome::Fails,
             (Event::NewestStepDeleted, _) => {
                 Outcome::Resumes(parent(self.current[self.current.len() - 2]))
             }
@@ -312,7 +347,10 @@ impl Case {
         texts.extend(plan.warnings.iter().map(|warning| warning.2.clone()));
         let text = texts.concat();
         match self.event {
-            Event::Removed | Event::FoldersDeleted | Event::NewestStepDeleted => {
+            Event::Removed | Event::FoldersDeleted | Event::BucketDeleted => {
+                require(plan.is_deleted && text.is_empty(), "a warning about a deleted run")
+            }
+            Event::NewestStepDeleted => {
                 require(self.current.is_empty() || text.contains("deleted"), "a silent deletion")
             }
             Event::Rival(_) => require(text.contains("another history"), "a silent choice"),
