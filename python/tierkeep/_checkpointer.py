@@ -598,9 +598,6 @@ class Checkpointer:
                 that cannot be reached. By default, `restore` does so with a warning, unless much of
                 the run's progress could be lost (see the manual's page "Disaster recovery"). With
                 True, it always accepts the older step. With False, it raises an error instead.
-                False also turns off the job's lease, the small object in the bucket that shows that
-                the job is alive. A second job with the same URL can then take over the run while
-                this one is still training.
             strict: What to do if a name is only in the state or only in the checkpoint, for example
                 after you have added or removed a layer. With True, `restore` raises an error. With
                 `"state"`, only a name that the checkpoint lacks is an error. With False, `restore`

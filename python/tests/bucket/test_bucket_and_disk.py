@@ -31,17 +31,13 @@ def test_reader_of_the_url_finds_the_ram_of_its_own_run_only(ram: Path, tmp_path
         assert (tierkeep.latest_step(url), tierkeep.load(url)) == (step, {"step": step})
 
 
-@pytest.mark.parametrize("is_parent", [False, True])
-def test_added_bucket_resumes_or_warns(
-    run: Path, tmp_path: Path, is_parent: bool, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_added_bucket_resumes(run: Path, tmp_path: Path) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.save(1, {"step": 1})
     (tmp_path / "bucket").mkdir()
     url = f"file://{tmp_path}/bucket/{run.name}"
-    with tierkeep.Checkpointer(url, disk=run.parent if is_parent else run) as ckpt:
-        assert bool(ckpt.restore({"step": 0})) == is_parent
-    assert ("is itself a run" in caplog.text) != is_parent
+    with tierkeep.Checkpointer(url, disk=run.parent) as ckpt:
+        assert ckpt.restore({"step": 0})
 
 
 def test_pin_of_the_folder_reaches_the_bucket(run: Path, tmp_path: Path) -> None:

@@ -268,13 +268,13 @@ def test_rm_asks_on_a_terminal(folder: Folder) -> None:
     assert not list(folder.path.iterdir())
 
 
-def test_rm_without_a_terminal_keeps_the_bucket_as_released(folder: Folder, ram: Path) -> None:
+def test_rm_without_a_terminal_changes_nothing(folder: Folder, ram: Path) -> None:
     ended(python(KILLED, f"{folder.root}/gpt", "{}"))
     before = folder.names()
     assert "--yes" in rm(folder, f"--disk={ram}/disk", code=2)
-    assert "--yes" in rm(folder) and not list(ram.glob("gpt-*"))
-    assert "--yes" in rm(folder, code=3)
-    assert folder.names() == before
+    assert "--yes" in rm(folder, code=2)
+    assert "would remove" in rm(folder, "--dry-run")
+    assert folder.names() == before and resumes(folder) == 3
 
 
 def test_rm_deletes_the_results_of_tierkeep_run(bucket: Bucket, tmp_path: Path) -> None:

@@ -414,7 +414,7 @@ def test_lightnings_exit_code_after_sigterm_is_no_success(run, out, name, code):
 def test_a_run_in_a_bucket_starts_over_although_a_node_has_its_steps(out, tmp_path, has_disk):
     (tmp_path / "bucket").mkdir()
     run, flags = f"file://{tmp_path}/bucket/gpt", [*DONE, *[f"--disk={tmp_path}/disk"] * has_disk]
-    assert "tierkeep rm --yes" in tierkeep("rm", run, code=3)
+    assert "--yes" in tierkeep("rm", run, code=2)
     tierkeep("reset", run, code=3)
     write(out, {"old.pt": "old"})
     (job,) = start(run, [out], *flags)

@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from agents import COMMAND
+from polling import until
 
 import tierkeep
 
@@ -63,16 +64,16 @@ def state_at(step):
     return {"a": np.full(4, step)}
 
 
-@pytest.mark.parametrize("variable", ["", "1"])
+@pytest.mark.parametrize(("variable", "argument"), [("", None), ("1", None), ("", True)])
 def test_start_skips_missing_storage_but_never_restarts_at_step_0(
-    bucket, open_on, variable, monkeypatch, caplog
+    bucket, open_on, variable, argument, monkeypatch, caplog
 ):
     monkeypatch.setenv("TIERKEEP_ACCEPT_OLDER", variable)
     with open_on("old") as old, open_on("new") as new:
         with outage(bucket):
             assert old.restore(state_at(0)).step == 1
             with pytest.raises(tierkeep.UnavailableError, match="does not start at step 0"):
-                new.restore(state_at(0))
+                new.restore(state_at(0), accept_older=argument)
         assert new.restore(state_at(0)).step == 1
     assert "the restore skipped the object tier" in caplog.text
 
@@ -121,6 +122,18 @@ def test_start_on_other_nodes_skips_a_step_that_the_last_one_found_damaged(open_
     for disk, step in [("third", 1), ("old", 2)]:
         with open_on(disk) as ckpt:
             assert ckpt.restore(state_at(0)).step == step
+
+
+def test_new_run_starts_in_an_outage_only_if_it_is_fresh(bucket, ram):
+    with tierkeep.Checkpointer(f"file://{bucket}/new", fresh=True) as ckpt, outage(bucket):
+        assert ckpt.restore(state_at(0), accept_older=True) is None
+
+
+@pytest.mark.parametrize("accept_older", [None, False, True])
+def test_every_job_keeps_its_lease(bucket, open_on, accept_older):
+    with open_on("old") as ckpt:
+        ckpt.restore(state_at(0), accept_older=accept_older)
+        until(lambda: list(bucket.glob("gpt/attempts/00000002-*.live")))
 
 
 def test_explicit_no_refuses_the_fallback(bucket, open_on, monkeypatch):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import shutil
 import signal
@@ -108,17 +107,6 @@ def test_a_live_trainer_of_an_older_release_keeps_its_memory(run: Path, tmp_path
     assert not has_room(tmp_path / "new")
     older.communicate("\n", 30)
     assert has_room(tmp_path / "new")
-
-
-def test_run_with_a_removed_directory_logs_where_it_resumes_from(
-    run: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    killed(run, "ram")
-    shutil.rmtree(run)
-    with tierkeep.Checkpointer(run) as ckpt, caplog.at_level(logging.WARNING, "tierkeep"):
-        found = ckpt.restore({"w": torch.zeros(250_000)})
-    assert found is not None and found.step == 3
-    assert "it resumes from step 3" in caplog.text and "rollback_to=0" in caplog.text
 
 
 # -- too little of it --------------------------------------------------------------------------

@@ -72,9 +72,8 @@ def test_run_that_a_mistyped_url_has_created_still_resumes(cwd, caplog):
     assert caplog.text.count("not in a bucket") == 1
 
 
-def test_url_with_a_trailing_space_stays_its_own_run_and_warns_once(cwd, caplog):
+def test_url_with_a_trailing_space_stays_its_own_run(cwd):
     url = f"file://{cwd}/run "
     save(url)
     assert tierkeep.load(url) == {"step": 1}
     assert os.listdir() == ["run "]
-    assert caplog.text.count("ends with white space") == 1

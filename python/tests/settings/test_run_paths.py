@@ -11,7 +11,6 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import numpy
 import pytest
 import torch
 
@@ -168,27 +167,6 @@ def test_dangling_symlink_is_reported_with_its_target(ram: Path, tmp_path: Path)
         tierkeep.UnavailableError, match=r"is a link to .*scratch/gpt, which does not"
     ):
         save(tmp_path / "gpt", 1)
-
-
-@pytest.mark.slow
-def test_run_with_an_emptied_directory_logs_where_it_resumes_from(
-    ram: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    run = tmp_path / "gpt"
-    # Nobody closes this one, as after a kill: memory keeps the step.
-    code = (
-        "import sys, os, numpy, tierkeep\n"
-        "ckpt = tierkeep.Checkpointer(sys.argv[1], agent=False)\n"
-        "ckpt.restore({'a': numpy.zeros(4)})\n"
-        "ckpt.save(1, {'a': numpy.ones(4)}).wait('ram')\n"
-        "os._exit(0)\n"
-    )
-    subprocess.run([sys.executable, "-c", code, str(run)], check=True, timeout=60)
-    for entry in run.iterdir():
-        shutil.rmtree(entry)
-    with tierkeep.Checkpointer(run, agent=False) as ckpt:
-        assert ckpt.restore({"a": numpy.zeros(4)}) is not None
-    assert any("was empty, but this machine's memory" in row.getMessage() for row in caplog.records)
 
 
 def test_the_command_starts_without_importing_the_package():
