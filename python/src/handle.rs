@@ -337,7 +337,9 @@ impl Handle {
     }
 
     /// Saves the state. A rank that does not save ignores `state`. `meta` is (metrics, tags). `guarded`
-    /// are the optimizers that wait for the copy. `None` copies everything before this returns.
+    /// are the optimizers that wait for the copy. `None` copies everything before this returns. `check` gets
+    /// the bytes of this rank's shard before anything is copied, and may raise.
+    #[pyo3(signature = (step, state, meta, skip_if_busy, guarded, check=None))]
     fn save(
         &self,
         step: u64,
@@ -345,6 +347,7 @@ impl Handle {
         meta: (BTreeMap<String, f64>, Vec<String>),
         skip_if_busy: bool,
         guarded: Option<&Bound<'_, PyList>>,
+        check: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Save> {
         let py = state.py();
         self.check_pid(py)?;
@@ -365,6 +368,10 @@ impl Handle {
             }
         }
         let Walked { tree, tensors, hold, keep, on_device, packed } = walked;
+        if let Some(check) = check {
+            let bytes = py.detach(|| self.core.slot_len(&tensors)).raise(py)?;
+            check.call1((bytes.unwrap_or(0),))?;
+        }
         let (metrics, tags) = meta;
         let raised: Arc<Mutex<Option<PyErr>>> = Arc::default();
         let interrupt = InterruptSlot { step, raised: raised.clone() };
@@ -533,6 +540,25 @@ impl Handle {
         wait::poll(py, timeout, |slice| {
             if failed { core.close_failed(slice) } else { core.close(slice, now) }
         })
+    }
+
+    /// Waits as `close` does, but leaves the handle open.
+    fn finish(&self, py: Python<'_>, timeout_s: f64) -> PyResult<bool> {
+        self.check_pid(py)?;
+        let timeout = wait::seconds(py, "timeout_s", timeout_s)?;
+        let core = self.core();
+        wait::poll(py, timeout, |slice| core.finish(slice))
+    }
+
+    /// Raises if `close` or `finish` has found that a kept step is lost.
+    fn check_stored(&self, py: Python<'_>) -> PyResult<()> {
+        self.core.check_stored().raise(py)
+    }
+
+    /// The only durable tier of a new run: its node, its size, and whether other disks can take its place.
+    fn capacity_for_new_run(&self, py: Python<'_>) -> Option<(Option<String>, u64, bool)> {
+        let disk = py.detach(|| self.core.capacity_for_new_run())?;
+        Some((disk.node, disk.bytes, disk.has_stand_in))
     }
 
     /// For tests: waits until the handle is idle (`checkpointer::idle`) and the core's warnings are logged.

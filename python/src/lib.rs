@@ -62,8 +62,8 @@ mod _tierkeep {
             remove_rehearsal, remove_run, size_in_bytes, size_in_words,
         },
         process::{
-            end_by_signal, force_kernel, ignore_signal_unless_from, replace_exit_code,
-            report_sigterm,
+            end_by_signal, fail_at_exit, force_kernel, ignore_signal_unless_from,
+            replace_exit_code, report_sigterm,
         },
         reader::Reader,
         resumed_slot::ResumedSlot,

@@ -2,7 +2,7 @@
 
 use std::{
     ffi::{c_int, c_void},
-    sync::atomic::{AtomicI32, AtomicU32, AtomicUsize, Ordering},
+    sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicUsize, Ordering},
 };
 
 use pyo3::prelude::*;
@@ -88,23 +88,47 @@ pub(crate) fn end_by_signal(number: c_int) {
     }
 }
 
+/// What [`replace_exit_code`] has asked for.
+static EXIT_CODE: AtomicI32 = AtomicI32::new(0);
+static HAS_FAILED: AtomicBool = AtomicBool::new(false);
+
 /// Makes this process exit with `code` in place of 0, after Python has shut down as usual. 0 undoes that.
 #[pyfunction]
 pub(crate) fn replace_exit_code(code: c_int) {
-    /// With the process that has asked, because a forked child inherits the handler.
-    static WANTED: (AtomicU32, AtomicI32) = (AtomicU32::new(0), AtomicI32::new(0));
+    watch_exit();
+    EXIT_CODE.store(code, Ordering::Relaxed);
+}
+
+/// Makes this process exit with 1 if it would exit with 0. Nothing undoes that.
+#[pyfunction]
+pub(crate) fn fail_at_exit() {
+    watch_exit();
+    HAS_FAILED.store(true, Ordering::Relaxed);
+}
+
+fn watch_exit() {
+    /// The process that has asked, because a forked child inherits the handler.
+    static PID: AtomicU32 = AtomicU32::new(0);
     extern "C" fn replace(status: c_int, _: *mut c_void) {
-        let pid = WANTED.0.load(Ordering::Relaxed);
-        let code = WANTED.1.load(Ordering::Relaxed);
-        if status == 0 && code != 0 && pid == std::process::id() {
-            // SAFETY: null stands for all streams.
-            unsafe { libc::fflush(std::ptr::null_mut()) };
-            // SAFETY: an exit handler may call it.
-            unsafe { libc::_exit(code) }
+        let code = EXIT_CODE.load(Ordering::Relaxed).max(HAS_FAILED.load(Ordering::Relaxed).into());
+        if status != 0 || code == 0 || PID.load(Ordering::Relaxed) != std::process::id() {
+            return;
         }
+        if cfg!(target_env = "gnu") {
+            // SAFETY: glibc lets a handler call it. It then runs the other handlers and flushes the streams.
+            unsafe { libc::exit(code) }
+        }
+        // SAFETY: null stands for all streams.
+        unsafe { libc::fflush(std::ptr::null_mut()) };
+        // SAFETY: an exit handler may call it.
+        unsafe { libc::_exit(code) }
     }
-    WANTED.1.store(code, Ordering::Relaxed);
-    if WANTED.0.swap(std::process::id(), Ordering::Relaxed) != 0 {
+    let before = PID.swap(std::process::id(), Ordering::Relaxed);
+    if before != std::process::id() {
+        EXIT_CODE.store(0, Ordering::Relaxed);
+        HAS_FAILED.store(false, Ordering::Relaxed);
+    }
+    if before != 0 {
         return;
     }
     #[cfg(target_env = "gnu")]

@@ -33,6 +33,7 @@ __all__ = [
     "encode_tree",
     "encrypt",
     "end_by_signal",
+    "fail_at_exit",
     "flush_log",
     "folder_of",
     "ignore_signal_unless_from",
@@ -394,6 +395,7 @@ class Handle:
         meta: tuple[dict[str, float], list[str]],
         skip_if_busy: bool,
         guarded: list[Any] | None,
+        check: Callable[[int], None] | None = None,
     ) -> Save: ...
     @staticmethod
     def watch_skips(save: Save, why_skipped: Callable[[], str | None]) -> None: ...
@@ -405,6 +407,15 @@ class Handle:
     def report_failure(self) -> None: ...
     def find_loss(self, suspects: list[int]) -> str | None:
         """The rank or node that the job is known to have lost."""
+
+    def finish(self, timeout_s: float) -> bool:
+        """Waits as `close` does, but leaves the handle open."""
+
+    def check_stored(self) -> None:
+        """Raises if `close` or `finish` has found that a kept step is lost."""
+
+    def capacity_for_new_run(self) -> tuple[str | None, int, bool] | None:
+        """The node, the size, and whether other disks can take the place of a new run's disk."""
 
     def misses_plans(self) -> bool: ...
     def may_miss_stop(self) -> bool: ...
@@ -583,6 +594,9 @@ def report_sigterm(pipe: int) -> None:
 
 def end_by_signal(number: int) -> None:
     """Ends this process as the signal would without any handler."""
+
+def fail_at_exit() -> None:
+    """Makes this process exit with 1 if it would exit with 0."""
 
 def replace_exit_code(code: int) -> None:
     """Makes this process exit with `code` in place of 0. 0 undoes that."""

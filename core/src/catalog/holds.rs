@@ -373,7 +373,7 @@ pub(crate) fn holds_if_stored(
 ///
 /// # Errors
 /// The tier did not answer.
-pub(super) fn read_metas<'a>(
+pub(crate) fn read_metas<'a>(
     tier: &dyn Tier,
     found: &'a [CheckpointListing],
     cache: &mut Metas,

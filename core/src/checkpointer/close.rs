@@ -36,7 +36,23 @@ impl Checkpointer {
         self.end(timeout, CloseMode::Failed)
     }
 
+    /// Waits as [`close`](Self::close) does, but leaves the handle open.
+    ///
+    /// # Errors
+    /// This process is a forked child.
+    pub fn finish(&self, timeout: Duration) -> Result<bool> {
+        self.wait_for_tiers(timeout, CloseMode::Done)
+    }
+
     fn end(&self, timeout: Duration, how: CloseMode) -> Result<bool> {
+        let has_ended = self.wait_for_tiers(timeout, how)?;
+        if has_ended {
+            self.inner.shut(how);
+        }
+        Ok(has_ended)
+    }
+
+    fn wait_for_tiers(&self, timeout: Duration, how: CloseMode) -> Result<bool> {
         let place = self.inner.context();
         place.check_pid()?;
         let deadline = Deadline::after(&*place.clock, timeout);
@@ -53,19 +69,23 @@ impl Checkpointer {
         if how != CloseMode::Now {
             self.inner.report_refusal(how);
         }
+        let finishing = running.as_deref().filter(|_| how == CloseMode::Done);
         loop {
             let seen = place.notifier.seen();
             let publishing = self.inner.publishing.load(Ordering::Acquire) > 0;
             if !publishing
                 && (how == CloseMode::Now
                     || running.as_ref().is_none_or(|running| !running.is_busy()))
+                && !finishing.is_some_and(|running| self.inner.is_retrying_disk(running))
             {
                 break;
             }
             let Some(left) = deadline.left(&*place.clock) else { return Ok(false) };
             place.notifier.wait(seen, left.min(Duration::from_millis(50)));
         }
-        self.inner.shut(how);
+        if let Some(running) = finishing {
+            self.inner.look_for_lost_steps(running.record());
+        }
         Ok(true)
     }
 }

@@ -28,6 +28,7 @@ mod save;
 pub mod snapshot;
 mod stop;
 mod stopwatch;
+mod stored;
 
 use std::{
     any::Any,
@@ -107,6 +108,7 @@ pub type Interrupted = Box<dyn Fn() -> bool + Send + Sync>;
 struct Inner {
     owner: Arc<dyn Session>,
     saves: Mutex<BTreeMap<u64, Save>>,
+    kept: Mutex<stored::KeptSaves>,
     layout: Mutex<Option<Arc<Layout>>>,
     /// A pattern that matches no tensor was reported. That happens only once.
     warned_unused: AtomicBool,
@@ -304,6 +306,7 @@ impl Checkpointer {
         let inner = Arc::new(Inner {
             owner,
             saves: Mutex::new(BTreeMap::new()),
+            kept: Mutex::default(),
             layout: Mutex::new(None),
             warned_older: AtomicBool::new(false),
             warned_unused: AtomicBool::new(false),
@@ -382,7 +385,11 @@ impl Checkpointer {
             .map_or(Ok(()), |len| self.inner.owner.check_slots(len, may_overflow))
     }
 
-    fn slot_len(&self, tensors: &[Tensor]) -> Result<Option<u64>> {
+    /// The bytes of this rank's shard of such a state. `None` if it does not save.
+    ///
+    /// # Errors
+    /// The handle is closed, or the state cannot be saved.
+    pub fn slot_len(&self, tensors: &[Tensor]) -> Result<Option<u64>> {
         self.check_open()?;
         if !self.config().saves() {
             return Ok(None);
@@ -567,6 +574,8 @@ impl Checkpointer {
             // Other ranks may still be saving the step. If it stays incomplete, the next call reports that.
             let _ = save.poll(Level::Ram, false, PIN_WAIT);
         }
-        self.inner.owner.pin(step, pinned)
+        self.inner.owner.pin(step, pinned)?;
+        locked(&self.inner.kept).set_pinned(step, pinned);
+        Ok(())
     }
 }

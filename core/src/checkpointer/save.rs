@@ -88,6 +88,7 @@ impl Checkpointer {
         running.mark_due(&save);
         save.remembered().meta = request.meta.clone();
         locked(&self.inner.saves).insert(request.step, save.clone());
+        locked(&self.inner.kept).add(&save, record, self.config());
         if !self.config().saves() {
             running.follow(&save);
             return Ok(save);
@@ -101,6 +102,7 @@ impl Checkpointer {
             Err(e @ Error::Skipped { .. }) => {
                 save.fail(Level::Staged, &e);
                 locked(&self.inner.saves).remove(&save.step());
+                locked(&self.inner.kept).remove(save.step());
                 Ok(save)
             }
             Err(e) => {

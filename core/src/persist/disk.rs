@@ -11,10 +11,12 @@
 //! - After the record of a newer start was seen, nothing is published or sealed.
 
 mod before_seal;
+mod capacity;
 mod checksum;
 mod choose;
 mod elsewhere;
 mod failed;
+mod full;
 mod lost_ranks;
 mod protected;
 mod replica;
@@ -32,6 +34,7 @@ use std::{
     time::Duration,
 };
 
+pub use self::capacity::Capacity;
 pub(crate) use self::lost_ranks::RescueStage;
 use self::{checksum::ChunkCheck, replica::DiskReplica, unreplicated::OwnReport};
 use super::{
@@ -114,6 +117,7 @@ struct DiskState {
     /// A step has failed since [`DiskLane::make_room`] last deleted what failed steps left.
     has_leftovers: bool,
     room: space::Room,
+    full: full::FullDisk,
     /// The last retention has failed.
     cannot_delete: bool,
     retry: retry::Retry,
@@ -164,7 +168,7 @@ impl DiskLane {
         let decisions = &self.context.decisions;
         let deleted = self.deleted_step();
         let Some(step) = decisions.chosen(Lane::Disk)?.or(deleted) else { return Ok(()) };
-        let gave_up = decisions.gave_up(step)?.is_some();
+        let gave_up = decisions.gave_up(step)?;
         // The checkpoint that was resumed from may be complete on this node's disk alone. So the leader's
         // record decides.
         let sealed = if decisions.is_spread() {
@@ -179,7 +183,7 @@ impl DiskLane {
         state.parent_waits |= self.context.is_parent(step);
         if sealed || deleted == Some(step) {
             self.context.apply(Event::Arrived(Level::Disk, step));
-        } else if gave_up {
+        } else if gave_up.is_some() {
             self.context.apply(Event::Failed(Level::Disk, step));
         } else {
             state.now = Some(self.transfer(step));
@@ -187,6 +191,10 @@ impl DiskLane {
         let first_open = if state.now.is_none() { step.saturating_add(1) } else { step };
         self.context.apply(Event::LeftBacklog(0..first_open));
         drop(state);
+        if let Some(why) = gave_up.filter(|_| self.has_failed(step)) {
+            self.note_cause(step, &why);
+        }
+        self.resume_failed_without_round()?;
         self.follow_unreplicated().map(drop)
     }
 
@@ -551,6 +559,7 @@ impl DiskLane {
                 let mut state = locked(&self.state);
                 state.now.take_if(|now| now.step == step);
                 state.unreplicated.remove(&step);
+                state.full = full::FullDisk::default();
                 let mut ledger = self.context.ledger();
                 let before = ledger.disk.sealed;
                 ledger.apply(Event::Arrived(Level::Disk, step));

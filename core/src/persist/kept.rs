@@ -26,7 +26,10 @@ use crate::{
         best::KeepBest,
         retention::{Rules, Score},
     },
-    format::{manifest::head::Head, paths::CheckpointKey},
+    format::{
+        manifest::{Meta, head::Head},
+        paths::CheckpointKey,
+    },
     ids::{Rank, Step},
     tier::{Tier, find_record},
     util::notify::locked,
@@ -120,7 +123,12 @@ struct KeptState {
 /// Whether a pin of `key` only keeps it from retention, and leaves its tiers to the schedules. The handler
 /// for Orbax pins every step, and asks for this with a tag.
 pub(crate) fn pin_follows_schedule(tiers: &[&dyn Tier], key: &CheckpointKey, rank: u32) -> bool {
-    head_in(tiers, key, rank).meta.tags.iter().any(|tag| tag == "tierkeep.orbax")
+    follows_schedule(&head_in(tiers, key, rank).meta)
+}
+
+/// The same for a step that was saved with `meta`.
+pub(crate) fn follows_schedule(meta: &Meta) -> bool {
+    meta.tags.iter().any(|tag| tag == "tierkeep.orbax")
 }
 
 /// The head of a shard's manifest. It is empty if no tier has the manifest.

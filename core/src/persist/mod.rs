@@ -64,6 +64,7 @@ mod waits;
 
 use std::sync::{Arc, Mutex};
 
+pub use self::disk::Capacity;
 pub(crate) use self::disk::RescueStage;
 use self::{
     bucket::{BucketLane, BucketTarget},
@@ -349,6 +350,7 @@ impl Persister {
             self.disk.watch(),
             self.disk.retain_after_decision(),
             self.disk.watch_skipped(),
+            self.disk.watch_failed_without_round(),
             if may_choose { self.disk.choose() } else { Ok(false) },
             self.disk.join(), // The first step may have become complete just now, and its write is long.
             self.disk.write_own_shard(),

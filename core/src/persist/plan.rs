@@ -185,11 +185,9 @@ impl Planner<'_> {
         let mut steps = BTreeSet::from_iter(in_slots.iter().copied().chain(column.chosen));
         steps.extend(column.steps_at(&[Stage::Unreplicated]));
         steps.retain(|step| Some(*step) > self.ledger.start.parent.max(column.sealed));
-        steps.retain(|step| !matches!(column.stage(*step), Some(Stage::Failed | Stage::Lost)));
-        let is_kept_in_bucket = |step| {
-            self.is_uploaded_before_disk(step) && self.why_kept(Lane::Bucket, step).is_some()
-        };
-        steps.retain(|step| !is_kept_in_bucket(*step));
+        let has_failed = |step| matches!(column.stage(step), Some(Stage::Failed | Stage::Lost));
+        steps.retain(|step| !has_failed(*step) || self.is_refused(*step));
+        steps.retain(|step| !self.is_kept_in_bucket(*step));
         steps.into_iter().filter(|step| self.why_kept(lane, *step).is_some()).collect()
     }
 
@@ -375,9 +373,41 @@ impl Planner<'_> {
     /// Whether the leader may still choose `step` for disk.
     pub(super) fn may_go_to_disk(self, step: u64) -> bool {
         let ledger = self.ledger;
-        self.is_due_for_disk(step)
-            && Some(step) > ledger.disk.chosen
-            && ledger.disk.stage(step) != Some(Stage::Lost)
+        let is_open = match ledger.disk.stage(step) {
+            Some(Stage::Lost) => false,
+            // It has failed behind a step that waited for room. Other ranks only follow a new choice.
+            Some(Stage::Failed) => {
+                let is_needed =
+                    self.why_kept(Lane::Disk, step).is_some() || ledger.schedule.is_expedited(step);
+                self.config.leads() && is_needed && self.waits_for_room().is_none()
+            }
+            _ => true,
+        };
+        is_open && self.is_due_for_disk(step) && Some(step) > ledger.disk.chosen
+    }
+
+    /// The kept step that the full disk has refused, and has to take before any newer one. Steps of the
+    /// backlog are not held up, because they have no saves to fail.
+    pub(super) fn waits_for_room(self) -> Option<u64> {
+        let disk = &self.ledger.disk;
+        let step = disk.chosen.filter(|_| self.ledger.is_disk_full && disk.waiting().is_empty())?;
+        (disk.stage(step) != Some(Stage::Postponed) && self.needs_disk(step)).then_some(step)
+    }
+
+    /// Whether `step` is that one, or a kept step that has failed behind it.
+    pub(super) fn is_refused(self, step: u64) -> bool {
+        let disk = &self.ledger.disk;
+        let is_behind = Some(step) > disk.chosen && disk.stage(step) == Some(Stage::Failed);
+        self.waits_for_room() == Some(step) || (is_behind && self.needs_disk(step))
+    }
+
+    /// Whether `step` is kept, and the bucket has not taken the place of the disk.
+    fn needs_disk(self, step: u64) -> bool {
+        self.why_kept(Lane::Disk, step).is_some() && !self.is_kept_in_bucket(step)
+    }
+
+    fn is_kept_in_bucket(self, step: u64) -> bool {
+        self.is_uploaded_before_disk(step) && self.why_kept(Lane::Bucket, step).is_some()
     }
 
     /// Whether the disk's round should end without its replicas, because one of `complete` waits.

@@ -117,6 +117,7 @@ impl Persister {
             }
             Question::IsChosenForPeers => self.peers.iter().any(|it| it.is_chosen_unseen(key)),
             Question::MayWait => self.context.holds_slot(step),
+            Question::MayWaitForRoom => self.disk.may_wait_for_room(),
             Question::ReadsMarks => self.context.read_marks().is_ok(),
             Question::Skips(lane) => note_skip(lane, decisions.skip_step(lane, step)),
             Question::WasSkipped(lane) => note_skip(lane, decisions.was_step_skipped(lane, step)),

@@ -8,7 +8,7 @@ use crate::{
     format::paths::CheckpointKey,
     ids::AttemptRef,
     persist::{
-        RescueStage,
+        Capacity, RescueStage,
         save::{Level, Save},
     },
 };
@@ -202,6 +202,16 @@ impl Persister {
         let is_there = self.context.backlog_for_disk().contains(&step)
             || self.context.ask(|plan| plan.is_on_disks_unsealed(step));
         is_there.then(|| self.context.key_of(step))
+    }
+
+    /// Gives a full disk one more try, because the job is closing.
+    pub(crate) fn retry_before_close(&self) {
+        self.disk.retry_before_close();
+    }
+
+    /// How much this rank's disk could hold if it were empty.
+    pub(crate) fn capacity(&self) -> Option<Capacity> {
+        self.disk.capacity()
     }
 
     /// Why the disk tier does not answer, if it does not.

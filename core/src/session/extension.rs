@@ -11,6 +11,7 @@ use crate::{
         timeline::experience::{Experience, LostWork},
     },
     cluster::decisions::plans::{Intervals, Plan},
+    persist::Capacity,
 };
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -33,6 +34,10 @@ pub(crate) enum Request {
     ReportFailure,
     /// Asks whether the job has lost another rank. Without an agent, the locks of `suspects` are checked.
     FindLoss { suspects: Vec<u32> },
+    /// This rank closes, and asks how far the disk is. With `begins`, a full disk gets one more try.
+    RetryDisk { begins: bool },
+    /// Asks how much this rank's disk can hold.
+    Capacity,
 }
 
 /// Requests that may come before an attempt.
@@ -90,4 +95,9 @@ pub(crate) struct Reply {
     pub(crate) loss: Option<String>,
     /// A slow tier has a further slot, or can expect one.
     pub(crate) has_spare_memory: bool,
+    /// A step is still on its way to disk.
+    pub(crate) is_writing: bool,
+    /// The newest step on disk.
+    pub(crate) sealed: Option<u64>,
+    pub(crate) capacity: Option<Capacity>,
 }

@@ -186,6 +186,20 @@ impl DiskTier {
         retired.iter().map(|(_, bytes)| *bytes).fold(spare, u64::saturating_add)
     }
 
+    /// The bytes of payloads that would fit if the drives were empty. `None` if one does not report its size.
+    pub(crate) fn capacity(&self) -> Option<u64> {
+        let size = |dir: &Path, leaves: u64| {
+            let stat = rustix::fs::statvfs(dir).ok()?;
+            (stat.f_blocks > 0)
+                .then(|| stat.f_blocks.saturating_mul(stat.f_frsize).saturating_sub(leaves))
+        };
+        let mut bytes = size(self.root(), self.leaves)?;
+        for (dir, leaves) in &*self.extra {
+            bytes = bytes.saturating_add(size(dir, *leaves)?);
+        }
+        Some(self.quotas.iter().map(|quota| quota.bytes_max).fold(bytes, u64::min))
+    }
+
     /// The tier's directory.
     #[must_use]
     pub fn root(&self) -> &Path {

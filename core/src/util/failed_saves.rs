@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{error::Error, ids::Rank};
+use crate::{error::Error, ids::Rank, tier::disk::is_full};
 
 /// How many failed steps are remembered for each stage.
 const STEPS_MAX: usize = 256;
@@ -19,8 +19,9 @@ const REASON_CHARS_MAX: usize = 600;
 /// Ends an event in the log, and is not a part of the reason.
 pub(super) const LOGGED_ONCE: &str = " (later steps that fail for this reason are not logged)";
 
-/// Marks a [`blame`]. Other ranks get only that string, and its end may be cut off.
+/// These mark a [`blame`]. Other ranks get only that string, and its end may be cut off.
 const OVER_QUOTA: &str = "over quota: ";
+const DISK_FULL: &str = "disk full: ";
 
 /// The tier that a save did not reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -58,15 +59,26 @@ impl FailedSaves {
 pub(crate) fn blame(rank: Rank, error: &Error) -> String {
     let is_over_quota =
         matches!(error, Error::Io { source, .. } if source.raw_os_error() == Some(libc::EDQUOT));
-    let mark = if is_over_quota { OVER_QUOTA } else { "" };
+    let mark = match (is_over_quota, is_full(error)) {
+        (true, _) => OVER_QUOTA,
+        (false, true) => DISK_FULL,
+        (false, false) => "",
+    };
     format!("{rank}: {mark}{}", error.chain())
 }
 
 /// Whether `reason` is the [`blame`] for a write that exceeded the user's disk quota.
 pub(crate) fn is_over_quota(reason: &str) -> bool {
-    let is_marked = reason.split_once(": ").is_some_and(|(_, cause)| cause.starts_with(OVER_QUOTA));
-    // Agents up to 0.2.2 send only the text of the error.
-    is_marked || reason.contains(&format!("(os error {})", libc::EDQUOT))
+    is_marked(reason, OVER_QUOTA)
+}
+
+/// The same, or for a write to a full disk.
+pub(crate) fn lacks_room(reason: &str) -> bool {
+    is_over_quota(reason) || is_marked(reason, DISK_FULL)
+}
+
+fn is_marked(reason: &str, mark: &str) -> bool {
+    reason.split_once(": ").is_some_and(|(_, cause)| cause.starts_with(mark))
 }
 
 #[derive(Debug, Default)]
@@ -116,14 +128,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_exceeded_quota_is_marked_for_other_ranks() {
-        let marks = [libc::EDQUOT, libc::EIO].map(|code| {
+    fn other_ranks_can_tell_a_full_disk_and_an_exceeded_quota_from_other_failures() {
+        let marks = [libc::EDQUOT, libc::ENOSPC, libc::EIO].map(|code| {
             let source = std::io::Error::from_raw_os_error(code);
-            is_over_quota(&blame(Rank(1), &Error::Io { what: "write x".into(), source }))
+            let reason = blame(Rank(1), &Error::Io { what: "write x".into(), source });
+            (is_over_quota(&reason), lacks_room(&reason))
         });
-        assert_eq!(marks, [true, false]);
-        let cause = std::io::Error::from_raw_os_error(libc::EDQUOT);
-        assert!(is_over_quota(&format!("rank 1: could not write x: {cause}")), "an older agent");
+        assert_eq!(marks, [(true, true), (false, true), (false, false)]);
     }
 
     #[test]

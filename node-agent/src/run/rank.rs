@@ -447,6 +447,7 @@ impl Rank {
         handle.event_log().close();
         let _ = self.logger.join();
         let stored = self.save.iter().try_for_each(|save| reached(save, level, Duration::ZERO));
+        let stored = stored.and_then(|()| Ok(handle.check_stored()?));
         if let Some(planner) = self.planner.as_mut().filter(|_| is_over && stored.is_ok()) {
             planner.send("over");
         }

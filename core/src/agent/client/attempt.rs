@@ -245,8 +245,14 @@ impl RunningAttempt for AgentAttempt {
     fn request(&self, request: Request) -> Result<Reply> {
         let call = trainer_request(encode(&request)?);
         let is_for_schedule = matches!(request, Request::Plan { .. } | Request::Promote { .. });
-        let is_about_loss = matches!(request, Request::ReportFailure | Request::FindLoss { .. });
-        if is_about_loss && self.connection.away().is_some() {
+        let is_optional = matches!(
+            request,
+            Request::ReportFailure
+                | Request::FindLoss { .. }
+                | Request::RetryDisk { .. }
+                | Request::Capacity
+        );
+        if is_optional && self.connection.away().is_some() {
             return Err(self.connection.is_away()); // A restart must not wait for the agent.
         }
         let (answer, fds) = loop {

@@ -7,7 +7,10 @@
 //!   skipped. Of two records for one step, the first counts.
 //! - An older step is never chosen after a newer one.
 
-use super::DiskLane;
+use super::{
+    DiskLane,
+    retry::{RANKS_WITHIN, Retry},
+};
 use crate::{
     cluster::decisions::Lane,
     error::Result,
@@ -16,7 +19,7 @@ use crate::{
         outcome::Outcome,
         save::{Level, Save},
     },
-    util::notify::locked,
+    util::{clock::Deadline, notify::locked},
 };
 
 impl DiskLane {
@@ -82,13 +85,17 @@ impl DiskLane {
         if self.context.lifecycle.is_fenced() {
             return Ok(false);
         }
-        if leads && self.retry_before_next() {
+        if leads && (self.stay_at_kept_step() || self.retry_before_next()) {
             return Ok(true);
         } else if leads {
             self.make_room(step); // Before other ranks write their shards to the same disk.
         } else {
             self.context.read_marks()?;
             self.follow_unreplicated()?; // The last round may have ended that way.
+        }
+        let has_failed_before = self.has_failed(step);
+        if leads && has_failed_before {
+            decisions.try_again(step)?;
         }
         if leads && !decisions.choose(Lane::Disk, step)? {
             self.was_skipped(step);
@@ -108,10 +115,16 @@ impl DiskLane {
         self.shards.set_complete(&mut shards, step);
         let (old, before) = {
             let mut state = locked(&self.state);
-            state.retry = Default::default();
+            let mut transfer = self.transfer(step);
+            state.retry = Retry::default();
+            if has_failed_before {
+                state.retry = Retry::silent(step);
+                let wait = RANKS_WITHIN.min(self.context.config.disk_wait);
+                transfer.deadline = Deadline::after(&*self.context.clock, wait);
+            }
             let before = self.chosen();
             self.context.apply(Event::Began(Level::Disk, step));
-            (state.now.replace(self.transfer(step)), before)
+            (state.now.replace(transfer), before)
         };
         let old = old.map(|old| old.step);
         let is_skipped = |other: u64| before.is_none_or(|b| other > b) && old != Some(other);

@@ -25,6 +25,7 @@ impl DiskLane {
     /// Fails the copy of `step` on this rank, and deletes what older failed steps left on disk. What this
     /// step left stays while the step is the newest one in RAM: another try goes on from there.
     pub(in crate::persist) fn fail(&self, step: u64, why: &str) {
+        self.note_cause(step, why); // First, because a waiter may save again or close at once.
         if !locked(&self.state).retry.is_silent(step) {
             self.fail_save(step, why);
         }
@@ -33,12 +34,10 @@ impl DiskLane {
         state.unreplicated.remove(&step);
         self.context.apply(Event::Failed(Level::Disk, step));
         state.has_leftovers = true;
-        let is_same_disk =
-            !self.context.decisions.is_spread() || self.context.file_server.is_remote();
-        if is_same_disk && is_over_quota(why) {
+        if self.is_same_disk() && is_over_quota(why) {
             state.room.note_full();
         }
-        let old = self.failed_steps().into_iter().nth_back(FAILED_KEPT);
+        let old = self.failed_steps().into_iter().nth_back(FAILED_KEPT).map(|old| old.min(step));
         drop(state);
         self.context.notifier.notify();
         self.forget_unreplicated(step);

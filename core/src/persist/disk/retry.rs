@@ -2,7 +2,8 @@
 //!
 //! # Invariants
 //!
-//! - A kept step is tried until its slot is reused, and once more before a newer step is chosen.
+//! - A kept step is tried until its slot is reused, and once more before a newer step is chosen. If the
+//!   disk is full, no newer step is chosen (`full`).
 //! - The leader begins a try by deleting the record of the failure, and the other ranks follow.
 //! - A node keeps the shard that it has written, because its report counts for the next try too.
 
@@ -19,7 +20,7 @@ use crate::{
 const PAUSE: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// How long a try that nobody has asked for waits for other ranks. They may have closed.
-const RANKS_WITHIN: Duration = Duration::from_secs(30);
+pub(super) const RANKS_WITHIN: Duration = Duration::from_secs(30);
 
 /// The tries of the chosen step.
 #[derive(Debug, Default)]
@@ -35,6 +36,11 @@ pub(super) struct Retry {
 }
 
 impl Retry {
+    /// For the first round of `step`, whose failure was reported before.
+    pub(super) fn silent(step: u64) -> Self {
+        Self { step: Some(step), ..Self::default() }
+    }
+
     /// Whether a failure of `step` only repeats one that was reported.
     pub(super) fn is_silent(&self, step: u64) -> bool {
         self.step == Some(step) && !self.is_asked_for
@@ -54,8 +60,10 @@ impl DiskLane {
     }
 
     fn is_kept_in_ram(&self, step: u64) -> bool {
-        self.context.ask(|plan| plan.why_kept(Lane::Disk, step)).is_some()
-            && (self.context.is_earlier(step) || self.shards.get(step).is_some())
+        // This rank may have written its shard. If the shard is gone, the next try ends the wait for room.
+        self.context.ask(|plan| plan.waits_for_room()) == Some(step)
+            || (self.context.ask(|plan| plan.why_kept(Lane::Disk, step)).is_some()
+                && (self.context.is_earlier(step) || self.shards.get(step).is_some()))
     }
 
     /// Asks for further tries of `step`, if it has failed. True the first time.
@@ -93,14 +101,14 @@ impl DiskLane {
         self.is_kept_in_ram(step) && !self.context.schedule().is_draining && self.begin_try(step)
     }
 
-    fn begin_try(&self, step: u64) -> bool {
+    pub(super) fn begin_try(&self, step: u64) -> bool {
         let context = &self.context;
         let may_begin = !context.config.leads() || context.decisions.try_again(step).is_ok();
         let _shards = self.shards.lock(); // No slot is reused meanwhile.
         let state = &mut *locked(&self.state);
         let pause = PAUSE.after(state.retry.pause);
         state.retry = Retry { step: Some(step), not_before: None, pause, ..state.retry };
-        if may_begin {
+        if may_begin && state.now.is_none() {
             let wait = if state.retry.is_asked_for { Duration::MAX } else { RANKS_WITHIN };
             let deadline = Deadline::after(&*context.clock, wait.min(context.config.disk_wait));
             let may_have_reported = true; // The report of an earlier try counts.

@@ -30,7 +30,6 @@ impl Ledger {
             Stage::Waiting if !self.backlog.get(&step).is_some_and(|it| it.for_disk) => {
                 Some("only a step of the backlog waits for the disk in a row")
             }
-            Stage::Failed if Some(step) > self.disk.chosen => Some("only a round can fail"),
             Stage::Unreplicated | Stage::Postponed if Some(step) > self.disk.chosen => {
                 Some("only a round can leave its replicas behind")
             }

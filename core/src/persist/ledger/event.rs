@@ -39,7 +39,7 @@ pub(in crate::persist) enum Event {
     Began(Level, u64),
     /// The tier has all its shards.
     Arrived(Level, u64),
-    /// Its round has failed.
+    /// Its round has failed. On disk, also: it gets no round while an older step waits for room.
     Failed(Level, u64),
     /// The tier will not get it, because its source is needed for a newer step.
     Lost(Level, u64),
@@ -50,6 +50,8 @@ pub(in crate::persist) enum Event {
     Unreplicated(u64),
     /// It was unreplicated, and gets no seal because all disks have a newer step.
     Superseded(u64),
+    /// Whether the round on disk that has just failed lacked room.
+    DiskFull(bool),
     /// Its round on disk begins again after a failure.
     Retried(u64),
     /// These steps of the backlog are sealed on disk, have failed or were skipped.
@@ -102,7 +104,11 @@ impl Ledger {
             Event::Room(has_room) => self.has_room = has_room,
             Event::InBacklog(earlier) => self.add_to_backlog(earlier),
             Event::Began(tier, step) => self.begin(tier, step),
-            Event::Arrived(tier, step) => self.column(tier).arrive(step),
+            Event::Arrived(tier, step) => {
+                self.is_disk_full &= tier != Level::Disk || Some(step) < self.disk.chosen;
+                self.column(tier).arrive(step);
+            }
+            Event::DiskFull(is_full) => self.is_disk_full = is_full,
             Event::Failed(Level::Object, step) => {
                 self.bucket.fail(step);
                 self.prune();
@@ -189,7 +195,9 @@ impl Ledger {
             }
             self.uploads.rounds_from_disk = self.uploads.rounds_from_disk.saturating_sub(1);
         } else {
+            self.is_disk_full &= tier != Level::Disk;
             let column = self.column(tier);
+            column.forget_if(|other, stage| stage == Stage::Failed && other == step);
             column.forget_if(|other, stage| stage == Stage::Lost && other <= step);
             column.chosen = Some(step);
         }

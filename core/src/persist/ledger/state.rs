@@ -35,6 +35,8 @@ pub(in crate::persist) struct Ledger {
     pub(in crate::persist) written: Option<u64>,
     /// Memory has room for a slot that only an upload needs, as far as this rank knows.
     pub(in crate::persist) has_room: bool,
+    /// The last round on disk has failed for lack of room, and no try has ended otherwise since.
+    pub(in crate::persist) is_disk_full: bool,
     pub(in crate::persist) peers: Column,
     pub(in crate::persist) disk: Column,
     pub(in crate::persist) bucket: Column,
@@ -52,6 +54,7 @@ impl Ledger {
             overdue: None,
             written: None,
             has_room: false,
+            is_disk_full: false,
             peers: Column::default(),
             disk: Column::default(),
             bucket: Column::default(),

@@ -27,6 +27,15 @@ impl PeerLane {
         self.has_trouble() && self.peers.members().alive.len() <= self.replicas
     }
 
+    /// The name of this node.
+    pub(in crate::persist) fn node(&self) -> String {
+        self.peers.network.me()
+    }
+
+    pub(in crate::persist) fn has_other_nodes(&self) -> bool {
+        self.peers.members().alive.len() > 1
+    }
+
     /// True if too few nodes are alive because a holder outside the job is gone.
     pub(super) fn has_lost_holders(&self) -> bool {
         let alive = &self.peers.members().alive;

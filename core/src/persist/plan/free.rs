@@ -13,6 +13,7 @@
 //!   reason is that each lost node takes a replica with it. While replicas fail, this node's disk takes the
 //!   place of that slot (`persist::disk::protected`), unless a node of the job is gone or has lost its RAM.
 //! - A kept step (`persist::kept`) holds its slot while it waits for its lane, but not for ever.
+//!   While the disk is full, it stays for as long as no save has to wait for that slot.
 //! - With one slot, the newest complete checkpoint goes once it is stored (`persist::only_slot`).
 
 #[cfg(test)]
@@ -20,7 +21,7 @@ mod tests;
 
 use super::{
     Planner,
-    slots::{LaneState, Priority, Want},
+    slots::{LaneState, Priority, SLOTS_A_TIER, Want},
 };
 use crate::{
     cluster::decisions::Lane,
@@ -110,6 +111,8 @@ pub(in crate::persist) enum Question {
     IsChosenForPeers,
     /// A kept step has not yet held up saves for too long.
     MayWait,
+    /// The disk has not yet been full for too long.
+    MayWaitForRoom,
     /// This rank reads the newest marks, which may keep the step after all.
     ReadsMarks,
     /// This rank records that the lane skips the step. That fails if the leader has chosen it first.
@@ -179,6 +182,9 @@ impl Planner<'_> {
             let is_in_use = match self.want(tier, slot, true) {
                 Want::Reading | Want::Protected => true,
                 Want::Borrowed => !slot.is_memory_short,
+                Want::Refused => {
+                    self.has_extra_slot(slot) || answers.to(Question::MayWaitForRoom)?
+                }
                 Want::Nothing | Want::Candidate(..) => false,
             };
             stays_if(is_in_use, Why::Needed(tier))?;
@@ -197,6 +203,12 @@ impl Planner<'_> {
             self.may_skip(Lane::Bucket, slot, answers)?;
         }
         stays_if(is_known && has_peers && answers.to(Question::IsLastCopy)?, Why::LastCopy)
+    }
+
+    /// Whether saves do without the slot of a step that the full disk has refused.
+    fn has_extra_slot(self, slot: &Slot) -> bool {
+        let older = slot.complete.iter().filter(|it| **it < slot.step && self.is_refused(**it));
+        !slot.is_memory_short && older.count() < SLOTS_A_TIER
     }
 
     fn may_free_only_slot(self, slot: &Slot, answers: &Answers) -> Result<(), NotFree> {
@@ -250,6 +262,9 @@ impl Planner<'_> {
         let step = slot.step;
         if slot.disk.reads_slot() {
             return Want::Reading;
+        }
+        if slot.content != Content::Other && !slot.is_fenced && self.is_refused(step) {
+            return Want::Refused;
         }
         let is_known = match slot.content {
             Content::Complete | Content::Incomplete => true,

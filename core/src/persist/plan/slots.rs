@@ -7,7 +7,7 @@ use crate::persist::save::Level;
 
 /// A tier gets slots for the step that it is copying and for one more: a kept step, or the last one with
 /// replicas. If kept steps come faster than it takes them, no number of slots would be enough.
-const SLOTS_A_TIER: usize = 2;
+pub(super) const SLOTS_A_TIER: usize = 2;
 
 /// What one tier wants of a step that is in a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,6 +17,8 @@ pub(crate) enum Want {
     /// The leader may still choose the step.
     Candidate(Priority, LaneState),
     Reading,
+    /// The step is kept, and waits until the full disk has room.
+    Refused,
     /// An upload reads it in place of the disk. If memory is short, the upload fails, and no save waits.
     Borrowed,
     /// The tier's newest step survives the loss of a node only together with this slot.
@@ -49,7 +51,7 @@ impl Want {
     pub(super) fn blocks_save(self) -> bool {
         match self {
             Self::Nothing | Self::Candidate(_, LaneState::Away) => false,
-            Self::Reading | Self::Borrowed | Self::Protected => true,
+            Self::Reading | Self::Refused | Self::Borrowed | Self::Protected => true,
             Self::Candidate(Priority::Kept, _) => true,
             Self::Candidate(priority, lane) => {
                 priority == Priority::Due && lane == LaneState::Ready

@@ -198,7 +198,7 @@ impl RunningAttempt for LocalAttempt {
     fn request(&self, request: Request) -> Result<Reply> {
         let is_optional = match &request {
             Request::Plan { proposal, .. } => !proposal.stops,
-            Request::ReportFailure | Request::FindLoss { .. } => true,
+            Request::ReportFailure | Request::FindLoss { .. } | Request::Capacity => true,
             _ => false,
         };
         let _scope = self.persister.limit_calls(is_optional);
@@ -224,6 +224,17 @@ impl RunningAttempt for LocalAttempt {
                 let storage = &self.session.storage;
                 let loss = loss::find(storage, &self.record, &self.persister, &suspects)?;
                 return Ok(Reply { loss, ..Reply::default() });
+            }
+            Request::RetryDisk { begins } => {
+                let persister = &self.persister;
+                if begins {
+                    persister.retry_before_close();
+                }
+                let is_writing = persister.is_busy() && persister.is_carrying();
+                return Ok(Reply { is_writing, sealed: persister.sealed(), ..Reply::default() });
+            }
+            Request::Capacity => {
+                return Ok(Reply { capacity: self.persister.capacity(), ..Reply::default() });
             }
             Request::Plan { proposal, intervals } => return self.plan(proposal, intervals),
         }
