@@ -118,6 +118,7 @@ pub(crate) fn in_force<'py>(
     settings.set_item("keep_last", config.keep_last)?;
     settings.set_item("keep_every", config.keep_every)?;
     settings.set_item("keep_best", config.keep_best)?;
+    settings.set_item("is_best_default", config.is_best_default)?;
     settings.set_item("metric", &config.metric)?;
     settings.set_item("mode", config.mode.map(Mode::name))?;
     settings.set_item("replicas", config.replicas)?;

@@ -173,9 +173,11 @@ class Checkpointer:
         disk_replicas: Whether each shard that is written to this node's disk is also copied to
             another node's disk. By default, this is on if the run has replicas in RAM (see
             `replicas`) and the nodes share no folder.
-        keep_last, keep_every: Which checkpoints stay on disk. tierkeep keeps the newest `keep_last`
-            checkpoints, which is 2 by default, and all steps that are multiples of `keep_every`. If
-            the run has no disk, both arguments apply to the bucket.
+        keep_last, keep_every: Which checkpoints stay, on disk and in the bucket. tierkeep keeps the
+            newest `keep_last` checkpoints, by default 2 on disk and 3 in a bucket, and all steps
+            that are multiples of `keep_every`. The run records all its retention settings, and a
+            start that leaves one out inherits it. To turn off `keep_every`, `keep_best`,
+            `object_keep_every` or `object_keep_hours`, pass 0.
         keep_best, metric, mode: `keep_best=3` keeps the three best checkpoints, in addition to the
             newest ones. `metric` names the value to compare, which is a key of the `metrics` that
             you pass to `save`. Set `mode` to `"min"` if small values are good, as for a loss, or to
@@ -188,9 +190,8 @@ class Checkpointer:
             the bucket gets is complete.
         object_every_minutes: Upload at most one checkpoint every N minutes. By default, there is no
             such limit.
-        object_keep_last, object_keep_every: Which checkpoints stay in the bucket. tierkeep keeps
-            the newest `object_keep_last` checkpoints, which is 3 by default. If you set
-            `object_keep_every`, it also keeps all steps that are multiples of that number.
+        object_keep_last, object_keep_every: These replace `keep_last` and `keep_every` in the
+            bucket.
         object_keep_hours: The bucket also keeps the first checkpoint of each period of this many
             hours. With 24, for example, it keeps one checkpoint per day.
         object_bytes_per_second_max: The highest rate at which this rank uploads to the bucket.
@@ -386,7 +387,9 @@ class Checkpointer:
 
     @property
     def settings(self) -> dict[str, Any]:
-        """The settings in effect, including those from defaults and environment variables."""
+        """The settings in effect, including those from defaults and environment variables. After a
+        restore, they also include the retention settings that this start has inherited.
+        """
         return self._session.settings
 
     @property

@@ -40,6 +40,7 @@ from typing_extensions import Buffer
 from tierkeep._restore._builder import Part
 from tierkeep._settings._address import anywhere
 from tierkeep._settings._names import Place, place
+from tierkeep._settings._retention import keeping
 from tierkeep._tierkeep import Found, Reader, join_path
 from tierkeep._torch._tensors import MADV_HUGEPAGE
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
@@ -57,6 +58,8 @@ def configured(
     """Returns a copy of `config` that makes a `CheckpointManager` save to a tierkeep run, and load
     from it. The copy replaces two parts of the configuration with tierkeep's own: the storage, and
     the barrier at which the ranks wait until a checkpoint is complete.
+
+    All checkpoints stay, as they do without tierkeep, unless you pass `keep_last`.
 
     The `Checkpointer` option `busy="skip"` has no effect here, because the manager never skips a
     save. If you pass that option, you get a warning.
@@ -230,7 +233,7 @@ class Storage(host.Storage):
         for at, files in written.items():
             assert at.step is not None
             options = {
-                **self._config.options,
+                **keeping(None, self._config.options),
                 "ram_dir": self._config.ram_dir,
                 "storage_options": self._config.storage_options,
             }

@@ -32,7 +32,7 @@ _TAG = "tierkeep.best:"
 _FILE_BYTES_MAX = 4 << 30
 
 
-def is_chosen_by_user(options: Mapping[str, Any]) -> bool:
+def _is_chosen_by_user(options: Mapping[str, Any]) -> bool:
     """Whether the user has set `keep_best`, which then applies in place of the default."""
     return any(setting(name, options.get(name), "") != "" for name in ("keep_best", "metric"))
 
@@ -41,7 +41,7 @@ def open_run(
     options: Mapping[str, Any], metric: str | None, mode: str, state: Any = None
 ) -> Checkpointer:
     """`Checkpointer(**options)`. By default it keeps the best step by `metric`, if there is one."""
-    if metric is None or is_chosen_by_user(options):
+    if metric is None or _is_chosen_by_user(options):
         return Checkpointer(**options)
     best: dict[str, Any] = {"keep_best": Default(1), "metric": metric, "mode": mode}
     ckpt = Checkpointer(**{**options, **best})

@@ -22,9 +22,7 @@ class BestSteps:
 
     def __init__(self, settings: Mapping[str, Any], saves: Saves) -> None:
         self._saves = saves
-        self._metric: str | None = settings["metric"]
-        self._count: int = settings["keep_best"] or 0
-        self._sign = -1 if settings["mode"] == "max" else 1
+        self.follow(settings)
         self._leads = settings["rank"] == min(settings["savers"])
         # The `_loss` of the best saved steps, best first.
         self._best: list[float] = []
@@ -37,6 +35,12 @@ class BestSteps:
         self._warned_unsaved = self._warned_missing = False
         #: Whether the user has named a metric that no save has had, and no warning has named.
         self.may_be_misspelt = self._metric is not None and self._leads
+
+    def follow(self, settings: Mapping[str, Any]) -> None:
+        """Ranks by these `settings`, which a start may have inherited from its run."""
+        self._metric: str | None = settings["metric"]
+        self._count: int = settings["keep_best"] or 0
+        self._sign = -1 if settings["mode"] == "max" else 1
 
     def is_evaluation(self, step: int, metrics: Mapping[str, Any] | None) -> bool:
         """Whether this step has a new value, and the step before had none. Call it at each step.
@@ -79,7 +83,7 @@ class BestSteps:
         """Warns if `keep_best` has missed a step, or had nothing to compare."""
         self._warn_of_unsaved()
         # A resumed job may have no evaluation left.
-        if self.may_be_misspelt and not self._saves.resumed_step:
+        if self.may_be_misspelt and self._metric and not self._saves.resumed_step:
             logger.warning(
                 "keep_best has had no effect in this start, because no save had the metric %r: "
                 "check its name, and that the job saves the steps that it evaluates",

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 import math
-import shlex
 from collections.abc import Mapping
 from typing import Any
 
@@ -18,13 +17,12 @@ class RetentionCheck:
     """What the `settings` of one Checkpointer keep, if `step` saves at multiples of `every`."""
 
     def __init__(self, settings: Mapping[str, Any], every: int) -> None:
-        self._settings, self._every = settings, every
+        self._every = every
         self._leads = settings["rank"] == min(settings["savers"])
-        self._multiples: dict[str, int] = {
-            name: settings[name]
-            for name in ("keep_every", "object_keep_every")
-            if (settings.get(name) or 0) > every
-        }
+        self._multiples: dict[str, int] = {}
+        for name in ("keep_every", "object_keep_every"):
+            if (steps := settings.get(name) or 0) > every and steps not in self._multiples.values():
+                self._multiples[name] = steps
         self._has_checked = False
 
     def check_multiples(self) -> None:
@@ -46,11 +44,3 @@ class RetentionCheck:
     def singles_out(self, step: int) -> bool:
         """Whether `step` stays for ever, and other multiples of `every` do not."""
         return any(step % math.lcm(kept, self._every) == 0 for kept in self._multiples.values())
-
-    def gc_flags(self) -> str:
-        """The flags with which `tierkeep gc` keeps the newest step and those that should stay."""
-        words = ["--keep-last", "1"]
-        for name in ("keep_every", "keep_best", "metric", "mode"):
-            if self._settings.get(name):
-                words += [f"--{name.replace('_', '-')}", str(self._settings[name])]
-        return shlex.join(words)

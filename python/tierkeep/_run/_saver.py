@@ -120,6 +120,7 @@ class Saver:
         self._auto_saved: tuple[int | None, int] | None = None
         self._keeping = RetentionCheck(session.settings, policy.every)
         self.best = BestSteps(session.settings, saves)
+        self._resumes = 0
         self._has_stall_begun = False
         is_first = session.rank == min(session.settings["savers"])
         self._default_cost = DefaultCost() if is_first else None
@@ -163,6 +164,7 @@ class Saver:
                 # No tier skips this step.
                 self._session.handle.stop_requested(number, self._policy.every, True)
             return True
+        self._follow_run()
         is_evaluation = self.best.is_evaluation(number, metrics)
         # A script that accumulates gradients may skip the numbers that `every` divides.
         self._is_asked = self.is_scheduled(number, min(before, number - 1))
@@ -178,12 +180,20 @@ class Saver:
             self._restorer.check_begun()
         return self._is_asked
 
+    def _follow_run(self) -> None:
+        """Takes over the retention settings that a restore has read from the run."""
+        if self._resumes != self.saves.resumes:
+            self._resumes, settings = self.saves.resumes, self._session.settings
+            self._keeping = RetentionCheck(settings, self._policy.every)
+            self.best.follow(settings)
+
     def _has_time(self) -> bool:
         allowed = _BEST_SECONDS + _BEST_SHARE * (time.monotonic() - self._opened_at)
         return self._session.counters()["stall_seconds"] < allowed
 
     def is_scheduled(self, step: int, before: int) -> bool:
         """Whether `step`, which follows `before`, is due. Call it before `stop_requested`."""
+        self._follow_run()
         self._keeping.check_multiples()
         if not self._policy.auto:
             return step // self._policy.every > before // self._policy.every and self._is_due(step)
@@ -245,6 +255,7 @@ class Saver:
             handle.will_save()
         self._has_stall_begun = False
         metadata = (numbers(metrics), [*words("tags", tags), *own_tags])
+        self._follow_run()
         self.best.was_saved(number, metadata[0])
         may_skip = self._policy.busy == "skip" if self._policy.busy else self._is_asked
         is_scheduled, self._is_asked = self._is_asked, False
@@ -398,7 +409,7 @@ class Saver:
             error = failure(newest, most_durable(newest))
             if error is not None and not isinstance(error, FencedError):
                 run = self._session.run
-                raise with_way_out(error, newest, run, self._keeping.gc_flags())
+                raise with_way_out(error, newest, run)
         self._report_stop()
         return newest
 

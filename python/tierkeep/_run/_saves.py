@@ -37,6 +37,8 @@ class Saves:
         self._in_ram = 0
         self._on_disk = 0
         self._saved_step = self.resumed_step = 0
+        #: How often `resume_from` was called.
+        self.resumes = 0
         self.resumed_metrics: dict[str, float] = {}
         self.newest: Save | None = None
         self._newest_watch: Watch | None = None
@@ -65,6 +67,7 @@ class Saves:
         """Records that the checkpoint of `step` is the newest one, whatever was saved before."""
         with self._lock:
             self._saved_step = self.resumed_step = step
+            self.resumes += 1
             for one in self._open:
                 one.is_outdated = True
 
@@ -152,15 +155,15 @@ def not_there(newest: Save | None, timeout_s: float) -> str:
     )
 
 
-def with_way_out(error: TierkeepError, newest: Save, run: str, gc_flags: str) -> TierkeepError:
+def with_way_out(error: TierkeepError, newest: Save, run: str) -> TierkeepError:
     """Adds what to do about a newest step that did not get to where it should be."""
     if newest.progress().ram:
         run = shlex.quote(run)
         add_note(
             error,
             f"Step {newest.step} is still in this machine's memory. Remove the cause: on a full "
-            f"disk, `tierkeep gc {run} {gc_flags} --dry-run` shows what it can delete. Then start "
-            f"the job again, or run `tierkeep restore {run} --to {run}`",
+            f"disk, `tierkeep gc {run} --keep-last 1 --dry-run` shows what it can delete. Then "
+            f"start the job again, or run `tierkeep restore {run} --to {run}`",
         )
     return error
 

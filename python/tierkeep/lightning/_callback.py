@@ -237,8 +237,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             self._go_on(trainer)
         elif self._seen == 0:
             warn_of_own_file(trainer, ckpt)
-        follows_monitor = not best_model.is_chosen_by_user(self._options)
-        self._validations = _best.Validations(trainer, ckpt, follows_monitor)
+        self._validations = _best.Validations(trainer, ckpt, ckpt.settings["is_best_default"])
         if self.restored is not None:
             self._validations.put_best_back(trainer)
         self._watch(trainer)

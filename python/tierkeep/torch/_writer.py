@@ -23,6 +23,7 @@ from tierkeep._checkpointer import driver
 from tierkeep._ranks.group import of_first_rank
 from tierkeep._run._saves import failure
 from tierkeep._settings._names import is_place, place
+from tierkeep._settings._retention import keeping
 from tierkeep._tierkeep import Save
 from tierkeep.errors import InvalidError
 from tierkeep.torch import _items, _runs
@@ -75,6 +76,9 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
 
     One process cannot save its steps out of order. After it has saved step 200, saving step 100 is
     an error, even with `overwrite=True`.
+
+    If the path names the step, all checkpoints stay, as they do with DCP's own writer. Pass
+    `keep_last` to keep only the newest ones.
 
     The positional arguments are those of DCP's `FileSystemWriter`, in the same order. Three of them
     concern only that writer's files, and have no effect here: `single_file_per_rank`,
@@ -248,7 +252,9 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         decision = plan.storage_data if self._use_collectives else None
         rank, world, start = self._who(decision)
         was = _runs.opened(run)
-        known = _runs.handle(run, rank, world, start, self._options, explicit=decision is not None)
+        # DCP deletes no checkpoint that has its own name.
+        options = self._options if step is None else keeping(None, self._options)
+        known = _runs.handle(run, rank, world, start, options, explicit=decision is not None)
         staged, self._staged = self._staged, None
         if staged is not None and known is not was:
             raise InvalidError(

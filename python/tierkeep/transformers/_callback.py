@@ -272,8 +272,6 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._cleanup.enter_context(wrapped(trainer, LOOP, functools.partial(_train, self._job)))
         driver(ckpt).advisor.way_in = self._way_in
         end_with(driver(ckpt).changes, self._cleanup)
-        follows_trainer = not best_model.is_chosen_by_user(self._open)
-        self._evaluations = _best.Evaluations(ckpt.settings["metric"], follows_trainer)
         request = _rollback.parse(rollback_to)
         may_resume = self._uses_output_dir and step is None
         run = self._open["destination"]
@@ -288,6 +286,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             accept_older=flag(accept_older),
             rollback_to=request,
         )
+        settings = ckpt.settings  # The run may have added its own.
+        self._evaluations = _best.Evaluations(settings["metric"], settings["is_best_default"])
         only: State = {"trainer": {"state": {}}}
         if found is not None:
             driver(ckpt).fill_part(found, only, ["trainer/state/*"])
