@@ -19,6 +19,8 @@ from deepspeed.runtime.checkpoint_engine.checkpoint_engine import (
 )
 
 from tierkeep._checkpointer import Checkpointer, driver
+from tierkeep._facts import StepInfo
+from tierkeep._job import placeholders
 from tierkeep._ranks.group import of_first_rank
 from tierkeep._settings import _ignored
 from tierkeep._settings._address import anywhere
@@ -141,7 +143,9 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
 
     `save_checkpoint` returns once the data of all ranks has reached the tier that `level` names,
     which is RAM by default. DeepSpeed updates its file `latest` only after that, so this file
-    always names a complete checkpoint. If the save fails, all ranks raise an error.
+    always names a complete checkpoint. If the save fails, all ranks raise an error. If that
+    checkpoint is then lost with its machine, `load_checkpoint` logs a warning, and loads the newest
+    one that is left.
 
     With this integration, each step has one checkpoint and one tag. If you save a step again under
     the same tag, the first checkpoint stays as it is. Saving the step under another tag is an
@@ -212,6 +216,8 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
         #: (step, tag) of the checkpoint that this process has loaded last from the run.
         self._loaded: tuple[int, str] | None = None
         self._reading: CheckpointShards | None = None
+        #: Maps the lost steps that DeepSpeed's directories name to the steps that stand for them.
+        self._stand_ins: dict[_files.Place, _files.Place] = {}
         #: The DeepSpeed engine that `attach` was given.
         self._engine: Any = None
         #: `_cut` has the checkpoint that is read, and how its files are made for another number of
@@ -231,6 +237,7 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
         """Called before DeepSpeed saves a checkpoint, or only weights for other programs."""
         self._directory = os.path.join(info.save_dir, info.tag)
         self._files = self._reading = self._glance = None
+        self._stand_ins = {}
 
     def makedirs(self, path: str, exist_ok: bool = False) -> None:
         """Creates the directory of the tag. All ranks call this, also those
@@ -354,7 +361,7 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
             value, self._glance = self._glance[1], None
             return value
         directory, name = os.path.split(path)
-        reading = self._open(_files.place(directory))
+        reading = self._open(directory)
         if (repartitioned := self._repartition(reading)) is None:
             value = self._read(reading, name, hint=_files.rank_of(path))
         else:
@@ -388,7 +395,7 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
     def _load_as_saved(self, path: str) -> Any:
         """As `load`, but the partitions stay those of the ranks that saved them."""
         directory, name = os.path.split(path)
-        return self._read(self._open(_files.place(directory)), name, hint=_files.rank_of(path))
+        return self._read(self._open(directory), name, hint=_files.rank_of(path))
 
     def _repartition(self, reading: CheckpointShards) -> Repartition | None:
         if self._engine is None:
@@ -410,8 +417,10 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
             name, hint, driver(self.ckpt).allow_pickle, self.ckpt.settings["threads"], keys
         )
 
-    def _open(self, place: _files.Place) -> CheckpointShards:
-        """Opens the checkpoint that `place` names, and notes that the job resumes from it."""
+    def _open(self, directory: str) -> CheckpointShards:
+        """Opens the checkpoint that a tag's directory names, and notes that the job resumes it."""
+        place = _files.place(directory)
+        place = self._stand_ins.get(place, place)
         known = self._reading
         ours = _same(place.run, self._run)
         if known is None or known.found.step != place.step or not _same(known.run, place.run):
@@ -423,15 +432,32 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
             try:
                 found = reader.choose_for(self.ckpt.rank, place.step)
             except CheckpointNotFoundError as error:
-                raise CheckpointNotFoundError(
-                    f"{place.run} has no complete step {place.step}, though DeepSpeed's directory "
-                    "names it: tierkeep.deepspeed.resume loads the newest complete checkpoint"
-                ) from error
+                older = self._stand_in(directory, place.step) if ours else None
+                if older is None:
+                    raise CheckpointNotFoundError(
+                        f"{place.run} has no complete step {place.step}, though DeepSpeed's "
+                        "directory names it: tierkeep.deepspeed.resume loads the newest complete "
+                        "checkpoint"
+                    ) from error
+                if self.ckpt.rank == 0:
+                    placeholders.warn_of_loss(directory, place.run, place.step, older.step)
+                self._stand_ins[place] = place._replace(step=older.step)
+                found = reader.choose_for(self.ckpt.rank, older.step)
             known = self._reading = CheckpointShards(place.run, found, reader)
         if ours:
             at = (known.found.step, tag_of(known.found))
             self._loaded = None if at == self._saved else at
         return known
+
+    def _stand_in(self, directory: str, lost: int) -> StepInfo | None:
+        """Any checkpoint may stand for `latest`, but only one with the same tag for another tag."""
+        steps = self.ckpt.steps()
+        newest = placeholders.stand_in(steps)
+        if newest is None or newest.step >= lost:  # Then the step was deleted on purpose.
+            return None
+        if _files.is_latest(directory):
+            return newest
+        return placeholders.stand_in(steps, os.path.basename(directory))
 
     def _go_on(self, step: int) -> None:
         """Begins the attempt that saves `step`, if no attempt is running. If a checkpoint was

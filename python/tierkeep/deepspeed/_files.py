@@ -49,6 +49,16 @@ def name_latest(save_dir: str, tag: str) -> None:
     _write(os.path.join(save_dir, "latest"), tag)
 
 
+def is_latest(directory: str) -> bool:
+    """Whether `latest` names the tag of `directory`."""
+    save_dir, tag = os.path.split(directory)
+    try:
+        with open(os.path.join(save_dir, "latest"), encoding="utf-8") as file:
+            return file.read().strip() == tag
+    except FileNotFoundError:
+        return False
+
+
 def place(directory: str) -> Place:
     """The checkpoint that the directory of a tag names."""
     try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 from collections.abc import Mapping
 from typing import Any
@@ -10,10 +11,11 @@ from typing import Any
 import torch
 
 from tierkeep._checkpointer import Level, driver
+from tierkeep._job import placeholders
 from tierkeep._notes import add_note
-from tierkeep._run._load import load
-from tierkeep.errors import CheckpointNotFoundError, InvalidError
-from tierkeep.lightning import _host, _markers
+from tierkeep._run._load import load, steps
+from tierkeep.errors import CheckpointNotFoundError, InvalidError, TierkeepError
+from tierkeep.lightning import _changes, _host, _markers
 from tierkeep.lightning._compat import load_options, module_from
 from tierkeep.lightning._state import with_configs, without_code
 from tierkeep.torch import _runs
@@ -38,9 +40,11 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
     this plugin). If you delete a `.ckpt` file by hand, the pin stays, so remove it with
     `tierkeep pin RUN STEP --remove`.
 
-    You do not have to repair the pins if the process is killed while it adds or removes one. The
-    plugin records each such change beforehand in a file beside the run, `tierkeep.pins` by default.
-    The next process finishes the change at its first save.
+    A file that Lightning removes stays until a newer checkpoint is in the run's most durable tier,
+    and so does the checkpoint of a file that Lightning overwrites. If the machine is lost before
+    that, loading the new file logs a warning, and returns the checkpoint that it was to replace, or
+    else the run's newest one. The plugin records unfinished changes in a file beside the run,
+    `tierkeep.pins` by default, and the next process finishes or undoes them.
 
     A checkpoint's step number in tierkeep is normally Lightning's `global_step`, but this plugin
     needs a higher number for each save. Lightning may save the same step twice, for example once
@@ -63,8 +67,7 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
         level: The tier that a save waits for: `"ram"`, `"peer"` (another node's RAM), `"disk"` or
             `"object"` (the bucket). By default, a save waits for the disk. If the step is not
             written to disk, for example because `disk_every` skips it, the save waits for the
-            bucket instead. If the step is not uploaded either, the save waits only for RAM. If the
-            node fails after such a save, the pointer file may name a checkpoint that is gone.
+            bucket instead. If the step is not uploaded either, the save waits only for RAM.
         timeout_s: The longest time that a save waits for that tier, in seconds.
         options: Other keyword arguments are passed to `tierkeep.Checkpointer`. If a value in
             Lightning's checkpoint needs pickling, list its type in the option `allow_pickle`, or
@@ -85,7 +88,8 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
         self._timeout_s = timeout_s
         self._options = options
         self._allow_pickle = frozenset(options.get("allow_pickle", ()))
-        self._used: set[str] = set()
+        #: Maps the runs that this plugin has opened to the notes that it has written for them.
+        self._used: dict[str, set[str]] = {}
         self._warned: set[str] = set()
 
     def save_checkpoint(
@@ -105,11 +109,12 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
         ckpt = self._handle(run)
         if not driver(ckpt).has_begun:
             driver(ckpt).find()
-        note = _markers.note_of(run, path)
-        self._settle(run, note)
+        note = self._note(run, path)
+        _changes.undo_lost(ckpt, note)
         step = max(int(checkpoint.get("global_step", 0)), driver(ckpt).newest_step + 1)
         tree = without_code(checkpoint, self._allow_pickle, self._warned)
         save = ckpt.save(step, tree, tags=[os.path.basename(os.fspath(path))])
+        placeholders.follow(ckpt, save)
         level = self._level or _runs.default_level(save)
         save.wait(level, self._timeout_s)
         attempt = driver(ckpt).attempt
@@ -117,11 +122,8 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
         # If `path` is a link, the checkpoint behind it also has another name, which stays.
         before = None if os.path.islink(path) else _markers.read(path)
         replaces = before is not None and os.path.realpath(before.run) == os.path.realpath(run)
-        steps = [step, before.step] if before is not None and replaces else [step]
-        _markers.write_note(note, path, steps)
-        ckpt.pin(step)
-        _markers.write(path, _markers.Marker(run, step, attempt))
-        self._settle(run, note)
+        marker = _markers.Marker(run, step, attempt)
+        _changes.write(ckpt, note, os.fspath(path), marker, before if replaces else None)
         if before is not None and not replaces:
             self._handle(before.run).unpin(before.step)
 
@@ -140,6 +142,16 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
             FileNotFoundError: there is no such file.
             CorruptError: no tier has a good copy.
         """
+        return self._load(path, map_location, weights_only, may_resume=True)
+
+    def _load(
+        self,
+        path: str | os.PathLike[str],
+        map_location: Any,
+        weights_only: bool | None,
+        *,
+        may_resume: bool,
+    ) -> dict[str, Any]:
         marker = _markers.read(path)
         if marker is None:
             file = _host.TorchCheckpointIO()
@@ -147,68 +159,72 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
             how = load_options(_host.PACKAGE, file, weights_only)
             found: dict[str, Any] = file.load_checkpoint(path, **how, **where)
             return found
+        places = {name: self._options.get(name) for name in ("ram_dir", "storage_options")}
+        read = functools.partial(
+            load,
+            marker.run,
+            threads=self._options.get("threads"),
+            allow_pickle=() if weights_only else self._allow_pickle,
+            **places,
+        )
         try:
-            checkpoint = load(
-                marker.run,
-                marker.step,
-                attempt=marker.attempt,
-                ram_dir=self._options.get("ram_dir"),
-                storage_options=self._options.get("storage_options"),
-                threads=self._options.get("threads"),
-                allow_pickle=() if weights_only else self._allow_pickle,
-            )
+            checkpoint = read(marker.step, attempt=marker.attempt)
         except CheckpointNotFoundError as error:
-            add_note(
-                error,
-                f"({os.fspath(path)} only names step {marker.step} of {marker.run}: the data is in "
-                "the run, so move or copy both together)",
-            )
-            raise
+            at = os.path.realpath(path) if os.path.islink(path) else os.fspath(path)
+            older = None
+            if _changes.is_unfinished(at, marker):
+                known = steps(marker.run, **places)
+                older = placeholders.stand_in(known, os.path.basename(at))
+                if older is None and may_resume:
+                    older = placeholders.stand_in(known)
+            if older is None:
+                add_note(
+                    error,
+                    f"({os.fspath(path)} only names step {marker.step} of {marker.run}: the data "
+                    "is in the run, so move or copy both together)",
+                )
+                raise
+            placeholders.warn_of_loss(os.fspath(path), marker.run, marker.step, older.step)
+            checkpoint = read(older.step, attempt=older.attempt)
         return with_configs(_moved(checkpoint, map_location))
 
     def remove_checkpoint(self, path: str | os.PathLike[str]) -> None:
-        """Removes the file at `path`, and unpins its checkpoint, so that retention
-        may delete it.
+        """Removes the file at `path` and unpins its checkpoint, so that retention may delete it.
+        If the newest checkpoint is not in the run's most durable tier yet, a later save or
+        `teardown` does this.
         """
         # If `path` is a link, the checkpoint still has its own name.
         marker = None if os.path.islink(path) else _markers.read(path)
-        note = "" if marker is None else _markers.note_of(marker.run, path)
-        if marker is not None:
-            self._settle(marker.run, note)
-            _markers.write_note(note, path, [marker.step])
-        _host.TorchCheckpointIO().remove_checkpoint(path)
-        if marker is not None:
-            self._settle(marker.run, note)
+        if marker is None:
+            _host.TorchCheckpointIO().remove_checkpoint(path)
+            return
+        ckpt = self._handle(marker.run)
+        _changes.remove(ckpt, self._note(marker.run, path), os.fspath(path), marker)
 
     def teardown(self) -> None:
         """Waits until the newest checkpoints are on disk, or in the bucket, and
         closes their runs.
         """
         while self._used:
-            known = _runs.opened(self._used.pop())
-            if known is not None:
-                known.ckpt.close()
+            run, notes = self._used.popitem()
+            known = _runs.opened(run)
+            if known is None:
+                continue
+            with contextlib.closing(known.ckpt) as ckpt:
+                for note in filter(_markers.read_note, notes):
+                    with contextlib.suppress(TierkeepError):  # `close` reports it.
+                        ckpt.wait_all(timeout_s=self._timeout_s)
+                    _changes.settle(ckpt, note)
 
     def _handle(self, run: str) -> Any:
-        self._used.add(run)
+        self._used.setdefault(run, set())
         options = {"keep_last": 1, **self._options}
         return _runs.handle(run, 0, 1, None, options, explicit=False, adapter="CheckpointIO").ckpt
 
-    def _settle(self, run: str, note: str) -> None:
-        """Finishes the change that a note describes. This process may have begun it, or one that
-        was killed. Unpins the steps in the note, except the one that the path names now.
-        """
-        change = _markers.read_note(note)
-        if change is None:
-            return
-        named = _markers.read(change.path)
-        ckpt = self._handle(run)
-        for step in change.steps:
-            if named is not None and named.step == step:
-                continue
-            with contextlib.suppress(CheckpointNotFoundError):  # Both are gone already.
-                ckpt.unpin(step)
-        _markers.remove_note(note)
+    def _note(self, run: str, path: str | os.PathLike[str]) -> str:
+        note = _markers.note_of(run, path)
+        self._used[run].add(note)
+        return note
 
 
 def load_from_checkpoint(
@@ -233,7 +249,8 @@ def load_from_checkpoint(
     Returns:
         A new instance of `cls`, on the CPU.
     """
-    checkpoint = (io or CheckpointIO()).load_checkpoint(path)
+    # A job may resume from the checkpoint of another file, but that is not the model asked for.
+    checkpoint = (io or CheckpointIO())._load(path, None, None, may_resume=False)
     key = cls.CHECKPOINT_HYPER_PARAMS_KEY
     checkpoint[key] = {**checkpoint.get(key, {}), **kwargs}
     return module_from(_host.saving, cls, checkpoint, strict=strict, **kwargs)

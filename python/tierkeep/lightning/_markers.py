@@ -4,9 +4,7 @@ Lightning checks whether such a path exists, and links, lists and removes it. A 
 that no program takes it for a file of torch. If it is in the directory of its run, it names the run
 by a relative path, so that both can be moved together.
 
-A marker and the pin of its checkpoint cannot change at once. So a note exists while they change,
-with the path and the steps. If a process is killed in between, the note stays, and the next process
-finishes the change. This module never touches pins without a note.
+A note lists the changes of markers that are not finished yet (`_changes`).
 """
 
 from __future__ import annotations
@@ -36,10 +34,19 @@ class Marker(NamedTuple):
 
 
 class Change(NamedTuple):
-    """A path whose marker is replaced or removed, and the steps that are pinned for this path."""
+    """A path whose marker is written or removed."""
 
     path: str
+    #: The steps that are pinned for this path.
     steps: list[int]
+    #: The change is final once this step is in the most durable tier.
+    step: int
+    removes: bool = False
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the path names a step that was lost, and that has no pin."""
+        return self.removes and not self.steps
 
 
 def run_of(path: str | os.PathLike[str], destination: str | os.PathLike[str] | None) -> str:
@@ -79,7 +86,7 @@ def write(path: str | os.PathLike[str], marker: Marker) -> None:
 
 
 def note_of(run: str, path: str | os.PathLike[str]) -> str:
-    """The path of the note about a change. It is beside the run. If the run is in a bucket and
+    """The path of the note about changes. It is beside the run. If the run is in a bucket and
     `path` is not, it is beside `path`, because nothing else here writes to a bucket.
     """
     at = os.fspath(path)
@@ -88,30 +95,40 @@ def note_of(run: str, path: str | os.PathLike[str]) -> str:
     return run.rstrip("/") + ".pins"
 
 
-def read_note(note: str) -> Change | None:
-    """The change that is not finished yet; None if there is none."""
+def read_note(note: str) -> list[Change]:
+    """The changes that are not finished yet, oldest first."""
     record = _read(note, _NOTE)
-    if record is None:
-        return None
-    path = record["path"] if record["absolute"] else _join(_parent(note), record["path"])
-    return Change(path, [int(step) for step in record["steps"]])
+    rows = [] if record is None else record.get("changes", [record])
+    return [
+        Change(
+            row["path"] if row["absolute"] else _join(_parent(note), row["path"]),
+            [int(step) for step in row["steps"]],
+            int(row.get("step", -1)),
+            bool(row.get("removes")),
+        )
+        for row in rows
+    ]
 
 
-def write_note(note: str, path: str | os.PathLike[str], steps: list[int]) -> None:
-    """Writes the note. Call this before the first pin changes. If possible, the note names `path`
+def write_note(note: str, changes: list[Change]) -> None:
+    """Replaces the note, or removes it if there are no changes. If possible, the note names paths
     relative to itself, as a marker does with its run.
     """
-    at, start = os.fspath(path), _join(_parent(note), "")
-    if "://" not in at:
-        at = _join(_parent(at), os.path.basename(at))
-    inside = at.startswith(start)
-    record = {"path": at.removeprefix(start) if inside else at, "absolute": not inside}
-    _write(note, {_NOTE: _VERSION, **record, "steps": steps})
+    if not changes:
+        _host.get_filesystem(note).rm(note)
+        return
+    start = _join(_parent(note), "")
+    rows = [
+        change._replace(path=change.path.removeprefix(start))._asdict()
+        | {"absolute": not change.path.startswith(start)}
+        for change in changes
+    ]
+    _write(note, {_NOTE: _VERSION, "changes": rows})
 
 
-def remove_note(note: str) -> None:
-    """Removes the note after the change is finished."""
-    _host.get_filesystem(note).rm(note)
+def absolute(path: str) -> str:
+    """`path` as a `Change` has it."""
+    return path if "://" in path else _join(_parent(path), os.path.basename(path))
 
 
 # -- markers and notes -----------------------------------------------------------------------
