@@ -129,6 +129,7 @@ def unused_request(step: int, used: Collection[str]) -> str:
     return next(request for request in requests if request not in used)
 
 
-def new_run() -> str:
-    """How to train from step 0."""
-    return f"use another run path, or start over with {go_back(0)}"
+def new_run(used: Collection[str] = ()) -> str:
+    """How to train from step 0. `used` is `Advisor.used`."""
+    request = repr(unused_request(0, used)) if "0" in used else 0
+    return f"use another run path, or start over with {go_back(request)}"

@@ -20,12 +20,15 @@ from typing import Any
 
 import torch
 
+from tierkeep import _advice
 from tierkeep._checkpointer import driver
 from tierkeep._job import launcher
 from tierkeep._job.managers import base, plan, run
 from tierkeep._job.managers.entries import fill_entries
 from tierkeep._job.patches import replaced
+from tierkeep._run import _new_settings
 from tierkeep._state import _pickles
+from tierkeep._state._script import split_record
 from tierkeep._tierkeep import Found
 from tierkeep.errors import InvalidError
 
@@ -231,6 +234,23 @@ def _load(theirs: Any, original: Callable[..., Any], step: int = -1) -> Any:
     manager = _attached(theirs)
     if manager is None or (opened := run.of(manager)) is None:
         return original(theirs, step)
+    edits, newest = driver(opened.ckpt).new_settings, opened.found(manager)
+    tuned = {
+        "optimizer": list(getattr(theirs.states.get("optimizer"), "optimizers", ())),
+        "lr_scheduler": list(getattr(theirs.states.get("lr_scheduler"), "schedulers", ())),
+    }
+    edits.look(tuned)
+    result = _load_step(theirs, original, step, manager, opened)
+    record = None if newest is None else split_record(newest.tree)[1]
+    if result and record is not None:
+        with _advice.without_arguments():
+            edits.restored(tuned, record.settings(), applies=_new_settings.requested(None))
+    return result
+
+
+def _load_step(
+    theirs: Any, original: Callable[..., Any], step: int, manager: _Manager, opened: run.Run
+) -> Any:
     if step == -1:
         found = opened.shown(manager)
     else:

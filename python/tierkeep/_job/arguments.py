@@ -17,7 +17,6 @@ import argparse
 import dataclasses
 import enum
 import hashlib
-import logging
 import numbers
 import os
 import re
@@ -28,13 +27,10 @@ from typing import Any, NamedTuple
 
 import torch
 
-from tierkeep._job import fields, launcher
+from tierkeep._job import fields
+from tierkeep._job.edits import Change, Effect
 from tierkeep._run._driver import Driver
-from tierkeep._settings._checks import switch
 from tierkeep._state._script import Inputs
-from tierkeep.errors import MismatchError
-
-logger = logging.getLogger("tierkeep")
 
 _PREFIX = "argument "
 _HARDWARE = "(hardware)"
@@ -50,29 +46,12 @@ _CREDENTIAL = re.compile(
     re.IGNORECASE,
 )
 _LOGIN_IN_URL = re.compile(r"(?<=://)[^/]*@|(?<=[?&;]password=)[^&;]*")
-#: Paths, URLs, addresses, dates and IDs. A match only omits the warning while steps are left.
+#: Paths, URLs, addresses, dates and IDs. A match only makes a change `Effect.INCIDENTAL`.
 _LOOKS_INCIDENTAL = re.compile(r"^[^<{]*/|0x[0-9a-f]{4}|\d\d[-_:]\d\d[-_:]\d\d|\d{6}|[0-9a-f]{12}")
-
-
-class Effect(enum.IntEnum):
-    """What is known about a change of an argument."""
-
-    #: It changes the weights.
-    TRAINING = enum.auto()
-    #: `TRAINING` on the same hardware, and `INCIDENTAL` on other hardware.
-    SCALED = enum.auto()
-    UNKNOWN = enum.auto()
-    #: Unknown, and common without an edit. It is named only if no step is left.
-    INCIDENTAL = enum.auto()
 
 
 class Argument(NamedTuple):
     descriptions: list[str]
-    effect: Effect
-
-
-class Change(NamedTuple):
-    text: str
     effect: Effect
 
 
@@ -150,35 +129,10 @@ def changes(saved: Inputs | None, live: Arguments) -> dict[str, Change]:
     return found
 
 
-def agreed_changes(run: Driver, saved: Inputs | None, live: Arguments) -> dict[str, Change]:
+def agreed_changes(run: Driver, saved: Inputs | None, live: Arguments) -> list[Change]:
     """The `changes` of the first rank, because an argument may depend on the rank."""
     decided = run.decide(None, lambda _: changes(saved, live))
-    return {name: Change(text, Effect(effect)) for name, (text, effect) in decided.items()}
-
-
-def report(changed: Mapping[str, Change], step: int, *, is_finished: bool, logs: bool) -> None:
-    """Names the result of `changes`.
-
-    Raises:
-        MismatchError: no step is left, so the tool would write the old model as the new one.
-    """
-    named = [it.text for it in changed.values() if is_finished or it.effect != Effect.INCIDENTAL]
-    if not named:
-        return
-    text = f"training arguments differ from those of step {step}: {', '.join(named)}"
-    if is_finished:
-        text += (
-            f". No step is left to train in {launcher.run()}, so the only result is the old model. "
-            "Give a new experiment a run path of its own, or start this run over with "
-            "`tierkeep run --rollback-to 0`"
-        )
-    else:
-        text += ". The steps up to there were trained with the old ones"
-    is_edited = any(it.effect is Effect.TRAINING for it in changed.values())
-    if is_finished and is_edited and switch("TIERKEEP_CHECK_STATE", default=True):
-        raise MismatchError(f"{text}. To get the old model, set TIERKEEP_CHECK_STATE=0", named)
-    if logs:
-        logger.warning("%s", text)
+    return [Change(text, Effect(effect)) for text, effect in decided.values()]
 
 
 def _fields_of_libraries(kind: type) -> set[str]:

@@ -16,12 +16,14 @@ from typing import Any
 import torch
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
-from tierkeep._job import launcher
-from tierkeep._settings._checks import switch
-from tierkeep._state._script import Inputs
+from tierkeep._job import edits
+from tierkeep._run._driver import Driver
+from tierkeep._state._script import Inputs, Record
 from tierkeep.errors import MismatchError
 
 logger = logging.getLogger("tierkeep")
+
+MODEL, DATA = "model", "data set"
 
 #: The sizes of the samples: rows of a data set, tensors of a model, and values of a tensor.
 _ROWS, _TENSORS, _VALUES = 512, 4, 64
@@ -33,7 +35,7 @@ _SETTING = "setting "
 
 def of_model(model: Any) -> Inputs:
     """The descriptions of a model before its training."""
-    return {"model": _origin(model), "adapter": _adapters(model), **_settings(model)}
+    return {MODEL: _origin(model), "adapter": _adapters(model), **_settings(model)}
 
 
 def _origin(model: Any) -> list[str]:
@@ -83,22 +85,25 @@ def of_data(data: Any) -> list[str]:
     return [f"{size} with checksum {checksum}" if checksum else size]
 
 
-def check(saved: Inputs | None, live: Inputs) -> None:
+def check(run: Driver, record: Record | None, live: Inputs) -> None:
     """Raises if an input has none of the descriptions that the checkpoint has for it."""
+    if record is None or record.inputs is None:
+        return
+    # A script may give each rank its own part of the data.
+    is_resized = record.world_size != run.world_size or record.rank != run.rank
     for kind, now in live.items():
-        before = (saved or {}).get(kind, now)
+        before = record.inputs.get(kind, now)
         if set(before) & set(now):
             continue
-        change = f"the {kind} has changed: {launcher.run()} has {before[0]}, this job has {now[0]}"
+        change = f"the {kind} has changed: {run.name} has {before[0]}, this job has {now[0]}"
         if kind.startswith(_SETTING):
             if _may_be_secret(before[0]) or _may_be_secret(now[0]):
-                change = f"the {kind} has changed: {launcher.run()} has another string"
+                change = f"the {kind} has changed: {run.name} has another string"
             change += ". It resumes anyway: give a new experiment a run path of its own"
-        elif switch("TIERKEEP_CHECK_STATE", default=True):
+        elif run.checks_experiment and not (is_resized and kind == DATA):
             raise MismatchError(
-                f"{change}. Give a new experiment a run path of its own, or start this run over "
-                "with `tierkeep run --rollback-to 0`. To resume anyway, as "
-                "after a shuffle without a seed, set TIERKEEP_CHECK_STATE=0"
+                f"{change}. For a new experiment, {edits.new_run(run)}. To resume anyway, as after "
+                "a shuffle without a seed, set TIERKEEP_CHECK_STATE=0"
             )
         logger.warning("%s", change)
 

@@ -17,6 +17,8 @@ import logging
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from tierkeep._run import _status
+
 logger = logging.getLogger("tierkeep")
 
 ATTRIBUTE = "tierkeep_finished"
@@ -79,10 +81,10 @@ class StopRules:
         """Explains what a start with steps left does about the stop in `record`."""
         was_paused = record is not None and (record == PAUSED or _is_guessed(record))
         if self.finisher is not None:
-            logger.warning(
-                "this run has stopped early at step %d, so it does not train again. To continue "
-                "it, raise the steps, the epochs or the patience, or remove %s",
-                *(step, type(self.finisher).__name__),
+            _status.report(
+                f"this run has stopped early at step {step}, so it does not train again. To "
+                "continue it, raise the steps, the epochs or the patience, or remove "
+                f"{type(self.finisher).__name__}"
             )
         elif was_paused and not any(hasattr(one, ATTRIBUTE) for one in self._callbacks):
             logger.warning(
@@ -115,11 +117,10 @@ class StopRules:
 
 def log_no_step_left(step: int) -> None:
     """Explains why a start that has restored its last step does not train."""
-    logger.warning(
+    _status.report(
         "no step is left to train: the run has reached this job's limit, so the model is the "
-        "restored one of step %d. To continue the run, raise the limit. To train another model, "
-        "use another path",
-        step,
+        f"restored one of step {step}. To continue the run, raise the limit. To train another "
+        "model, use another path"
     )
 
 

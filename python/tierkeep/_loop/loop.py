@@ -17,9 +17,10 @@ from typing import Any, NamedTuple, Protocol
 
 from tierkeep import _jax
 from tierkeep._facts import Restored
-from tierkeep._job import launcher
+from tierkeep._job import edits, launcher
 from tierkeep._job.decisions import Action
 from tierkeep._job.job import Job
+from tierkeep._run import _status
 from tierkeep._run._driver import Driver
 from tierkeep._settings._checks import flag, numbers
 from tierkeep._state import _script, _tree
@@ -109,7 +110,7 @@ class Loop:
             self._length("epochs=")
         #: Whether the step has the last batch of an epoch of this rank's data.
         self._has_last_batch = False
-        self._has_wrong_length = False
+        self._has_wrong_length = self._is_beyond_epochs = False
         if self._saves:
             driver.save_beside(self._progress.values, self._progress.objects(), _ADVICE)
 
@@ -123,6 +124,7 @@ class Loop:
         self._progress.load(record, self.start, driver.script.seeds)
         self.total: int = self._enter_data(limit)
         self._progress.forget_saved()
+        self._check_edits(str(tuple(limit)), record)
         self._phase = self._first_phase()
         if self._phase is _Phase.FINISHED:
             self._report_finish()
@@ -266,7 +268,8 @@ class Loop:
         assert limit.epochs is not None
         progress.load_position(is_needed=True, for_epochs=True)
         epochs = progress.count_epochs(with_all_ranks=self._saves)
-        if epochs.epoch >= limit.epochs and epochs.batches and self._ckpt.rank == 0:
+        self._is_beyond_epochs = (epochs.epoch, epochs.batches) > (limit.epochs, 0)
+        if self._is_beyond_epochs and self._ckpt.rank == 0:
             logger.warning(
                 "epochs is %d, but this run has trained further: the state is that of step %d, "
                 "and no step is left to train",
@@ -279,14 +282,25 @@ class Loop:
     def _was_finished(self) -> bool:
         return self.restored is not None and _FINISHED in self.restored.meta["tags"]
 
+    def _check_edits(self, limit: str, record: _script.Record | None) -> None:
+        """Raises if the run is finished, but with other settings."""
+        if not self._saves:
+            return
+        earlier = (record.inputs or {}).get(edits.LIMITS) if record else None
+        self._driver.script.record_inputs({edits.LIMITS: edits.with_limit(earlier or (), limit)})
+        is_beyond = self.start > self.total or self._is_beyond_epochs
+        is_stage = is_beyond and edits.is_earlier_stage(earlier, limit)
+        is_finished = self.start >= self.total or self._was_finished()
+        edits.report(self._driver, self.start, is_finished=is_finished and not is_stage)
+
     def _first_phase(self) -> _Phase:
         warn = logger.warning if self._ckpt.rank == 0 else logger.debug
         if self._was_finished():
-            warn(
-                "loop.finish() has ended this run at step %d, so no step is left to train. To "
-                "train on from its weights, begin another run with init_from=",
-                self.start,
-            )
+            if self._ckpt.rank == 0:
+                _status.report(
+                    f"loop.finish() has ended this run at step {self.start}, so no step is left to "
+                    "train. To train on from its weights, begin another run with init_from="
+                )
             return _Phase.FINISHED
         if self.start > self.total:
             warn(

@@ -14,11 +14,11 @@ from typing import Any
 from tierkeep._facts import Restored
 from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._request import Request
-from tierkeep._run import _abort, _rollback
+from tierkeep._run import _abort
 from tierkeep._run._restorer import Part, Restorer, Tuned, fill
 from tierkeep._run._saver import Saver
 from tierkeep._run._session import Session
-from tierkeep._state._script import only_record
+from tierkeep._state._script import only_record, split_record
 from tierkeep._tierkeep import Found, Reader
 from tierkeep.errors import DeadlineError, InvalidError, TierkeepError
 
@@ -65,6 +65,13 @@ class Driver:
         self.decide = session.decide
         #: The edits of optimizers and schedulers. An adapter calls it if its framework loads them.
         self.new_settings = restorer.new_settings
+        #: For an adapter whose framework takes the path of a checkpoint to train from.
+        self.sources = restorer.sources
+        #: Whether a start fails if it is another experiment than that of the run.
+        self.checks_experiment = saver.checks_state
+        #: How often the state's only optimizer has stepped.
+        self.updates = restorer.left_out.updates
+        self.rank, self.world_size = session.rank, session.world_size
         #: Closes after an exception.
         self.abort = saver.abort
         #: After `wants`: whether the job stops after this step, which the adapter then saves.
@@ -95,7 +102,7 @@ class Driver:
         if found is not None:
             # An adapter may save without a `fill`, and then needs no readable checkpoint.
             with contextlib.suppress(TierkeepError):
-                self.script.record_rollbacks(_rollback.listed_in(found))
+                self.script.continue_record(split_record(found.tree)[1])
         return found
 
     @outside_inference_mode

@@ -36,12 +36,13 @@ from tierkeep._run._optimizer_guard import FENCE_SECONDS
 from tierkeep._run._rank_check import RankCheck
 from tierkeep._run._saves import Saves
 from tierkeep._run._session import Session
+from tierkeep._run._sources import Sources, is_newest_of_job
 from tierkeep._settings._checks import count
 from tierkeep._state import _tree
 from tierkeep._state._left_out import LeftOut
 from tierkeep._state._missing import MissingState
 from tierkeep._state._paths import Exclude, Include
-from tierkeep._state._script import Script, Values
+from tierkeep._state._script import Script, Values, split_record
 from tierkeep._tierkeep import Found
 from tierkeep._torch import _fsdp1, _loader_start
 from tierkeep.errors import InvalidError, TierkeepError
@@ -168,6 +169,7 @@ class Restorer:
         self.failed_step: int | None = None
         self.script = Script(session.rank, session.world_size)
         self.new_settings = NewSettings(self.script, session.rank, session.world_size)
+        self.sources = Sources(session, self.script)
         session.advisor.used = self.script.rollbacks
         self.left_out = LeftOut(session.changes)
         self.after_stop = AfterStop(self.left_out.updates)
@@ -253,10 +255,13 @@ class Restorer:
         if found is None:
             self._lacks_source |= self.resume_from is not None and not request.read_only
             restored = self._start_new(state, request)
+            if (source := self.init_from or self.resume_from) and not request.read_only:
+                self.sources.begin_with(source)
         else:
             options = self.restore_options(request)
             if not request.read_only:
                 self.failed_step = found.step
+                self._skip_source(found)
                 if session.rank == 0:
                     warn_of_newer(session.run, found.step)
                 self.rank_check.before_resume(
@@ -293,6 +298,21 @@ class Restorer:
             if found is not None and session.status.is_automatic:
                 session.status.resumed(found.step)
         return restored
+
+    def _skip_source(self, found: Found) -> None:
+        """Raises if `init_from` or `resume_from` is new, because `found` takes its place."""
+        source = self.init_from or self.resume_from
+        if source is None:
+            return
+        record = split_record(found.tree)[1]
+
+        def is_newest() -> bool:
+            if self.resume_from is None or record is None or record.named is None:
+                return False
+            return is_newest_of_job(source, record.named, found.step, found.meta["saved_unix_ms"])
+
+        option = "resume_from" if self.init_from is None else "init_from"
+        self.sources.skip(option, source, found.step, record, is_newest)
 
     def _finish(self, tuned: Tuned, request: Request, recorded: Values) -> Callable[[str], bool]:
         tuned.load()

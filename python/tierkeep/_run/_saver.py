@@ -142,6 +142,7 @@ class Saver:
         #: How the script can keep its last step.
         self.advice = "call save(step, state) after the loop"
         self._is_asked = False  # `step` has asked for the next save.
+        self.checks_state = policy.check_state
         if policy.check_state:
             restorer.missing.enable(warns=session.rank == min(session.settings["savers"]))
 

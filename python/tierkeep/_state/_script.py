@@ -23,6 +23,7 @@ import itertools
 import json
 import logging
 import pathlib
+import time
 import weakref
 import zlib
 from collections.abc import Callable, Iterator
@@ -62,6 +63,14 @@ Values = dict[str, Any]
 Inputs = dict[str, list[str]]
 
 
+class Named(NamedTuple):
+    """Checksums of the checkpoints that a run's starts have named (`_run/_sources.py`)."""
+
+    first: list[str]
+    last: list[str]
+    began_unix_ms: int
+
+
 class Record(NamedTuple):
     """What a checkpoint records about the script that saved it."""
 
@@ -87,6 +96,7 @@ class Record(NamedTuple):
     loop: Any = None
     #: The requests that the run has carried out (`_run/_rollback.py`).
     rollbacks: list[str] | None = None
+    named: Named | None = None
 
     def settings(self) -> Values:
         """`values`, with the number of ranks that they were chosen for."""
@@ -187,7 +197,9 @@ def _decoded(fields: dict[str, Any]) -> Record | None:
             json.loads(fields.get("aliases", "[]")),
             *(members.get(name) for name in ("rank", "seeds", "forms", "sources", "inputs")),
         )._replace(
-            loop=fields.get("progress", fields.get("loop")), rollbacks=members.get("rollbacks")
+            loop=fields.get("progress", fields.get("loop")),
+            rollbacks=members.get("rollbacks"),
+            named=Named(*members["named"][:3]) if "named" in members else None,
         )
     except (TypeError, ValueError, AttributeError):
         return None
@@ -213,8 +225,9 @@ class Script:
         self._inputs: Inputs = {}
         #: The requests to go back that the run has carried out. It is changed in place.
         self.rollbacks: set[str] = set()
-        #: Those of the restored checkpoint.
-        self.saved_inputs: Inputs | None = None
+        self.named = Named([], [], time.time_ns() // 10**6)
+        self._has_continued = False
+        #: That of the restored checkpoint.
         self.saved_record: Record | None = None
         #: Given a state, returns the paths in `record_settings` that no longer describe it.
         self.outdated_settings: Callable[[Any], list[str]] = lambda state: []
@@ -224,6 +237,18 @@ class Script:
     def record_inputs(self, inputs: Inputs) -> None:
         """Adds `inputs` to all later saves."""
         self._inputs, self._stored = inputs, None
+
+    def record_named(self, named: Named) -> None:
+        """Adds `named` to all later saves."""
+        self.named, self._stored = named, None
+
+    def continue_record(self, record: Record | None) -> None:
+        """Takes over the history of the run from the checkpoint that it resumes."""
+        if record is not None and record.rollbacks:
+            self.record_rollbacks(record.rollbacks)
+        if record is not None and record.named and not self._has_continued:
+            self._has_continued = True
+            self.record_named(record.named)
 
     def record_rollbacks(self, requests: list[str]) -> None:
         """Adds `requests` to those in all later saves."""
@@ -277,6 +302,7 @@ class Script:
                 "seeds": self.seeds,
                 "forms": self._forms,
                 "sources": self._models.sources(),
+                "named": self.named,
                 **({"inputs": self._inputs} if self._inputs else {}),
                 **({"rollbacks": sorted(self.rollbacks)} if self.rollbacks else {}),
             }
@@ -308,10 +334,8 @@ class Script:
         """Warns of changed settings that a restore has undone, and notes the settings that apply
         now. `is_handled` tells which paths `_run/_new_settings.py` has dealt with.
         """
-        self.saved_inputs = record.inputs if record else None
         self.saved_record = record
-        if record is not None and record.rollbacks:
-            self.record_rollbacks(record.rollbacks)
+        self.continue_record(record)
         if record is not None and record.sources:
             self._models.find(state)
             self._models.restore_sources(record.sources)

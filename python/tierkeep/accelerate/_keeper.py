@@ -20,6 +20,7 @@ from accelerate import Accelerator
 from tierkeep._advice import WayIn
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
+from tierkeep._job import edits
 from tierkeep._job.carried_files import FILES
 from tierkeep._job.decisions import Action
 from tierkeep._job.job import Job, is_success
@@ -103,13 +104,13 @@ class Keeper:
         self._trained: dict[int, State] | None = {} if trainable_only else None
         self.ckpt = Checkpointer(destination, every=every, **options)
         driver(self.ckpt).advisor.way_in = WayIn.ACCELERATE
-        driver(self.ckpt).takes_apply_changes = True
         of_accelerate.fix_positions(driver(self.ckpt).changes)
         self._job = Job(self.ckpt, driver(self.ckpt), is_own_loop=True)
         driver(self.ckpt).expect_ctrl_c()
         self._hooks = Hooks(accelerator)
         self._held: RankState | None = None
         self._parts: list[int] = []
+        self._resumed_step: int | None = None
 
     def restore(
         self,
@@ -155,6 +156,7 @@ class Keeper:
             apply_changes=apply_changes,
         )
         if found is not None:
+            self._resumed_step = found.step
             self._hooks.load(found, lambda: held.first(found))
             before, now = len(found.other_ranks) + 1, len(self.ckpt.settings["savers"])
             loaders = prepared(self.accelerator).loaders if self.ckpt.rank == 0 else ()
@@ -213,8 +215,15 @@ class Keeper:
         """Waits until the newest checkpoint is on disk and in the bucket, or in whichever of the
         two the run has. It then releases the run, so that another job can use it. See
         `Checkpointer.close` for the details.
+
+        Raises:
+            MismatchError: The script has changed the settings of an optimizer or a scheduler, but
+                has trained no step with them, because the run was finished already.
         """
+        run, resumed, self._resumed_step = driver(self.ckpt), self._resumed_step, None
+        is_finished = resumed == run.newest_step and not (run.updates() or self._job.has_signal)
         self._job.end()
+        edits.report(run, run.newest_step, is_finished=is_finished)
         if not driver(self.ckpt).is_stop_checked:
             self._job.exit_if_interrupted()
 

@@ -6,16 +6,16 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import logging
 import os
 from collections.abc import Callable, Iterable
 from typing import Any, Literal
 
-from tierkeep._advice import WayIn, go_back
+from tierkeep._advice import WayIn
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
 from tierkeep._job import best_model, decisions, job, unfinished
 from tierkeep._job.decisions import Action, Origin
+from tierkeep._job.experiment import Experiment
 from tierkeep._job.patches import replaced, wrapped
 from tierkeep._job.stop_rules import ATTRIBUTE, StopRules, log_no_step_left
 from tierkeep._rng import Rng
@@ -23,12 +23,19 @@ from tierkeep._run import _rollback
 from tierkeep._settings import _ignored, _versions
 from tierkeep._torch import _rates
 from tierkeep.errors import InvalidError, MismatchError
-from tierkeep.lightning import _best, _compat, _epoch_start, _host, _pruning, _repeats, _tuner
+from tierkeep.lightning import (
+    _best,
+    _compat,
+    _epoch_start,
+    _experiment,
+    _host,
+    _own_files,
+    _pruning,
+    _repeats,
+    _tuner,
+)
 from tierkeep.lightning._edits import Edits
-from tierkeep.lightning._rollback import warn_of_own_file
 from tierkeep.lightning._state import LightningState, state_of, writers_of
-
-logger = logging.getLogger("tierkeep")
 
 _OF_RESTORE = (
     "step", "attempt", "rollback", "accept_older", "strict", "exclude", "rename", "cast", "grow",
@@ -71,8 +78,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     to another node. The resumed job then recreates the file from tierkeep's checkpoint of the same
     step. tierkeep keeps those checkpoints even if you do not pass `keep_best`.
 
-    Once the run has a checkpoint, `fit` resumes from that checkpoint, and ignores its argument
-    `ckpt_path`.
+    Once the run has a checkpoint, `fit` resumes from that checkpoint, also if its argument
+    `ckpt_path` is the same as before, or is the newest file of this job. If `ckpt_path` names
+    another file, `fit` raises an error. To train from that file, also pass `rollback_to=0`.
 
     If you start a finished job again, it does not train. A job is finished if it has reached
     `max_steps` or `max_epochs`, or if `EarlyStopping` has stopped it. After any other stop, the
@@ -115,7 +123,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     Raises (when you call `fit`):
         InvalidError: The Trainer uses FSDPStrategy, DeepSpeedStrategy or XLA, none of which is
             supported.
-        MismatchError: The checkpoint does not match this model.
+        MismatchError: The checkpoint does not match this model or this data set, or you have
+            changed the settings of a finished job.
     """
 
     #: Whether `tierkeep run` has added this callback. It then says what the job resumes from.
@@ -164,6 +173,11 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._has_no_steps = False
         # `ddp_spawn` trains in other processes than the one that has run the tuner.
         self._is_tuned = _tuner.has_found_rate
+        # Whether any tuner has run, which may have changed the hyperparameters.
+        self._has_tuner = False
+        self._experiment: Experiment | None = None
+        self._is_compared = False
+        self._loaded: _own_files.Loaded | None = None
         self._wrapped = contextlib.ExitStack()
 
     @property
@@ -191,6 +205,11 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         """Orders the callbacks: `_First` comes before all others, and this one after them."""
         if stage == "fit":
             unfinished.will_train(os.fspath(self._destination))
+            self._has_tuner |= _tuner.has_found_rate or any(
+                map(_compat.is_tuner, trainer.callbacks)
+            )
+            if self._experiment is None or trainer.global_step == 0:
+                self._experiment = _experiment.of(trainer, pl_module, self._has_tuner)
             others = [c for c in trainer.callbacks if c is not self and not self._is_first(c)]
             # Make a new list, because Lightning is iterating over the old one.
             trainer.callbacks = [_First(self), *others, self]
@@ -222,27 +241,44 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             old, new = dict(vars(pl_module)), vars(pl_module)
             self.restored = self._restore(trainer, ckpt)
             self._loaded_attributes = [name for name in new if new[name] is not old.get(name)]
+        self._is_compared = False
+        if self._loaded is not None:
+            self._check_loaded(trainer, ckpt, self._loaded)
         if self.restored is not None:
-            # After a requeue Lightning itself chooses its file, which is from within a step.
-            if trainer.ckpt_path and trainer.ckpt_path != _compat.requeue_path(trainer):
-                with driver(ckpt).advisor.applied():
-                    remedy = go_back("STEP")
-                logger.warning(
-                    "fit(ckpt_path=...) is ignored, because %s has a checkpoint: training resumes "
-                    "from step %d. To go back to a step of the run, use %s",
-                    self._destination,
-                    self.restored.step,
-                    remedy,
-                )
             self._go_on(trainer)
-        elif self._seen == 0:
-            warn_of_own_file(trainer, ckpt)
         self._validations = _best.Validations(trainer, ckpt, ckpt.settings["is_best_default"])
         if self.restored is not None:
             self._validations.put_best_back(trainer)
         self._watch(trainer)
         if os.getpid() == self._pid:  # With `ddp_spawn`, Ctrl-C ends the parent, and so all ranks.
             self._job.take_ctrl_c()
+
+    def _check_loaded(self, trainer: Any, ckpt: Checkpointer, file: _own_files.Loaded) -> None:
+        """Raises if the restore has replaced a newly named `ckpt_path`."""
+        assert self._rest is not None
+        run, writers = driver(ckpt), writers_of(trainer)
+        if self.restored is None:
+            run.sources.begin_with(file.path)
+            if self._seen == 0 and run.goes_back and trainer.is_global_zero:
+                _own_files.warn_if_own(file, writers)
+            return
+        facts = file, _own_files.mark_of(self._destination), writers, self._rest.step_of_script
+        is_newest = functools.partial(_own_files.is_newest, *facts)
+        run.sources.skip(
+            "ckpt_path", file.path, self.restored.step, run.script.saved_record, is_newest
+        )
+
+    def _compare(self, trainer: Any, is_finished: bool) -> None:
+        """Raises if this job is another experiment than that of the run."""
+        if self._is_compared or self._ckpt is None or self._experiment is None:
+            return
+        self._is_compared, run = True, driver(self._ckpt)
+        _experiment.note_data(self._experiment, trainer)
+        limit = trainer.max_steps, trainer.max_epochs
+        self._experiment.compare(run, run.script.saved_record, limit, self._how)
+        self._experiment.report(
+            run, trainer.global_step, is_finished=is_finished, is_beyond_limit=self._is_ahead
+        )
 
     def _continues_in_memory(self, ckpt: Checkpointer) -> bool:
         """Whether this is a second `fit`, whose state is as far as the run or further. That is the
@@ -332,6 +368,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         """
         if self._rest is None:
             return
+        self._compare(trainer, is_finished=self._has_no_steps)
         self._rest.begun = True
         assert self._job is not None
         self._job.take_sigterm_back()
@@ -351,6 +388,14 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._rng, self._rest.at_epoch_start = None, False
 
     # -- every step --------------------------------------------------------------------------
+
+    def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
+        """Marks a file of Lightning as one of this run."""
+        checkpoint[_own_files.MARK] = _own_files.mark_of(self._destination)
+        if self._rest is not None:
+            self._rest.step_of_script = trainer.global_step
+
+    on_save_checkpoint.only_marks = True  # type: ignore[attr-defined]
 
     def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
         """Notes that the logged metrics belong to the current weights."""
@@ -390,6 +435,10 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
                 self._is_due |= self._validations.will_change_weights()
             finish()
 
+        def write_file(write: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+            with replaced(rest, step_of_script=rest.step_of_script):
+                write(*args, **kwargs)
+
         self._wrapped.callback(rest.loaders.close)
         self._wrap(fit_loop, "run", functools.partial(self._run, trainer))
         self._wrap(loop, "on_advance_end", end_batch)
@@ -399,6 +448,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._wrap(fit_loop, "setup_data", rest.loaders.around_setup_data)
         for writer in writers_of(trainer):
             self._wrap(writer, _compat.WRITE_FILE, functools.partial(_best.write, writer))
+            self._wrap(writer, _compat.WRITE_FILE, write_file)
         for early in trainer.early_stopping_callbacks:
             self._wrapped.enter_context(
                 replaced(early, **{ATTRIBUTE: getattr(early, ATTRIBUTE, False)})
@@ -500,6 +550,10 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         for owner in owners:
             _repeats.call(trainer, owner, "on_train_end")
 
+    def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
+        """A finished job may have had no `on_train_start`."""
+        self._compare(trainer, is_finished=True)
+
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         """Closes within seconds. Saved checkpoints stay in the tiers that they have reached."""
         if trainer.received_sigterm:
@@ -573,6 +627,9 @@ class _First(_host.Callback):  # type: ignore[misc]
 
     def __init__(self, owner: CheckpointCallback) -> None:
         self.owner = owner
+
+    def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
+        self.owner._loaded = _own_files.loaded(trainer)
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         self.owner.save_epoch(trainer)

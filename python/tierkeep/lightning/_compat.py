@@ -69,6 +69,12 @@ def checkpoint_connector(trainer: Any) -> Any:
     return trainer._checkpoint_connector
 
 
+def loaded_checkpoint(trainer: Any) -> dict[str, Any]:
+    """The content of the file that `ckpt_path` names, until Lightning has restored it."""
+    content: dict[str, Any] = trainer._checkpoint_connector._loaded_checkpoint
+    return content
+
+
 def set_loaded_checkpoint(trainer: Any, checkpoint: dict[str, Any]) -> None:
     """Sets the dict that the connector's `restore_` methods read."""
     trainer._checkpoint_connector._loaded_checkpoint = checkpoint

@@ -17,7 +17,7 @@ from tierkeep._state import _markers, _omegaconf, _tree, _types
 from tierkeep._state._paths import Keys
 from tierkeep._torch import _ddp
 from tierkeep.errors import InvalidError
-from tierkeep.lightning import _compat, _finetuning, _host, _pruning
+from tierkeep.lightning import _compat, _finetuning, _host, _own_files, _pruning
 from tierkeep.lightning._edits import Edits
 from tierkeep.lightning._epoch_start import Draws
 from tierkeep.lightning._loaders import Loaders
@@ -95,6 +95,8 @@ class LightningState:
         self.edits: Edits | None = None
         #: `StopRules.record`, if a callback or the module has stopped the job.
         self.stop_record: str | None = None
+        #: The newest step of which the script, and no `ModelCheckpoint`, has written a file.
+        self.step_of_script = 0
         self._warned: set[str] = set()
 
     def tierkeep_tuned(self, keys: Keys) -> dict[Keys, Any]:
@@ -111,7 +113,9 @@ class LightningState:
         # The model is only in the dict for hooks that look at it.
         is_seen = _is_seen(self._trainer)
         model = self._trainer.lightning_module.state_dict() if is_seen else {}
-        dump = _dump_live(self._trainer, dict(model), is_seen)
+        with replaced(self, step_of_script=self.step_of_script):  # This dump is for no file.
+            dump = _dump_live(self._trainer, dict(model), is_seen)
+        dump.pop(_own_files.MARK, None)
         dump.pop("optimizer_states")
         weights = dump["state_dict"]
         if weights.keys() == model.keys() and all(weights[k] is model[k] for k in model):
@@ -136,6 +140,8 @@ class LightningState:
             "loaders": self.loaders.state_dict(),
             "metrics": self.metrics.state_dict(),
         }
+        if self.step_of_script:
+            dump[_markers.PER_RANK]["step_of_script"] = self.step_of_script
         if self.draws.states:
             dump[_markers.PER_RANK]["draws"] = self.draws.states
         return {**dump, "at_epoch_start": self.at_epoch_start, "orders": []}
@@ -164,6 +170,7 @@ class LightningState:
         ours = tree.pop(_markers.PER_RANK, {"loaders": {"orders": tree.pop("orders")}})
         is_own = ours.get("rank") in (None, trainer.global_rank)
         self.draws.states = ours.get("draws", {})
+        self.step_of_script = ours.get("step_of_script", 0)
         self.stop_record = tree.pop("tierkeep_finished", None)
         keys = {_text(callback.state_key): callback.state_key for callback in trainer.callbacks}
         tree["callbacks"] = {keys.get(key, key): state for key, state in tree["callbacks"].items()}
@@ -231,10 +238,11 @@ def _text(state_key: Any) -> Any:
 def _is_seen(trainer: Any) -> bool:
     """Whether any hook looks at the checkpoint dict before it is saved."""
     hook, overridden = "on_save_checkpoint", _host.is_overridden
+    others = (one for one in trainer.callbacks if not hasattr(getattr(one, hook), "only_marks"))
     return (
         overridden(hook, trainer.lightning_module)
         or overridden(hook, trainer.precision_plugin, _host.CheckpointHooks)
-        or any(overridden(hook, callback) for callback in trainer.callbacks)
+        or any(overridden(hook, callback) for callback in others)
     )
 
 

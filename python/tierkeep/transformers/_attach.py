@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -10,18 +9,18 @@ from typing import Any
 
 from tierkeep._advice import WayIn
 from tierkeep._checkpointer import driver
-from tierkeep._job import arguments, inputs, job, launcher
-from tierkeep._job.arguments import Effect
+from tierkeep._job import job, launcher
+from tierkeep._notes import add_note
 from tierkeep._state._script import split_record
+from tierkeep._tierkeep import Found
+from tierkeep.errors import InvalidError
 from tierkeep.transformers._callback import CheckpointCallback
-from tierkeep.transformers._own_checkpoints import step_of
+from tierkeep.transformers._own_checkpoints import OwnCheckpoints, step_of
 from tierkeep.transformers._results import ResultsCallback, beside_own
-
-logger = logging.getLogger("tierkeep")
 
 
 class AttachedCallback(ResultsCallback):
-    """Also checks that the run belongs to this model, data set and training arguments."""
+    """The callback that `tierkeep run` adds."""
 
     _train_gets_path = False  # It is attached to `Trainer.train`, below any subclass.
     _is_attached = True
@@ -29,13 +28,6 @@ class AttachedCallback(ResultsCallback):
 
     def __init__(self, trainer: Any) -> None:
         super().__init__(**launcher.options(trainer.model))
-        self._inputs = inputs.of_model(trainer.model)
-        self._inputs["data set"] = inputs.of_data(trainer.train_dataset)
-        self._arguments = arguments.of_trainer(trainer.args)
-        for name, config in (getattr(trainer.model, "peft_config", None) or {}).items():
-            dropout = {"lora_dropout": getattr(config, "lora_dropout", None)}
-            self._arguments.update(arguments.of_known(dropout, Effect.TRAINING, f"{name}."))
-        self._changed: dict[str, arguments.Change] = {}
 
     def resume_path(self, trainer: Any, requested: Any) -> Any:
         """What replaces the script's `resume_from_checkpoint`."""
@@ -45,11 +37,6 @@ class AttachedCallback(ResultsCallback):
         path = self.newest(trainer, rollback_to=launcher.rollback_to())
         assert self.ckpt is not None
         run = driver(self.ckpt)
-        record = split_record(self._found.tree)[1] if self._found else None
-        saved = record.inputs if record else None
-        inputs.check(saved, self._inputs)
-        self._changed = arguments.agreed_changes(run, saved, self._arguments)
-        run.script.record_inputs(self._inputs | arguments.stored(self._arguments))
         origin = path and f"step {step_of(path)}"
         if named is not None:
             # Tools name the last folder in `output_dir` by themselves.
@@ -57,37 +44,38 @@ class AttachedCallback(ResultsCallback):
             if self._found is None and not is_abandoned:
                 path = requested
                 origin = named
-            elif trainer.is_world_process_zero():
-                _log_overruled(named, path)
+            if self._found is None:
+                run.sources.begin_with(named)
+            else:
+                self._skip(trainer, named, path, self._found)
         if trainer.is_world_process_zero():
             launcher.announce(type(trainer).__name__, origin)
         return path
 
-    def _is_finished(self, path: str, max_steps: int) -> bool:
-        is_finished = super()._is_finished(path, max_steps)
-        if self.ckpt is not None and self._found is not None:
-            logs = self.ckpt.rank == 0
-            arguments.report(self._changed, self._found.step, is_finished=is_finished, logs=logs)
-        return is_finished
+    def _skip(self, trainer: Any, named: str, path: str | None, found: Found) -> None:
+        """Raises if the script asks for another checkpoint than `path`, for the first time."""
+        assert self.ckpt is not None
+        run = driver(self.ckpt)
+
+        def is_newest() -> bool:
+            is_own = _is_own(trainer, named)
+            if (is_own and run.goes_back) or named == path:
+                return True
+            beside = OwnCheckpoints(str(Path(named).parent), self._open["destination"])
+            return beside.is_newest(named, found.step, is_in_output_dir=is_own)
+
+        record = split_record(found.tree)[1]
+        try:
+            run.sources.skip("resume_from_checkpoint", named, found.step, record, is_newest)
+        except InvalidError as error:
+            if 0 < (step := step_of(named) or 0) < found.step:
+                add_note(error, f"To go back to it, use `tierkeep run --rollback-to {step}`")
+            raise
 
     def exit_if_stopped(self) -> None:
         """After `train`: the tool would take a stopped job's model for finished."""
         if self.stopped:
             job.exit_with(self._exit_code)
-
-
-def _log_overruled(named: str, path: str | None) -> None:
-    step = step_of(named)
-    resumed = step_of(path) if path else 0
-    if step == resumed:
-        return
-    advice = "To train from it, use another run path"
-    if step is not None and step < (resumed or 0):
-        advice = f"To go back to it, use `tierkeep run --rollback-to {step}`"
-    logger.warning(
-        "resume_from_checkpoint=%s is not used, because the run continues from step %s. %s",
-        *(named, resumed, advice),
-    )
 
 
 def _is_own(trainer: Any, path: str) -> bool:

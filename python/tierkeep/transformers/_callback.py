@@ -37,9 +37,11 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 
 from tierkeep._advice import WayIn
 from tierkeep._checkpointer import Checkpointer, driver
-from tierkeep._job import best_model, job, launcher, unfinished
+from tierkeep._job import arguments, best_model, job, launcher, unfinished
 from tierkeep._job.carried_files import FILES
 from tierkeep._job.decisions import Action, Origin
+from tierkeep._job.edits import Effect
+from tierkeep._job.experiment import Experiment
 from tierkeep._job.patches import end_with, replaced, wrapped
 from tierkeep._loaders.of_accelerate import Order
 from tierkeep._restore._differences import Strict
@@ -47,6 +49,7 @@ from tierkeep._restore._rename import Rename
 from tierkeep._run import _new_settings, _rollback
 from tierkeep._settings._checks import flag
 from tierkeep._state import _markers
+from tierkeep._state._script import split_record
 from tierkeep._state._trainer_log import Log, rows_of
 from tierkeep._tierkeep import Found
 from tierkeep.accelerate import _common
@@ -97,7 +100,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     If you start a finished job again, it does not train. A job is finished if it has reached its
     limit of steps or epochs, or if `EarlyStoppingCallback` has stopped it. After any other stop,
     the next start continues training. If your own callback stops training for good, let it set
-    `self.tierkeep_finished = True` to mark the job as finished.
+    `self.tierkeep_finished = True` to mark the job as finished. If you have changed the training
+    arguments of a finished job, `train` raises `MismatchError`.
 
     If you pass `keep_best`, the callback also saves a checkpoint after each evaluation, and records
     the evaluation's metric in it.
@@ -165,6 +169,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         #: The newest step that the schedule has chosen.
         self._scheduled: int | None = None
         self._trainer: Trainer | None = None
+        self._experiment: Experiment | None = None
         self._held: RankState | None = None
         self._how: State = {}
         self._subclass: _files.SubclassFiles | None = None
@@ -232,6 +237,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         Raises:
             InvalidError: The Trainer uses FSDP1 or `auto_find_batch_size`. tierkeep supports
                 neither here.
+            MismatchError: The run belongs to another model or another data set.
         """
         unfinished.will_train(os.fspath(self._open["destination"]))
         _common.check(trainer.accelerator)
@@ -245,6 +251,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             self.ckpt.close()
         self._cleanup.close()
         self._cleanup = contextlib.ExitStack()
+        if self._experiment is None or trainer is not self._trainer:
+            self._experiment = _experiment_of(trainer)
         self._trainer, self._held = trainer, None
         self._how.update(exclude=exclude, strict=strict, rename=rename, cast=cast, grow=grow)
         applies = self._how["apply_changes"] = _new_settings.requested(apply_changes)
@@ -288,6 +296,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         )
         settings = ckpt.settings  # The run may have added its own.
         self._evaluations = _best.Evaluations(settings["metric"], settings["is_best_default"])
+        record = None if found is None else split_record(found.tree)[1]
+        limit = args.max_steps, float(args.num_train_epochs)
+        self._experiment.compare(driver(ckpt), record, limit, self._how)
         only: State = {"trainer": {"state": {}}}
         if found is not None:
             driver(ckpt).fill_part(found, only, ["trainer/state/*"])
@@ -414,6 +425,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             if self._evaluations.due is not None or saves_now:
                 self._begun_at = state.global_step - 1
             self._unsaved = True  # It may be the last step.
+            self._report_edits(state)
             return
         if found is not None:
             rest["trainer"]["sums"] = {}  # Takes those that the checkpoint has.
@@ -422,6 +434,16 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._resumes = found is not None
         if found is not None:
             put_sums_back(trainer, rest["trainer"]["sums"], self._loss)
+        self._report_edits(state)
+
+    def _report_edits(self, state: TrainerState) -> None:
+        assert self.ckpt is not None and self._experiment is not None
+        self._experiment.report(
+            driver(self.ckpt),
+            state.global_step,
+            is_finished=not self._has_steps_left,
+            is_beyond_limit=state.global_step > state.max_steps,
+        )
 
     def on_epoch_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
@@ -623,6 +645,16 @@ def _train(running: job.Job, loop: Callable[..., Any], /, *args: Any, **more: An
         return loop(*args, **more)
     finally:
         running.release_ctrl_c()
+
+
+def _experiment_of(trainer: Trainer) -> Experiment:
+    given = arguments.of_trainer(trainer.args)
+    for name, config in (getattr(trainer.model, "peft_config", None) or {}).items():
+        dropout = {"lora_dropout": getattr(config, "lora_dropout", None)}
+        given.update(arguments.of_known(dropout, Effect.TRAINING, f"{name}."))
+    experiment = Experiment(trainer.model, given)
+    experiment.note_data(trainer.train_dataset)
+    return experiment
 
 
 def _step_of(found: Found | None) -> int:

@@ -62,6 +62,15 @@ class OwnCheckpoints:
         path = os.path.join(self._output_dir, f"{PREFIX_CHECKPOINT_DIR}-{step}")
         return path if _is_complete(path) and _owner(path) == self._run else None
 
+    def is_newest(self, path: str, resumed: int, *, is_in_output_dir: bool) -> bool:
+        """Whether a tool that looks for its job's last checkpoint may have found `path`, or it is
+        the run's own step `resumed`. Some tools give each start another `output_dir`.
+        """
+        step = step_of(path) or 0
+        is_ours = _owner(path) in (self._run, _ABANDONED)
+        is_last = not self._after(step)
+        return (is_ours and step >= resumed) or (is_last and (is_ours or is_in_output_dir))
+
     def was_written(self, step: int) -> None:
         """Called after the Trainer has saved `step`."""
         path = os.path.join(self._output_dir, f"{PREFIX_CHECKPOINT_DIR}-{step}")

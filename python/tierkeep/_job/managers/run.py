@@ -28,7 +28,7 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from tierkeep._advice import WayIn
 from tierkeep._checkpointer import Checkpointer, driver
-from tierkeep._job import decisions, job, launcher, results
+from tierkeep._job import decisions, edits, job, launcher, results
 from tierkeep._job.decisions import Action, Origin
 from tierkeep._job.managers import choice, plan, rollback
 from tierkeep._job.managers.base import Manager
@@ -36,9 +36,10 @@ from tierkeep._job.managers.choice import Offer
 from tierkeep._job.native import NativeRecord
 from tierkeep._run import _rollback
 from tierkeep._settings._address import is_url
+from tierkeep._settings._checks import switch
 from tierkeep._state import _markers, _non_finite
 from tierkeep._tierkeep import Found
-from tierkeep.errors import InvalidError
+from tierkeep.errors import InvalidError, MismatchError
 
 logger = logging.getLogger("tierkeep")
 
@@ -68,6 +69,8 @@ class Run:
         )
         self._driver.advisor.way_in = WayIn.ATTACHED
         self._driver.expect_unsaved_steps()
+        if "check_state" not in asked.options:
+            self._driver.checks_experiment = switch("TIERKEEP_CHECK_STATE", default=True)
         self._begin()
         #: The request of `--rollback-to`, until the first step after it.
         self._pending: rollback.Pending | None = None
@@ -389,6 +392,11 @@ class Run:
         loaded = _loaded.get(self._folder or "", _NOTHING)
         if is_clean and not self._has_trained and loaded != _NOTHING:
             self.job.report_untrained(loaded)
+            try:
+                edits.report(self._driver, loaded, is_finished=not self.job.has_signal)
+            except MismatchError:
+                self.ckpt.close()
+                raise
         if is_clean:
             self._report_result()
         self.ckpt.__exit__(None, error, None)

@@ -1,0 +1,63 @@
+"""`Experiment`: what a trainer's callback compares with its checkpoint, beside the state."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from tierkeep._job import arguments, edits, inputs
+from tierkeep._job.arguments import Arguments
+from tierkeep._run._driver import Driver
+from tierkeep._state._script import Record
+
+#: With one of these arguments of `restore`, the script expects the model to differ.
+_OF_CHANGED_MODEL = ("rename", "grow", "exclude")
+
+
+class Experiment:
+    """The model, the data and the arguments of a trainer's first training run. A later one of the
+    same trainer may have others, but each start of the script begins with the first.
+    """
+
+    def __init__(self, model: Any, given: Arguments) -> None:
+        self._of_model = inputs.of_model(model)
+        self._of_data: dict[str, list[str]] = {}
+        self.arguments = given
+        self.is_first = True
+        self._limits: list[str] = []
+        self._changed: list[edits.Change] = []
+        self._may_have_later_stage = False
+
+    def note_data(self, data: Any) -> None:
+        """Describes the training data, unless it is described already."""
+        self._of_data = self._of_data or {inputs.DATA: inputs.of_data(data)}
+
+    def compare(
+        self, run: Driver, record: Record | None, limit: object, how: Mapping[str, Any]
+    ) -> None:
+        """Raises if `record` is of another model or data set. All ranks call this.
+
+        Args:
+            limit: the job's numbers of steps and epochs.
+            how: the script's arguments for `restore`.
+        """
+        saved = record.inputs if record else None
+        is_expected = any(map(how.get, _OF_CHANGED_MODEL)) or how.get("strict", True) is not True
+        of_model = dict(self._of_model)
+        if is_expected:
+            del of_model[inputs.MODEL]
+        inputs.check(run, record, of_model | self._of_data)
+        self._changed = []
+        if self.is_first and run.newest_step:
+            self._changed = arguments.agreed_changes(run, saved, self.arguments)
+        earlier = (saved or {}).get(edits.LIMITS)
+        self._may_have_later_stage = edits.is_earlier_stage(earlier, str(limit))
+        self._limits = edits.with_limit([*(earlier or ()), *self._limits], str(limit))
+        described = self._of_model | self._of_data | arguments.stored(self.arguments)
+        run.script.record_inputs(described | {edits.LIMITS: self._limits})
+
+    def report(self, run: Driver, step: int, *, is_finished: bool, is_beyond_limit: bool) -> None:
+        """After `compare` and the restore. See `edits.report`."""
+        self.is_first = False
+        is_stage = is_beyond_limit and self._may_have_later_stage
+        edits.report(run, step, self._changed, is_finished=is_finished and not is_stage)
