@@ -119,6 +119,12 @@ def own_log() -> Iterator[None]:
     logging.getLogger("tierkeep").removeFilter(is_own)
 
 
+@pytest.fixture(scope="session", autouse=True)
+def own_exit_code() -> None:
+    """A Checkpointer that a test drops on a failing disk does not change pytest's exit code."""
+    _atexit.fail_at_exit = lambda: None
+
+
 def _silence_finalizers() -> None:
     """They warn of unsaved steps on whichever thread the garbage collector runs, at any time."""
     for ckpt in list(_atexit._open):

@@ -770,7 +770,8 @@ class Checkpointer:
                 also get this error if the state has not been restored, so that untrained weights
                 cannot replace the run's checkpoints. That is the case if your last `restore`
                 failed, or if the run has checkpoints and you have not called `restore`. To start
-                over on purpose, pass `fresh=True` to the Checkpointer.
+                over on purpose, pass `fresh=True` to the Checkpointer. The first save of a new run
+                also raises this error if the run's disk is smaller than a checkpoint.
             FencedError: This process may not save to the run, for one of three reasons. A newer
                 start of the job has taken over the run. Or this process was forked from the one
                 that created the Checkpointer. Or another process, whose ID is in the message, is
@@ -927,7 +928,7 @@ class Checkpointer:
                 this is raised after 30 minutes without any progress. The checkpoint stays in the
                 tiers that it has reached.
             TierkeepError: The newest save failed, or was skipped because a node or a tier did not
-                answer.
+                answer. Or a step that a pin, `keep_best` or `keep_every` should keep is lost.
         """
         was_training = self._session.is_usable and self._restorer.has_begun
         self._saver.close(None if timeout_s is None else seconds("timeout_s", timeout_s))
@@ -957,17 +958,15 @@ class Checkpointer:
 
     def at_exit(self) -> None:
         """Closes this Checkpointer at the end of the process, if your script has not closed it.
-        tierkeep calls this method itself, so you do not need to.
+        tierkeep calls this method itself, so you do not need to. If closing fails, the process
+        exits with 1 in place of 0.
         """
         if not self._session.is_usable:
             return
         if getattr(sys, "last_exc", None) or getattr(sys, "last_value", None):
             self._saver.abort()
             return
-        try:
-            self.close()
-        except TierkeepError as trouble:
-            logger.error("closing the Checkpointer at the end of the process failed: %s", trouble)
+        self.close()
 
 
 def driver(ckpt: Checkpointer) -> Driver:

@@ -1,26 +1,30 @@
-"""Closes Checkpointers that the script has not closed, at the end of the interpreter. If a
-Checkpointer is garbage-collected before that, its newest step still gets to disk.
+"""Closes Checkpointers that the script has not closed, at the end of the interpreter. If one has
+lost its last save or a kept step, the process exits with 1 in place of 0.
 
-A script that returns from its function without `close` has its last step only in RAM. So a thread
-waits until the step is on disk, and the interpreter waits for this thread. A worker of a pool
-waits at once instead, because the pool may end it as soon as it has the task's result.
+A script that returns from its function without `close` has its last step only in RAM. So when a
+Checkpointer is garbage-collected, a thread waits until the step is stored, and the interpreter
+waits for this thread. A worker of a pool waits at once instead, because the pool may end it as soon
+as it has the task's result.
 """
 
 from __future__ import annotations
 
 import atexit
 import contextlib
+import logging
+import os
 import threading
 import weakref
+from collections.abc import Iterator
 from typing import Protocol
 
 from tierkeep._run import _pool
 from tierkeep._run._saver import Saver
-from tierkeep._run._saves import Saves, most_durable
 from tierkeep._run._session import Session
+from tierkeep._tierkeep import fail_at_exit
 from tierkeep.errors import TierkeepError
 
-_WAIT_SECONDS = 1800.0
+logger = logging.getLogger("tierkeep")
 
 
 class _Open(Protocol):
@@ -29,15 +33,30 @@ class _Open(Protocol):
 
 _open: weakref.WeakSet[_Open] = weakref.WeakSet()
 
+#: The threads that wait for garbage-collected Checkpointers.
+_threads: set[threading.Thread] = set()
+os.register_at_fork(after_in_child=_threads.clear)
+
 
 def remember(handle: _Open, session: Session, saver: Saver) -> None:
     """Closes `handle` at the end of the process, unless somebody has closed it before. If `handle`
-    is garbage-collected before that, a thread keeps `session` alive until its saves are on disk.
+    is garbage-collected before that, a thread keeps `session` alive until its saves are stored.
     """
     _open.add(handle)
     weakref.finalize(handle, _see_to_disk, session, saver).atexit = False
     if _pool.is_worker():
-        _pool.wait_before_end(session.changes, lambda: _wait(session, saver.saves))
+        _pool.wait_before_end(session.changes, lambda: _finish(saver))
+
+
+@contextlib.contextmanager
+def failing_the_process() -> Iterator[None]:
+    """For a close whose error the script cannot catch. The exit code reports it instead."""
+    try:
+        yield
+    except TierkeepError as error:
+        notes = "".join(f". {note}" for note in getattr(error, "__notes__", ()))
+        logger.error("this job has failed to store its checkpoints: %s%s", error, notes)
+        fail_at_exit()
 
 
 def _see_to_disk(session: Session, saver: Saver) -> None:
@@ -45,24 +64,37 @@ def _see_to_disk(session: Session, saver: Saver) -> None:
         session.changes.undo()
         return
     saver.warn_of_unsaved_steps()
-    if _pool.is_worker():
-        _wait(session, saver.saves)
-    elif saver.saves.newest is not None:
-        thread = threading.Thread(target=_wait, args=[session, saver.saves], name="tierkeep-close")
-        with contextlib.suppress(RuntimeError):  # The interpreter is ending and starts no thread.
-            thread.start()
+    if saver.saves.newest is not None and (_pool.is_worker() or not _finish_in_thread(saver)):
+        _finish(saver)
     session.changes.undo()
 
 
-def _wait(session: Session, saves: Saves) -> None:
-    # A failure is logged where it happens. RAM keeps the step. If the same script opens the run
-    # again meanwhile, the new session takes over.
-    with contextlib.suppress(TierkeepError):
-        if saves.newest is not None:
-            saves.wait_all(most_durable(saves.newest), _WAIT_SECONDS)
+def _finish_in_thread(saver: Saver) -> bool:
+    """False if the interpreter is ending, and starts no thread."""
+    # A thread inherits `daemon` from the one that the garbage collector happens to run on.
+    thread = threading.Thread(target=_finish, args=[saver], name="tierkeep-close", daemon=False)
+    _threads.add(thread)
+    try:
+        thread.start()
+    except RuntimeError:
+        _threads.discard(thread)
+        return False
+    return True
+
+
+def _finish(saver: Saver) -> None:
+    try:
+        with failing_the_process():
+            saver.finish()
+    finally:
+        _threads.discard(threading.current_thread())
 
 
 @atexit.register
 def _close_all() -> None:
     for handle in list(_open):
-        handle.at_exit()
+        with failing_the_process():
+            handle.at_exit()
+    # The interpreter does not wait for a thread that another exit handler has started.
+    for thread in list(_threads):
+        thread.join()

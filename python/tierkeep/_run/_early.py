@@ -6,19 +6,14 @@ optimizer's moments exist only after its first step, so the state is walked agai
 
 from __future__ import annotations
 
-import glob
 import logging
-import os
-import shutil
 import weakref
-from pathlib import Path
 from typing import Any
 
 from tierkeep import _jax
 from tierkeep._run._session import Session
-from tierkeep._settings._address import is_url
 from tierkeep._state import _tree, _types
-from tierkeep._tierkeep import memory_left, size_in_words
+from tierkeep._tierkeep import memory_left
 from tierkeep._torch._hooks import add_hook, uncompiled
 from tierkeep._torch._optimizers import unnamed
 from tierkeep.errors import InvalidError, TierkeepError
@@ -81,8 +76,7 @@ def _prepare(session: Session, state: Any, *, allocates: bool = True) -> None:
         session.move_to_disk_if_needed(state)
         handle = session.handle
         state = session.store_once.expected(state)
-        size = session.taken_apart.call(handle.prepare if allocates else handle.check_slots, state)
-        _look_at_disk(session, size)
+        session.taken_apart.call(handle.prepare if allocates else handle.check_slots, state)
     except InvalidError:
         raise
     except TierkeepError as error:
@@ -91,33 +85,6 @@ def _prepare(session: Session, state: Any, *, allocates: bool = True) -> None:
             "tierkeep could not reserve memory before the first save, which will try again: %s",
             error,
         )
-
-
-def _look_at_disk(session: Session, needed: int) -> None:
-    """Logs an error if the disk has no room for checkpoints of `needed` bytes. The training may go
-    on, because RAM, other nodes and a bucket can still hold them.
-    """
-    run = os.fsdecode(session.settings["destination"])
-    if is_url(run) or not os.path.isdir(run):
-        return
-    free = shutil.disk_usage(run).free
-    if free >= 2 * needed:
-        return
-    # `Path.rglob` of Python 3.11 raises if retention deletes a step meanwhile.
-    payloads = glob.glob("**/*.safetensors", root_dir=run, recursive=True)
-    room = free + sum(_size(Path(run, name)) for name in payloads)
-    if room >= 2 * needed:
-        return
-    logger.error(
-        "a checkpoint of this state takes %s, and %s has room for %s: %s. Free some space, or "
-        "choose a destination on a larger file system",
-        size_in_words(needed),
-        run,
-        size_in_words(room),
-        "no checkpoint fits"
-        if room < needed
-        else "one fits, but the next one needs room before tierkeep deletes the old one",
-    )
 
 
 def _after_first_step(optimizer: Any, session: Session, state: Any) -> None:
@@ -133,13 +100,6 @@ def _after_first_step(optimizer: Any, session: Session, state: Any) -> None:
             _prepare(there, left.pop())
 
     add_hook(session.changes, optimizer.register_step_post_hook, uncompiled(look))
-
-
-def _size(file: Path) -> int:
-    try:
-        return file.stat().st_size
-    except OSError:
-        return 0  # Retention has deleted the file in the meantime.
 
 
 def _leaves(state: Any) -> list[Any]:

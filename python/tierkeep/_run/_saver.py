@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import operator
 import sys
@@ -15,6 +16,7 @@ from tierkeep._run import _abort, _stop
 from tierkeep._run._after_stop import stop_tag
 from tierkeep._run._agreement import Agreement
 from tierkeep._run._best import BestSteps
+from tierkeep._run._capacity import CapacityCheck
 from tierkeep._run._cost import DefaultCost
 from tierkeep._run._keeping import RetentionCheck
 from tierkeep._run._optimizer_guard import Guarded
@@ -116,6 +118,7 @@ class Saver:
         self.guarded = Guarded(session)
         self._agreement = Agreement(session)
         self._skips = Skips(session)
+        self._capacity = CapacityCheck(session)
         # The attempt and the step for which `every="auto"` has last asked for a save.
         self._auto_saved: tuple[int | None, int] | None = None
         self._keeping = RetentionCheck(session.settings, policy.every)
@@ -264,12 +267,14 @@ class Saver:
         self._restorer.left_out.report(number, state)
         beside = self._restorer.script.beside(state)
         beside = self._session.store_once.for_save(handle.attempt or 0, number, beside)
+        check = self._capacity if self._capacity.is_due else None
         self._session.nodes.will_save()
         self._session.is_saving = True
         try:
             with _jax.after_training(handle.will_save):
                 save = self._session.taken_apart.call(
-                    lambda stored: handle.save(number, stored, metadata, may_skip, guarded), beside
+                    lambda stored: handle.save(number, stored, metadata, may_skip, guarded, check),
+                    beside,
                 )
         finally:
             self._session.is_saving = False
@@ -406,13 +411,35 @@ class Saver:
             self.best.was_closed()
         if not done:
             raise DeadlineError(not_there(newest, timeout_s))
+        self._check_stored()
+        self._report_stop()
+        return newest
+
+    def finish(self) -> None:
+        """Waits and raises as `close` does, for a Checkpointer that was garbage-collected. The rank
+        stays open, because the script may be opening the run again, which takes over its saves.
+        """
+        newest, left = self.saves.newest, self._session.countdown(None)
+        if newest is None or not self._session.is_usable:
+            return
+        with contextlib.suppress(FencedError):
+            self._send_to_all_tiers(newest)
+            while not self._session.handle.finish(left()):
+                if not left():
+                    raise DeadlineError(not_there(newest, IDLE_SECONDS))
+            self._check_stored()
+
+    def _check_stored(self) -> None:
+        """Raises if this job has lost something that it was asked to keep: its last save, or a kept
+        step. Called when all copies have ended.
+        """
+        newest = self.saves.newest
         if newest is not None and self.saves.is_expected(newest):
             error = failure(newest, most_durable(newest))
             if error is not None and not isinstance(error, FencedError):
-                run = self._session.run
-                raise with_way_out(error, newest, run)
-        self._report_stop()
-        return newest
+                raise with_way_out(error, newest, self._session.run)
+        if self._session.opened is not None:
+            self._session.opened.check_stored()
 
     def _report_stop(self) -> None:
         stop = self._restorer.after_stop.step

@@ -35,6 +35,7 @@ from tierkeep._job.managers.base import Manager
 from tierkeep._job.managers.choice import Offer
 from tierkeep._job.native import NativeRecord
 from tierkeep._run import _rollback
+from tierkeep._run._atexit import failing_the_process
 from tierkeep._settings._address import is_url
 from tierkeep._settings._checks import switch
 from tierkeep._state import _markers, _non_finite
@@ -432,7 +433,8 @@ class Run:
 
     def _at_exit(self) -> None:
         if self._driver.is_usable:
-            self.close(getattr(sys, "last_value", None))
+            with failing_the_process():
+                self.close(getattr(sys, "last_value", None))
 
     def _forget(self) -> None:
         global _run
