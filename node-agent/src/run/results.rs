@@ -250,6 +250,7 @@ impl Results {
             step_modified_ns: 0,
             best: BTreeSet::new(),
             has_ended: false,
+            has_exited_with_0: false,
             has_succeeded: false,
         };
         let others = Others::start(store.clone(), start, scope.clone());

@@ -148,7 +148,7 @@ fn train(watcher: &mut Watcher<'_>) -> Result<(i32, bool)> {
         let is_last = !matches!(watched, Ok(true));
         let is_preempted = is_preempted(watcher, watched.is_ok());
         let has_succeeded = code == OK && !is_preempted && !child::is_stopping();
-        let others = save_others(watcher, has_succeeded, is_last && code == OK);
+        let others = save_others(watcher, code, has_succeeded, is_last);
         watcher.period = None;
         let others = watched.and_then(|_| watcher.rank.group.all_succeed(others));
         if is_last {
@@ -162,12 +162,13 @@ fn train(watcher: &mut Watcher<'_>) -> Result<(i32, bool)> {
     })
 }
 
-/// Takes the snapshot after the command's end. `waits`: also for a tier that is away.
-fn save_others(watcher: &Watcher<'_>, has_succeeded: bool, waits: bool) -> Result<()> {
+/// Takes the snapshot after the command's end. If the job ends with 0, it waits for a tier that is away.
+fn save_others(watcher: &Watcher<'_>, code: i32, has_succeeded: bool, is_last: bool) -> Result<()> {
     let Some((others, scope)) = &watcher.others else { return Ok(()) };
     let attempt = watcher.rank.attempt();
-    let scope = Scope { attempt, has_succeeded, ..scope.clone() };
-    others.save_last(scope, waits.then_some(rank::CLOSE))
+    let has_exited_with_0 = code == OK;
+    let scope = Scope { attempt, has_exited_with_0, has_succeeded, ..scope.clone() };
+    others.save_last(scope, (is_last && has_exited_with_0).then_some(rank::CLOSE))
 }
 
 /// Saves steps until the commands of all nodes have ended. Returns whether to restart them.

@@ -525,6 +525,7 @@ impl<'a> Watcher<'a> {
             step_modified_ns: last_modified_ns(entries),
             best: best.into_iter().flatten().collect(),
             has_ended: false,
+            has_exited_with_0: false,
             has_succeeded: false,
         })
     }

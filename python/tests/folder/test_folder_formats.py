@@ -7,7 +7,6 @@ import pickle
 import random
 import shutil
 import signal
-import subprocess
 import time
 import zipfile
 
@@ -16,8 +15,7 @@ import pytest
 import safetensors.torch
 import torch
 import torch.distributed.checkpoint as dcp
-from agents import COMMAND
-from folder_jobs import DONE, end, read, start, step, tierkeep, write
+from folder_jobs import DONE, Wrapper, aside, end, read, start, step, tierkeep, write
 from seeds import SEED
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # DCP warns without a process group.
@@ -225,9 +223,6 @@ def test_the_beginning_of_another_archive_is_no_trailer(run, out, tmp_path, leng
     assert "truncated" in run_with(run, out, new, code=0, is_saved=False)
 
 
-MIXED = "may be from different saves"
-
-
 def save_models(out, version, *names):
     for name in names:
         writer = safetensors.torch.save_file if name.endswith(".safetensors") else torch.save
@@ -235,12 +230,16 @@ def save_models(out, version, *names):
         writer(tensors(version), out / name)
 
 
-def finish_step(job, number):
-    # File times are coarse, and those of this step must be later than all others.
-    (last := job.folder.with_name("last")).touch()
+def next_tick(out):
+    """File times are coarse. Returns once a new file gets a later time than all others."""
+    (last := out.with_name("last")).touch()
     earlier = last.stat().st_mtime_ns
     while last.stat().st_mtime_ns == earlier:
         last.touch()
+
+
+def finish_step(job, number):
+    next_tick(job.folder)
     write(job.folder, step(number))
     job.expect(f"saved step-{number}")
 
@@ -251,13 +250,13 @@ def snapshots(run):
             yield json.loads(path.read_text())["files"]
 
 
+def models(out):
+    return {name: text for name, text in read(out).items() if not name.startswith("step-")}
+
+
 def restart_elsewhere(run, out, resumes):
-    """The log of a start on a new machine. It must get the files that the old one had."""
-    expected = {name: text for name, text in read(out).items() if not name.startswith("step-")}
     shutil.rmtree(out)
-    (job,) = start(run, [out], *DONE, resumes=resumes)
-    assert expected.items() <= read(out).items()
-    return job
+    return start(run, [out], *DONE, resumes=resumes)[0]
 
 
 @pytest.mark.slow
@@ -267,30 +266,33 @@ def restart_elsewhere(run, out, resumes):
     [
         ("best/encoder.pt", "best/decoder.pt"),
         ("best/model.safetensors", "best/optimizer.pt"),
-        ("best_gpt2.pt", "best_head.pt"),
+        ("last_1.pt", "best_head.pt"),
     ],
 )
-def test_a_crash_between_two_models_is_reported_until_both_are_rewritten(
-    run, out, tmp_path, first, second
-):
+def test_a_crash_between_two_models_gives_the_last_complete_pair(run, out, tmp_path, first, second):
     (job,) = start(run, [out], *DONE)
     save_models(out, 1, first, second)
     finish_step(job, 1)
+    pair = models(out)
     save_models(out, 2, first)
+    newer = {first: read(out)[first]}
     end(job, code=1)
-    words = [COMMAND, "restore", run, "--to", tmp_path / "copy"]
-    assert MIXED in subprocess.run(words, capture_output=True, text=True, check=True).stderr
+    tierkeep("restore", run, "--to", copy := tmp_path / "copy")
+    assert (models(copy), aside(copy)) == (pair, newer)
 
     job = restart_elsewhere(run, out, "step-1")
-    assert f"rewritten {first}, but not {second}" in job.log
+    assert (models(out), aside(out)) == (pair, newer)
     finish_step(job, 2)
+    save_models(out, 3, second)
     end(job, code=1)
-    job = restart_elsewhere(run, out, "step-2")
-    assert MIXED in job.log
-    save_models(out, 3, first, second)
+    (job,) = start(run, [out], *DONE, resumes="step-2")
+    assert models(out) == pair
+
+    save_models(out, 4, first, second)
+    pair = models(out)
     end(job, code=1)
-    end(job := restart_elsewhere(run, out, "step-2"))
-    assert MIXED not in job.log
+    end(restart_elsewhere(run, out, "step-2"))
+    assert (models(out), aside(out)) == (pair, {})
 
 
 @pytest.mark.sample(1)
@@ -312,39 +314,60 @@ def test_a_directory_that_is_created_again_is_stored_as_one_version(run, out, tm
     assert not differences(restored(run, tmp_path), expected)
 
 
-def test_a_start_reports_a_new_model_beside_one_that_it_has_restored(run, out):
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("has_begun_the_second", [False, True])
+def test_a_save_that_no_snapshot_has_seen_is_undone_too(run, out, has_begun_the_second):
     (job,) = start(run, [out], *DONE)
     save_models(out, 1, "encoder.pt", "decoder.pt")
     finish_step(job, 1)
+    pair = models(out)
     job.process.send_signal(signal.SIGSTOP)
-    save_models(out, 2, "encoder.pt", "decoder.pt")
-    os.truncate(out / "decoder.pt", 500)
+    save_models(out, 2, "encoder.pt")
+    if has_begun_the_second:
+        os.truncate(out / "decoder.pt", 500)
     job.kill()
-    end(job := start(run, [out], *DONE, resumes="step-1")[0])
-    assert "rewritten encoder.pt, but not decoder.pt" in job.log
+    end(*start(run, [out], *DONE, resumes="step-1"))
+    assert models(out) == pair
 
 
 @pytest.mark.slow
-def test_models_that_change_independently_are_stored_at_once_without_a_warning(run, out):
+def test_models_that_change_independently_keep_their_newest_versions(run, out):
     (job,) = start(run, [out], *DONE)
-    save_models(out, 1, "a/best.pt", "a/last.pt", "b/epoch1.pt", "b/model.pt")
-    save_models(out, 1, "c/model.pt", "c/ema.pt", "d/teacher.pt")
+    save_models(out, 1, "a/best.pt", "a/last.pt", "b/model.pt", "d/teacher.pt")
     finish_step(job, 1)
-    save_models(out, 2, "c/model.pt", "d/student.pt")
-    finish_step(job, 2)  # This shows that a save without `ema.pt` is complete.
-    save_models(out, 3, "c/model.pt", "c/ema.pt")
+    save_models(out, 2, "a/last.pt", "b/model.pt", "b/epoch2.pt", "d/student.pt")
+    finish_step(job, 2)  # This shows that a save without `best.pt` is complete.
+    save_models(out, 3, "a/best.pt", "a/last.pt")
     finish_step(job, 3)
-    save_models(out, 4, "a/last.pt", "b/model.pt", "c/model.pt", "d/student.pt")
+    save_models(out, 4, "a/last.pt", "b/model.pt", "d/student.pt")
+    newest = models(out)
     end(job, code=1)
-    end(job := restart_elsewhere(run, out, "step-3"))
-    assert MIXED not in job.log
+    end(restart_elsewhere(run, out, "step-3"))
+    assert (models(out), aside(out)) == (newest, {})
 
 
-def test_a_command_that_succeeds_has_finished_its_save(run, out):
+@pytest.mark.slow
+@pytest.mark.parametrize("writer", ["success", "stop", "user"])
+def test_a_model_that_is_replaced_without_a_crash_stays(run, out, writer):
     (job,) = start(run, [out], *DONE)
-    save_models(out, 1, "best/encoder.pt", "best/decoder.pt")
+    save_models(out, 1, "encoder.pt", "decoder.pt")
     finish_step(job, 1)
-    save_models(out, 2, "best/encoder.pt")
-    end(job)
-    end(job := restart_elsewhere(run, out, "step-1"))
-    assert MIXED not in job.log
+    if writer == "user":
+        end(job, code=1)
+        next_tick(out)
+        save_models(out, 2, "encoder.pt")
+        next_tick(out)
+        newest = models(out)
+        end(*start(run, [out], *DONE, resumes="step-1"), code=1)
+    else:
+        if writer == "stop":
+            end(job, code=1)
+            command = ("sh", "-c", 'trap "" TERM; echo "started []"; read code')
+            (job := Wrapper(run, out, *DONE, command=command)).started()
+            job.process.terminate()
+        save_models(out, 2, "encoder.pt")
+        newest = models(out)
+        job.exit(0)
+        job.wait()
+    end(restart_elsewhere(run, out, "step-1"))
+    assert (models(out), aside(out)) == (newest, {})

@@ -11,7 +11,7 @@ use tierkeep::{
     },
 };
 
-use super::{groups::warn_of_mixed_saves, restore::write_all, store::Store};
+use super::{groups::complete_versions, restore::write_all, store::Store};
 use crate::{
     exit::Failure,
     run::{
@@ -51,7 +51,7 @@ pub(crate) fn restore_other_files(
             }
         }
         write_all(&store, folder, &wanted)?;
-        warn_of_mixed_saves(&snapshot, folder, None);
+        write_all(&store, folder, &complete_versions(&snapshot, folder, None, |_| true))?;
         is_found |= !snapshot.files.is_empty();
     }
     if let Some(end) = last_end.filter(|end| *end < step) {
@@ -87,14 +87,18 @@ fn severity_of(failure: &Failure) -> Severity {
 pub(crate) fn verify_other_files(run: &Reader, step: u64) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     for (_, store) in Store::all(run)? {
-        for (file, stored) in store.snapshot(step)?.unwrap_or_default().files {
+        for (file, stored) in store.snapshot(step)?.unwrap_or_default().versions() {
             let Some(e) = stored.chunks.iter().find_map(|it| store.chunk(it).err()) else {
                 continue;
             };
             let gravity = severity_of(&e);
             // A running job may have replaced the file.
-            if store.snapshot(step)?.is_some_and(|now| now.files.get(&file) == Some(&stored)) {
+            if store
+                .snapshot(step)?
+                .is_some_and(|now| now.versions().any(|it| it == (file, stored)))
+            {
                 let tier = run.home().kind();
+                let file = file.clone();
                 findings.push(Finding { gravity, tier, file, chunks: Vec::new(), why: e.why() });
             }
         }

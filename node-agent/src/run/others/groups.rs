@@ -1,50 +1,30 @@
-//! Warns of models with unrelated names that may be from different saves.
+//! Treats the model files that the command has always written together as one model, whatever their names.
 //!
-//! A crash between `encoder.pt` and `decoder.pt` leaves the same traces as one after `last.pt` was
-//! written without `best.pt`. So both are stored as they are, and only their history suggests which it was.
+//! A snapshot stores the newest version of each file. While a save has rewritten only some files of a group,
+//! the snapshot also keeps their versions from the last complete save, and a restore returns to those.
 //!
 //! # Invariants
 //!
-//! - A group is a guess. It never decides what is stored or restored.
 //! - The models of a group are in one directory, and no finished save has rewritten only some of them.
-//! - A save is finished once the command has succeeded, or the same start has finished a later step or has
-//!   rewritten one of the save's files again.
+//! - A save is finished once the command has exited with 0, or the same start has finished a later step or
+//!   has rewritten one of the save's files again.
+//! - A file that the user has replaced is not part of a save.
+//! - The files of an unfinished save are moved aside, and never deleted.
 
 use std::{
-    collections::{BTreeSet, HashMap, HashSet},
+    collections::{HashMap, HashSet},
+    fs::Metadata,
     path::Path,
 };
 
 use super::{
-    listed,
     select::{Scope, is_model},
-    store::{Group, Snapshot},
-    versions::shard_set,
+    store::{Group, Snapshot, StoredFile},
 };
 use crate::run::{
     formats::is_dcp,
-    listing::{Entry, base_name, last_modified_ns, list, parent},
-    messages::warn,
+    listing::{Entry, last_modified_ns, list, parent},
 };
-
-/// A word that begins with one of these shows which version of a model a file is.
-const VERSION_WORDS: &str = "best last latest final epoch step iter fold ckpt checkpoint";
-
-/// Only models with the same directory and the same words for a version can be parts of one save.
-fn family(name: &str) -> (&str, BTreeSet<&str>) {
-    let mut words = BTreeSet::new();
-    if shard_set(name).is_none() {
-        let stem = base_name(name).rsplit_once('.').map_or("", |(stem, _)| stem);
-        for word in stem.split(['-', '_', '.', '=']) {
-            let lowercase = word.to_lowercase();
-            let is_named = VERSION_WORDS.split(' ').any(|it| lowercase.starts_with(it));
-            if is_named || word.parse::<u64>().is_ok() {
-                words.insert(word);
-            }
-        }
-    }
-    (parent(name), words)
-}
 
 fn time_in(snapshot: &Snapshot, name: &str) -> Option<i64> {
     snapshot.files.get(name)?.entry.modified_ns()
@@ -56,18 +36,21 @@ fn time_in_folder(folder: &Path, name: &str) -> Option<i64> {
 
 /// What `group` of `last` has become, now that its files have these times.
 fn updated(group: &Group, last: &Snapshot, time: impl Fn(&str) -> Option<i64>) -> Group {
-    let is_rewritten = |name: &str| time(name).is_some_and(|it| Some(it) != time_in(last, name));
-    let is_new_save = group.unwritten.is_empty() && group.written.iter().any(|it| is_rewritten(it));
     let mut next = Group::default();
     for name in group.written.union(&group.unwritten) {
-        if time(name).is_none() {
-            continue;
-        }
-        if !is_rewritten(name) && (is_new_save || group.unwritten.contains(name)) {
+        let complete = group.complete.get(name).or_else(|| last.files.get(name));
+        let Some((complete, time)) = complete.zip(time(name)) else { continue };
+        if complete.entry.modified_ns() == Some(time) {
             next.unwritten.insert(name.clone());
         } else {
             next.written.insert(name.clone());
+            next.complete.insert(name.clone(), complete.clone());
         }
+    }
+    next.is_closed = group.is_closed || !next.written.is_empty();
+    if next.written.is_empty() || next.unwritten.is_empty() {
+        next.written.append(&mut next.unwritten);
+        next.complete.clear();
     }
     next
 }
@@ -80,46 +63,58 @@ pub(super) fn next_groups(
     began_ns: i64,
     last_step_ns: i64,
 ) -> Vec<Group> {
+    let is_changed = |name: &str| time_in(last, name) != time_in(next, name);
     let mut groups = Vec::new();
     for old in &last.groups {
-        let mut group = updated(old, last, |name| time_in(next, name));
+        // A deleted model stays in the snapshots for a while, even if a new name has replaced it.
+        let has_successor = |name: &str| {
+            let is_successor = |other: &String| {
+                let is_member = old.written.contains(other) || old.unwritten.contains(other);
+                let is_later = time_in(next, other) > time_in(next, name);
+                parent(other) == parent(name) && is_model(other) && !is_member && is_later
+            };
+            time_in_folder(&scope.folder.path, name).is_none()
+                && next.files.keys().any(is_successor)
+        };
+        let mut group = updated(old, last, |it| time_in(next, it).filter(|_| !has_successor(it)));
         let is_before_step = |name: &String| {
             time_in(next, name).is_some_and(|it| (began_ns..scope.step_modified_ns).contains(&it))
         };
-        let is_repeated = |name: &String| {
-            time_in(last, name) >= Some(began_ns) && time_in(last, name) != time_in(next, name)
-        };
-        let is_finished = scope.has_succeeded
+        let is_repeated = |name: &String| time_in(last, name) >= Some(began_ns) && is_changed(name);
+        let is_from_user = |name: &String| is_changed(name) && !scope.has_written(name);
+        let is_finished = scope.has_exited_with_0
             || group.written.iter().all(is_before_step)
-            || !old.unwritten.is_empty() && old.written.iter().any(is_repeated);
+            || group.written.iter().all(is_from_user)
+            || old.complete.keys().any(is_repeated);
         // The snapshot lacks the new version of a file that is open or truncated.
         let is_untouched =
             |name: &String| time_in_folder(&scope.folder.path, name) == time_in(next, name);
         if is_finished && group.unwritten.iter().all(is_untouched) {
             let written = std::mem::take(&mut group.unwritten);
-            groups.push(Group { written, ..Group::default() });
+            groups.push(Group { written, is_closed: true, ..Group::default() });
+            group.complete.clear();
         }
         groups.push(group);
     }
-    groups.retain(|group| *group != Group::default());
+    groups.retain(|group| !group.written.is_empty());
 
-    // A new model joins those of its family that were written since the same step.
+    // A new model joins the other new ones that were written into its directory since the same step.
     let mut known = HashSet::new();
     let mut recent = HashMap::new();
     let earlier = groups.clone();
     for (at, group) in earlier.iter().enumerate() {
         known.extend(group.written.union(&group.unwritten));
-        for name in &group.written {
+        for name in group.written.iter().filter(|_| !group.is_closed) {
             if time_in(next, name) >= Some(began_ns.max(last_step_ns)) {
-                recent.insert(family(name), at);
+                recent.insert(parent(name), at);
             }
         }
     }
     for name in next.files.keys() {
-        let is_new = !known.contains(name) && time_in(next, name) != time_in(last, name);
+        let is_new = !known.contains(name) && is_changed(name);
         let is_single = is_new && is_model(name) && !is_dcp(name) && !next.unmarked.has(name);
         if is_single && scope.has_written(name) {
-            let at = *recent.entry(family(name)).or_insert(groups.len());
+            let at = *recent.entry(parent(name)).or_insert(groups.len());
             if at == groups.len() {
                 groups.push(Group::default());
             }
@@ -129,28 +124,35 @@ pub(super) fn next_groups(
     groups
 }
 
-/// Call this after `snapshot` was restored into `folder`, whose newest step is `step`.
-pub(super) fn warn_of_mixed_saves(snapshot: &Snapshot, folder: &Path, step: Option<&str>) {
+/// The versions that undo the unfinished saves in `folder`, each with the reason to move the present file
+/// aside. Call this after `snapshot` was restored into the folder, whose newest step is `step`.
+pub(super) fn complete_versions<'a>(
+    snapshot: &'a Snapshot,
+    folder: &Path,
+    step: Option<&str>,
+    is_from_user: impl Fn(&Metadata) -> bool,
+) -> Vec<(String, &'a StoredFile, Option<&'static str>)> {
+    const WHY: &str = "the command ended before it had rewritten the other files of this model";
+    let mut wanted = Vec::new();
     for group in &snapshot.groups {
-        let Group { written, unwritten } =
-            updated(group, snapshot, |name| time_in_folder(folder, name));
-        if written.is_empty() || unwritten.is_empty() {
+        let rewritten = updated(group, snapshot, |name| time_in_folder(folder, name)).complete;
+        if rewritten.is_empty() {
             continue;
         }
-        // The last start may have been killed after a step that no snapshot has seen.
+        // No snapshot has seen the last moments of a start that was killed.
+        let is_unseen = |name: &str| time_in_folder(folder, name) != time_in(snapshot, name);
         let step_ns = step.and_then(|it| list(folder, it).ok()).map(|it| last_modified_ns(&it));
-        let is_before_step = |name: &String| {
-            let time = time_in_folder(folder, name);
-            time != time_in(snapshot, name) && time < step_ns
+        let is_finished = |name: &String| {
+            let found = folder.join(name).symlink_metadata();
+            let is_from_user = found.is_ok_and(|it| is_from_user(&it));
+            is_unseen(name) && (is_from_user || time_in_folder(folder, name) < step_ns)
         };
-        if !written.iter().all(is_before_step) {
-            warn(format_args!(
-                "these models may be from different saves: the command had rewritten {}, but not {}, \
-                 and it had always written them together. If they must match, save them again, or \
-                 get an earlier version with `tierkeep restore --step`",
-                listed(Vec::from_iter(written.iter().map(String::as_str))),
-                listed(Vec::from_iter(unwritten.iter().map(String::as_str))),
-            ));
+        if !rewritten.keys().all(is_finished) {
+            wanted.extend(rewritten.into_keys().map(|name| {
+                let complete = group.complete.get(&name).unwrap_or_else(|| &snapshot.files[&name]);
+                (name, complete, Some(WHY))
+            }));
         }
     }
+    wanted
 }

@@ -64,6 +64,11 @@ impl Periods {
         self.contains(written) && self.contains(changed)
     }
 
+    /// Whether the starts are known, and none has written this entry.
+    pub(super) fn excludes(&self, entry: &Metadata) -> bool {
+        !self.ended.is_empty() && !self.has_written(entry)
+    }
+
     /// Whether this time is after the beginning of the current start, and so after its restore.
     pub(super) fn is_current(&self, time: i64) -> bool {
         self.running_since.is_some_and(|since| time > since)
@@ -81,8 +86,8 @@ impl Periods {
     }
 
     /// The earlier starts. Those of earlier releases are unknown.
-    fn read(own: &Path) -> Self {
-        let note = own.join(NOTE);
+    pub(super) fn read(folder: &Path) -> Self {
+        let note = folder.join(OWN).join(NOTE);
         let recorded = fs::read(&note).ok().and_then(|it| serde_json::from_slice::<Self>(&it).ok());
         if let (Some(mut periods), Ok(heartbeat)) = (recorded, note.metadata()) {
             periods.end(modified_ns(&heartbeat).saturating_add(AFTER_HEARTBEAT_NS));
@@ -103,7 +108,7 @@ impl CurrentPeriod {
     /// An empty folder stays empty, because some trainers refuse one with other files.
     pub(in crate::run) fn begin(folder: &Path) -> Result<Self> {
         let own = folder.join(OWN);
-        let mut periods = Periods::read(&own);
+        let mut periods = Periods::read(folder);
         let is_empty = fs::read_dir(folder).at("list", folder)?.next().is_none();
         let now = if is_empty {
             changed_ns(&folder.metadata().at("read", folder)?)

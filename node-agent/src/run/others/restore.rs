@@ -19,8 +19,9 @@ use std::{
 };
 
 use super::{
-    groups::warn_of_mixed_saves,
+    groups::complete_versions,
     listed,
+    periods::Periods,
     select::{is_model, may_be_model},
     snapshot::earlier_log,
     store::{CHUNK_BYTES, Snapshot, Store, StoredFile, Unmarked},
@@ -112,8 +113,9 @@ pub(in crate::run) fn restore(
         wanted.push((name.clone(), file, replaces));
     }
     write_all(store, folder, &wanted)?;
-    warn_of_mixed_saves(&snapshot, folder, step.map(|(_, name)| name));
-    Ok(())
+    let step = step.map(|(_, name)| name);
+    let periods = Periods::read(folder);
+    write_all(store, folder, &complete_versions(&snapshot, folder, step, |it| periods.excludes(it)))
 }
 
 /// The stored files that an interrupted save has replaced or deleted in the folder, each with the reason

@@ -111,6 +111,8 @@ pub(in crate::run) struct Scope {
     /// The older steps that it refers to.
     pub(in crate::run) best: BTreeSet<String>,
     pub(in crate::run) has_ended: bool,
+    /// Unlike `has_succeeded`, this is also true after a stop.
+    pub(in crate::run) has_exited_with_0: bool,
     pub(in crate::run) has_succeeded: bool,
 }
 

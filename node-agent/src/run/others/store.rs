@@ -74,6 +74,13 @@ pub(super) struct Snapshot {
     pub(super) groups: Vec<Group>,
 }
 
+impl Snapshot {
+    /// Every version of a file that a restore may need.
+    pub(super) fn versions(&self) -> impl Iterator<Item = (&String, &StoredFile)> {
+        self.files.iter().chain(self.groups.iter().flat_map(|group| &group.complete))
+    }
+}
+
 /// Models that the command has always written together.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Group {
@@ -82,6 +89,12 @@ pub(super) struct Group {
     /// The others. That save is not known to be finished.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) unwritten: BTreeSet<String>,
+    /// While some are unwritten: the versions of the written ones from the last complete save.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) complete: BTreeMap<String, StoredFile>,
+    /// One of them has been rewritten, so a new model has not always been written with them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_closed: bool,
 }
 
 /// The folders in a snapshot that are named like steps, and have no marker.
@@ -383,7 +396,7 @@ impl Store {
     fn copy_chunks(&self, source: &Self, snapshot: &Snapshot) -> Result<Result<()>> {
         let mut present: HashSet<_> = self.list(&format!("{}/chunks", self.dir))?.collect();
         let mut outcome = Ok(());
-        for file in snapshot.files.values() {
+        for (_, file) in snapshot.versions() {
             for hash in file.chunks.iter().filter(|hash| present.insert((*hash).clone())) {
                 match source.chunk(hash) {
                     Ok(chunk) => self.put_chunk(hash, &chunk, file.access)?,
@@ -445,8 +458,8 @@ impl Store {
         let mut counts = earlier.counts;
         for name in snapshots.symmetric_difference(&earlier.snapshots) {
             let change = if snapshots.contains(name) { 1 } else { -1 };
-            for hash in decode(&self.read(name)??)?.files.into_values().flat_map(|it| it.chunks) {
-                *counts.entry(hash).or_default() += change;
+            for hash in decode(&self.read(name)??)?.versions().flat_map(|(_, it)| &it.chunks) {
+                *counts.entry(hash.clone()).or_default() += change;
             }
         }
         counts.retain(|_, count| *count > 0);
@@ -501,7 +514,9 @@ fn decode(bytes: &[u8]) -> Result<Snapshot> {
     let snapshot: Snapshot = serde_json::from_slice(bytes).map_err(|e| {
         failure(format!("unknown list of files ({e}): written by a newer tierkeep?"))
     })?;
-    match snapshot.files.keys().chain(&snapshot.unmarked.names).find(|name| !is_users(name)) {
+    let names = snapshot.versions().map(|(name, _)| name).chain(&snapshot.unmarked.names);
+    let outside = names.into_iter().find(|name| !is_users(name)).cloned();
+    match outside {
         Some(name) => Err(failure(format!("the stored file {name:?} leaves its folder"))),
         None => Ok(snapshot),
     }
