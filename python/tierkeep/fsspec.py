@@ -120,7 +120,7 @@ class FileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no typ
         if not (titan and isinstance(path, str) and titan.is_managed(path)):
             raise _NotRemoved(
                 f"{path}: a run removes its old steps itself. Set how many stay with "
-                "TIERKEEP_KEEP_LAST (in a bucket: TIERKEEP_OBJECT_KEEP_LAST), or use `tierkeep gc`"
+                "TIERKEEP_KEEP_LAST, or use `tierkeep gc`"
             )
 
     def _open(self, path: str, mode: str = "rb", **kwargs: Any) -> _File:

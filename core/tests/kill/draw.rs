@@ -58,7 +58,7 @@ impl Settings {
         config.slots = self.slots;
         config.disk_every = self.disk_every;
         config.keep_last = Some(self.keep_last);
-        config.keep_every = self.keep_every;
+        config.keep_every = self.keep_every.or(Some(0));
         config.replicated = rules(self.replicated);
     }
 
@@ -68,7 +68,7 @@ impl Settings {
             ("TIERKEEP_SLOTS", self.slots.to_string()),
             ("TIERKEEP_DISK_EVERY", self.disk_every.to_string()),
             ("TIERKEEP_KEEP_LAST", self.keep_last.to_string()),
-            ("TIERKEEP_KEEP_EVERY", self.keep_every.map_or_else(String::new, |n| n.to_string())),
+            ("TIERKEEP_KEEP_EVERY", self.keep_every.unwrap_or(0).to_string()),
             ("TIERKEEP_TEST_SKIP", u32::from(self.skip_if_busy).to_string()),
             ("TIERKEEP_TEST_LOCKSTEP", u32::from(self.lockstep).to_string()),
             ("TIERKEEP_TEST_STEP_MICROS", self.step_micros.to_string()),

@@ -146,7 +146,6 @@ impl Run {
     fn follows_from_earlier_starts(&self, event: &str) -> bool {
         is_no_progress_from(event, self.newest)
             || self.is_kept_too_late(event)
-            || event.contains("not_kept: keep_every has changed")
             || (self.has_lost_all && self.newest == 0 && event.contains("no_checkpoint_left"))
     }
 

@@ -16,8 +16,6 @@ struct Checkpoint {
     ranks: u32,
     on_disk: bool,
     pinned: bool,
-    /// That of the last start that had this setting and this checkpoint.
-    keep_every: Option<u64>,
 }
 
 /// The checkpoints that a resume or a rollback can reach, by step.
@@ -43,9 +41,8 @@ impl Run {
 
     pub(crate) fn save(&mut self, step: u64, content: u64) {
         self.lose_memory(); // Only the newest step in memory is promised.
-        let Settings { ranks, keep_every, .. } = self.settings;
-        self.steps
-            .insert(step, Checkpoint { content, ranks, on_disk: false, pinned: false, keep_every });
+        let Settings { ranks, .. } = self.settings;
+        self.steps.insert(step, Checkpoint { content, ranks, on_disk: false, pinned: false });
         if step.is_multiple_of(self.settings.disk_every) {
             self.write_newest();
         }
@@ -64,9 +61,6 @@ impl Run {
     pub(crate) fn restart(&mut self, settings: Settings, rollback: Option<u64>) {
         self.settings = settings;
         self.steps.retain(|step, _| rollback.is_none_or(|last| *step <= last));
-        for checkpoint in self.steps.values_mut() {
-            checkpoint.keep_every = settings.keep_every.or(checkpoint.keep_every);
-        }
         self.write_newest();
     }
 
@@ -78,12 +72,12 @@ impl Run {
         };
         newest.get_mut().on_disk = true;
         let newest = *newest.key();
-        let Settings { disk_every, keep_last, .. } = self.settings;
+        let Settings { disk_every, keep_last, keep_every, .. } = self.settings;
         let counted = |step: &u64| *step == newest || step.is_multiple_of(disk_every);
         let last: Vec<u64> =
             self.steps.keys().rev().copied().filter(counted).take(keep_last).collect();
         self.steps.retain(|step, checkpoint| {
-            let is_multiple = checkpoint.keep_every.is_some_and(|every| step.is_multiple_of(every));
+            let is_multiple = keep_every.is_some_and(|every| step.is_multiple_of(every));
             checkpoint.pinned || is_multiple || last.contains(step)
         });
     }

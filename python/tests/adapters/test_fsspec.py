@@ -246,8 +246,8 @@ def test_retention_matches_the_torchtitan_checkpoint_manager(
     assert [info.step for info in tierkeep.steps(run)] == [1, 4, 5, 6]
 
 
-def test_torchtitan_manager_that_is_not_found_is_reported_once(run, monkeypatch, caplog):
-    monkeypatch.setitem(sys.modules, "torchtitan.components.checkpointer", None)
-    for step in (1, 2):
+def test_every_named_step_stays_without_a_manager(run: Path) -> None:
+    for step in range(1, 6):
         dcp.save(state(), checkpoint_id=f"tierkeep://{run}/step-{step}")
-    assert caplog.text.count("found no CheckpointManager") == 1
+    _runs.close_all()
+    assert [info.step for info in tierkeep.steps(run)] == [1, 2, 3, 4, 5]

@@ -53,7 +53,7 @@ def test_flags_replace_variables_in_a_loop(run: Path) -> None:
 @pytest.mark.slow
 def test_retention_flags_apply_to_a_bucket_without_a_disk(url: str) -> None:
     flags = ["--every=1", "--keep-last=1", "--keep-every=5"]
-    tierkeep_run(url, *flags, *loop(url), TIERKEEP_OBJECT_KEEP_LAST="9")
+    tierkeep_run(url, *flags, *loop(url), TIERKEEP_KEEP_LAST="9")
     assert stored(url) == [5, 10, 12]
 
 
@@ -70,10 +70,11 @@ def test_argument_of_the_script_wins_with_a_warning(run: Path) -> None:
 def test_flags_apply_to_the_steps_of_a_folder(run: Path, url: str, is_bucket: bool) -> None:
     out = run.with_name("out")
     target = url if is_bucket else run
-    flags = ["--folder", out, "--steps=step-{step}", "--done=DONE", "--keep-last=1"]
+    flags = ["--folder", out, "--steps=step-{step}", "--done=DONE"]
+    once = ["--keep-last=1", "--keep-every=2"]
     for step in (2, 3, 5):
         script = f"mkdir {out}/step-{step}; cd {out}/step-{step}; echo 1 > w; touch DONE"
-        tierkeep_run(target, *flags, "--keep-every=2", "--", "sh", "-c", script)
+        tierkeep_run(target, *flags, *(once if step == 2 else ()), "--", "sh", "-c", script)
     assert stored(target) == [2, 5]
 
 
@@ -112,12 +113,11 @@ def test_each_flag_sets_its_variable(url: str, tmp_path: Path) -> None:
         (False, "--every=auto --every-minutes=5", "--every-minutes"),
         (False, "--every=auto --disk-every=5", "--disk-every"),
         (False, "--keep-best=2 --mode=min", "--metric"),
-        (False, "--keep-best=101 --mode=min --metric=loss", "1 to 100"),
+        (False, "--keep-best=101 --mode=min --metric=loss", "at most 100"),
         (False, "--mode=min", "--keep-best"),
         (False, "--keep-hours=2", "only for a run in a bucket"),
         (False, "--object-every=2", "only for a run in a bucket"),
         (True, "--disk-every=2", "--disk"),
-        (True, "--keep-last=2 --object-keep-last=3", "--keep-last has no effect"),
         (True, "--disk=d --disk-every=2 --object-every=3", "multiple of"),
     ],
 )

@@ -230,7 +230,7 @@ def test_stored_retention_of_an_earlier_start_keeps_its_steps(tmp_path: Path) ->
         assert_resumes(ckpt, 0, 7)
         for step in (8, 9):
             ckpt.save(step, state(0, step)).wait("disk")
-    assert [int(step.name) for step in sorted(run.glob("0*"))] == [2, 4, 9]
+    assert [int(step.name) for step in sorted(run.glob("0*"))] == [2, 4, 8, 9]
 
 
 def test_stored_run_that_has_left_nan_behind_does_not_return_to_it(tmp_path: Path) -> None:

@@ -68,7 +68,7 @@ def test_incomplete_keep_best_settings_are_rejected(run: Path) -> None:
         ({"metric": "loss", "mode": "min"}, "without keep_best"),
         ({"keep_best": 2, "metric": "loss"}, "without mode"),
         ({"keep_best": 2, "metric": "loss", "mode": "low"}, '"min" if small'),
-        ({"keep_best": 0, "metric": "loss", "mode": "min"}, "keep_best = 0"),
+        ({"keep_best": 101, "metric": "loss", "mode": "min"}, "keep_best = 101"),
     ):
         with pytest.raises(tierkeep.InvalidError, match=word):
             tierkeep.Checkpointer(run, **how)  # type: ignore[arg-type]

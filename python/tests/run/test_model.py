@@ -55,7 +55,7 @@ OPTIONS = st.fixed_dictionaries(
     {
         "disk_every": st.integers(1, 3),
         "keep_last": st.integers(1, 3),
-        "keep_every": st.sampled_from([None, 6]),
+        "keep_every": st.sampled_from([0, 6]),
     }
 )
 #: "cell" makes a new Checkpointer in the same process, and leaves the old one open.
@@ -70,8 +70,6 @@ class Run(RuleBasedStateMachine):
         self.trainer = None
         # The model: the content of each step, and the steps that are on disk or pinned.
         self.contents, self.on_disk, self.pinned = {}, set(), set()
-        # The steps that some start has kept as a multiple of its keep_every.
-        self.multiples = set()
         self.saves = 0
 
     def teardown(self):
@@ -109,11 +107,10 @@ class Run(RuleBasedStateMachine):
     def start(self, options, fresh=False, **request):
         if self.contents and os.path.exists(self.ram) and not self.options["keep_every"]:
             # A new keep_every may rescue a deleted step from a slot, and the model has no slots.
-            options = {**options, "keep_every": None}
+            options = {**options, "keep_every": 0}
         self.options, step = options, max(self.contents, default=None)
         expected = step and (step, self.contents[step], {self.contents[step]})
         assert self.call("start", request, fresh=fresh, **options) == expected
-        self.note_multiples()
         if step and step not in self.on_disk:
             self.write(step)
 
@@ -122,19 +119,15 @@ class Run(RuleBasedStateMachine):
     def keep(self, steps):
         self.contents = {step: self.contents[step] for step in self.contents if step in steps}
         self.on_disk, self.pinned = self.on_disk & set(steps), self.pinned & set(steps)
-        self.multiples &= set(steps)
-
-    def note_multiples(self):
-        if every := self.options["keep_every"]:
-            self.multiples = {step for step in self.contents if step % every == 0}
 
     def write(self, newest):
         """A new step on disk lets retention delete older ones."""
         self.on_disk.add(newest)
         every, last = map(self.options.get, ("disk_every", "keep_last"))
         counted = sorted(step for step in self.on_disk if step == newest or step % every == 0)
-        self.note_multiples()
-        self.keep({*counted[-last:], *self.multiples, *self.pinned})
+        kept = self.options["keep_every"]
+        multiples = {step for step in self.contents if kept and step % kept == 0}
+        self.keep({*counted[-last:], *multiples, *self.pinned})
 
     def some_step(self, data):
         return data.draw(st.sampled_from(sorted(self.on_disk)))

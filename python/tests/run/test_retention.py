@@ -3,7 +3,6 @@
 import json
 import math
 import random
-import shlex
 import subprocess
 
 import numpy as np
@@ -152,9 +151,9 @@ def test_last_step_reaches_disk_on_close_if_buffers_are_files_instead_of_dev_shm
 def test_gc_command_suggested_on_a_full_disk_keeps_long_term_checkpoints(run):
     with tierkeep.Checkpointer(run, keep_last=5, keep_every=4, **BEST) as ckpt:
         train(ckpt, 10, lambda step: {"val loss": abs(step - 3)})
-    subprocess.run([COMMAND, "gc", run, *shlex.split(ckpt._saver._keeping.gc_flags())], check=True)
+    subprocess.run([COMMAND, "gc", run, "--keep-last", "1"], check=True)
     assert durable(run) == [3, 4, 8, 10]
-    for flags, left in [([], [3, 10]), (["--keep-best", "0"], [10])]:
+    for flags, left in [(["--keep-every=0"], [3, 10]), (["--keep-best=0"], [10])]:
         subprocess.run([COMMAND, "gc", run, "--keep-last", "1", *flags], check=True)
         assert durable(run) == left
 

@@ -9,7 +9,7 @@ from agents import COMMAND
 from repository import ROOT, makefiles
 
 import tierkeep
-from tierkeep._settings._address import keeping
+from tierkeep._settings._retention import keeping
 
 PREFIX = "TIERKEEP_"
 
@@ -19,7 +19,7 @@ PREFIX = "TIERKEEP_"
     ("variables", "options", "kept"),
     [
         ({"KEEP_LAST": 4}, {}, [3, 4, 5, 6]),
-        ({"KEEP_LAST": 1, "KEEP_EVERY": 2}, {}, [2, 4, 5, 6]),
+        ({"KEEP_LAST": 1, "KEEP_EVERY": 2}, {}, [2, 4, 6]),
         ({"KEEP_LAST": 5, "OBJECT_KEEP_LAST": 2}, {}, [5, 6]),
         ({"KEEP_LAST": 5}, {"keep_last": 1, "keep_every": 3}, [3, 6]),
         ({}, {"keep_last": 1, "object_keep_last": 2}, [5, 6]),
@@ -34,12 +34,17 @@ def test_retention_applies_to_a_bucket_without_a_disk(run, monkeypatch, variable
     assert [info.step for info in tierkeep.steps(run) if info.complete] == kept
 
 
-def test_variable_only_raises_a_frameworks_limit_for_a_bucket(monkeypatch):
+def test_limit_of_a_framework_applies_until_the_user_sets_another(run, monkeypatch):
+    def keep_last(**options):
+        with tierkeep.Checkpointer(run, **options) as ckpt:
+            ckpt.restore({})
+            return ckpt.settings["keep_last"]
+
+    assert [keep_last(**keeping(9, {})), keep_last(), keep_last(**keeping(4, {}))] == [9, 9, 4]
     monkeypatch.setenv("TIERKEEP_KEEP_LAST", "5")
-    assert keeping("file:///run", 2, {}) == {"object_keep_last": 5}
-    assert keeping("file:///run", 9, {}) == {"object_keep_last": 9}
-    assert keeping("file:///run", None, {}) == {"object_keep_every": 1}
-    assert keeping("file:///run", 9, {"keep_last": 1}) == {"keep_last": 1}
+    assert keep_last(**keeping(9, {})) == 5
+    monkeypatch.delenv("TIERKEEP_KEEP_LAST")
+    assert keep_last(**keeping(2, {})) == 5
 
 
 def test_unknown_variable_gets_one_warning_without_its_value(run, monkeypatch, caplog):

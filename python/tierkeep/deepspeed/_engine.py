@@ -24,6 +24,7 @@ from tierkeep._job import placeholders
 from tierkeep._ranks.group import of_first_rank
 from tierkeep._settings import _ignored
 from tierkeep._settings._address import anywhere
+from tierkeep._settings._retention import keeping
 from tierkeep._tierkeep import Reader, parse_address
 from tierkeep.deepspeed import _files, _values
 from tierkeep.deepspeed._compat import check_engine, committed_tag, read_with
@@ -155,6 +156,8 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
     DeepSpeed copies it into the model and the optimizer. tierkeep verifies every byte, and any rank
     can load data that another rank has saved.
 
+    The checkpoints of all tags stay, as they do without tierkeep, unless you pass `keep_last`.
+
     If the checkpoint contains objects that must be unpickled, list their types in the option
     `allow_pickle`. tierkeep unpickles no other types.
 
@@ -197,7 +200,7 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
                 "skipped"
             )
         self.name = "tierkeep"
-        self.ckpt = Checkpointer(destination, **options)
+        self.ckpt = Checkpointer(destination, **keeping(None, options))
         ignored = _ignored.STORAGE | _ignored.OVERLAP | _ignored.MODEL
         del ignored["stop_signals"]  # The script may call `ckpt.stop_requested`.
         _ignored.warn("DeepSpeed", self.ckpt.rank, options, ignored)

@@ -165,7 +165,6 @@ impl Run {
         reports.strange.retain(|logged| !is_lost || !logged.contains("event not_deleted: "));
         // On a busy machine, one rank may start seconds after the other.
         reports.strange.retain(|logged| !logged.contains("event waiting: the restore waits for "));
-        reports.strange.retain(|logged| !logged.contains("object_keep_every has changed from 5 "));
         // If the tests run under a memory limit.
         reports.strange.retain(|logged| !logged.contains("were killed and left no checkpoint"));
         let newest = if back > 0 { back } else { self.newest };

@@ -74,7 +74,7 @@ impl Settings {
             object_every: 1,
             keep_last: 1,
             object_keep_last: 1,
-            object_keep_every: Some(1_000_000), // Only a new value lets earlier kept steps go.
+            object_keep_every: None,
             requests: 8,
             lockstep: true,
             step_micros: 0,
@@ -83,7 +83,7 @@ impl Settings {
 
     /// For a rank's process: the core's own variables, and those that `trainer` reads.
     pub(super) fn variables(&self) -> [(&'static str, String); 8] {
-        let keep_every = self.object_keep_every.map_or_else(String::new, |n| n.to_string());
+        let keep_every = self.object_keep_every.unwrap_or(0).to_string();
         [
             ("TIERKEEP_DISK_EVERY", self.disk_every.to_string()),
             ("TIERKEEP_OBJECT_EVERY", self.object_every.to_string()),
