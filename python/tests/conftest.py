@@ -93,6 +93,13 @@ def seeded() -> None:
 
 
 @pytest.fixture(autouse=True)
+def untuned() -> None:
+    """The search for a learning rate in an earlier test does not hide this test's edits."""
+    if (tuner := sys.modules.get("tierkeep.lightning._tuner")) is not None:
+        vars(tuner)["has_found_rate"] = False
+
+
+@pytest.fixture(autouse=True)
 def signals(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Each test has the signal handlers of a new process. One that an earlier test left would
     count this test's SIGTERM as the second one, and end the whole worker.

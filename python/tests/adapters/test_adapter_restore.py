@@ -35,13 +35,13 @@ def test_new_rank_gets_its_own_random_numbers(run):
     assert first == saved != second
 
 
-def test_restore_warns_if_it_overwrites_a_changed_learning_rate_unless_excluded(run, caplog):
+def test_all_ranks_apply_a_changed_learning_rate_and_one_reports_it(run, caplog, capsys):
     job(run, 2)
     job(run, 2)
-    assert "put back saved settings" not in caplog.text
-    assert [lr for _, lr in job(run, 2, 0.5)] == [0.1, 0.1]
-    assert caplog.text.count("optimizer/param_groups/0/lr 0.5 -> 0.1") == 1
+    assert [lr for _, lr in job(run, 2, 0.5)] == [0.5, 0.5]
+    assert capsys.readouterr().err.count("optimizer/param_groups/0/lr 0.1 -> 0.5") == 1
     assert [lr for _, lr in job(run, 2, 0.5, ["optimizer/param_groups/0/lr"])] == [0.5, 0.5]
+    assert "put back saved settings" not in caplog.text
 
 
 def test_all_ranks_apply_a_new_schedule_to_the_optimizer_that_the_first_has_saved(run, caplog):
@@ -64,6 +64,6 @@ def test_all_ranks_apply_a_new_schedule_to_the_optimizer_that_the_first_has_save
         return rates
 
     assert start(1.0, 1) == [0, 0]
-    assert start(2.0, 8, apply_changes=True) == [1.5, 1.5]
+    assert start(2.0, 8) == [1.5, 1.5]
     assert start(2.0, 8) == [1.25, 1.25]
     assert "put back" not in caplog.text

@@ -129,9 +129,8 @@ def test_killed_job_resumes_on_fewer_ranks_and_merges_its_adapter(root: Path) ->
     for ours, expected, step in zip(train(root, *jobs), plain, (0, 4, 0), strict=True):
         assert_resumed(ours, expected, step)
     for ours, expected in zip(train(root, *jobs, ranks=1), plain, strict=True):
-        notices = sorted(ours["warnings"], key=lambda text: "no step is left" in text)
-        resharded, finished = notices
-        assert "was saved by 2 ranks" in resharded and "no step is left" in finished
+        (resharded,) = ours["warnings"]
+        assert "was saved by 2 ranks" in resharded
         ours["warnings"].clear()
         assert_resumed(ours, expected, 6)
     merged = exported(root / "zero3-lora").merge_and_unload().state_dict()
@@ -211,7 +210,7 @@ def test_apply_changes_gives_the_rates_of_the_new_script(root: Path, host: str) 
         root,
         {**job, "name": "plain"},
         {**job, "lr": 0.01, "stop": 3},
-        {**job, "stop": 5, "restore": {"apply_changes": True}},
+        {**job, "stop": 5},
         job,
     )
     assert (applied["steps"], applied["warnings"]) == (plain["steps"][2:5], [])

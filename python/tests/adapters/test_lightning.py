@@ -441,7 +441,7 @@ def test_lightning_ckpt_file_is_used_until_the_run_has_a_checkpoint(
         trains.fit(model, *loaders(), ckpt_path=tmp_path / "old.ckpt")
         assert (callback.restored and callback.restored.step) == begin
         assert model.seen[0][0] == (begin or STEPS)
-    assert "fit(ckpt_path=...) is ignored" in caplog.text
+    assert "ckpt_path" not in "".join(it.message for it in caplog.records if it.name == "tierkeep")
 
 
 class Stream(IterableDataset[torch.Tensor]):

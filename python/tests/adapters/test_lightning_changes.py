@@ -86,12 +86,11 @@ def test_job_resumes_in_its_second_fit(run: Path, stop: int) -> None:
     assert job(run / "stopped") == job(run / "undisturbed")
 
 
-def test_the_callback_takes_the_remedies_that_messages_name(run: Path, caplog: Any) -> None:
+def test_the_callback_takes_the_remedies_that_messages_name(run: Path) -> None:
     fit(Net(), 1, run)
     with pytest.raises(tierkeep.MismatchError, match=r"CheckpointCallback\(\.\.\., strict=False"):
         fit(Net(has_buffer=True), 1, run)
-    fit(Net(lr=0.4, has_buffer=True), 1, run, strict=False)
-    assert "CheckpointCallback(..., apply_changes=True)" in caplog.text
+    fit(Net(has_buffer=True), 1, run, strict=False)
     newest = tierkeep.latest_step(run)
     assert fit(Net(lr=0.4), 2, run, rollback_to=newest).optimizers[0].param_groups[0]["lr"] == 0.1
     assert fit(Net(), 1, run, step=2, rollback=True).global_step == 2

@@ -69,10 +69,11 @@ ENDINGS = {
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_finished_job_trains_again_only_with_a_higher_limit(run, caplog, ending):
+def test_finished_job_trains_again_only_with_a_higher_limit(run, capsys, ending):
     first, again, longer = (fit(run / "same", **ENDINGS[ending](n))[2] for n in (1, 1, 3))
     assert not again.model.seen
-    assert caplog.text.count("no step is left" if ending == "epochs" else "has stopped early") == 1
+    notice = "no step is left" if ending == "epochs" else "has stopped early"
+    assert capsys.readouterr().err.count(notice) == 1
     assert fingerprint(again.model) == fingerprint(first.model)
     undisturbed = fit(run / "other", **ENDINGS[ending](3))[2]
     assert longer.global_step == undisturbed.global_step > first.global_step

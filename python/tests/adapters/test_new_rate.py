@@ -1,4 +1,4 @@
-"""The advice in the warning about a changed learning rate works under the trainers."""
+"""A changed learning rate applies under the trainers."""
 
 import lightning
 import pytest
@@ -39,21 +39,16 @@ def under_accelerate(run, rate, steps, **how):
     return optimizer
 
 
-@pytest.mark.parametrize(
-    ("train", "call"),
-    [(under_trainer, "keeper.newest(trainer, "), (under_accelerate, "keeper.restore(")],
-    ids=["trainer", "accelerate"],
-)
-def test_advice_of_the_warning_keeps_the_new_rate(train, call, tmp_path, ram, caplog):
+@pytest.mark.parametrize("train", [under_trainer, under_accelerate])
+def test_new_rate_applies_unless_that_is_turned_off(train, tmp_path, ram):
     def rates(run, **how):
         train(tmp_path / run, 0.01, 2)
         optimizer = train(tmp_path / run, 0.001, 5, **how)
         return [group["lr"] for group in optimizer.param_groups]
 
     try:
-        assert rates("warned") == [0.01, 0.01]
-        assert f"{call}apply_changes=True)" in caplog.text
-        assert rates("applied", apply_changes=True) == [0.001, 0.001]
+        assert rates("kept", apply_changes=False) == [0.01, 0.01]
+        assert rates("applied") == [0.001, 0.001]
         assert rates("advised", rollback_to=2) == [0.001, 0.001]
         restarted = train(tmp_path / "advised", 0.001, 6, rollback_to=2)
         assert [group["lr"] for group in restarted.param_groups] == [0.001, 0.001]
@@ -116,20 +111,13 @@ def cosine_under_lightning(run, rate, steps, **how):
 def test_finished_run_continues_with_a_longer_schedule(
     train, first, rate, tmp_path, ram, caplog, monkeypatch
 ):
-    monkeypatch.setenv("TIERKEEP_APPLY_CHANGES", "1")
+    if first:  # The Trainer's checkpoint does not record the script's settings.
+        monkeypatch.setenv("TIERKEEP_APPLY_CHANGES", "1")
     try:
         expected = train(tmp_path / "fresh", rate, 8)
         train(tmp_path / "run", 0.01, 4, **first)
         assert train(tmp_path / "run", rate, 8) == expected[4:]
         train(tmp_path / "run", rate, 8, apply_changes=False)
-        assert "put back" not in caplog.text and "has no effect," not in caplog.text
-        assert "does not record" not in caplog.text
+        assert caplog.messages == []
     finally:
         AcceleratorState._reset_state(reset_partial_state=True)
-
-
-def test_lightning_warns_of_an_undone_schedule(run, caplog):
-    cosine_under_lightning(run, 0.01, 4)
-    assert cosine_under_lightning(run, 0.01, 8)[0] == 0
-    assert "T_max 8 -> 4" in caplog.text
-    assert "CheckpointCallback(..., apply_changes=True)" in caplog.text

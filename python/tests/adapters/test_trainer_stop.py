@@ -134,7 +134,7 @@ ENDINGS = {
 @pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_finished_job_trains_again_only_with_a_higher_limit(run, tmp_path, caplog, ending):
+def test_finished_job_trains_again_only_with_a_higher_limit(run, tmp_path, caplog, capsys, ending):
     def job(n, keeper=None):
         callbacks, options = ENDINGS[ending](n)
         trainer = make(tmp_path / ("out" if keeper else f"plain-{n}"), 0, *callbacks, **options)
@@ -147,7 +147,7 @@ def test_finished_job_trains_again_only_with_a_higher_limit(run, tmp_path, caplo
     for restarts in range(5 if ending == "max_steps" else 2):
         assert job(1, CheckpointCallback(run, every=100)) == expected
         notice = "no step is left" if ending in ("max_steps", "epochs") else "has stopped early"
-        assert caplog.text.count(notice) == restarts
+        assert capsys.readouterr().err.count(notice) == min(restarts, 1)
     assert "in a row" not in caplog.text
     assert job(3, CheckpointCallback(run, every=100))[0] == job(3)[0] > expected[0]
 

@@ -131,19 +131,19 @@ def test_edit_is_named_and_fails_a_finished_job(trainer: str, run: Path) -> None
     stopped = start(trainer, run, SIGNAL=int(signal.SIGINT))
     assert (stopped.code, stopped.weights, tierkeep.latest_step(run)) == (130, "", 5), stopped.log
     resumed = start(trainer, run, RATE=0.2)
-    assert resumed.code == 0 and "(0.1 -> 0.2)" in resumed.log, resumed.log
-    assert "tierkeep run --apply-changes" in resumed.log and "restore(" not in resumed.log
+    assert resumed.code == 0 and "lr 0.1 -> 0.2" in resumed.log, resumed.log
+    assert "applied your changed settings" in resumed.log and "put back" not in resumed.log
     finished = start(trainer, run, RATE=0.3)
-    assert (finished.code, finished.weights) == (1, "") and "(0.2 -> 0.3)" in finished.log
+    assert (finished.code, finished.weights) == (1, "") and "0.2 -> 0.3" in finished.log
     assert start(trainer, run, RATE=0.3, TIERKEEP_CHECK_STATE=0).weights == resumed.weights
 
 
 @pytest.mark.long
 @each_trainer
-def test_job_applies_a_new_rate_if_the_variable_is_set(trainer: str, run: Path) -> None:
+def test_job_applies_a_new_rate(trainer: str, run: Path) -> None:
     assert start(trainer, run, SIGNAL=int(signal.SIGINT)).code == 130
     saved = tierkeep.load(run, step=5)["model"]
-    result = start(trainer, run, RATE=0, TIERKEEP_APPLY_CHANGES=1)
+    result = start(trainer, run, RATE=0)
     assert "applied your changed settings" in result.log and "put back" not in result.log
     assert result.weights.strip() == str([one.tolist() for one in saved.values()]), result.log
 
@@ -171,7 +171,7 @@ def test_job_goes_back_to_a_step_that_only_the_trainer_has(run: Path) -> None:
     common = {"SAVE": 3, "TIERKEEP_EVERY": 4}
     start("transformers", run, **common)
     named = start("transformers", run, FROM="out/checkpoint-3", **common)
-    assert "checkpoint-3 is not used" in named.log and "--rollback-to 3`" in named.log, named.log
+    assert named.code == 1 and "--rollback-to 3`" in named.log, named.log
     saved = load_file(run.parent / "out/checkpoint-3/model.safetensors")
     for step in (3, 8):
         result = start("transformers", run, BACK=3, RATE=0, FROM="out/checkpoint-8", **common)

@@ -13,7 +13,7 @@ import torch
 import tierkeep
 from tierkeep._advice import WayIn
 from tierkeep._checkpointer import driver
-from tierkeep._job import arguments
+from tierkeep._job import arguments, edits
 
 
 def described(world_size: int = 1, module: str = "trl.trainer", **values: Any) -> Any:
@@ -26,17 +26,17 @@ def described(world_size: int = 1, module: str = "trl.trainer", **values: Any) -
 
 
 @pytest.fixture
-def logged(caplog, monkeypatch) -> Any:
-    """Returns the warning of a resume with the arguments `now`."""
-    monkeypatch.setattr("tierkeep._job.launcher.run", lambda: "RUN")
+def logged(run, caplog, capsys) -> Any:
+    """Returns what a resume with the arguments `now` logs or prints."""
 
     def resume(before: Any, now: Any, is_finished: bool = True) -> str:
         caplog.clear()
         changed = arguments.changes(arguments.stored(before), now)
-        arguments.report(changed, 8, is_finished=is_finished, logs=True)
-        return "".join(caplog.messages)
+        edits.report(driver(ckpt), 8, changed.values(), is_finished=is_finished)
+        return "".join(caplog.messages) + capsys.readouterr().err
 
-    return resume
+    with tierkeep.Checkpointer(run) as ckpt:
+        yield resume
 
 
 def test_unchanged_command_has_no_changes(logged) -> None:

@@ -26,7 +26,7 @@ def batches(run, total, data):
         return [np.asarray(batch).tolist() for _, batch in ckpt.loop({}, total, data=data)]
 
 
-def test_finish_ends_the_run_for_good_and_break_does_not(run, caplog):
+def test_finish_ends_the_run_for_good_and_break_does_not(run, caplog, capsys):
     state = {"n": 0}
     for start, finishes in ((0, False), (4, True), (6, False)):
         with tierkeep.Checkpointer(run, every=4) as ckpt:
@@ -38,9 +38,9 @@ def test_finish_ends_the_run_for_good_and_break_does_not(run, caplog):
                     if finishes:
                         loop.finish()
                     break
-    left, ended = warnings(caplog)
+    (left,) = warnings(caplog)
     assert "call loop.finish()" in left
-    assert "has ended this run at step 6" in ended
+    assert "has ended this run at step 6" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("is_next_start", [False, True])

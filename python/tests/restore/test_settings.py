@@ -89,27 +89,24 @@ def test_ordinary_resumes_are_silent(run: Path, logged: Logged) -> None:
 
 
 @pytest.mark.slow
-def test_changed_learning_rate_is_logged_once_per_restart(run: Path, logged: Logged) -> None:
+def test_changed_learning_rate_applies_once(run: Path, logged: Logged, capsys: Any) -> None:
     life(run, job())
     for _ in range(2):
         state = life(run, job(lr=0.01))
-        assert state["sched"].state_dict()["_schedulers"][1]["base_lrs"] == [0.1]
-        (line,) = logged()
-        assert "0.01 -> 0.1" in line
-        assert "more" not in line
-    life(run, job())
+        assert state["sched"].state_dict()["_schedulers"][1]["base_lrs"] == [0.01]
+    assert capsys.readouterr().err.count("initial_lr 0.1 -> 0.01") == 1
     assert logged() == []
 
 
 def test_changed_hyperparameters_are_logged_in_one_line(run: Path, logged: Logged) -> None:
-    life(run, job(batch=4, flags=["a"]))
-    state = job(length=20, batch=8, flags=["b"])
+    life(run, job(batch=4, flags=["a"], warm=1, cool=3))
+    state = job(batch=8, flags=["b"], warm=2, cool=4)
     state["args"]["epochs"] = 6
     state["config"].width = 16
     life(run, state)
     assert state["args"]["epochs"] == 3
     (line,) = logged()
-    for change in ("T_max 20 -> 10", "args/epochs 6 -> 3", "args/batch 8 -> 4", " and 1 more"):
+    for change in ("args/epochs 6 -> 3", "args/batch 8 -> 4", " and 2 more"):
         assert change in line
 
 

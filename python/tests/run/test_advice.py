@@ -150,26 +150,25 @@ def test_advice_after_a_fresh_start_recovers_the_abandoned_step(run, tmp_path, c
     assert Script().start(places["NEW"], "restore", 8) == (6, pytest.approx(weight([0.1] * 8)))
 
 
-def test_advice_for_an_extended_cosine_schedule_gives_the_new_rates(run, caplog):
+def test_extended_cosine_schedule_gives_the_new_rates(run):
     def cosine(step: int, length: int) -> float:
         return 0.05 * (1 + math.cos(math.pi * step / length))
 
-    def start(length: int, total: int, **how: bool) -> float:
+    def start(length: int, total: int) -> float:
         model = torch.nn.ParameterDict({"w": torch.zeros(1)})
         optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.5)
         scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, length)
         state = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
         with tierkeep.Checkpointer(run, every=2) as ckpt:
-            for _ in ckpt.loop(state, total, **how):
+            for _ in ckpt.loop(state, total):
                 model["w"].grad = torch.ones(1)
                 optimizer.step()
                 scheduler.step()
         return model["w"].item()
 
     start(4, 4)
-    start(8, 4)
-    assert "T_max 8 -> 4" in caplog.text and "exclude" not in caplog.text
-    assert "loop(state, ..., apply_changes=True)" in caplog.text
-    start(8, 6, apply_changes=True)
+    with pytest.raises(tierkeep.MismatchError, match="T_max 4 -> 8"):
+        start(8, 4)
+    start(8, 6)
     rates = [cosine(step, 4 if step < 4 else 8) for step in range(8)]
-    assert start(8, 8, apply_changes=True) == pytest.approx(weight(rates))
+    assert start(8, 8) == pytest.approx(weight(rates))

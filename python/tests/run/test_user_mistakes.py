@@ -105,7 +105,7 @@ def test_checkpointer_cannot_be_copied_and_step_must_be_an_int(run: Path) -> Non
     for spread in (copy.deepcopy, pickle.dumps):
         with pytest.raises(TypeError, match="make one in each process"):
             spread({"mine": ckpt})
-    with pytest.raises(TypeError, match="step is a float: must be an int"):
+    with pytest.raises(TypeError, match=r"step = 1\.5: must be a whole number"):
         ckpt.step(1.5, job())
     ckpt.close()
 
@@ -443,9 +443,9 @@ def test_growing_array_does_not_trigger_the_unchanged_weights_warning(
 @pytest.mark.parametrize(
     ("given", "message"),
     [
-        ({"every": 10.0}, "every = 10.0: must be a whole number"),
-        ({"keep_last": "2"}, "keep_last = '2': 'str' object"),
-        ({"disk_every": 2.5}, "disk_every = 2.5: 'float' object"),
+        ({"every": 10.5}, "every = 10.5: must be a whole number"),
+        ({"keep_last": "two"}, "keep_last = 'two': must be a whole number"),
+        ({"disk_every": 2.5}, "disk_every = 2.5: must be a whole number"),
     ],
 )
 def test_argument_of_a_wrong_type_is_named_in_the_error(

@@ -7,7 +7,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
-import operator
 import os
 import threading
 import uuid
@@ -19,6 +18,7 @@ from tierkeep._ranks.entries import SharedEntries
 from tierkeep._ranks.group import of_first_rank
 from tierkeep._ranks.store import distributed
 from tierkeep._settings import _launchers
+from tierkeep._settings._checks import whole
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
@@ -91,7 +91,7 @@ def savers(ranks: Iterable[int] | None, found: Ranks) -> list[int]:
     if isinstance(ranks, int | str):
         raise InvalidError(f"ranks = {ranks!r}: must be a list, as in [0]")
     try:
-        chosen = sorted(operator.index(rank) for rank in ranks)
+        chosen = sorted(whole("ranks", rank) for rank in ranks)
     except TypeError:
         raise TypeError(f"ranks = {ranks!r}: must be a list of integers, as in [0]") from None
     if not chosen:

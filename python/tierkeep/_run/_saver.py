@@ -38,6 +38,7 @@ from tierkeep._settings._checks import (
     one_of,
     setting,
     switch,
+    whole,
     words,
 )
 from tierkeep._tierkeep import Save
@@ -574,9 +575,7 @@ class Saver:
         try:
             number = operator.index(step)
         except TypeError:
-            raise TypeError(
-                f"step is a {type(step).__name__}: must be an int, the number of completed steps"
-            ) from None
+            number = whole("step", step)
         if number < 0:
             raise InvalidError(f"step = {number}: must be 0 or more, the number of completed steps")
         if self._restorer.failed_step is not None:

@@ -103,14 +103,11 @@ def compare(plan: Plan) -> Verdict:
 
 
 def _warnings(starts: list[Start]) -> Iterator[str]:
-    """The warnings, except those that rightly report a pause or a finished job."""
+    """The warnings, except those that rightly report a pause."""
     for number, start in enumerate(starts):
         follows_pause = any(one.all("paused") for one in starts[:number])
-        was_finished = number > 0 and not any(one.all("step") for one in starts[number:])
         for text in start.all("warning"):
             if follows_pause and "a callback stopped this run" in text:
-                continue
-            if was_finished and "no step is left to train" in text:
                 continue
             yield text
 
