@@ -212,7 +212,8 @@ class Checkpointer:
             every start does this, even a restart after a crash. To start over only once, use
             `restore(rollback_to=0)` instead.
         init_from: The weights that a new run starts from, at step 0. `restore` loads them if this
-            run has no checkpoint yet, and ignores them once it has one. You can pass a model on the
+            run has no checkpoint yet, and resumes from the run once it has one. It raises an error
+            if you name other weights than before. You can pass a model on the
             Hugging Face Hub (`hf://org/model`), a model's folder, a safetensors or `torch.save`
             file, or a checkpoint of Orbax or of PyTorch Distributed Checkpoint (DCP). You can also
             pass another tierkeep run, whose newest checkpoint is then loaded. If that run is in a
@@ -226,7 +227,8 @@ class Checkpointer:
         max_failures: After this many saves in a row have failed, the next save raises the error of
             the last failed one. By default, there is no such limit.
         check_state: By default, the first save warns about objects that you seem to have left out
-            of the state. Pass False to turn this warning off.
+            of the state, and a finished run fails if you have changed its settings. Pass False to
+            turn both off.
         stop_signals: The signals that make `loop` and `stop_requested` stop the job, as in
             `["SIGUSR1"]`. The default is SIGTERM, plus SIGUSR1 and SIGUSR2, which Slurm and
             submitit use to warn a job before they end it. If your script has its own handler for
@@ -481,6 +483,8 @@ class Checkpointer:
         Raises:
             InvalidError: `data` is empty, or it has run out and cannot be iterated again, as with a
                 generator. The loop also passes on this error from the methods `restore` and `save`.
+            MismatchError: No step is left to train, but you have changed the settings of an
+                optimizer or a scheduler.
         """
         check_options(restore, inspect.signature(self.restore), inspect.signature(Checkpointer))
         if total is None and epochs is None:

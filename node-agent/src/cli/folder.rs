@@ -81,15 +81,14 @@ pub(crate) struct Run {
     /// restarts resume from the newest checkpoint. To repeat a rollback, add any label to the step, as in
     /// `--rollback-to 500:again`.
     ///
-    /// If you have changed the learning rate in your script, the job uses the new rate after the rollback,
-    /// even without --apply-changes. This does not apply with --folder
+    /// This does not apply with --folder
     #[arg(long, value_name = "STEP", value_parser = rollback)]
     pub(crate) rollback_to: Option<String>,
-    /// Resume with the optimizer and scheduler settings that you have changed in the script. You cannot use
-    /// this flag with --folder.
+    /// Apply the script's optimizer and scheduler settings even if tierkeep cannot be sure that you have
+    /// changed them. You cannot use this flag with --folder.
     ///
-    /// By default, a resume restores the saved settings, which undoes a change of the learning rate or of the
-    /// schedule's length
+    /// Edits that the checkpoint's record proves apply without this flag. To keep the saved settings instead,
+    /// set TIERKEEP_APPLY_CHANGES=0
     #[arg(long, conflicts_with = "folder")]
     pub(crate) apply_changes: bool,
     /// The time on which tierkeep bases its warnings that nothing is being saved.
