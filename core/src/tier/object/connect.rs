@@ -14,7 +14,7 @@ use super::{
     checked::Checksum,
     checksums::{Accepted, Checksums},
     conditional::{CreateMethod, ObjectCreator},
-    credentials::{Credentials, ProfileCredentials},
+    credentials::{Credentials, NoCredentials, ProfileCredentials},
     delete::Deletes,
     errors::explain,
     federation::federated,
@@ -166,6 +166,7 @@ impl Address {
         let checksum = (!has_sessions).then_some(Checksum::Md5);
         let builder = builder.with_http_connector(connector(authorities, checksum));
         let library = builder.clone();
+        let lacks_keys = s3_settings::needs_disabled_metadata(&builder);
         let credentials = Credentials::new(move || match &keys {
             // Nobody sees them: they only let the library build the URL of a request.
             _ if is_unsigned => Ok(Arc::new(StaticCredentialProvider::new(AwsCredential {
@@ -174,6 +175,7 @@ impl Address {
                 token: None,
             }))),
             Some(lookup) => Ok(Arc::new(ProfileCredentials::new(lookup.clone()))),
+            None if lacks_keys => Ok(Arc::new(NoCredentials)),
             // A new provider has an empty cache.
             None => library.clone().build().map(|store| store.credentials().clone()),
         });

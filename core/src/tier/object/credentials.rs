@@ -102,6 +102,24 @@ impl CredentialProvider for Credentials {
     }
 }
 
+/// The error of [`NoCredentials`].
+pub(super) const METADATA_IS_DISABLED: &str = "the keys are missing, and AWS_EC2_METADATA_DISABLED \
+    forbids asking this machine's metadata service for some: set AWS_ACCESS_KEY_ID and \
+    AWS_SECRET_ACCESS_KEY, or add keys to the profile";
+
+/// Takes the place of EC2's metadata service, if the user has disabled that.
+#[derive(Debug)]
+pub(super) struct NoCredentials;
+
+#[async_trait]
+impl CredentialProvider for NoCredentials {
+    type Credential = AwsCredential;
+
+    async fn get_credential(&self) -> Answer<Arc<AwsCredential>> {
+        Err(object_store::Error::Generic { store: "S3", source: METADATA_IS_DISABLED.into() })
+    }
+}
+
 /// Credentials of a profile that has its keys in a file, or gets them from a command.
 #[derive(Debug)]
 pub(super) struct ProfileCredentials {

@@ -2,7 +2,10 @@
 
 use std::io;
 
-use super::address::{Address, Scheme};
+use super::{
+    address::{Address, Scheme},
+    credentials::METADATA_IS_DISABLED,
+};
 use crate::error::Error;
 
 /// The error in the body of a store's answer.
@@ -84,7 +87,8 @@ fn missing_right(address: &Address, action: &str) -> String {
 /// can fix it while the job runs.
 struct Mistake(&'static [&'static str], &'static str, bool);
 
-const MISTAKES: [Mistake; 8] = [
+const MISTAKES: [Mistake; 9] = [
+    Mistake(&[METADATA_IS_DISABLED], METADATA_IS_DISABLED, true),
     // Before the rights, because S3 answers with the same status.
     Mistake(
         &["InvalidObjectState", "BlobArchived"],

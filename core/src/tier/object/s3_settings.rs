@@ -39,6 +39,20 @@ pub(super) fn with_container_token(builder: AmazonS3Builder, token: &str) -> Ama
     }
 }
 
+/// Whether the library would ask EC2's metadata service for credentials, although the user has disabled that.
+pub(super) fn needs_disabled_metadata(builder: &AmazonS3Builder) -> bool {
+    let sources: [&[Key]; 5] = [
+        &[Key::AccessKeyId],
+        &[Key::SecretAccessKey],
+        &[Key::WebIdentityTokenFile, Key::RoleArn],
+        &[Key::ContainerCredentialsRelativeUri],
+        &[Key::ContainerCredentialsFullUri, Key::ContainerAuthorizationTokenFile],
+    ];
+    let is_set = |keys: &[Key]| keys.iter().all(|key| builder.get_config_value(key).is_some());
+    settings::variable("AWS_EC2_METADATA_DISABLED").is_some_and(|value| is_true(&value))
+        && !sources.into_iter().any(is_set)
+}
+
 /// Names the hosts of AWS in China, which have a domain of their own.
 pub(super) fn with_domain(mut builder: AmazonS3Builder) -> AmazonS3Builder {
     let setting = |key: Key| builder.get_config_value(&key);
