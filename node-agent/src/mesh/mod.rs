@@ -49,7 +49,7 @@ pub use self::{
 use crate::cluster::{Cluster, Member};
 
 /// Failure domains, the widest first. The node itself comes after them.
-const LEVELS: [&str; 3] = ["zone", "rack", "host"];
+pub(crate) const LEVELS: [&str; 3] = ["zone", "rack", "host"];
 
 /// The settings for connections between agents.
 #[derive(Clone, Debug)]

@@ -13,6 +13,7 @@ use super::given::{SettingValue, wrong};
 use crate::{
     cluster::{self, Key},
     exit::{Failure, USAGE},
+    mesh::LEVELS,
 };
 
 /// A shorter key could be guessed.
@@ -167,7 +168,7 @@ fn seeds(given: Option<&SettingValue>) -> Result<Vec<String>, Failure> {
     Ok(seeds.into_iter().map(String::from).collect())
 }
 
-/// Parses a list of `key=value`. `as_in` is an example for the error.
+/// Parses a list of `key=value`, whose keys may be levels of the topology. `as_in` is an example for the error.
 pub(super) fn pairs(
     key: &str,
     given: Option<&SettingValue>,
@@ -175,22 +176,50 @@ pub(super) fn pairs(
 ) -> Result<BTreeMap<String, String>, Failure> {
     let mut pairs = BTreeMap::new();
     let Some(given) = given else { return Ok(pairs) };
-    let text = Vec::from_iter(given.text.split('=').map(str::trim)).join("=");
+    // `docker --env-file` keeps quotes.
+    let unquoted = given.text.replace(['"', '\''], "");
+    // In `note=a;b`, the semicolon is a part of the value.
+    let has_pairs = unquoted.split(';').all(|part| part.contains('=') || part.trim().is_empty());
+    let typed = if has_pairs { unquoted.replace(';', ",") } else { unquoted };
+    let text = Vec::from_iter(typed.split('=').map(str::trim)).join("=");
     for pair in parse::list_of(&text, |word| word.contains('=')) {
         // In `zone= rack=r7`, the first value is missing.
         let is_value =
-            |text: &str| !text.is_empty() && (!text.contains('=') || given.text.contains(pair));
+            |text: &str| !text.is_empty() && (!text.contains('=') || typed.contains(pair));
         let parts =
             pair.split_once('=').filter(|(name, value)| !name.is_empty() && is_value(value));
         let Some((name, value)) = parts else {
             let why = format!("{pair:?} is not key=value");
             return Err(wrong(key, given, &why, &format!("as in {as_in}")));
         };
+        let name = LEVELS.into_iter().find(|it| it.eq_ignore_ascii_case(name)).unwrap_or(name);
         if pairs.insert(name.to_owned(), value.to_owned()).is_some() {
             return Err(wrong(key, given, &format!("{name} is given twice"), ""));
         }
     }
+    for level in LEVELS.into_iter().filter(|level| !pairs.contains_key(*level)) {
+        if let Some(name) = pairs.keys().find(|name| resembles(&name.to_lowercase(), level)) {
+            tracing::warn!(
+                "{key} ({}) has the key {name}, which does not affect where replicas go: did you \
+                 mean {level}?",
+                given.from
+            );
+        }
+    }
     Ok(pairs)
+}
+
+/// Whether `name` has `level` as a word, as in `rack_id`, or differs from it by one letter or a swap.
+fn resembles(name: &str, level: &str) -> bool {
+    let shortened = |word: &str| {
+        let without =
+            |(at, letter): (usize, char)| [&word[..at], &word[at + letter.len_utf8()..]].concat();
+        Vec::from_iter(word.char_indices().map(without).chain([word.to_owned()]))
+    };
+    let of_level = shortened(level);
+    name.split(|c: char| !c.is_alphanumeric()).any(|word| word == level)
+        || (name.get(..1) == level.get(..1)
+            && shortened(name).iter().any(|it| of_level.contains(it)))
 }
 
 /// The values that `--check-config` prints, by key.
@@ -257,6 +286,20 @@ mod tests {
         assert_eq!(all.labels["rack"], "r=7");
         assert!(with(&[]).unwrap().is_none());
         assert!(with(&[("seeds", "gpu-1:9178"), ("gossip", "off")]).unwrap().is_none());
+    }
+
+    #[test]
+    fn mistyped_labels_are_understood_or_recognised() {
+        for text in ["Rack=r7", "\"rack=r7\"", "zone=a;rack=r7", "zone='a'; RACK = \"r7\";"] {
+            let labels = pairs("labels", Some(&SettingValue::of(text)), "").unwrap();
+            assert_eq!(labels["rack"], "r7", "{text}");
+        }
+        for name in ["rak", "racks", "rcak", "rack_id", "example.com/rack"] {
+            assert!(resembles(name, "rack"), "{name}");
+        }
+        for name in ["track", "team", "cost", "gpu", "région"] {
+            assert!(!LEVELS.iter().any(|level| resembles(name, level)), "{name}");
+        }
     }
 
     #[test]
