@@ -65,7 +65,8 @@ impl Serving {
         let pages = runtime.block_on(http::listen("127.0.0.1:0".parse().unwrap())).unwrap();
         let http = pages.local_addr().unwrap();
         let seen = http::PageSources { host: host.clone(), cluster: None, socket: socket.clone() };
-        runtime.spawn(http::serve(seen, pages, async { drop(http_end.await) }));
+        runtime
+            .spawn(http::serve(http::Readers::Local, seen, pages, async { drop(http_end.await) }));
         until("the control socket answers", || runtime.block_on(control::connect(&socket)).is_ok());
         Self { place, host, socket, http, runtime, ends: vec![end_control, end_http] }
     }

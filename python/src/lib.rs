@@ -34,6 +34,7 @@ mod folder;
 mod process;
 mod envelope;
 mod command;
+mod join_key;
 
 use pyo3::prelude::*;
 
@@ -52,6 +53,7 @@ mod _tierkeep {
         found::Found,
         gathered::Gathered,
         handle::{Handle, no_counters},
+        join_key::JoinKey,
         log::flush_log,
         nodes::{
             agent_peers, check_bucket, is_local_folder, job_certificate, memory_left, node_facts,

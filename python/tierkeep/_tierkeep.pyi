@@ -15,6 +15,7 @@ __all__ = [
     "Found",
     "Gathered",
     "Handle",
+    "JoinKey",
     "KeyPair",
     "Progress",
     "Reader",
@@ -481,6 +482,25 @@ class KeyPair:
 
 def encrypt(message: bytes, recipients: list[bytes]) -> tuple[list[bytes], bytes]:
     """A header for each public key, and the body for all."""
+
+@final
+class JoinKey:
+    """Proves access to the run's storage (`node-agent/src/service/join_key.rs`)."""
+
+    def __new__(
+        cls, destination: str | os.PathLike[str], settings: dict[str, Any], is_shared: bool
+    ) -> Self: ...
+    @property
+    def is_required(self) -> bool: ...
+    @property
+    def place(self) -> str: ...
+    def id(self) -> str | None: ...
+    def offer(self) -> str: ...
+    def fetch(self, id: str) -> None: ...
+    def withdraw(self) -> None: ...
+    def keep(self) -> None: ...
+    def proof(self, text: str) -> str: ...
+    def is_proof(self, text: str, proof: str) -> bool: ...
 
 def job_certificate() -> tuple[str, str]:
     """A new certificate and its key for the agents of a job, in PEM."""

@@ -139,7 +139,8 @@ impl Bucket {
     }
 
     /// The run's local folder if `usual` belongs to another run.
-    pub(crate) fn separate_folder(&self, usual: &Path) -> PathBuf {
+    #[must_use]
+    pub fn separate_folder(&self, usual: &Path) -> PathBuf {
         separate_folder(usual, &self.url)
     }
 

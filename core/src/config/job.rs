@@ -11,9 +11,13 @@ const NAME_BYTES_MAX: usize = 512;
 /// A file in the directory of a run whose jobs start their own agents.
 pub(crate) const JOB_AGENTS: &str = "_job_agents";
 
+/// A node's copy of the key by which the nodes of the run's jobs recognise each other.
+pub const JOIN_KEY: &str = "_join_key";
+
 /// Whether the jobs of the run in `home` have started their own agents although their nodes share that
 /// folder. Such a run can be resumed without agents.
-pub(crate) fn is_marked_as_shared(home: &Path) -> bool {
+#[must_use]
+pub fn is_marked_as_shared(home: &Path) -> bool {
     std::fs::read(home.join(JOB_AGENTS)).is_ok_and(|id| id.starts_with(b"shared-"))
 }
 

@@ -107,6 +107,7 @@ pub struct Cluster {
     live: watch::Receiver<Live>,
     name: String,
     cluster: String,
+    key: Key,
     refused: Refused,
     /// Whether the settings name other agents as seeds.
     has_seeds: bool,
@@ -139,6 +140,7 @@ impl Cluster {
         let keys = labels.collect();
         let name = settings.name.clone();
         let cluster = settings.cluster.clone();
+        let key = settings.key.clone();
         let refused = Refused::default();
         let running = Running::start(settings, keys, refused.clone(), gossip_max).await?;
         let live = running.live();
@@ -147,11 +149,16 @@ impl Cluster {
             live,
             name,
             cluster,
+            key,
             refused,
             has_seeds,
             given,
             expected: OnceLock::new(),
         })
+    }
+
+    pub(crate) fn key(&self) -> &Key {
+        &self.key
     }
 
     /// The live agents by name, this one among them.

@@ -63,6 +63,12 @@ impl Key {
         Self(hmac(&derive.finalize().into_bytes()))
     }
 
+    /// A number that stands for `name`. It is no tag of a datagram, because no protocol has the number 0.
+    pub(crate) fn pseudonym(&self, name: &str) -> u64 {
+        let tag = self.0.clone().chain_update([0]).chain_update(name).finalize().into_bytes();
+        tag.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte))
+    }
+
     /// Appends the tag.
     pub(crate) fn signed(&self, mut datagram: Vec<u8>) -> Vec<u8> {
         let tag = self.tag(&datagram).finalize().into_bytes();

@@ -3,6 +3,7 @@
 //!
 //! # Invariants
 //!
+//! - If the run has storage that all nodes share, only a node with access to it joins ([`admission`]).
 //! - All nodes call [`Group::gather`] in the same order, and branch only on what it has returned.
 //! - After a connection has failed, every call fails on every node.
 
@@ -24,21 +25,22 @@ use tierkeep::{
 };
 
 use super::{
+    admission,
     launcher::Position,
     listing::OWN,
     messages::{At, Result, failure, info},
 };
-use crate::text;
+use crate::{service::join_key::JoinKey, text};
 
-/// All nodes must have the same. It is the first release that understands the messages of this one.
-const PROTOCOL: &str = "0.2.0";
+/// All nodes must have the same.
+const PROTOCOL: &str = env!("CARGO_PKG_VERSION");
 const LINE_BYTES_MAX: u64 = 64 << 20;
 const CONNECT: Duration = Duration::from_secs(3);
 const RETRY: Duration = Duration::from_millis(20);
 /// A node whose kernel does not answer for this long is lost.
 const SILENCE_MS: u32 = 120_000;
 
-struct Connection(BufReader<TcpStream>);
+pub(super) struct Connection(BufReader<TcpStream>);
 
 impl Connection {
     fn new(stream: TcpStream) -> io::Result<Self> {
@@ -50,7 +52,7 @@ impl Connection {
         Ok(Self(BufReader::new(stream)))
     }
 
-    fn send(&mut self, line: &str) -> io::Result<()> {
+    pub(super) fn send(&mut self, line: &str) -> io::Result<()> {
         self.0.get_mut().write_all(format!("{line}\n").as_bytes())
     }
 
@@ -60,8 +62,12 @@ impl Connection {
         if line.pop() == Some('\n') { Ok(line) } else { Err(io::Error::other("it has ended")) }
     }
 
-    fn greeting(&mut self) -> io::Result<String> {
-        self.0.get_ref().set_read_timeout(Some(CONNECT))?;
+    pub(super) fn greeting(&mut self) -> io::Result<String> {
+        self.receive_within(CONNECT)
+    }
+
+    pub(super) fn receive_within(&mut self, limit: Duration) -> io::Result<String> {
+        self.0.get_ref().set_read_timeout(Some(limit))?;
         let line = self.receive()?;
         self.0.get_ref().set_read_timeout(None).map(|()| line)
     }
@@ -77,20 +83,26 @@ pub(super) struct Group {
 }
 
 impl Group {
-    /// Waits for all nodes. They must have the same `settings`.
-    pub(super) fn join(position: &Position, settings: &str, wait: Duration) -> Result<Self> {
+    /// Waits for all nodes. They must have the same `settings`. A single node has no `key`.
+    pub(super) fn join(
+        position: &Position,
+        settings: &str,
+        key: Option<&mut JoinKey>,
+        wait: Duration,
+    ) -> Result<Self> {
         let Position { rank, nodes, coordinator } = position;
         let mut connections = BTreeMap::new();
-        if *nodes > 1 {
+        if let Some(key) = key {
             let port = coordinator.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
             let port = port.ok_or_else(|| failure("--coordinator must be HOST:PORT"))?;
             info(format_args!("node {rank} of {nodes} is waiting for the others at {coordinator}"));
             let job = format!("tierkeep {PROTOCOL}, {nodes} nodes, {settings}");
             let deadline = Deadline::after(&SystemClock, wait);
             let joined = match rank {
-                0 => accept(position, port, &job, deadline),
-                _ => connect(position, &job, deadline).map(|leader| [(0, leader)].into()),
+                0 => accept(position, port, &job, key, deadline),
+                _ => connect(position, &job, key, deadline).map(|leader| [(0, leader)].into()),
             };
+            key.withdraw();
             connections = joined.map_err(|e| {
                 failure(format!(
                     "the nodes could not meet at {coordinator}: {e}. Run the same command on \
@@ -177,6 +189,7 @@ fn accept(
     position: &Position,
     port: u16,
     job: &str,
+    key: &mut JoinKey,
     deadline: Deadline,
 ) -> io::Result<BTreeMap<u32, Connection>> {
     let listener = match position.coordinator.parse::<SocketAddr>() {
@@ -202,6 +215,8 @@ fn accept(
             && other.send(job).is_ok()
             && other_job == job
             && rank < position.nodes
+            && let Ok(is_admitted) = admission::admit(&mut other, rank, key)
+            && is_admitted.map_err(io::Error::other)?
         {
             joined.insert(rank, other); // A restarted node replaces its earlier self.
         }
@@ -209,7 +224,12 @@ fn accept(
     Ok(joined)
 }
 
-fn connect(position: &Position, job: &str, deadline: Deadline) -> io::Result<Connection> {
+fn connect(
+    position: &Position,
+    job: &str,
+    key: &mut JoinKey,
+    deadline: Deadline,
+) -> io::Result<Connection> {
     let greet = |address| -> io::Result<_> {
         let mut leader = Connection::new(TcpStream::connect_timeout(&address, CONNECT)?)?;
         leader.send(&format!("{} {job}", position.rank))?;
@@ -221,11 +241,14 @@ fn connect(position: &Position, job: &str, deadline: Deadline) -> io::Result<Con
         for address in position.coordinator.to_socket_addrs().into_iter().flatten() {
             answer = answer.or_else(|_| greet(address));
         }
-        match answer {
-            Ok((other, leader)) if other == job => return Ok(leader),
-            Ok((other, _)) => {
-                return Err(io::Error::other(format!("node 0 has [{other}], this node [{job}]")));
+        let entered = answer.and_then(|(other, mut leader)| {
+            if other != job {
+                return Ok(Err(format!("node 0 has [{other}], this node [{job}]")));
             }
+            Ok(admission::enter(&mut leader, position.rank, key)?.map(|()| leader))
+        });
+        match entered {
+            Ok(outcome) => return outcome.map_err(io::Error::other),
             Err(e) if deadline.left(&SystemClock).is_none() => return Err(e),
             Err(_) => SystemClock.pause(pause),
         }

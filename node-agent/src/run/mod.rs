@@ -35,6 +35,7 @@ mod child;
 
 mod rank;
 mod schedule;
+mod admission;
 mod agents;
 mod group;
 mod handshake;

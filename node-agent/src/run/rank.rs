@@ -25,6 +25,7 @@ use tierkeep::{
 };
 
 use super::{
+    admission,
     agents::{Planner, choose_folder},
     group::Group,
     launcher::Position,
@@ -151,7 +152,8 @@ impl Rank {
             }
         }
         let settings = format!("{:?}, {settings}", job.dest);
-        let group = Group::join(position, &settings, job.join_timeout)?;
+        let mut key = (position.nodes > 1).then(|| admission::key_of(&config));
+        let group = Group::join(position, &settings, key.as_mut(), job.join_timeout)?;
         let owners = group.owners(folder)?;
         (config.rank, config.world) = (position.rank, position.nodes);
         config.savers = (0..position.nodes).collect();
@@ -168,6 +170,7 @@ impl Rank {
         let handle = Checkpointer::find_with(config, extra, agent.as_deref());
         let handle = group.all_succeed(handle.map_err(Into::into))?;
         planner.iter_mut().for_each(|planner| planner.send("opened"));
+        key.inspect(|key| key.keep(handle.config()));
         let store = Arc::new(group.all_succeed(Store::of_job(&handle, group.rank))?);
         let events = handle.event_log().clone();
         let logger = std::thread::spawn(move || {

@@ -90,8 +90,8 @@ pub async fn serve(
     let listener = listen(socket).await?;
     let (sender, incoming) = mpsc::channel(1);
     let accepting = tokio::spawn(accept(listener, sender));
-    let health =
-        HealthServer::new(health::Service::new(&host)).max_decoding_message_size(REQUEST_BYTES_MAX);
+    let health = HealthServer::new(health::Service::new(&host, cluster.clone()))
+        .max_decoding_message_size(REQUEST_BYTES_MAX);
     let service = ControlServer::new(Service {
         looking: StatusReader::new(host.clone(), STATUSES_MAX, cluster),
         drains: BlockingCalls::new(host.clone(), DRAINS_MAX),

@@ -18,7 +18,8 @@ use tokio::{
 };
 use tonic::{Request, Response, Status};
 
-use super::blocking::BlockingCalls;
+use super::{blocking::BlockingCalls, run_ids::run_id};
+use crate::cluster::Cluster;
 
 const CHECK_WITHIN: Duration = Duration::from_secs(25);
 
@@ -77,11 +78,16 @@ impl Recent {
 pub(super) struct Service {
     asking: BlockingCalls,
     recent: Recent,
+    cluster: Option<Arc<Cluster>>,
 }
 
 impl Service {
-    pub(super) fn new(host: &Arc<AgentServer>) -> Self {
-        Self { asking: BlockingCalls::new(host.clone(), 2), recent: Recent::new(host, Scope::Node) }
+    pub(super) fn new(host: &Arc<AgentServer>, cluster: Option<Arc<Cluster>>) -> Self {
+        Self {
+            asking: BlockingCalls::new(host.clone(), 2),
+            recent: Recent::new(host, Scope::Node),
+            cluster,
+        }
     }
 }
 
@@ -99,7 +105,11 @@ impl health_server::Health for Service {
             let health = self.asking.ask(CHECK_WITHIN, move |host| host.health(scope, false)).await;
             health.map(Arc::new).map_err(|e| e.chain())
         };
-        let json = serde_json::to_string(&*health.map_err(Status::unavailable)?);
+        let mut health = Arc::unwrap_or_clone(health.map_err(Status::unavailable)?);
+        for run in &mut health.runs {
+            run.metrics_id = Some(run_id(self.cluster.as_deref(), &run.run));
+        }
+        let json = serde_json::to_string(&health);
         Ok(Response::new(HealthReply { json: json.map_err(|e| Status::internal(e.to_string()))? }))
     }
 }

@@ -1,7 +1,7 @@
 //! HTTP/1.1 pages for probes, Prometheus and people.
 //!
-//! Everybody who can reach the port may read them, or all but the status page (see [`Readers`]). They contain
-//! no training state and no secrets, and no request changes anything.
+//! Only the [`Readers`] get the status page and the names of runs. The pages contain no training state and no
+//! secrets, and no request changes anything.
 //!
 //! # Invariants
 //!
@@ -39,8 +39,9 @@ use tokio::{
 use super::{
     blocking::BlockingCalls,
     health::Recent,
-    metrics,
+    metrics::{self, MetricsSnapshot},
     page::{self, Page},
+    run_ids::run_id,
     status::{StatusReader, UsageCounter},
 };
 use crate::cluster::Cluster;
@@ -65,12 +66,11 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// that no probe waits for it.
 const QUESTIONS_MAX: usize = 2;
 
-/// Who may read the status page, which has each run's state and the nodes that hold it. Probes and metrics
-/// answer everybody who reaches the port.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// Who may read the status page and the names of runs. All others get the probes, and metrics with an id in
+/// place of each name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Readers {
     /// Everybody who reaches the port.
-    #[default]
     Everybody,
     /// Programs on this host or in this pod. `kubectl port-forward` is one.
     Local,
@@ -86,9 +86,6 @@ pub struct PageSources {
     pub socket: PathBuf,
 }
 
-/// The name in release 0.1.
-pub use PageSources as Seen;
-
 /// Binds `addr`. Requests are answered only after [`serve`] is called.
 ///
 /// # Errors
@@ -99,19 +96,15 @@ pub async fn listen(addr: SocketAddr) -> Result<TcpListener> {
 }
 
 /// Answers requests at `listener` until `ending` completes.
-pub async fn serve(seen: PageSources, listener: TcpListener, ending: impl Future<Output = ()>) {
-    serve_to(Readers::Everybody, seen, listener, ending).await;
-}
-
-/// Same as [`serve`], with a choice of who may read the status page.
-pub async fn serve_to(
+pub async fn serve(
     readers: Readers,
     seen: PageSources,
     listener: TcpListener,
     ending: impl Future<Output = ()>,
 ) {
     let about = HttpState::new(seen);
-    let [all, few] = [Readers::Everybody, Readers::Local].map(|to| pages(about.clone(), to));
+    let [all, few] =
+        [true, false].map(|shows_names| pages(HttpState { shows_names, ..about.clone() }));
     let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let accepting = async {
         loop {
@@ -160,25 +153,33 @@ struct HttpState {
     counting: UsageCounter,
     health: Recent,
     page: Arc<Page>,
+    cluster: Option<Arc<Cluster>>,
+    /// Whether the client is one of the [`Readers`].
+    shows_names: bool,
 }
 
 impl HttpState {
     fn new(PageSources { host, cluster, socket }: PageSources) -> Self {
-        let looking = StatusReader::new(host.clone(), QUESTIONS_MAX, cluster);
+        let looking = StatusReader::new(host.clone(), QUESTIONS_MAX, cluster.clone());
         let page = Arc::new(Page::new(looking, Recent::new(&host, Scope::Cluster), socket));
         let health = Recent::new(&host, Scope::Monitored);
         let counting = UsageCounter::new(&host);
-        Self { asking: BlockingCalls::new(host, QUESTIONS_MAX), counting, health, page }
+        Self {
+            asking: BlockingCalls::new(host, QUESTIONS_MAX),
+            counting,
+            health,
+            page,
+            cluster,
+            shows_names: false,
+        }
     }
 }
 
-/// The pages for programs of this host, or for all others if the status page is `to` be local.
-fn pages(about: HttpState, to: Readers) -> Router {
-    let people = match to {
-        Readers::Everybody => {
-            Router::new().route("/", get(status_page)).route("/status.json", get(status))
-        }
-        Readers::Local => Router::new().route("/", get(closed)).route("/status.json", get(closed)),
+fn pages(about: HttpState) -> Router {
+    let people = if about.shows_names {
+        Router::new().route("/", get(status_page)).route("/status.json", get(status))
+    } else {
+        Router::new().route("/", get(closed)).route("/status.json", get(closed))
     };
     people
         .route("/healthz", get(health))
@@ -250,7 +251,13 @@ async fn numbers(State(about): State<HttpState>) -> Response {
         // Report the ranks even if the file system does not answer.
         let memory =
             memory.inspect_err(|e| tracing::warn!("could not count the RAM in use: {}", e.chain()));
-        metrics::page(memory.ok(), ranks, peers, leaving.is_some(), shares, health.ok(), goodput)
+        let (memory, leaving, health) = (memory.ok(), leaving.is_some(), health.ok());
+        let mut snapshot =
+            MetricsSnapshot { memory, ranks, peers, leaving, shares, health, goodput };
+        if !about.shows_names {
+            snapshot.rename_runs(|run| run_id(about.cluster.as_deref(), run));
+        }
+        snapshot.page()
     });
     match page {
         Ok(page) => ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], page).into_response(),

@@ -19,41 +19,45 @@ use tierkeep::{
 /// The page's content type.
 pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Renders the page. `memory` is the bytes in RAM and their limit, if they are known. `leaving` says whether
-/// the node is leaving the cluster.
-pub(super) fn page(
-    memory: Option<(u64, u64)>,
-    ranks: Vec<RankView>,
-    peers: Option<PeersView>,
-    leaving: bool,
-    shares: Vec<ShareView>,
-    health: Option<Arc<Health>>,
-    goodput: BTreeMap<String, f64>,
-) -> Result<String> {
-    let mut registry = Registry::with_prefix("tierkeep");
-    registry.register_collector(Box::new(MetricsSnapshot {
-        memory,
-        ranks,
-        peers,
-        leaving,
-        shares,
-        health,
-        goodput,
-    }));
-    let mut page = String::new();
-    let written = text::encode(&mut page, &registry);
-    written.map(|()| page).map_err(|e| Error::Bug(format!("could not encode the metrics: {e}")))
+/// What the page shows.
+#[derive(Debug)]
+pub(super) struct MetricsSnapshot {
+    /// The bytes in RAM and their limit, if they are known.
+    pub(super) memory: Option<(u64, u64)>,
+    pub(super) ranks: Vec<RankView>,
+    pub(super) peers: Option<PeersView>,
+    /// Whether the node is leaving the cluster.
+    pub(super) leaving: bool,
+    pub(super) shares: Vec<ShareView>,
+    pub(super) health: Option<Arc<Health>>,
+    pub(super) goodput: BTreeMap<String, f64>,
 }
 
-#[derive(Debug)]
-struct MetricsSnapshot {
-    memory: Option<(u64, u64)>,
-    ranks: Vec<RankView>,
-    peers: Option<PeersView>,
-    leaving: bool,
-    shares: Vec<ShareView>,
-    health: Option<Arc<Health>>,
-    goodput: BTreeMap<String, f64>,
+impl MetricsSnapshot {
+    /// Replaces the name of each run.
+    pub(super) fn rename_runs(&mut self, new_name: impl Fn(&str) -> String) {
+        let Self { memory: _, ranks, peers: _, leaving: _, shares, health, goodput } = self;
+        for rank in ranks {
+            rank.destination = new_name(&rank.destination.to_string_lossy()).into();
+        }
+        for share in shares {
+            if let Some(run) = share.owner.strip_prefix("run ") {
+                share.owner = format!("run {}", new_name(run));
+            }
+        }
+        for run in health.iter_mut().flat_map(|health| &mut Arc::make_mut(health).runs) {
+            run.run = new_name(&run.run);
+        }
+        *goodput = goodput.iter().map(|(run, share)| (new_name(run), *share)).collect();
+    }
+
+    pub(super) fn page(self) -> Result<String> {
+        let mut registry = Registry::with_prefix("tierkeep");
+        registry.register_collector(Box::new(self));
+        let mut page = String::new();
+        let written = text::encode(&mut page, &registry);
+        written.map(|()| page).map_err(|e| Error::Bug(format!("could not encode the metrics: {e}")))
+    }
 }
 
 /// One metric: its name without the unit, its help text, its unit, and the function that reads it.

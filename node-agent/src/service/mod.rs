@@ -16,6 +16,8 @@ pub mod http;
 mod identity;
 #[doc(hidden)]
 pub mod job;
+#[doc(hidden)]
+pub mod join_key;
 mod last_steps;
 mod leaving;
 mod status;
@@ -25,6 +27,7 @@ mod notices;
 mod open_files;
 mod page;
 mod peers;
+mod run_ids;
 mod selinux;
 pub(crate) mod settings;
 mod transport;
@@ -248,7 +251,7 @@ async fn attend(
         let its_end = over(ending);
         let readers = settings.readers;
         servers.spawn(async move {
-            http::serve_to(readers, seen, listener, its_end).await;
+            http::serve(readers, seen, listener, its_end).await;
             Ok(())
         });
     }

@@ -185,13 +185,13 @@ impl Settings {
             None => None,
         };
         let readers = match last("status_page") {
-            Some(given) if given.text == "local" => Readers::Local,
-            Some(given) if given.text != "open" => {
+            Some(given) if given.text == "open" => Readers::Everybody,
+            Some(given) if given.text != "local" => {
                 let hint =
                     "as in local, for programs on this host, or open, for all who reach the port";
                 return Err(wrong("status_page", given, "must be local or open", hint));
             }
-            _ => Readers::Everybody,
+            _ => Readers::Local,
         };
         let buckets = match last("buckets") {
             Some(given) => {

@@ -17,7 +17,8 @@ fn page(agent: &Agent, runtime: &tokio::runtime::Runtime) -> String {
     let at = pages.local_addr().unwrap();
     let socket = agent.ram.path().join("agent.sock");
     let seen = http::PageSources { host: agent.host.clone(), cluster: None, socket };
-    let serving = runtime.spawn(http::serve(seen, pages, std::future::pending::<()>()));
+    let serving =
+        runtime.spawn(http::serve(http::Readers::Local, seen, pages, std::future::pending::<()>()));
     let mut stream = TcpStream::connect(at).unwrap();
     write!(stream, "GET /metrics HTTP/1.1\r\nHost: agent\r\n\r\n").unwrap();
     let mut answer = String::new();

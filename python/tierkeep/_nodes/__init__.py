@@ -36,7 +36,14 @@ from tierkeep._ranks.group import RANKS_MAX, Group
 from tierkeep._run import _status
 from tierkeep._settings import _launchers
 from tierkeep._settings._checks import setting
-from tierkeep._tierkeep import check_bucket, is_local_folder, memory_left, ram_room, settings_for
+from tierkeep._tierkeep import (
+    JoinKey,
+    check_bucket,
+    is_local_folder,
+    memory_left,
+    ram_room,
+    settings_for,
+)
 from tierkeep.errors import InvalidError, TierkeepError, UnavailableError
 
 logger = logging.getLogger("tierkeep")
@@ -319,7 +326,8 @@ class Nodes:
             with contextlib.suppress(OSError):
                 os.makedirs(os.path.dirname(self._path), exist_ok=True)
         place, settings = self._look(), settings_for(self._path, self._given)
-        mesh = Mesh(group, place, chosen, self._leads, settings["ram_bytes_max"])
+        key = JoinKey(self._path, self._given, chosen.is_shared)
+        mesh = Mesh(group, place, chosen, key, self._leads, settings["ram_bytes_max"])
         mesh.start()
         self._mesh, others = mesh, len(mesh.nodes) - 1
         if self._rank == 0 and chosen.text:
@@ -393,6 +401,7 @@ class Nodes:
         """The rank is open, so the run's folder exists."""
         if self._mesh is not None and self._leads:
             self._look().mark(self._mesh.folder_id)
+            self._mesh.key.keep()
 
     def check_memory(self, settings: dict[str, Any], state_bytes: int) -> None:
         """All ranks call this before they begin."""

@@ -9,8 +9,8 @@ The lowest rank of each node works, in five rounds of the group:
 4. Start the agent, with all nodes as its seeds.
 5. Connect to other nodes (TCP), and wait until the agent knows them all (UDP).
 
-On a shared folder, rank 0 creates a `FolderKey` in a round before those. The public keys and the
-secrets then come with proofs that their senders have read it.
+If the run has storage that all nodes share, they agree on a `JoinKey` in a round before those. The
+public keys and the secrets then come with proofs that their senders have it.
 """
 
 from __future__ import annotations
@@ -28,13 +28,12 @@ from typing import Any
 
 from tierkeep import _jax
 from tierkeep._nodes import domains, interfaces
-from tierkeep._nodes.folder_key import FolderKey
 from tierkeep._nodes.job_agent import JobAgent, fingerprint
 from tierkeep._nodes.place import SHARED, Place
 from tierkeep._nodes.plan import Plan
 from tierkeep._ranks.group import Group, listed
 from tierkeep._ranks.store import until
-from tierkeep._tierkeep import KeyPair, encrypt, job_certificate
+from tierkeep._tierkeep import JoinKey, KeyPair, encrypt, job_certificate
 from tierkeep.errors import UnavailableError
 
 #: Each node tries so many of the nodes after it.
@@ -48,11 +47,17 @@ class Mesh:
     """One rank's part in that. `leads`: it is the lowest rank of its node."""
 
     def __init__(
-        self, group: Group, place: Place, plan: Plan, leads: bool, ram_bytes_max: int | None
+        self,
+        group: Group,
+        place: Place,
+        plan: Plan,
+        key: JoinKey,
+        leads: bool,
+        ram_bytes_max: int | None,
     ) -> None:
         self._group, self._place, self._leads = group, place, leads
         self._plan = plan
-        self._folder_key = FolderKey(place.home) if plan.is_shared else None
+        self.key = key
         self._ram_bytes_max = ram_bytes_max
         self._identity: dict[str, Any] = {}
         self._secrets: dict[str, str] = {}
@@ -68,8 +73,8 @@ class Mesh:
         """Raises the same error on all ranks."""
         try:
             with self._ports:
-                key_name = self._create_folder_key()
-                job = self._round(lambda: self._take_lease(key_name), _choose)
+                key_id = self._agree_on_key()
+                job = self._round(lambda: self._take_lease(key_id), _choose)
                 [envelope] = self._round(lambda: self._encrypt_secrets(job))
                 self.nodes = self._round(lambda: self._choose_port(job, envelope))
                 self._round(self._start_agent)
@@ -83,20 +88,28 @@ class Mesh:
         """For messages."""
         return listed([f"{node['name']} at {_endpoint(node)}" for node in self.nodes])
 
-    def _create_folder_key(self) -> str:
-        key = self._folder_key
-        if key is None:
-            return ""
-        self._ports.callback(key.remove)
-        name: str = self._group.decide(None, lambda _: key.create(), self._place.wait_s)
-        return name
+    def _agree_on_key(self) -> str | None:
+        """The id of the key. None if there is no other node, or no storage to prove access to."""
 
-    def _proof(self, text: str) -> str:
-        return "" if self._folder_key is None else self._folder_key.proof(text)
+        def choose(reports: list[dict[str, str | None]]) -> str | None:
+            ids = {report["id"] for report in reports}
+            if len(reports) == 1 or (len(ids) == 1 and None not in ids):
+                return ids.pop()
+            self._ports.callback(self.key.withdraw)
+            return self.key.offer()
+
+        if not self.key.is_required:
+            return None
+        key_id: str | None = self._round(lambda: {"id": self.key.id()}, choose)
+        return key_id
 
     def _check_proof(self, text: str, proof: str) -> None:
-        if self._folder_key is not None:
-            self._folder_key.check(text, proof)
+        if self.key.is_required and not self.key.is_proof(text, proof):
+            raise UnavailableError(
+                f"a process without access to {self.key.place} has taken part in the start of the "
+                "job's agents, so it got no keys. Let only the job's nodes reach the launcher's "
+                "master port"
+            )
 
     def _round(self, work: Callable[[], Any], judge: Callable[[list[Any]], Any] = list) -> Any:
         return self._group.decide(
@@ -105,14 +118,14 @@ class Mesh:
             self._place.wait_s,
         )
 
-    def _take_lease(self, key_name: str) -> dict[str, Any]:
-        if self._folder_key is not None:
-            self._folder_key.read(key_name)
+    def _take_lease(self, key_id: str | None) -> dict[str, Any]:
+        if key_id is not None:
+            self.key.fetch(key_id)
         self.agent = JobAgent(self._place)
         self._secrets = (self.agent.started_with() or {}).get("secrets", {})
         own = {"rank": self._group.rank, "host": self._place.host, "address": self._address(None)}
         public = self._key_pair.public.hex()
-        public_key = [public, self._proof(f"recipient {public}")]
+        public_key = [public, self.key.proof(f"recipient {public}")]
         return {**own, "certificate": self._secrets.get("tls_cert"), "public_key": public_key}
 
     def _encrypt_secrets(self, job: dict[str, Any]) -> dict[str, str] | None:
@@ -127,7 +140,7 @@ class Mesh:
         text = json.dumps(self._secrets)
         headers, body = encrypt(text.encode(), keys)
         envelope = dict(zip(job["recipients"], map(bytes.hex, headers), strict=True))
-        return {**envelope, "body": body.hex(), "proof": self._proof(f"secrets {text}")}
+        return {**envelope, "body": body.hex(), "proof": self.key.proof(f"secrets {text}")}
 
     def _address(self, other: str | None) -> str:
         """`other` is some node's address. The store's own node may know it only as loopback."""
@@ -224,7 +237,8 @@ class Mesh:
 
 
 def _folder_id(place: Place, plan: Plan, ranks: int) -> str:
-    is_outdated = place.is_marked_as_shared and not plan.is_shared and ranks > 1
+    # Without a bucket, the mark is what makes the nodes require a key.
+    is_outdated = place.is_marked_as_shared and place.bucket and not plan.is_shared and ranks > 1
     if place.folder_id and not is_outdated:
         return place.folder_id
     return (SHARED if plan.is_shared else "") + uuid.uuid4().hex

@@ -19,7 +19,7 @@ from tierkeep._tierkeep import agent_peers, folder_of, node_facts, settings_for
 AgentKind = Literal["off", "none", "lone", "mesh", "unknown", "job"]
 
 #: A file in the run's folder if its jobs start their own agents. It has a random id of the folder.
-_MARKER = "_job_agents"
+MARKER = "_job_agents"
 #: How that id begins if all nodes share the folder. The core knows this too (`config/job.rs`).
 SHARED = "shared-"
 
@@ -75,7 +75,7 @@ class Place:
             node=f"{host} {boot} {nearest(Path(ram)).stat().st_dev} {ram}",
             saves=settings["rank"] in settings["savers"],
             is_writable=os.access(nearest(Path(facts["home"])), os.W_OK)
-            and not _is_unreadable(Path(facts["home"], _MARKER)),
+            and not _is_unreadable(Path(facts["home"], MARKER)),
             needs_bucket="object" in settings
             and not is_url(path)
             and _is_broken(Path(facts["home"])),
@@ -83,7 +83,7 @@ class Place:
             declines_replicas=settings["replicas"] == 0,
             agent=kind,
             agent_names=names or [],
-            folder_id=read(Path(facts["home"], _MARKER)),
+            folder_id=read(Path(facts["home"], MARKER)),
             **facts,
         )
 
@@ -103,7 +103,7 @@ class Place:
 
     def mark(self, folder_id: str | None) -> None:
         """Notes that the run uses its own agents or, with None, installed ones."""
-        marker = Path(self.home, _MARKER)
+        marker = Path(self.home, MARKER)
         with contextlib.suppress(OSError):  # The job goes on without a broken disk.
             if folder_id is None:
                 marker.unlink(missing_ok=True)

@@ -4,6 +4,7 @@
 
 - In a set-up that works without the job's own agents they are optional (`protection`), unless the
   user asks for them. An optional plan refuses nothing.
+- A run that is marked as shared, and has no bucket, takes no node that does not see its folder.
 - A run on the nodes' own disks that has had them keeps them, because only they can read its copies.
 - A run that has had installed agents never changes by itself, because nodes outside the job may
   have its newest step.
@@ -15,7 +16,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal
 
-from tierkeep._nodes.place import Place
+from tierkeep._nodes.place import MARKER, Place
 from tierkeep._nodes.probe import Sight
 from tierkeep._ranks.group import listed
 
@@ -73,6 +74,12 @@ def choose(nodes: list[Node], is_staged: bool) -> Plan:
     if apart:
         others = [node for node in apart if node is not nodes[0]] or nodes[1:]
         why = not_shared(first, f"{first.host} and {_hosts(others)}")
+        if not first.bucket and any(node.place.is_marked_as_shared for node in nodes):
+            return Plan(
+                "refuse",
+                f"{why}, although the run is on a shared folder: mount it on all nodes. If you "
+                f"have moved the run to the nodes' own disks, delete {first.path}/{MARKER} there",
+            )
     elif wants_replicas:
         why = "the job wants replicas"
     elif "job" in kinds:

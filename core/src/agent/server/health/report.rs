@@ -46,6 +46,9 @@ pub struct Health {
 pub struct RunHealth {
     /// Its directory or URL.
     pub run: String,
+    /// What stands for `run` in metrics that show no names.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub metrics_id: Option<String>,
     /// The worst level of its findings.
     pub level: Level,
     /// If false, the steps below are unknown, and a finding has the reason.
