@@ -19,6 +19,7 @@
 //!   into which it receives replicas (`util::sigbus`).
 //! - As long as a live trainer may copy into a slot, nobody else gets that slot.
 
+mod bucket_access;
 mod connection;
 mod damaged_chunks;
 mod drain;
@@ -207,7 +208,7 @@ impl AgentServer {
     ) -> Result<(Arc<Self>, UnixListener)> {
         crate::util::sys::keep_little_memory();
         let clock = SystemClock;
-        let users = Users::new(&settings);
+        let users = Users::new(&settings, job.is_some());
         if settings.ram_bytes_max.is_none() {
             settings.ram_bytes_max = Some(Budget::share_of_total(&users.own_root())?);
         }
@@ -350,11 +351,8 @@ impl AgentServer {
         nonce: Id,
     ) -> Result<LocalSession> {
         self.node.job.iter().try_for_each(|job| job.admit(&config))?;
-        if let Some(bucket) = &config.bucket {
-            self.node.users.check_bucket(who.uid, bucket, &self.node.settings.buckets)?;
-        }
-        let UserIds { uid, gid, groups } = who.clone();
-        let location = RunLocation { destination: config.destination.clone(), uid, gid, groups };
+        let bucket = bucket_access::open(&self.node, &config, who, config.leads())?;
+        let location = who.run_at(&config.destination);
         self.node.ram.touch(&self.node, &location);
         let budget = self.node.budget(&location, true)?;
         let disk_quotas = self.node.disk_quotas(&location);
@@ -364,7 +362,8 @@ impl AgentServer {
             location,
             cluster: self.node.cluster.clone(),
         });
-        let ground = SessionMode::Agent { budget: budget.into(), disk_quotas, start, nonce, peers };
+        let ground =
+            SessionMode::Agent { budget: budget.into(), disk_quotas, start, nonce, peers, bucket };
         // Replicas that this node holds for the rank become the rank's own shards.
         let place = (crate::config::real(&config.destination), config.rank);
         self.prefetcher.wait_for(&place, config.agent_wait());
@@ -507,10 +506,8 @@ impl NodeState {
     /// From now on, this thread accesses files as the run's user. Fails if the agent does not serve the run.
     fn act_as(&self, location: &RunLocation) -> Result<()> {
         self.job.iter().try_for_each(|job| job.check(&location.destination))?;
-        let uid = location.uid;
-        let gid = location.gid;
-        let groups = location.groups.clone();
-        self.users.act_as(&UserIds { uid, gid, groups })
+        let RunLocation { uid, gid, groups, umask, .. } = location.clone();
+        self.users.act_as(&UserIds { uid, gid, groups, umask })
     }
 
     fn ram_dir(&self, location: &RunLocation) -> PathBuf {

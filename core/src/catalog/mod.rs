@@ -21,6 +21,7 @@ pub(crate) mod pointer;
 pub(crate) mod resume;
 pub mod resume_point;
 pub mod retention;
+pub(crate) mod run_owner;
 pub(crate) mod seal_notes;
 pub mod survey;
 #[doc(hidden)]

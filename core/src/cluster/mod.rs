@@ -63,6 +63,7 @@ use crate::{
     format::paths::{AttemptDir, CheckpointKey},
     ids::Step,
     tier::{Source, object::address::is_url},
+    util::umask::Umask,
 };
 
 /// Identifies a transfer from its request to its end. Whoever has the ticket may send or read the bytes.
@@ -154,6 +155,7 @@ pub(crate) struct RunLocation {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
     pub(crate) groups: Vec<u32>,
+    pub(crate) umask: Umask,
 }
 
 /// How many groups a user may have. The kernel allows more, but nobody has so many.
@@ -162,9 +164,11 @@ const GROUPS_MAX: usize = 1024;
 impl RunLocation {
     pub(crate) fn of(message: wire::Site) -> Result<Self> {
         let destination = PathBuf::from(std::ffi::OsString::from_vec(message.destination));
-        Self::new(destination, message.uid, message.gid, message.groups)
+        let location = Self::new(destination, message.uid, message.gid, message.groups)?;
+        Ok(Self { umask: Umask::of(message.umask), ..location })
     }
 
+    /// A run whose umask is unknown.
     pub(crate) fn new(destination: PathBuf, uid: u32, gid: u32, groups: Vec<u32>) -> Result<Self> {
         let climbs = |part| matches!(part, std::path::Component::ParentDir);
         if !(destination.is_absolute() || destination.to_str().is_some_and(is_url))
@@ -185,7 +189,7 @@ impl RunLocation {
             )));
         }
         let destination = crate::config::absolute(&destination)?;
-        Ok(Self { destination, uid, gid, groups })
+        Ok(Self { destination, uid, gid, groups, umask: Umask::default() })
     }
 
     pub(crate) fn wire(&self) -> wire::Site {
@@ -194,6 +198,7 @@ impl RunLocation {
             uid: self.uid,
             gid: self.gid,
             groups: self.groups.clone(),
+            umask: self.umask.wire(),
         }
     }
 }

@@ -17,6 +17,7 @@ use crate::{
     format::record,
     ids::Rank,
     tier::Tier,
+    util::umask,
 };
 
 /// The directory of the notes, in the run's ram tier.
@@ -78,4 +79,6 @@ pub(crate) struct ReplicaOwner {
     pub(crate) attempt: u32,
     /// How many replicas the shard should have on other nodes.
     pub(crate) replicas: usize,
+    /// The umask of the job. Earlier releases have not noted it.
+    pub(crate) umask: Option<umask::Known>,
 }

@@ -77,6 +77,7 @@ impl DiskReplicas {
         quotas: Arc<[Quota]>,
     ) -> Arc<RunReplicas> {
         let key = (real(&peers.location.destination), peers.location.uid);
+        let umask = peers.location.umask.clone();
         let create = || RunReplicas {
             folder: Folder::new(peers.location.clone(), ram_root.into(), quotas, self.list.clone()),
             peers,
@@ -88,7 +89,11 @@ impl DiskReplicas {
             is_ending: self.is_ending.clone(),
             is_removed: AtomicBool::new(false),
         };
-        locked(&self.runs).entry(key).or_insert_with(|| Arc::new(create())).clone()
+        let run = locked(&self.runs).entry(key).or_insert_with(|| Arc::new(create())).clone();
+        if run.location().umask.follow(&umask) && run.folder.is_listed() {
+            self.list.set(run.location(), true);
+        }
+        run
     }
 
     /// The runs for which the caller has to call [`RunReplicas::check`] now. Touches no disk.

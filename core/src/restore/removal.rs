@@ -42,7 +42,7 @@ pub(crate) const GATE: &str = "_removing";
 pub(crate) const MARK: &str = "_removed";
 
 /// What a run's folder has besides its steps.
-const OURS: [&str; 24] = [
+const OURS: [&str; 25] = [
     ATTEMPTS,
     BAD,
     FIRST_URL,
@@ -60,6 +60,7 @@ const OURS: [&str; 24] = [
     "_node",
     "_notes",
     "_overflow",
+    crate::catalog::run_owner::OWNER,
     "_pins",
     "_probe",
     "_ranks",

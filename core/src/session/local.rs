@@ -91,6 +91,8 @@ pub(crate) enum SessionMode {
         start: Id,
         nonce: Id,
         peers: Option<Peers>,
+        /// The run's bucket, as the trainer's user may use it.
+        bucket: Option<Arc<dyn Tier>>,
     },
 }
 
@@ -134,14 +136,16 @@ impl LocalSession {
     ) -> Result<Self> {
         config.check()?;
         let clock: SharedClock = Arc::new(SystemClock);
-        let (budget, disk_quotas, start, nonce, mapped, peers) = match ground {
+        let (budget, disk_quotas, start, nonce, mapped, peers, bucket) = match ground {
             SessionMode::Trainer => {
                 let budget = Budget::open(&config.ram_root, config.ram_bytes_max)?;
                 let start = config.attempt_id.or(config.start).map_or_else(Id::random, Ok)?;
-                (budget, Arc::default(), start, Id::random()?, true, None)
+                let bucket =
+                    config.bucket.as_ref().map(|bucket| bucket.open(&clock)).transpose()?;
+                (budget, Arc::default(), start, Id::random()?, true, None, bucket)
             }
-            SessionMode::Agent { budget, disk_quotas, start, nonce, peers } => {
-                (*budget, disk_quotas, start, nonce, false, peers)
+            SessionMode::Agent { budget, disk_quotas, start, nonce, peers, bucket } => {
+                (*budget, disk_quotas, start, nonce, false, peers, bucket)
             }
         };
         Origin::check(&config.ram_dir(), &config.destination)?;
@@ -168,7 +172,6 @@ impl LocalSession {
         home.sweep(&config)?;
         let disk_limits = home.limits();
         let disk = wrap(home.into_tier(&config, &clock));
-        let bucket = config.bucket.as_ref().map(|bucket| bucket.open(&clock)).transpose()?;
         let bucket = bucket.map(wrap);
         let pool = SlotPool::new(
             ram.clone(),

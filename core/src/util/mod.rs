@@ -33,4 +33,5 @@ pub(crate) mod sigbus;
 pub mod size;
 pub(crate) mod sys;
 pub mod text;
+pub(crate) mod umask;
 pub(crate) mod user_dir;

@@ -185,6 +185,28 @@ pub(crate) fn files_as(uid: u32, gid: u32, groups: &[u32]) -> io::Result<()> {
     Ok(())
 }
 
+/// Gives this thread a umask of its own, which only the threads that it starts later share.
+pub(crate) fn detach_umask() -> io::Result<()> {
+    // SAFETY: with this flag, the thread gets a copy of the umask, the root and the working directory. It
+    // keeps its memory and its descriptors.
+    let rc = unsafe { libc::unshare(libc::CLONE_FS) };
+    if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// The group that a user has after a login. `None` if the machine does not know the user.
+pub(crate) fn login_group(uid: u32) -> Option<u32> {
+    let mut entry = std::mem::MaybeUninit::<libc::passwd>::uninit();
+    let mut strings = vec![0; 16 << 10];
+    let mut found = std::ptr::null_mut();
+    let (buffer, len) = (strings.as_mut_ptr(), strings.len());
+    // SAFETY: the call writes only to `entry`, to `found` and to `len` bytes at `buffer`. Afterwards `found`
+    // is null, or points to the initialised `entry`.
+    unsafe {
+        libc::getpwuid_r(uid, entry.as_mut_ptr(), buffer, len, &raw mut found);
+        found.as_ref().map(|entry| entry.pw_gid)
+    }
+}
+
 /// Makes this thread access files as the user `uid`. Returns the previous user. An invalid `uid` changes
 /// nothing.
 pub(crate) fn set_files_uid(uid: u32) -> u32 {

@@ -48,6 +48,16 @@ pub(crate) fn make_root(root: &Path) -> Result<()> {
     }
 }
 
+/// The user that this thread accesses files as. For root of a rootless container: the id outside it.
+pub(crate) fn acting_user() -> u32 {
+    match sys::files_uid() {
+        0 => {
+            outer_uid(&fs::read_to_string("/proc/self/uid_map").unwrap_or_default(), 0).unwrap_or(0)
+        }
+        uid => uid,
+    }
+}
+
 fn outer_uid(map: &str, uid: u32) -> Option<u32> {
     map.lines().find_map(|line| {
         let mut numbers = line.split_whitespace().map(|word| word.parse::<u32>().ok());

@@ -26,7 +26,7 @@ use crate::{
 const NODES: [&str; 3] = ["a", "b", "c"];
 
 /// Longer than a node may be away before its copies are replaced.
-const REPAIRED_WITHIN: Duration = Duration::from_secs(15);
+pub(super) const REPAIRED_WITHIN: Duration = Duration::from_secs(15);
 
 /// Starts one rank on each of `nodes`.
 fn open(world: &World, nodes: &[&str], setting: Option<bool>, change: impl Fn(&mut Config)) -> Job {
@@ -44,14 +44,14 @@ fn open(world: &World, nodes: &[&str], setting: Option<bool>, change: impl Fn(&m
 
 /// Starts a job, which must resume from `step`.
 #[track_caller]
-fn start(world: &World, nodes: &[&str], step: u64, change: impl Fn(&mut Config)) -> Job {
+pub(super) fn start(world: &World, nodes: &[&str], step: u64, change: impl Fn(&mut Config)) -> Job {
     let job = open(world, nodes, None, change);
     assert_eq!(job.each(|ckpt| common::resume(ckpt, &SMALL).unwrap()), vec![step; nodes.len()]);
     job
 }
 
 /// Saves these steps. Step 2 has the lowest loss, which only rank 0 knows.
-fn train(job: &Job, steps: impl IntoIterator<Item = u64>, level: Level) {
+pub(super) fn train(job: &Job, steps: impl IntoIterator<Item = u64>, level: Level) {
     for step in steps {
         job.each(|ckpt| {
             let model = Model::at(ckpt.config().rank, &SMALL, step);
@@ -72,7 +72,7 @@ fn keep_some(config: &mut Config) {
         (Some(1), Some("loss".into()), Some(Mode::Min));
 }
 
-fn alive(world: &World) -> Vec<String> {
+pub(super) fn alive(world: &World) -> Vec<String> {
     world.machines.lock().unwrap().keys().cloned().collect()
 }
 
@@ -85,7 +85,7 @@ fn disconnect(world: &World, nodes: &[String]) {
 }
 
 /// All nodes reboot and keep only their disks, and `dead` do not come back.
-fn cut_power(world: &Arc<World>, job: Option<Job>, dead: &[&str]) {
+pub(super) fn cut_power(world: &Arc<World>, job: Option<Job>, dead: &[&str]) {
     disconnect(world, &alive(world));
     dead.iter().for_each(|node| world.lose(node));
     alive(world).iter().for_each(|node| world.machine(node).host.end());
@@ -99,7 +99,7 @@ fn cut_power(world: &Arc<World>, job: Option<Job>, dead: &[&str]) {
 }
 
 /// The steps of which a node's disk has a shard of `rank`.
-fn steps_on(world: &World, node: &str, rank: u32) -> BTreeSet<u64> {
+pub(super) fn steps_on(world: &World, node: &str, rank: u32) -> BTreeSet<u64> {
     let root = world.machine(node).destination();
     let files = if root.exists() { common::files(&root) } else { Vec::new() };
     let step = |file: &Path| file.parent()?.parent()?.file_name()?.to_str()?.parse().ok();
@@ -132,7 +132,7 @@ fn holder(world: &World) -> String {
         .unwrap()
 }
 
-fn settle() {
+pub(super) fn settle() {
     std::thread::sleep(Duration::from_secs(1));
 }
 

@@ -109,8 +109,7 @@ fn replica_repair_does_not_evict_existing_replicas() {
             site: Some(wire::Site {
                 destination: b.destination().to_str().unwrap().into(),
                 uid: rustix::process::geteuid().as_raw(),
-                gid: 0,
-                groups: vec![],
+                ..Default::default()
             }),
             ask: Some(Ask::Offer(wire::Offer {
                 key: Some(key.clone()),

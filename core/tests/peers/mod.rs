@@ -51,6 +51,7 @@ mod slow_links;
 mod start_over;
 mod timeline;
 mod two_jobs;
+mod umask;
 mod unattended;
 mod uneven_starts;
 mod world;
@@ -270,8 +271,7 @@ fn invalid_request_to_store_a_replica_is_rejected() {
     let location = || wire::Site {
         destination: b.destination().to_str().unwrap().into(),
         uid: rustix::process::geteuid().as_raw(),
-        gid: 0,
-        groups: vec![],
+        ..Default::default()
     };
     let ask = |location: wire::Site, ask: wire::request::Ask| {
         let request = wire::Request { from: "liar".into(), site: Some(location), ask: Some(ask) };

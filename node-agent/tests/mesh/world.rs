@@ -135,8 +135,7 @@ impl Agent {
         let location = wire::Site {
             destination: destination.to_str().unwrap().into(),
             uid: rustix::process::geteuid().as_raw(),
-            gid: 0,
-            groups: vec![],
+            ..Default::default()
         };
         wire::Request { from: "a test".into(), site: Some(location), ask: Some(ask) }
     }

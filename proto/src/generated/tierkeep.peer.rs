@@ -10,6 +10,9 @@ pub struct Site {
     pub gid: u32,
     #[prost(uint32, repeated, tag = "4")]
     pub groups: ::prost::alloc::vec::Vec<u32>,
+    /// Absent if the sender does not know it.
+    #[prost(message, optional, tag = "5")]
+    pub umask: ::core::option::Option<super::trainer::Umask>,
 }
 /// Identifies a checkpoint of the run.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -29,7 +32,7 @@ pub struct Request {
     pub site: ::core::option::Option<Site>,
     #[prost(
         oneof = "request::Ask",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 40"
     )]
     pub ask: ::core::option::Option<request::Ask>,
 }
@@ -79,13 +82,15 @@ pub mod request {
         Report(super::Report),
         #[prost(message, tag = "23")]
         Joins(super::Joins),
+        #[prost(message, tag = "40")]
+        WhoStarted(super::WhoStarted),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Reply {
     #[prost(
         oneof = "reply::Answer",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 40"
     )]
     pub answer: ::core::option::Option<reply::Answer>,
 }
@@ -128,7 +133,39 @@ pub mod reply {
         CheckedShards(super::CheckedShards),
         #[prost(message, tag = "17")]
         Admitted(super::Admitted),
+        #[prost(message, tag = "40")]
+        StartedBy(super::StartedBy),
     }
+}
+/// Asks which users have made these starts of a run in a bucket, whose records name no user.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WhoStarted {
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "2")]
+    pub starts: ::prost::alloc::vec::Vec<PastStart>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PastStart {
+    /// The number of the attempt, and its id.
+    #[prost(uint32, tag = "1")]
+    pub number: u32,
+    #[prost(bytes = "vec", tag = "2")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "3")]
+    pub unix_ms: u64,
+    /// The run's local folder. Empty if it had none.
+    #[prost(string, tag = "4")]
+    pub folder: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StartedBy {
+    /// The users for whom the agent has served one of the starts.
+    #[prost(uint32, repeated, tag = "1")]
+    pub served: ::prost::alloc::vec::Vec<u32>,
+    /// The users who own the record of one of the starts in its folder.
+    #[prost(uint32, repeated, tag = "2")]
+    pub file_owners: ::prost::alloc::vec::Vec<u32>,
 }
 /// Short requests that ranks of one node make at the same time. `from` and `site` of the outer request apply.
 #[derive(Clone, PartialEq, ::prost::Message)]

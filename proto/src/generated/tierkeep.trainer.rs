@@ -268,6 +268,9 @@ pub struct Greeting {
     /// The NUMA node for the trainer's slots.
     #[prost(uint32, optional, tag = "1005")]
     pub numa_node: ::core::option::Option<u32>,
+    /// The umask of the trainer.
+    #[prost(uint32, optional, tag = "1020")]
+    pub umask: ::core::option::Option<u32>,
 }
 /// The answer to it: a `Reply` with `failure` or `welcome`, and fields that older trainers skip.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -402,6 +405,17 @@ pub struct Kept {
     /// Start time of the process, in ticks since the boot.
     #[prost(uint64, tag = "3")]
     pub started: u64,
+    #[prost(message, optional, tag = "20")]
+    pub umask: ::core::option::Option<Umask>,
+}
+/// The umask with which agents create the files of a run.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Umask {
+    #[prost(uint32, tag = "1")]
+    pub bits: u32,
+    /// When the job with this umask connected to its agent. 0: it is that of a command.
+    #[prost(uint64, tag = "2")]
+    pub unix_ms: u64,
 }
 /// What a trainer still has when it reconnects to an agent, which may be a new one.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -215,6 +215,7 @@ impl AgentConnection {
             derived_job,
             grows_slots: true,
             numa_node: self.numa_node,
+            umask: Some(crate::util::umask::current()),
             ..Default::default()
         };
         send(&socket, &greeting, &beside).map_err(away)?;

@@ -33,7 +33,10 @@ use crate::{
     config::{Config, job::JobNames},
     error::{Context, Error, Result},
     tier::Tier,
-    util::{clock::Deadline, notify::locked},
+    util::{
+        clock::{Clock, Deadline},
+        notify::locked,
+    },
 };
 
 /// How long a client process may take to greet, then to ask for a rank, and to transmit a message that
@@ -163,6 +166,9 @@ impl Connection {
             ));
         };
         self.peer.learn(&hello.process, fds);
+        if let Some(bits) = request.umask {
+            self.peer.who.umask.set(bits, self.host.clock.unix_ms());
+        }
         self.grows_slots.get_or_init(|| request.grows_slots);
         self.numa_node.get_or_init(|| request.numa_node);
         let job = JobNames { given: request.given_job, derived: request.derived_job };

@@ -14,14 +14,13 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use tierkeep_proto::trainer::{self as wire, reply::Answer};
 
 use super::{
+    bucket_access,
     connection::{AnswerResult, Connection},
-    process::UserIds,
     rank::HostedRank,
     workers::OPEN_MAX,
 };
 use crate::{
     agent::protocol::convert,
-    cluster::RunLocation,
     config::{Config, node_disk, real},
     error::{Error, ErrorKind, Result},
     format::paths::{FILES, RESET},
@@ -77,18 +76,18 @@ pub(super) fn open(from: &Connection, open: &wire::Open) -> Result<(Config, Arc<
     if node.job.is_some() {
         return Err(Error::invalid("a job's own agent takes files only from its ranks"));
     }
-    let UserIds { uid, gid, groups } = from.peer.who.clone();
+    let uid = from.peer.who.uid;
     let config = convert::config(open, node.users.root_of(uid))?;
     let clock: SharedClock = Arc::new(SystemClock);
-    let tier: Arc<dyn Tier> = if let Some(bucket) = &config.bucket {
-        node.users.check_bucket(uid, bucket, &node.settings.buckets)?;
-        bucket.open(&clock)?
-    } else {
-        DiskTier::open(&config.home())?; // The user must be able to write there.
-        let location = RunLocation { destination: config.destination.clone(), uid, gid, groups };
-        let disk = node_disk::writer(&config.home())?.within(node.disk_quotas(&location));
-        Arc::new(RetryTier::new(disk, clock))
-    };
+    let tier: Arc<dyn Tier> =
+        if let Some(bucket) = bucket_access::open(node, &config, &from.peer.who, false)? {
+            bucket
+        } else {
+            DiskTier::open(&config.home())?; // The user must be able to write there.
+            let location = from.peer.who.run_at(&config.destination);
+            let disk = node_disk::writer(&config.home())?.within(node.disk_quotas(&location));
+            Arc::new(RetryTier::new(disk, clock))
+        };
     Ok((config, tier))
 }
 

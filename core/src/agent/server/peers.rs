@@ -26,7 +26,7 @@ use std::{sync::Arc, time::Duration};
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use self::leader::{Leader, Listener, NEWS_WAIT_MAX};
-use super::{NodeState, health, local_run::LocalRun, replicas::Replicas};
+use super::{NodeState, bucket_access, health, local_run::LocalRun, replicas::Replicas};
 use crate::{
     agent::protocol::{
         convert,
@@ -150,6 +150,9 @@ impl PeerService {
             Some(Ask::Relay(relay)) => inventory::relay(run, from, *relay),
             Some(Ask::TakeInventory(_)) => inventory::take_inventory(run, from == READER),
             Some(Ask::CheckShards(check)) => inventory::check_shards(run, &check),
+            Some(Ask::WhoStarted(asked)) => {
+                Ok(Answer::StartedBy(bucket_access::started_by(&self.node, &asked)))
+            }
             Some(Ask::Batch(_)) | None => {
                 Err(Error::invalid("this agent is too old to understand the request: upgrade it"))
             }

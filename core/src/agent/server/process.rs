@@ -6,6 +6,7 @@ use std::{
         fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd},
         unix::net::UnixStream,
     },
+    path::Path,
     sync::OnceLock,
     time::Duration,
 };
@@ -15,14 +16,18 @@ use rustix::{
     process::{Pid, PidfdFlags, pidfd_open, test_kill_process},
 };
 
-use crate::util::sys;
+use crate::{
+    cluster::RunLocation,
+    util::{sys, umask::Umask},
+};
 
-/// The user and groups that own a process, and that files are accessed as.
+/// The user, groups and umask of a process, with which the agent accesses its files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct UserIds {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
     pub(crate) groups: Vec<u32>,
+    pub(crate) umask: Umask,
 }
 
 /// A client process.
@@ -45,7 +50,13 @@ impl UserIds {
     pub(super) fn own() -> Self {
         let uid = rustix::process::geteuid();
         let gid = rustix::process::getegid();
-        Self { uid: uid.as_raw(), gid: gid.as_raw(), groups: Vec::new() }
+        Self { uid: uid.as_raw(), gid: gid.as_raw(), groups: Vec::new(), umask: Umask::default() }
+    }
+
+    /// This user's run at `destination`.
+    pub(super) fn run_at(&self, destination: &Path) -> RunLocation {
+        let Self { uid, gid, groups, umask } = self.clone();
+        RunLocation { destination: destination.into(), uid, gid, groups, umask }
     }
 }
 
@@ -58,7 +69,7 @@ impl Peer {
         let pid = creds.pid.unsigned_abs();
         let started = started(pid).unwrap_or(0);
         let groups = sys::peer_groups(socket)?;
-        let who = UserIds { uid: creds.uid, gid: creds.gid, groups };
+        let who = UserIds { uid: creds.uid, gid: creds.gid, groups, umask: Umask::default() };
         let pidfd = pidfd.map_or_else(OnceLock::new, OnceLock::from);
         Ok(Self { pid, who, started, pidfd, name: OnceLock::new() })
     }

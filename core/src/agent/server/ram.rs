@@ -237,6 +237,7 @@ impl RamManager {
             threads: Default::default(),
             writing: Arc::default(),
         });
+        run.location.umask.follow(&location.umask);
         (run.active, run.records) = (now, None);
     }
 

@@ -35,7 +35,7 @@ use crate::{
     error::{Context, Error, Result},
     format::paths::{AGENT_RANKS, agent_rank_file},
     ids::{AttemptRef, Rank},
-    util::{files::write_note, notify::locked},
+    util::{files::write_note, notify::locked, umask::Umask},
 };
 
 /// Such a file has some hundred bytes. No agent writes a longer one.
@@ -56,7 +56,8 @@ impl HostedRank {
     pub(super) fn remember(&self, peer: &Peer) -> Result<()> {
         let storage = &self.session.storage;
         let open = Some(self.open.clone());
-        let kept = wire::Kept { open, pid: peer.pid, started: peer.started };
+        let kept =
+            wire::Kept { open, pid: peer.pid, started: peer.started, umask: self.who.umask.wire() };
         self.forget()?;
         storage.ram.create(&agent_rank_file(storage.config.rank), &kept.encode_to_vec()).map(drop)
     }
@@ -64,7 +65,8 @@ impl HostedRank {
     /// Replaces the file: the trainer is done, although its process may live on. The next agent recovers the
     /// rank without waiting for it.
     pub(super) fn remember_close(&self) -> Result<()> {
-        let kept = wire::Kept { open: Some(self.open.clone()), pid: 0, started: 0 };
+        let umask = self.who.umask.wire();
+        let kept = wire::Kept { open: Some(self.open.clone()), pid: 0, started: 0, umask };
         write_note(&self.words(), &kept.encode_to_vec())
     }
 
@@ -117,7 +119,12 @@ impl NodeState {
                 "it is too large for a state file of the agent, or is not a regular file",
             ));
         }
-        let who = UserIds { uid: meta.uid(), gid: meta.gid(), groups: vec![meta.gid()] };
+        let who = UserIds {
+            uid: meta.uid(),
+            gid: meta.gid(),
+            groups: vec![meta.gid()],
+            umask: Umask::default(),
+        };
         self.users.act_as(&who)?;
         Ok((who, read_words(file).at("read", file)?))
     }
@@ -158,10 +165,10 @@ impl AgentServer {
     }
 
     pub(super) fn recover_rank(self: &Arc<Self>, file: &Path) -> Result<()> {
-        let (who, bytes) = self.node.read_as_its_user(file)?;
+        let (mut who, bytes) = self.node.read_as_its_user(file)?;
         let uid = who.uid;
         let kept = wire::Kept::decode(bytes.as_slice()).ok();
-        let Some(wire::Kept { open: Some(open), pid, started }) = kept else {
+        let Some(wire::Kept { open: Some(open), pid, started, umask }) = kept else {
             return Err(Error::damaged(
                 file.display().to_string(),
                 "it is not a valid registration of a training process",
@@ -169,6 +176,12 @@ impl AgentServer {
         };
         let mut config = convert::config(&open, self.node.users.root_of(uid))?;
         config.lock_wait = Duration::ZERO;
+        // The user can change the file, so the groups come from the agent's own list.
+        who.groups.extend(
+            self.node.health.known.groups_at(&who.run_at(&config.destination)).unwrap_or_default(),
+        );
+        who.umask = Umask::of(umask);
+        self.node.users.act_as(&who)?;
         if file.parent().and_then(Path::parent) != Some(config.ram_dir().as_path()) {
             return Err(Error::damaged(file.display().to_string(), "it belongs to another run"));
         }
@@ -216,7 +229,7 @@ impl AgentServer {
 }
 
 /// Reads a file that may have been replaced. So this follows no link, and waits for no pipe.
-fn read_words(file: &Path) -> io::Result<Vec<u8>> {
+pub(super) fn read_words(file: &Path) -> io::Result<Vec<u8>> {
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
     let file = std::fs::File::options().read(true).custom_flags(flags).open(file)?;
     let mut bytes = Vec::new();

@@ -36,7 +36,7 @@ use crate::{
     restore::origin::Origin,
     session::CloseMode,
     tier::memory::MemoryTier,
-    util::{lock, notify::locked},
+    util::{lock, notify::locked, umask::Umask},
 };
 
 /// The run that a rank of another node belongs to, and the replicas that this node holds for that rank.
@@ -102,7 +102,12 @@ impl Replicas {
                 ),
             });
         }
-        if let Some((_, replica_store)) = replica_stores.get(&place) {
+        if let Some((held, replica_store)) = replica_stores.get(&place) {
+            if self.node.users.root_of(held.uid) != self.node.users.root_of(location.uid) {
+                let why = format!("this node holds the replicas of {rank} for another user");
+                return Err(Error::Fenced { why });
+            }
+            held.umask.follow(&location.umask);
             return Ok((place, replica_store.clone()));
         }
         Origin::check(&ram_dir, &location.destination)?;
@@ -276,7 +281,9 @@ impl Replicas {
             uid: who.uid,
             gid: who.gid,
             groups: who.groups,
+            umask: Umask::from(note.owner.umask).wire(),
         })?;
+        self.node.act_as(&location)?;
         let ram_dir = self.node.ram_dir(&location);
         if file != ram_dir.join(replica_owner::name(rank)) {
             return Err(Error::damaged(name, "it is stored in the wrong directory"));

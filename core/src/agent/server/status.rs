@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use super::{AgentServer, process::UserIds, rank::HostedRank};
+use super::{AgentServer, rank::HostedRank};
 use crate::{
     cluster::RunLocation,
     each_counter,
@@ -172,13 +172,7 @@ const SAVE_TIMES_MAX: usize = 1024;
 
 impl HostedRank {
     pub(super) fn location(&self) -> RunLocation {
-        let UserIds { uid, gid, groups } = self.who.clone();
-        RunLocation {
-            destination: self.session.storage.config.destination.clone(),
-            uid,
-            gid,
-            groups,
-        }
+        self.who.run_at(&self.session.storage.config.destination)
     }
 
     pub(super) fn was_saved(&self, key: CheckpointKey) {

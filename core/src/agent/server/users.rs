@@ -1,8 +1,9 @@
 //! One agent for several users.
 //!
 //! An agent that runs as root accesses a user's files as that user: the thread that serves a trainer,
-//! and all threads that it starts, have the trainer's user and groups. So the kernel refuses the same
-//! files with an agent as without one. An agent that runs as another user serves only that user.
+//! and all threads that it starts, have the trainer's user, groups and umask. So the kernel refuses the
+//! same files, and gives new ones the same permissions, with an agent as without one. An agent that runs as
+//! another user serves only that user.
 //!
 //! # Invariants
 //!
@@ -36,15 +37,22 @@ pub const UID: &str = "{uid}";
 pub(super) struct Users {
     template: PathBuf,
     own: u32,
+    /// False if the agent's own umask applies: a job's own agent has inherited that of its job, and the
+    /// files of tenants belong to the agent.
+    applies_umasks: bool,
     /// The existing ram tiers of all users.
     roots: BudgetScope,
 }
 
 impl Users {
-    pub(super) fn new(settings: &Settings) -> Self {
+    pub(super) fn new(settings: &Settings, is_of_job: bool) -> Self {
         let own = rustix::process::geteuid().as_raw();
-        let users =
-            Self { template: settings.ram_root.clone(), own, roots: Arc::new(Mutex::default()) };
+        let users = Self {
+            template: settings.ram_root.clone(),
+            own,
+            applies_umasks: !is_of_job && settings.tenancy.is_none(),
+            roots: Arc::new(Mutex::default()),
+        };
         locked(&users.roots).extend(users.there());
         users
     }
@@ -70,10 +78,7 @@ impl Users {
     /// The agent does not serve that user.
     pub(super) fn act_for(&self, peer: &Peer) -> Result<()> {
         let uid = peer.who.uid;
-        if uid == self.own {
-            return Ok(());
-        }
-        if !self.are_many() {
+        if uid != self.own && !self.are_many() {
             return Err(Error::invalid(format!(
                 "this agent serves only user {}, not user {}: to serve all users, run the agent as \
                  root with {UID} in ram_dir",
@@ -89,6 +94,9 @@ impl Users {
     /// The agent does not serve that user.
     pub(super) fn act_as(&self, who: &UserIds) -> Result<()> {
         let uid = who.uid;
+        if self.applies_umasks {
+            who.umask.apply();
+        }
         if uid == self.own {
             return Ok(());
         }
@@ -104,6 +112,12 @@ impl Users {
         locked(&self.roots).clone()
     }
 
+    /// Whether a user reaches `bucket` with credentials that are not their own. Directories are accessed as
+    /// the user.
+    pub(super) fn lends_credentials(&self, uid: u32, bucket: &Bucket) -> bool {
+        uid != self.own && !bucket.url.starts_with("file://")
+    }
+
     /// Checks that the agent may store a user's checkpoints in `bucket`, because it does so with its
     /// own credentials. Its own user may choose any bucket. Other users may use only the buckets in the
     /// agent's settings, and no options of their own.
@@ -111,8 +125,7 @@ impl Users {
     /// # Errors
     /// [`Error::Invalid`] that names the setting to change.
     pub(super) fn check_bucket(&self, uid: u32, bucket: &Bucket, allowed: &[String]) -> Result<()> {
-        // Directories are accessed as the user.
-        if uid == self.own || bucket.url.starts_with("file://") {
+        if !self.lends_credentials(uid, bucket) {
             return Ok(());
         }
         let below = |place: &String| {
@@ -203,7 +216,7 @@ mod tests {
             trainers_max: 1,
             idle: Duration::ZERO,
         };
-        let users = Users::new(&settings);
+        let users = Users::new(&settings, false);
         let own = users.own;
         let other = users.own + 1;
         let bucket = |url: &str| Bucket::new(url, 1).expect("a bucket");

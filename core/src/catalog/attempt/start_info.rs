@@ -36,6 +36,9 @@ pub(crate) struct StartInfo {
     /// With a bucket: the run's local folder, or its URL if it has none. For `tierkeep rm`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) destination: Option<String>,
+    /// With a bucket: the user of the job (`catalog::run_owner`).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) uid: Option<u32>,
     /// This is no job, but `tierkeep rm` (`restore::removal::bucket`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) removal: Option<OtherCopies>,

@@ -139,6 +139,11 @@ impl Folder {
         Ok(record)
     }
 
+    /// Whether the agent's list of runs has this one. Touches no disk.
+    pub(super) fn is_listed(&self) -> bool {
+        locked(&self.presence).last_seen.is_some()
+    }
+
     pub(super) fn is_long_gone(&self) -> bool {
         let since = locked(&self.presence).missing_since;
         since.is_some_and(|since| SystemClock.monotonic().saturating_sub(since) > MISSING_FOR)

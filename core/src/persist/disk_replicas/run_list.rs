@@ -23,7 +23,10 @@ use crate::{
     cluster::RunLocation,
     error::{Context, Error, Result},
     format::{manifest::sha256, record},
-    util::files::{remove, write_note},
+    util::{
+        files::{remove, write_note},
+        umask::Umask,
+    },
 };
 
 /// At the agent's start, an entry of this age is deleted if its run's folder is missing.
@@ -36,6 +39,8 @@ struct Entry {
     uid: u32,
     gid: u32,
     groups: Vec<u32>,
+    #[serde(default)]
+    umask: Umask,
 }
 
 /// Passes changes to the thread that writes the list, because all other threads act as a run's user.
@@ -85,9 +90,9 @@ fn path(dir: &Path, run: &RunLocation) -> PathBuf {
 fn add(dir: &Path, run: &RunLocation) -> Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).at("create", dir)?;
     dir.ancestors().skip(1).take(2).try_for_each(crate::util::files::sync_dir)?;
-    let RunLocation { destination, uid, gid, groups } = run.clone();
+    let RunLocation { destination, uid, gid, groups, umask } = run.clone();
     let entry =
-        serde_json::to_vec(&Entry { format: record::FORMAT, destination, uid, gid, groups });
+        serde_json::to_vec(&Entry { format: record::FORMAT, destination, uid, gid, groups, umask });
     let entry = entry.map_err(|e| Error::invalid(format!("{}: {e}", run.destination.display())))?;
     write_note(&path(dir, run), &record::seal(&entry))
 }
@@ -100,7 +105,8 @@ fn read(dir: &Path) -> Vec<RunLocation> {
             let _ = remove(&file); // If its disk comes back, a peer reminds this agent of the run.
             return None;
         }
-        RunLocation::new(entry.destination, entry.uid, entry.gid, entry.groups).ok()
+        let run = RunLocation::new(entry.destination, entry.uid, entry.gid, entry.groups).ok()?;
+        Some(RunLocation { umask: entry.umask, ..run })
     };
     fs::read_dir(dir).into_iter().flatten().flatten().filter_map(|file| read(file.path())).collect()
 }

@@ -202,6 +202,7 @@ fn create_record(
         url: config.bucket.as_ref().map(|bucket| bucket.url.clone()),
         destination: config.bucket.as_ref().and(config.destination.to_str()).map(Into::into),
         store: config.bucket.as_ref().and_then(|bucket| store_of(&bucket.url, &bucket.options)),
+        uid: config.bucket.as_ref().map(|_| crate::util::user_dir::acting_user()),
         removal: None,
         disk_keeps: Some(in_force.disk_rules().into()),
         bucket_keeps: in_force.bucket_rules().map(Into::into),

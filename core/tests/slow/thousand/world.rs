@@ -305,6 +305,7 @@ fn kind(request: &wire::Request) -> &'static str {
         Ask::Relay(_) => "Relay",
         Ask::TakeInventory(_) => "TakeInventory",
         Ask::CheckShards(_) => "CheckShards",
+        Ask::WhoStarted(_) => "WhoStarted",
     }
 }
 

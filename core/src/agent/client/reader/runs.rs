@@ -36,6 +36,7 @@ use crate::{
     ids::Id,
     restore::cluster::unavailable,
     tier::TierKind,
+    util::umask::{self, Umask},
     util::{
         clock::{Clock, SystemClock},
         files,
@@ -268,7 +269,9 @@ impl Drop for Hold {
 pub(super) fn own(tunnel: &Arc<Tunnel>, destination: &Path) -> Peers {
     let uid = rustix::process::geteuid().as_raw();
     let gid = rustix::process::getegid().as_raw();
-    let location = RunLocation { destination: destination.into(), uid, gid, groups: Vec::new() };
+    let umask = Umask::of_command(umask::current());
+    let location =
+        RunLocation { destination: destination.into(), uid, gid, groups: Vec::new(), umask };
     Peers { network: tunnel.clone(), location, cluster: Arc::default() }
 }
 
@@ -319,7 +322,7 @@ pub(super) fn locate(tunnel: &Arc<Tunnel>, name: &Path) -> Result<Peers> {
         )));
     }
     if let Some(ClusterRun { destination, user: (uid, gid, groups), .. }) = runs.pop() {
-        peers.location = RunLocation { destination, uid, gid, groups };
+        peers.location = RunLocation { destination, uid, gid, groups, ..peers.location };
     }
     Ok(peers)
 }

@@ -29,6 +29,7 @@ use crate::{
         clock::{Clock, SystemClock},
         files::{sync_dir, write_note},
         notify::locked,
+        sys::ProcessUserGuard,
     },
 };
 
@@ -52,7 +53,7 @@ pub(super) struct RawLocation {
 }
 
 impl RawLocation {
-    pub(super) fn of(RunLocation { destination, uid, gid, groups }: RunLocation) -> Self {
+    pub(super) fn of(RunLocation { destination, uid, gid, groups, .. }: RunLocation) -> Self {
         Self { destination: destination.display().to_string(), uid, gid, groups }
     }
 
@@ -164,8 +165,22 @@ impl KnownRuns {
         locked(&self.state).runs.get(&run_id(location)).cloned()
     }
 
-    /// The runs, except those that are left to one of the `alive` nodes, whose names are sorted. The calling
-    /// thread acts as the agent's own user.
+    /// The groups that a user had at the last start of a run on this node.
+    pub(in crate::agent::server) fn groups_at(&self, location: &RunLocation) -> Option<Vec<u32>> {
+        self.load();
+        Some(self.get(location)?.location.groups)
+    }
+
+    /// The users whose last start of the run at `url` on this node was at one of these times.
+    pub(in crate::agent::server) fn users_of(&self, url: &str, unix_ms: &[u64]) -> Vec<u32> {
+        self.load();
+        let is_it = |run: &&KnownRun| {
+            run.bucket.as_deref() == Some(url) && unix_ms.contains(&run.started_unix_ms)
+        };
+        locked(&self.state).runs.values().filter(is_it).map(|run| run.location.uid).collect()
+    }
+
+    /// The runs, except those that are left to one of the `alive` nodes, whose names are sorted.
     pub(super) fn locations(&self, alive: &[String]) -> Vec<RunLocation> {
         self.load();
         let is_alive = |node: &String| alive.binary_search(node).is_ok();
@@ -188,6 +203,7 @@ impl KnownRuns {
     fn load(&self) {
         let Some(dir) = self.dir.get() else { return };
         self.loaded.call_once(|| {
+            let _as_agent = ProcessUserGuard::begin();
             let bytes = fs::read(dir.join(FILE)).unwrap_or_default();
             let runs: Vec<KnownRun> = serde_json::from_slice(&bytes).unwrap_or_default();
             let mut state = locked(&self.state);

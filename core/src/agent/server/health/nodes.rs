@@ -112,7 +112,13 @@ pub(super) fn ask_nodes(
     // Every request names a run, although this one is about none.
     let uid = rustix::process::geteuid().as_raw();
     let gid = rustix::process::getegid().as_raw();
-    let location = RunLocation { destination: "/health".into(), uid, gid, groups: Vec::new() };
+    let location = RunLocation {
+        destination: "/health".into(),
+        uid,
+        gid,
+        groups: Vec::new(),
+        umask: Default::default(),
+    };
     let peers = Peers { network: network.clone(), location, cluster: node.cluster.clone() };
     ask(&peers, nodes, Some(NODE)).collect()
 }

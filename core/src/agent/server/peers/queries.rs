@@ -34,6 +34,7 @@ use crate::{
         RunLocation,
         extension::{Sign, text_answer},
     },
+    config::real,
     error::{Error, Result},
     format::paths::ATTEMPTS,
     restore::{damage, reader::Reader, removal, view::Change},
@@ -107,7 +108,10 @@ fn apply(run: LocalRun<'_>, change: Change) -> Result<()> {
         _ if folder_id(&run.home()).is_none() => Ok(()),
         Change::Pin { key, is_pinned } => {
             reader.set_pin(&key, is_pinned)?;
-            for (_, persister) in run.ranks().iter().filter_map(|at| at.session.running()) {
+            let mut ranks = run.ranks();
+            // Each user has a folder of their own for a run that is only in a bucket.
+            ranks.retain(|at| real(&at.session.storage.config.home()) == real(&run.home()));
+            for (_, persister) in ranks.iter().filter_map(|at| at.session.running()) {
                 persister.was_pinned(key.step.0, is_pinned)?;
             }
             Ok(())

@@ -72,6 +72,7 @@ fn take_offer(
         node: if offer.owner.is_empty() { from } else { offer.owner },
         attempt: offer.attempt,
         replicas: usize::try_from(offer.replicas).unwrap_or(usize::MAX),
+        umask: run.location.umask.known(),
     };
     let (place, replica_store) = replicas.store(run.location, rank)?;
     let store = replica_store.store().0.to_vec();

@@ -94,7 +94,7 @@ impl Removals {
     fn add(&self, location: &RunLocation, removal: &Removal) {
         let mut known = locked(&self.known);
         if !known.iter().any(|it| it.is_of(location) && it.removal == *removal) {
-            let RunLocation { destination, uid, gid, groups } = location.clone();
+            let RunLocation { destination, uid, gid, groups, .. } = location.clone();
             let removal = removal.clone();
             let informed = BTreeSet::new();
             known.push(RemovalRecord { destination, user: (uid, gid, groups), removal, informed });
@@ -264,7 +264,7 @@ impl Removals {
                 let (uid, gid, groups) = it.user.clone();
                 let nodes = Vec::from_iter(&successors - &it.informed);
                 work.push((
-                    RunLocation { destination, uid, gid, groups },
+                    RunLocation { destination, uid, gid, groups, umask: Default::default() },
                     it.removal.clone(),
                     nodes,
                 ));
