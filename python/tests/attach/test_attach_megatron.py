@@ -77,12 +77,21 @@ def test_newer_step_of_megatron_wins(start, assert_continues):
     assert_continues(start(flags), 16)
 
 
-def test_newer_step_without_an_optimizer_is_loaded_as_without_tierkeep(start):
-    flags = "--no-save-optim --no-save-rng --no-load-optim --no-load-rng"
+def test_complete_step_wins_over_one_without_an_optimizer(start, assert_continues):
+    flags = "--no-save-optim --no-load-optim"
     start(flags, at=13, every=7)
-    expected = start(flags, at=12, launcher=None).losses
-    result = start(flags, at=12, every=7)
-    assert result.losses == expected and list(expected) == [11, 12], result.log
+    assert list(start(flags, at=21, launcher=None).losses)[-1] == 21
+    assert_continues(start(flags, every=7), 10)
+
+
+def test_saves_to_ram_do_not_count_for_the_time_limit_of_native_saves(start):
+    patch = """
+from megatron.training import ft_integration
+ft_integration._maybe_update_timeouts = lambda *_, **__: print("LIMIT UPDATED")
+"""
+    result = start("--exit-interval 12", patch=patch)
+    expected = start("--exit-interval 12 --save plain --load plain", patch=patch, launcher=None)
+    assert result.log.count("LIMIT UPDATED") == expected.log.count("LIMIT UPDATED") >= 2
 
 
 def test_requested_step_wins_and_the_run_continues_from_it(start, assert_continues, monkeypatch):
@@ -114,12 +123,27 @@ def test_fine_tuning_resumes_until_it_gets_other_first_weights(start, undisturbe
 @pytest.mark.parametrize(
     ("flags", "ranks"), [("", 2), ("--overlap-grad-reduce --ddp-bucket-size 100000", 1)]
 )
-def test_job_with_other_shards_resumes_from_the_step_of_megatron(start, flags, ranks):
+def test_job_with_other_shards_loses_steps_only_on_request(start, flags, ranks):
     reshardable = "--dist-ckpt-optim-fully-reshardable"
+    changed = f"{reshardable} {flags} --exit-interval 12"
     start(reshardable, at=13)
-    result = start(f"{reshardable} {flags} --exit-interval 12", ranks=ranks)
+    refused = start(changed, ranks=ranks)
+    assert refused.code != 0 and not refused.losses, refused.log
+    assert "--ckpt-step 13 --ckpt-convert-format" in refused.log
+    result = start(changed, ranks=ranks, launcher=["--accept-older"])
     assert (result.code, list(result.losses)) == (0, [11, 12]), result.log
-    assert result.log.count("resumes from Megatron's own step 10, because its ranks") == 1
+    assert result.log.count("so it will resume from Megatron's own step 10") == 1
+    back = start(f"{reshardable} --exit-interval 14")  # Megatron has step 12 too.
+    assert (back.code, list(back.losses)) == (0, [13, 14]), back.log
+
+
+def test_job_with_other_shards_resumes_from_the_converted_step(start):
+    reshardable = "--dist-ckpt-optim-fully-reshardable"
+    start(reshardable, at=3)
+    start(f"{reshardable} --ckpt-step 3 --ckpt-convert-format torch_dist --ckpt-convert-save to")
+    changed = f"{reshardable} --overlap-grad-reduce --ddp-bucket-size 100000 --load to/torch_dist"
+    assert list(start(changed, at=5).losses) == [4, 5]
+    assert list(start(changed, at=7).losses) == [6, 7]
 
 
 def test_any_step_can_be_written_in_the_format_of_megatron(start, assert_continues):

@@ -29,6 +29,7 @@ _PARAMETERS = {
         "checkpoint_exists": (),
         "set_loaded_iteration": (),
     },
+    "ft_integration": {"on_checkpointing_end": ("is_async_finalization",)},
 }  # fmt: skip
 
 _NON_PERSISTENT = "non_persistent"
@@ -36,7 +37,9 @@ _NON_PERSISTENT = "non_persistent"
 
 def check(training: Any, checkpointing: Any) -> None:
     """Raises `InvalidError` if this release of Megatron lacks something."""
-    for name, module in (("training", training), ("checkpointing", checkpointing)):
+    monitor = getattr(checkpointing, "ft_integration", None)
+    modules = {"training": training, "checkpointing": checkpointing, "ft_integration": monitor}
+    for name, module in modules.items():
         for function, needed in _PARAMETERS[name].items():
             found = getattr(module, function, None)
             if found is None:
@@ -58,6 +61,15 @@ def reading_with(
 ) -> contextlib.AbstractContextManager[None]:
     """Makes `load_checkpoint` get its values from `read`, and not from files."""
     return replaced(checkpointing, _load_base_checkpoint=read)
+
+
+def without_timing(checkpointing: Any) -> contextlib.AbstractContextManager[None]:
+    """A block whose saves do not count for `--calc-ft-timeouts`, which would derive the time limit
+    of Megatron's own saves from them. Megatron does not count the end of an asynchronous save.
+    """
+    monitor = checkpointing.ft_integration
+    end = monitor.on_checkpointing_end
+    return replaced(monitor, on_checkpointing_end=lambda *_, **__: end(is_async_finalization=True))
 
 
 def newest_non_persistent(checkpointing: Any, settings: Any, context: Any) -> int | None:

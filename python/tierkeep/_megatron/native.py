@@ -27,6 +27,8 @@ class Manager(base.Manager):
 
     def __init__(self, training: Any, folder: str, non_persistent: int | None) -> None:
         super().__init__("Megatron-LM", folder)
+        settings = training.get_run_config().checkpoint
+        self.has_complete_steps = bool(settings.save_optim and settings.save_rng)
         self._training = training
         self._path = folder
         self._non_persistent = non_persistent

@@ -7,6 +7,7 @@
 - The last step is stored only after Megatron has saved it. A job that resumes from its last step
   trains nothing, and Megatron then saves nothing.
 - A step is loaded only by ranks that hold the same shards as those that have saved it.
+- A job drops neither steps nor its optimizer without a request.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from tierkeep._megatron.choice import Asked
 from tierkeep._restore._request import Request
 from tierkeep._run._driver import Driver
 from tierkeep._settings._address import run_key
+from tierkeep._settings._checks import switch
 from tierkeep._state import _markers
 from tierkeep._tierkeep import Found, join_path
 from tierkeep.errors import InvalidError
@@ -144,6 +146,7 @@ class _Trainer:
         self._state = state
         self._holders: state.Holders | None = None
         self._native_step: int | None = None
+        self._is_capturing = False
 
     def _layout(self) -> str:
         arguments = self._training.get_args()
@@ -182,20 +185,18 @@ class _Trainer:
         if asked is Asked.STEP:
             step = self._flags.ckpt_step or 0
             is_native = step in self.manager.native_steps()
-            found = None if is_native else opened.older(self.manager, step)
-            if found is None:
-                return load(non_persistent_ckpt_type=None)
-            with contextlib.suppress(_OtherShardsError):
-                return self._load_ours(opened, found, load)
-            raise InvalidError(
-                f"--ckpt-step {step} names a step that only tierkeep has, and the job that saved "
-                f"it had other shards ({_layout_of(found)}): start that job with "
-                "--ckpt-convert-format torch_dist to get the step in Megatron's own format"
-            )
+            is_complete = is_native and self.manager.has_complete_steps
+            found = None if is_complete else opened.older(self.manager, step)
+            if found is not None:
+                with contextlib.suppress(_OtherShardsError):
+                    return self._load_ours(opened, found, load)
+                if not is_native:
+                    raise InvalidError(_other_shards(found))
+            return load(non_persistent_ckpt_type=None)
         if opened.shown(self.manager) is not None:
             with contextlib.suppress(_OtherShardsError):
                 return self._load_ours(opened, newest, load)
-            self._warn_of_other_shards(opened, newest)
+            self._leave_behind(opened, newest)
         if self.manager.newest_native() is None:
             return load()
         # Megatron fails if it has to load what the job does not save.
@@ -204,17 +205,19 @@ class _Trainer:
         resume = _RESUME | {name: None for name, is_saved in saved.items() if not is_saved}
         return load(load_dir=self._folder, ckpt_step=None, **resume)
 
-    def _warn_of_other_shards(self, opened: run.Run, found: Found) -> None:
+    def _leave_behind(self, opened: run.Run, found: Found) -> None:
+        """Raises unless Megatron has `found` too, or the job accepts the loss of that step."""
         native = self.manager.newest_native()
-        if native == found.step:
+        if native == found.step and self.manager.has_complete_steps:
             return
-        start = "starts over" if native is None else f"resumes from Megatron's own step {native}"
-        opened.warn(
-            f"the job {start}, because its ranks hold other shards than those that saved step "
-            f"{found.step}. The parallelism or the model has changed. That step was saved with "
-            f"{_layout_of(found)}. To keep it next time, let Megatron save before you change the "
-            "job, for example with --exit-interval 1"
-        )
+        start = "start over" if native is None else f"resume from Megatron's own step {native}"
+        if native is not None and not self.manager.has_complete_steps:
+            start += ", which lacks the optimizer or the random number generators"
+        if not switch("TIERKEEP_ACCEPT_OLDER", default=False):
+            raise InvalidError(
+                f"{_other_shards(found)}. Or pass --accept-older to `tierkeep run`, to {start}"
+            )
+        opened.warn(f"this job cannot load the shards of step {found.step}, so it will {start}")
 
     def _load_ours(self, opened: run.Run, found: Found, load: Callable[..., Any]) -> Any:
         """Raises `_OtherShardsError` before anything has changed."""
@@ -279,10 +282,12 @@ class _Trainer:
     def after_native_save(self, arguments: dict[str, Any]) -> None:
         step = arguments["iteration"]
         opened = run.of(self.manager)
-        if opened is None or arguments.get("non_persistent_ckpt"):
+        is_persistent = not arguments.get("non_persistent_ckpt")
+        if opened is None or self._is_capturing:
             return
-        self._native_step = step
-        if step >= self._config.train.train_iters:
+        if is_persistent or not self.manager.has_complete_steps:
+            self._native_step = step
+        if is_persistent and step >= self._config.train.train_iters:
             self.manager.wait()
             opened.save_last(self.manager, step, functools.partial(self._capture, arguments))
 
@@ -305,6 +310,8 @@ class _Trainer:
             replaced(tensor_aware_state_dict, MCoreTensorAwareStateDict=unchanged),
             replaced(self._checkpointing, print_rank_0=_print_nothing),
             replaced(self._training.get_timers(), log=_print_nothing),
+            replaced(self, _is_capturing=True),
+            _compat.without_timing(self._checkpointing),
         ):
             self._training.save_checkpoint_and_time(**theirs | ours)
         if len(taken) != 1:
@@ -342,6 +349,15 @@ def _fill(ours: Driver, found: Found, entry: str, groups: list[dict[str, Any]]) 
     for group in others:
         paths = [glob.escape(join_path((entry, name))) for name in group]
         ours.fill_part(found, {entry: group}, paths)
+
+
+def _other_shards(found: Found) -> str:
+    return (
+        f"this job cannot load step {found.step}, because the parallelism or the model has changed "
+        f"since it was saved with {_layout_of(found)}. To convert the step, start the earlier job "
+        f"with --ckpt-step {found.step} --ckpt-convert-format torch_dist --ckpt-convert-save "
+        "FOLDER and without --no-save-optim, and then this one with --load FOLDER/torch_dist"
+    )
 
 
 def _layout_of(found: Found) -> Any:

@@ -15,6 +15,8 @@ class Manager(ABC):
     keeps_best = False
     #: Whether the folder of a native step is of use without the files beside it.
     has_portable_steps = True
+    #: Whether a native step has all that a resume needs, such as the optimizer.
+    has_complete_steps = True
 
     def __init__(self, name: str, folder: str) -> None:
         self.name = name

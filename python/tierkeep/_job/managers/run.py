@@ -7,8 +7,10 @@
 - A native save always happens as it would without tierkeep.
 - If a second manager may hold a part of the training state, only native steps are saved and
   resumed, because the second manager has no others.
-- Newer steps are abandoned only after the script has loaded an older one and trained on from there,
-  by `--rollback-to`, or if the job keeps failing on a step with NaN or infinity (`rollback.py`).
+- If native steps lack a part of the state, the run saves each of them too, and its own step is
+  resumed even if a native one is newer.
+- Otherwise, newer steps are abandoned only after the script has loaded an older one and trained on
+  from there, by `--rollback-to`, or if the job keeps failing on a step with NaN or infinity.
 - Each checkpoint lists the abandoned native steps that are still in the folder, and no start
   resumes from them. The first step after going back is saved, so that one checkpoint has the list.
 - All ranks make the same calls here, as they do with their manager.
@@ -135,7 +137,10 @@ class Run:
     def _choose(self, manager: Manager, ours: int) -> None:
         needs_native = bool(self._recorded("needs_native"))
         native = rollback.ManagerSteps(manager, needs_native=needs_native)
-        record = NativeRecord(self.is_found_native, needs_native, self._abandoned)
+        unusable = set(self._abandoned)
+        if not manager.has_complete_steps and (newest := manager.newest_native()) is not None:
+            unusable.add(newest)
+        record = NativeRecord(self.is_found_native, needs_native, unusable)
         start = self.job.begin(ours, native, record=record)
         self._is_shown = start.origin is Origin.OURS
         if start.abandoned is not None:
@@ -218,6 +223,7 @@ class Run:
         if result and self._may_be_only_here(manager):
             self._note_native(manager, step)
         is_due = bool(result) if self._needs_native else is_wanted
+        is_due |= bool(result) and not manager.has_complete_steps
         if is_due and not goes_first:
             self._store(step, state, is_native=bool(result))
         elif result and not goes_first:
