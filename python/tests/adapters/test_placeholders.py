@@ -42,9 +42,11 @@ class Machine:
         """Nothing that is saved in this block reaches the bucket."""
         until_idle(ckpt)
         self.ballast = {"ballast": torch.zeros(2_000_000)}
-        yield
-        with pytest.raises(tierkeep.DeadlineError):
-            ckpt.close(timeout_s=0.01)
+        try:
+            yield
+        finally:
+            with pytest.raises(tierkeep.DeadlineError):
+                ckpt.close(timeout_s=0.01)
         self.ballast = {}
         for place in self._places.values():
             shutil.rmtree(place)

@@ -49,9 +49,9 @@ def durable_step(ckpt: Checkpointer) -> int:
     return followed.durable_step
 
 
-def stand_in(steps: Iterable[StepInfo], tag: str | None = None) -> StepInfo | None:
-    """The newest of `steps` that can be resumed and has `tag`, if one is given."""
-    usable = (info for info in steps if info.complete and info.in_lineage)
+def stand_in(steps: Iterable[StepInfo], lost: int, tag: str | None = None) -> StepInfo | None:
+    """The newest of `steps` before `lost` that can be resumed and has `tag`, if one is given."""
+    usable = (info for info in steps if info.complete and info.in_lineage and info.step < lost)
     named = (info for info in usable if tag is None or tag in info.tags)
     return max(named, key=lambda info: info.step, default=None)
 

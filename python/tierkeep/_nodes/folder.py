@@ -6,10 +6,12 @@ The core looks and decides (`checkpointer/folder.rs`). This module passes its vi
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 from typing import Any
 
 from tierkeep._ranks.group import Group
-from tierkeep._tierkeep import choose_folder, may_fall_back, view_folder
+from tierkeep._settings._address import places
+from tierkeep._tierkeep import choose_folder, is_url, may_fall_back, view_folder
 from tierkeep.errors import UnavailableError
 
 logger = logging.getLogger("tierkeep")
@@ -69,6 +71,18 @@ class Folder:
         choice = choose_folder(self._usual, self._given, views)
         self.path, is_final, self._warning, self._refusal = choice
         return is_final
+
+
+def homes(run: str, options: Mapping[str, Any]) -> list[tuple[str, Mapping[str, str] | None]]:
+    """Where a reader finds `run`, nearest first, each with its `storage_options`. `options` are
+    those of the Checkpointer that has saved it.
+    """
+    storage = options.get("storage_options")
+    usual, url = places(run, options.get("disk") if is_url(run) else None)
+    if url in (None, usual):
+        return [(run, storage)]
+    given = {"object": url, "storage_options": storage, "ram_dir": options.get("ram_dir")}
+    return [(Folder(usual, given).look(), None), (run, storage)]
 
 
 def _distinct(views: list[str]) -> list[str]:

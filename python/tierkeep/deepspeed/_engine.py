@@ -455,12 +455,10 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
     def _stand_in(self, directory: str, lost: int) -> StepInfo | None:
         """Any checkpoint may stand for `latest`, but only one with the same tag for another tag."""
         steps = self.ckpt.steps()
-        newest = placeholders.stand_in(steps)
-        if newest is None or newest.step >= lost:  # Then the step was deleted on purpose.
-            return None
-        if _files.is_latest(directory):
-            return newest
-        return placeholders.stand_in(steps, os.path.basename(directory))
+        if any(info.complete and info.in_lineage and info.step > lost for info in steps):
+            return None  # The step was deleted on purpose.
+        tag = None if _files.is_latest(directory) else os.path.basename(directory)
+        return placeholders.stand_in(steps, lost, tag)
 
     def _go_on(self, step: int) -> None:
         """Begins the attempt that saves `step`, if no attempt is running. If a checkpoint was

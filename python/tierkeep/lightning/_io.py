@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
 from collections.abc import Mapping
 from typing import Any
@@ -12,6 +11,7 @@ import torch
 
 from tierkeep._checkpointer import Level, driver
 from tierkeep._job import placeholders
+from tierkeep._nodes.folder import homes
 from tierkeep._notes import add_note
 from tierkeep._run._load import load, steps
 from tierkeep.errors import CheckpointNotFoundError, InvalidError, TierkeepError
@@ -159,24 +159,18 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
             how = load_options(_host.PACKAGE, file, weights_only)
             found: dict[str, Any] = file.load_checkpoint(path, **how, **where)
             return found
-        places = {name: self._options.get(name) for name in ("ram_dir", "storage_options")}
-        read = functools.partial(
-            load,
-            marker.run,
-            threads=self._options.get("threads"),
-            allow_pickle=() if weights_only else self._allow_pickle,
-            **places,
-        )
         try:
-            checkpoint = read(marker.step, attempt=marker.attempt)
+            checkpoint = self._read(marker, weights_only)
         except CheckpointNotFoundError as error:
             at = os.path.realpath(path) if os.path.islink(path) else os.fspath(path)
             older = None
             if _changes.is_unfinished(at, marker):
-                known = steps(marker.run, **places)
-                older = placeholders.stand_in(known, os.path.basename(at))
+                known = [
+                    info for home, how in self._homes(marker.run) for info in steps(home, **how)
+                ]
+                older = placeholders.stand_in(known, marker.step, os.path.basename(at))
                 if older is None and may_resume:
-                    older = placeholders.stand_in(known)
+                    older = placeholders.stand_in(known, marker.step)
             if older is None:
                 add_note(
                     error,
@@ -185,8 +179,32 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
                 )
                 raise
             placeholders.warn_of_loss(os.fspath(path), marker.run, marker.step, older.step)
-            checkpoint = read(older.step, attempt=older.attempt)
+            checkpoint = self._read(
+                marker._replace(step=older.step, attempt=older.attempt), weights_only
+            )
         return with_configs(_moved(checkpoint, map_location))
+
+    def _read(self, marker: _markers.Marker, weights_only: bool | None) -> Any:
+        for home, how in self._homes(marker.run):
+            try:
+                return load(
+                    home,
+                    marker.step,
+                    attempt=marker.attempt,
+                    threads=self._options.get("threads"),
+                    allow_pickle=() if weights_only else self._allow_pickle,
+                    **how,
+                )
+            except CheckpointNotFoundError as error:
+                missing = error
+        raise missing
+
+    def _homes(self, run: str) -> list[tuple[str, dict[str, Any]]]:
+        ram_dir = self._options.get("ram_dir")
+        return [
+            (home, {"ram_dir": ram_dir, "storage_options": options})
+            for home, options in homes(run, self._options)
+        ]
 
     def remove_checkpoint(self, path: str | os.PathLike[str]) -> None:
         """Removes the file at `path` and unpins its checkpoint, so that retention may delete it.

@@ -32,7 +32,7 @@ from orbax.checkpoint import multihost
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import StepInfo
 from tierkeep._nodes import reading
-from tierkeep._nodes.folder import Folder
+from tierkeep._nodes.folder import homes
 from tierkeep._notes import add_note
 from tierkeep._ranks.identity import detect
 from tierkeep._restore._builder import Builder
@@ -40,7 +40,7 @@ from tierkeep._restore._plan import RestoreOptions
 from tierkeep._run._restorer import Part, fill
 from tierkeep._run._saves import most_durable
 from tierkeep._settings import _ignored
-from tierkeep._settings._address import anywhere, places, run_key
+from tierkeep._settings._address import anywhere, run_key
 from tierkeep._settings._checks import names
 from tierkeep._state._paths import Include
 from tierkeep._tierkeep import Found, Reader, Save
@@ -224,12 +224,8 @@ def _find(reference: _places.Reference, how: HandlerSettings) -> Found:
     if known is not None and known.is_usable:
         return driver(known.ckpt).reader().choose_for(rank, step, attempt)
     reading.connect(run, step, how.options)
-    options, ram_dir = how.options.get("storage_options"), how.options.get("ram_dir")
-    usual, url = places(run, how.options.get("disk"))
-    folder = Folder(usual, {"object": url, "storage_options": options, "ram_dir": ram_dir})
-    homes = dict.fromkeys((run if usual == url else folder.look(), run))
-    for home in homes:
-        run_options = options if home == run else None
+    ram_dir = how.options.get("ram_dir")
+    for home, run_options in homes(run, how.options):
         reader = Reader(
             anywhere(home, run_options), ram_dir and os.fspath(ram_dir), dict(run_options or {})
         )
