@@ -8,7 +8,7 @@ use tierkeep::{
     catalog::{availability::Availability, resume_point::ResumeRequest},
     format::paths::CheckpointKey,
     ids::Step,
-    restore::reader::{Overview, Reader, StepInfo},
+    restore::reader::{Overview, Purpose, Reader, StepInfo},
     tier::{TierKind, object::address::Options},
 };
 
@@ -68,11 +68,12 @@ impl Context<'_> {
 pub(crate) fn choose(
     reader: &mut Reader,
     which: &CheckpointArgs,
+    purpose: Purpose,
 ) -> Result<(CheckpointKey, Vec<u32>), Failure> {
     let request =
         ResumeRequest { step: which.step.map(Step), attempt: which.attempt, accept_older: false };
     let (key, savers, skipped);
-    (*reader, (key, savers, skipped)) = reader.choose_now(&request)?;
+    (*reader, (key, savers, skipped)) = reader.choose_now(&request, purpose)?;
     for why in skipped {
         print_line(&format!("warning: skipped {why}"));
     }

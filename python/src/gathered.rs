@@ -9,7 +9,7 @@ use pyo3::{
 use tierkeep::{
     catalog::resume_point::ResumeRequest,
     ids::{Rank, Step},
-    restore::{differing::differing, gather, shard::ShardReader},
+    restore::{differing::differing, gather, reader::Purpose, shard::ShardReader},
     state::value::TensorRef,
 };
 
@@ -47,7 +47,7 @@ impl Gathered {
         let reader = reader.core().clone();
         wait::apart(py, move || {
             let request = ResumeRequest { step: step.map(Step), attempt, accept_older: false };
-            let (reader, (key, savers, skipped)) = reader.choose_now(&request)?;
+            let (reader, (key, savers, skipped)) = reader.choose_now(&request, Purpose::Read)?;
             let ranks: Vec<Rank> = savers.into_iter().map(Rank).collect();
             let mut shards = reader.shards(&key, &ranks)?;
             let state = gather::Gathered::read(&shards)?;

@@ -168,6 +168,15 @@ impl Handle {
         }
         Ok(walked)
     }
+
+    /// A rank that does not save ignores `state`.
+    fn walk_to_save(&self, state: &Bound<'_, PyAny>, owned: Option<&Owned>) -> PyResult<Walked> {
+        if self.core.config().saves() {
+            self.walk(state, owned, Purpose::Save)
+        } else {
+            self.walk(state.py().None().bind(state.py()), None, Purpose::Save)
+        }
+    }
 }
 
 #[pymethods]
@@ -352,21 +361,7 @@ impl Handle {
         let py = state.py();
         self.check_pid(py)?;
         let owned = guarded.map(Owned::of).transpose()?;
-        let mut walked = if self.core.config().saves() {
-            self.walk(state, owned.as_ref(), Purpose::Save)?
-        } else {
-            self.walk(py.None().bind(py), None, Purpose::Save)?
-        };
-        if !walked.on_device.is_empty()
-            && let Some(saved) = py.detach(|| self.core.saved_version(step))
-        {
-            // JAX makes new arrays also for equal values.
-            if version_of(py, &walked.on_device) != Some(saved) {
-                walked = self.walk(state, owned.as_ref(), Purpose::Compare)?;
-            } else {
-                sample_to_host(py, &mut walked)?;
-            }
-        }
+        let walked = self.walk_to_save(state, owned.as_ref())?;
         let Walked { tree, tensors, hold, keep, on_device, packed } = walked;
         if let Some(check) = check {
             let bytes = py.detach(|| self.core.slot_len(&tensors)).raise(py)?;
@@ -414,6 +409,70 @@ impl Handle {
         let saved = saved?;
         let config = self.core.config();
         Ok(Save::new(saved, config.rank, config.disk_every))
+    }
+
+    /// Whether `step` is the newest one that this start has saved or resumed from.
+    fn is_newest_saved(&self, py: Python<'_>, step: u64) -> PyResult<bool> {
+        self.check_pid(py)?;
+        Ok(py.detach(|| self.core.is_newest_saved(step)))
+    }
+
+    /// How `state` differs from the checkpoint of that step: the name of a tensor of floats that has
+    /// changed, and whether anything else has.
+    fn compare(
+        &self,
+        step: u64,
+        state: &Bound<'_, PyAny>,
+        only_weights: bool,
+    ) -> PyResult<(Option<String>, bool)> {
+        let py = state.py();
+        self.check_pid(py)?;
+        let mut walked = self.walk_to_save(state, None)?;
+        if !walked.on_device.is_empty() {
+            let saved = py.detach(|| self.core.saved_version(step));
+            // JAX makes new arrays also for equal values.
+            if saved.is_none() || version_of(py, &walked.on_device) != saved {
+                walked = self.walk(state, None, Purpose::Compare)?;
+            } else {
+                sample_to_host(py, &mut walked)?;
+            }
+        }
+        let Walked { tree, tensors, hold, keep, on_device, packed } = walked;
+        let interrupt = InterruptSlot { step, raised: Arc::default() };
+        let stager = self.stager.clone_ref(py);
+        let bring = (!on_device.is_empty()).then(|| {
+            Box::new(DeviceTensors { stager, tensors: on_device, interrupt })
+                as Box<dyn DeviceCopier>
+        });
+        let request = SaveRequest {
+            step,
+            state: State { tree, tensors },
+            meta: Meta::default(),
+            overlap: false,
+            bring,
+            skip_if_busy: false,
+            keep_alive: Box::new(()),
+            interrupted: None,
+        };
+        let core = self.core();
+        // SAFETY: `hold`, `keep` and `packed` keep every tensor alive until this returns.
+        let change = py.detach(move || unsafe { core.compare(request, only_weights) }).raise(py)?;
+        drop((hold, keep, packed));
+        Ok((change.weights, change.others))
+    }
+
+    /// Adds (metrics, tags) to the checkpoint of that step, and returns its save. `None` for another step.
+    fn add_to_saved(
+        &self,
+        py: Python<'_>,
+        step: u64,
+        meta: (BTreeMap<String, f64>, Vec<String>),
+    ) -> PyResult<Option<Save>> {
+        self.check_pid(py)?;
+        let meta = Meta { metrics: meta.0, tags: meta.1, saved_unix_ms: 0 };
+        let save = py.detach(|| self.core.add_to_saved(step, &meta)).raise(py)?;
+        let config = self.core.config();
+        Ok(save.map(|save| Save::new(save, config.rank, config.disk_every)))
     }
 
     /// Lets the waits of `save` end as soon as `why_skipped()` returns a reason.

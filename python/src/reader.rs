@@ -11,7 +11,7 @@ use tierkeep::{
     catalog::{availability::Availability, resume_point::ResumeRequest},
     config::nearest_saver,
     ids::{Rank, Step},
-    restore::reader::{self, StepInfo},
+    restore::reader::{self, Purpose, StepInfo},
     tier::object::address::Options,
 };
 
@@ -68,7 +68,7 @@ impl Reader {
         let core = self.core.clone();
         wait::apart(py, move || {
             let request = ResumeRequest { step: step.map(Step), attempt, accept_older: false };
-            let (core, (key, savers, skipped)) = core.choose_now(&request)?;
+            let (core, (key, savers, skipped)) = core.choose_now(&request, Purpose::Read)?;
             let found = |rank: u32| {
                 let shard = match &ranks {
                     Some(_) => core.state(&key, Rank(rank)),
@@ -95,16 +95,20 @@ impl Reader {
         let core = self.core.clone();
         wait::apart(py, move || {
             let request = ResumeRequest { step: step.map(Step), attempt, accept_older: false };
-            let (core, (key, savers, _)) = core.choose_now(&request)?;
+            let (core, (key, savers, _)) = core.choose_now(&request, Purpose::Read)?;
             core.state(&key, Rank(nearest_saver(&savers, rank))).map(Found::new)
         })
     }
 
     /// The newest complete step of the lineage, even if it needs nodes that were not reached.
-    fn latest_step(&self, py: Python<'_>) -> PyResult<Option<u64>> {
+    /// `to_read`: the one that `choose` returns, and not the one that a start resumes from.
+    #[pyo3(signature = (to_read = false))]
+    fn latest_step(&self, py: Python<'_>, to_read: bool) -> PyResult<Option<u64>> {
         let core = self.core.clone();
-        let (_, step) =
-            wait::apart(py, move || core.settled(reader::Reader::latest_step, Option::is_some))?;
+        let purpose = if to_read { Purpose::Read } else { Purpose::Resume };
+        let (_, step) = wait::apart(py, move || {
+            core.settled(|it| it.latest_step_for(purpose), Option::is_some)
+        })?;
         Ok(step.map(|step| step.0))
     }
 

@@ -452,9 +452,10 @@ class Checkpointer:
         step. Along with your state, it saves the global random number generators and the position
         in the data.
 
-        If you leave the loop with `break` or an exception, the current step is not saved, and the
-        run does not count as finished: the next start continues training from the newest
-        checkpoint. To end a run early and for good, call `Loop.finish`.
+        If you leave the loop with `break`, `close` saves the state as it is then, for `load` and
+        `tierkeep export`. That step may be half trained, so the next start continues from the
+        checkpoint before it, as it does after an exception. To end a run early and for good, call
+        `Loop.finish`.
 
         When the job receives one of the `stop_signals`, or you press Ctrl-C once, all ranks save
         the same step within seconds, regardless of `every`. The loop then closes the Checkpointer,
@@ -738,10 +739,14 @@ class Checkpointer:
         at the level ERROR, and keeps it in `last_error`. If you call `wait` on the returned `Save`,
         that call raises the error.
 
-        If you save the same step a second time, the state is not copied again. You get the first
-        `Save` back, and any new metrics and tags are added to the checkpoint. You can use this to
-        record an evaluation that ran after the save. If the weights have changed between the two
-        calls, the checkpoint keeps the old weights, and tierkeep logs an error.
+        If you save the newest step a second time with `metrics` or `tags`, and its weights are
+        unchanged, they are added to the checkpoint, and the state is not copied again. You can use
+        this to record an evaluation that ran after the save.
+
+        Any other second save replaces the checkpoint if the state has changed, as with averaged
+        weights after the loop. It first waits until the old checkpoint is stored, so a crash leaves
+        one of the two. The old one stays until `tierkeep gc --abandoned`. To replace a step, all
+        ranks must call `save`, and they need a process group.
 
         tierkeep warns when it first finds NaN or infinity in the weights. It always keeps the
         newest checkpoint that has no such values, so that you can roll back to it.
@@ -762,7 +767,7 @@ class Checkpointer:
         then resumes from step 100.
 
         Args:
-            step: The number of completed training steps. It must increase from one save to the
+            step: The number of completed training steps. It must not decrease from one save to the
                 next.
             state: The state to save. Pass the same tree each time.
             metrics: Numbers to store with the checkpoint, by name. Entries whose value is None are
@@ -775,7 +780,8 @@ class Checkpointer:
                 cannot replace the run's checkpoints. That is the case if your last `restore`
                 failed, or if the run has checkpoints and you have not called `restore`. To start
                 over on purpose, pass `fresh=True` to the Checkpointer. The first save of a new run
-                also raises this error if the run's disk is smaller than a checkpoint.
+                also raises this error if the run's disk is smaller than a checkpoint. So does a
+                second save of a step with other weights, if it cannot replace the first.
             FencedError: This process may not save to the run, for one of three reasons. A newer
                 start of the job has taken over the run. Or this process was forked from the one
                 that created the Checkpointer. Or another process, whose ID is in the message, is

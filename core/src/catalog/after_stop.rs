@@ -2,6 +2,9 @@
 //!
 //! Nobody knows whether such a step was trained. The trainer stores it with a tag that names the stop's step.
 //!
+//! The step in which a script has left `Checkpointer.loop` is one of these, and has a second tag. Its number is
+//! right, so it is the newest one for a reader. But it may be half trained, so no start falls back to it.
+//!
 //! # Invariants
 //!
 //! - The run resumes from the stop's step (`catalog::resume`), unless the user names the later one.
@@ -19,6 +22,7 @@ use crate::{
 };
 
 const TAG: &str = "tierkeep.stopped_at:";
+const LEFT_TAG: &str = "tierkeep.left_loop";
 
 /// The stop's step, if the checkpoint was saved after a stop.
 pub(crate) fn stopped_at(key: &CheckpointKey, meta: &Meta) -> Option<u64> {
@@ -26,7 +30,12 @@ pub(crate) fn stopped_at(key: &CheckpointKey, meta: &Meta) -> Option<u64> {
     steps.find(|step| *step < key.step.0)
 }
 
-/// The same by the nearest readable manifest of `rank`.
+/// Whether the checkpoint has the step in which a script has left its loop.
+pub(crate) fn is_left_step(meta: &Meta) -> bool {
+    meta.tags.iter().any(|tag| tag == LEFT_TAG)
+}
+
+/// [`stopped_at`] by the nearest readable manifest of `rank`.
 ///
 /// # Errors
 /// There is none, and a tier did not answer.
@@ -35,13 +44,25 @@ pub(crate) fn read_stopped_at(
     key: &CheckpointKey,
     rank: Rank,
 ) -> Result<Option<u64>> {
+    Ok(read_meta(tiers, key, rank)?.and_then(|meta| stopped_at(key, &meta)))
+}
+
+/// The metrics and tags in the nearest readable manifest of `rank`.
+///
+/// # Errors
+/// There is none, and a tier did not answer.
+pub(crate) fn read_meta(
+    tiers: &[&dyn Tier],
+    key: &CheckpointKey,
+    rank: Rank,
+) -> Result<Option<Meta>> {
     let mut result = Ok(None);
     for tier in tiers {
         match find_record(*tier, &key.manifest(rank)) {
             Ok(Some(bytes)) => {
                 let head = Head::of(&bytes);
                 if head != Head::default() {
-                    return Ok(stopped_at(key, &head.meta));
+                    return Ok(Some(head.meta));
                 }
             }
             Err(e) if e.kind() == ErrorKind::Unavailable => result = Err(e),

@@ -43,6 +43,7 @@ use std::{
     time::Duration,
 };
 
+pub use self::save::Change;
 use crate::{
     agent::client::{Agent, AgentSession, has_default_agent, wait_for_agent_of},
     catalog::attempt::{self, AttemptRecord, Parent, StartInfo},
@@ -112,8 +113,6 @@ struct Inner {
     layout: Mutex<Option<Arc<Layout>>>,
     /// A pattern that matches no tensor was reported. That happens only once.
     warned_unused: AtomicBool,
-    /// A second save of an older step was reported. That happens only once.
-    warned_older: AtomicBool,
     stopping: Mutex<stop::Stopping>,
     /// How many copies run in the background. While there are any, tensors must not change.
     copying: AtomicUsize,
@@ -308,7 +307,6 @@ impl Checkpointer {
             saves: Mutex::new(BTreeMap::new()),
             kept: Mutex::default(),
             layout: Mutex::new(None),
-            warned_older: AtomicBool::new(false),
             warned_unused: AtomicBool::new(false),
             stopping: Mutex::default(),
             copying: AtomicUsize::new(0),

@@ -11,6 +11,7 @@ use std::{
     },
 };
 
+pub use self::again::Change;
 use super::{Checkpointer, Inner, SAVES_KEPT, SaveRequest};
 use crate::{
     checkpointer::{
@@ -56,10 +57,11 @@ impl Checkpointer {
     /// As [`save`](Self::save).
     unsafe fn save_in(&self, running: &dyn RunningAttempt, request: SaveRequest) -> Result<Save> {
         let record = running.record();
-        if let Some(parent) = record.parent.filter(|parent| self.is_there(parent, request.step)) {
+        if let Some(parent) = record.parent.filter(|parent| parent.step == request.step)
+            && self.is_newest_saved(request.step)
+        {
             // SAFETY: the caller's promise.
-            unsafe { self.warn_if_changed(&parent.key(), request.state) };
-            return self.save_resumed(&parent.key(), &request.meta);
+            return unsafe { self.save_resumed_again(&parent.key(), request) };
         }
         let (save, was_skipped) = self.earlier(request.step)?;
         if let Some(save) = save {

@@ -192,8 +192,6 @@ pub(crate) struct SaveSummary {
     pub(crate) version: Option<u64>,
     /// Whether the weights have NaN or infinity.
     pub(crate) judged: Option<WeightCheck>,
-    /// Reported that a second save of the step had other weights. That happens only once.
-    pub(crate) reported_changed: bool,
 }
 
 impl Shared {

@@ -5,7 +5,8 @@
 //!
 //! - A view of the cluster never changes. [`Reader::refreshed`] takes a new one.
 //! - A reader that wants the newest checkpoint gets the one that a resume would choose after its wait. If
-//!   that resume would fail because a newer one needs a missing node, so does the reader.
+//!   that resume would fail because a newer one needs a missing node, so does the reader. Only
+//!   [`Purpose::Read`] may get a newer one.
 //! - A shard that may be on a node that was not reached is neither missing nor damaged.
 //! - Pins and deletions go to all nodes that answer. If one of them fails, the call fails and names it.
 
@@ -28,7 +29,7 @@ use crate::{
         disk_replicas::{ReplicaRecord, user_mark},
         nodes::{Roster, marked_on_disks, marked_on_peers, names},
         pointer::Pointer,
-        resume::{Facts, Fallback, Plan, Refusal, Sources, preview},
+        resume::{Checked, Facts, Fallback, Plan, Refusal, Sources, preview},
         resume_point::{
             BrokenStep, RestorableCache, ResumePoint, ResumeRequest, answering, decide_once,
         },
@@ -41,6 +42,21 @@ use crate::{
     tier::{Tier, TierKind},
     util::sys::host,
 };
+
+/// What a reader wants the newest checkpoint for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// To train on from it.
+    Resume,
+    /// To load or export it. That may be the step in which a script has left its loop.
+    Read,
+}
+
+impl Purpose {
+    fn choice(self, plan: &Plan) -> &Checked {
+        plan.left_step.as_deref().filter(|_| self == Self::Read).unwrap_or(&plan.found)
+    }
+}
 
 /// How often a reader takes a view while a running job changes the run.
 const VIEWS_MAX: usize = 4;
@@ -121,7 +137,11 @@ impl Reader {
     }
 
     /// The same as [`choose`](Self::choose), from all nodes. Also returns the reader for that checkpoint.
-    pub fn choose_now(&self, request: &ResumeRequest) -> Result<(Self, ChosenCheckpoint)> {
+    pub fn choose_now(
+        &self,
+        request: &ResumeRequest,
+        purpose: Purpose,
+    ) -> Result<(Self, ChosenCheckpoint)> {
         // All ranks of a job may read a step by name, and should not each ask all nodes.
         let is_common = |tier: &Arc<dyn Tier>| tier.kind() == TierKind::Object || tier.is_shared();
         if request.step.is_some()
@@ -130,11 +150,16 @@ impl Reader {
         {
             return Ok((self.clone(), chosen));
         }
-        self.settled(|reader| reader.choose(request), |chosen| chosen.2.is_empty())
+        self.settled(|reader| reader.choose_for(request, purpose), |chosen| chosen.2.is_empty())
     }
 
     /// The step that a resume would choose, or the one for which it lacks nodes.
     pub fn latest_step(&self) -> Result<Option<Step>> {
+        self.latest_step_for(Purpose::Resume)
+    }
+
+    /// The same for any purpose.
+    pub fn latest_step_for(&self, purpose: Purpose) -> Result<Option<Step>> {
         let (facts, verdict) = match self.verdict(self.attempts()?, self.tiers()) {
             Err(Error::NewerFormat { .. }) => {
                 let is_good =
@@ -144,7 +169,7 @@ impl Reader {
             other => other?,
         };
         let key = match verdict {
-            Ok(plan) => match plan.parent() {
+            Ok(plan) => match purpose.choice(&plan).parent.filter(|_| !plan.is_deleted) {
                 Some(parent) => Some(parent.key()),
                 None => self.newest_elsewhere(&facts.attempts)?.map(|(key, _)| key),
             },
@@ -326,8 +351,9 @@ impl Reader {
         &self,
         attempts: &Attempts,
         request: &ResumeRequest,
+        purpose: Purpose,
     ) -> Result<ResumePoint> {
-        let decision = self.resume_point(attempts, request)?;
+        let decision = self.resume_point(attempts, request, purpose)?;
         if decision.parent.is_none()
             && let Some((_, error)) = self.newest_elsewhere(attempts)?
         {
@@ -351,7 +377,12 @@ impl Reader {
         Ok(point)
     }
 
-    fn resume_point(&self, attempts: &Attempts, request: &ResumeRequest) -> Result<ResumePoint> {
+    fn resume_point(
+        &self,
+        attempts: &Attempts,
+        request: &ResumeRequest,
+        purpose: Purpose,
+    ) -> Result<ResumePoint> {
         let by_name = |attempts: &Attempts| self.by_name(attempts, request);
         if request.attempt.is_some() || (request.step.is_some() && self.view.is_none()) {
             return match by_name(attempts) {
@@ -362,6 +393,7 @@ impl Reader {
                 other => other,
             };
         }
+        let purpose = if request.step.is_some() { Purpose::Resume } else { purpose };
         let mut reasons = Vec::new();
         let path = self.home().address();
         let tiers = answering(&self.tiers(), request, &mut reasons)?;
@@ -377,9 +409,10 @@ impl Reader {
             Ok(plan) => {
                 reasons.extend(plan.reasons(|step| self.describe(step)));
                 let has_history = facts.has_history();
+                let chosen = purpose.choice(&plan);
                 Ok(ResumePoint {
-                    parent: plan.found.parent,
-                    savers: plan.found.savers,
+                    parent: chosen.parent,
+                    savers: chosen.savers.clone(),
                     passed_over: reasons,
                     has_history,
                 })

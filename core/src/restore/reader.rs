@@ -11,6 +11,7 @@ use std::{
     sync::Arc,
 };
 
+pub use super::cluster::Purpose;
 use crate::{
     catalog::{
         attempt::{Attempts, Lineage},
@@ -279,7 +280,7 @@ impl Reader {
                     Ok(known) => lineage = known,
                     Err(e) => view.trouble.push(e),
                 }
-                match self.decide(&attempts, &ResumeRequest::default()) {
+                match self.decide(&attempts, &ResumeRequest::default(), Purpose::Resume) {
                     Ok(decision) => {
                         view.resume = decision.parent.map(|p| p.key());
                         view.passed_over = decision.passed_over;
@@ -390,7 +391,15 @@ impl Reader {
         &self,
         request: &ResumeRequest,
     ) -> Result<(CheckpointKey, Vec<u32>, Vec<String>)> {
-        let decision = self.decide(&self.attempts()?, request)?;
+        self.choose_for(request, Purpose::Resume)
+    }
+
+    pub(super) fn choose_for(
+        &self,
+        request: &ResumeRequest,
+        purpose: Purpose,
+    ) -> Result<(CheckpointKey, Vec<u32>, Vec<String>)> {
+        let decision = self.decide(&self.attempts()?, request, purpose)?;
         let parent = decision.parent.ok_or_else(|| Error::NotFound {
             what: if decision.passed_over.is_empty() {
                 format!("a complete checkpoint in {}", self.home().address())

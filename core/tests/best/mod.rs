@@ -192,21 +192,9 @@ fn saving_a_step_again_with_different_weights_is_reported_as_an_error() {
     let mut weights = Weights::of(1.0);
     wait(&weights.save(&ckpt, 10, &[], &[]).unwrap(), Level::Disk);
     weights.save(&ckpt, 10, &[], &[]).unwrap();
-    assert!(events(&ckpt).iter().all(|event| !event.starts_with("not_saved")));
     weights.layer[1] += 1.0;
-    weights.save(&ckpt, 10, &[("loss", 0.5)], &[]).unwrap();
-    weights.layer[1] += 1.0; // As in a loop that gives the epoch as the step: told once.
-    weights.save(&ckpt, 10, &[], &[]).unwrap();
-    let logged: Vec<String> =
-        events(&ckpt).into_iter().filter(|event| event.starts_with("not_saved")).collect();
-    assert_eq!(
-        logged,
-        [concat!(
-            "not_saved: step 10 is saved already, with other values of layer: a step is stored once, ",
-            "so neither the changed state nor its metrics and tags are kept. Save it as a later ",
-            "step, as in save(11, ...), and count steps over all epochs; or change it before the first save"
-        )]
-    );
+    let error = weights.save(&ckpt, 10, &[("loss", 0.5)], &[]).unwrap_err().to_string();
+    assert!(error.contains("step 10 is saved already, with other values of layer"), "{error}");
     weights.save(&ckpt, 11, &[("loss", 0.5)], &[]).unwrap();
     close(&ckpt);
     let reader = Reader::open(&places.destination(), Some(places.ram())).unwrap();

@@ -11,6 +11,7 @@ use tierkeep::{
     catalog::retention::Policy,
     ids::Step,
     persist::save::Level,
+    restore::reader::Purpose,
     restore::reader::Reader,
     restore::{copy::copy_out, gc},
 };
@@ -40,7 +41,8 @@ fn copying_a_checkpoint_from_older_agents_survives_a_node_loss() {
     let to = tempfile::tempdir().unwrap();
     world.older.lock().unwrap().extend(NODES.map(String::from));
     world.begin("z");
-    let (reader, (key, savers, _)) = open(&world, "z").choose_now(&Default::default()).unwrap();
+    let (reader, (key, savers, _)) =
+        open(&world, "z").choose_now(&Default::default(), Purpose::Resume).unwrap();
     let cut = |_| world.cut.lock().unwrap().extend([("z".into(), "a".into())]);
     let copied =
         copy_out(&reader, &key, &savers, &to.path().join("run"), None, &Default::default(), &cut);

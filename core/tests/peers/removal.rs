@@ -2,7 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tierkeep::{ErrorKind, Result, persist::save::Level, restore::copy::copy_out};
+use tierkeep::{
+    ErrorKind, Result, persist::save::Level, restore::copy::copy_out, restore::reader::Purpose,
+};
 
 use crate::{
     common::time::simulated_time,
@@ -72,7 +74,8 @@ fn delayed_rm_does_not_delete_a_new_run_or_a_restored_backup_at_the_same_path() 
     // Real time: the agent compares the times of files with its clock.
     let world = trained();
     let backup = tempfile::tempdir().unwrap();
-    let (reader, (key, savers, _)) = open(&world, "a").choose_now(&Default::default()).unwrap();
+    let (reader, (key, savers, _)) =
+        open(&world, "a").choose_now(&Default::default(), Purpose::Resume).unwrap();
     let copy = |from: &tierkeep::Reader, to: &std::path::Path| {
         copy_out(from, &key, &savers, to, Some(backup.path()), &Default::default(), &|_| ())
             .unwrap()

@@ -4,6 +4,7 @@ use serde::Serialize;
 use tierkeep::{
     catalog::commit::TierListing,
     ids::Step,
+    restore::reader::Purpose,
     tier::{Tier, TierKind},
     util::text::shell_word,
 };
@@ -42,7 +43,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Pin) -> Result<i32, Failure>
         keys
     } else {
         let which = CheckpointArgs { step: Some(args.step), attempt: args.attempt };
-        let key = match choose(&mut reader, &which) {
+        let key = match choose(&mut reader, &which, Purpose::Read) {
             Ok((key, _)) => key,
             // A step that needs a missing node must be kept until that node is back.
             Err(failure) => {

@@ -11,7 +11,7 @@ use tierkeep::{
     ids::Rank,
     restore::{
         copy::{Copied, copy_lineage, copy_out, history},
-        reader::{Reader, StepInfo},
+        reader::{Purpose, Reader, StepInfo},
         shard::ShardReader,
     },
     tier::object::address::is_url,
@@ -74,7 +74,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
     }
     let mut tries = 0;
     let (key, copied) = loop {
-        let chosen = choose(&mut reader, &args.which);
+        let chosen = choose(&mut reader, &args.which, Purpose::Resume);
         // A command may have written a model and no step.
         if chosen.is_err()
             && !wants_run
@@ -112,7 +112,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
             Err(e) => {
                 // A running job may have replaced this checkpoint by a newer one.
                 (reader, tries) = (reader.refreshed()?, tries + 1);
-                if tries > TRIES || choose(&mut reader, &args.which)?.0 == key {
+                if tries > TRIES || choose(&mut reader, &args.which, Purpose::Resume)?.0 == key {
                     return Err(e);
                 }
             }

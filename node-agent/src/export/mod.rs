@@ -40,7 +40,11 @@ use tierkeep::{
     error::Error,
     format::paths::CheckpointKey,
     ids::Rank,
-    restore::{gather, reader::Reader, shard::ShardReader},
+    restore::{
+        gather,
+        reader::{Purpose, Reader},
+        shard::ShardReader,
+    },
     state::region::path_of,
     tier::object::address::parse_local,
     util::files::Staged,
@@ -133,7 +137,7 @@ pub(crate) fn run(context: &mut Context<'_>, args: &cli::Export) -> Result<i32, 
     let card =
         args.downloaded.as_deref().or(args.config.as_deref()).map(model_card::files).transpose()?;
     let mut reader = context.open()?;
-    let (key, savers) = choose(&mut reader, &args.which)?;
+    let (key, savers) = choose(&mut reader, &args.which, Purpose::Read)?;
     let sources = sources(context, args, &reader, &key, &savers)?;
     // Without one of these flags, the user expects a model, and would get the bytes of files.
     let wants_bytes = args.raw

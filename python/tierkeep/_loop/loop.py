@@ -2,7 +2,8 @@
 
 # Invariants
 
-- A step is complete when the script asks for the next one, or calls `finish`. No other is saved.
+- A step is complete when the script asks for the next one, or calls `finish`. No start resumes
+  from any other (`_run/_left_step.py`).
 - The iteration ends normally only if the run is finished. A stop raises.
 - Ctrl-C is a stop signal only during the iteration.
 """
@@ -215,6 +216,7 @@ class Loop:
             )
         if self._saves:
             self._job.take_ctrl_c()
+            self._driver.left_step.follow(self._note_if_left)
         try:
             while len(self):
                 yield self._begin_step()
@@ -222,6 +224,11 @@ class Loop:
             self._job.stop_if_interrupted(self._progress.step)
         finally:
             self._job.release_ctrl_c()
+            self._note_if_left()
+
+    def _note_if_left(self) -> None:
+        if self._phase is _Phase.IN_STEP and self._saves and self._driver.is_usable:
+            self._driver.left_step.note(self._progress.step, self._state, self._metrics)
 
     def _length(self, user: str) -> int:
         """The number of batches in an epoch of this rank's data, which `user` needs."""
@@ -349,7 +356,7 @@ class Loop:
 
     def _end_step(self) -> None:
         if self._phase is _Phase.FINISHED:
-            self._save()  # It logs an error if the weights have changed since `finish`.
+            self._save()  # The rest of the step may have changed the state since `finish`.
             return
         self._phase = _Phase.BETWEEN_STEPS
         step = self._progress.step

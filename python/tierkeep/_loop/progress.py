@@ -57,6 +57,8 @@ class Progress:
         self._origins = {name: origin_of(state) for name, state in first}
         self._record: Record | None = None
         self._saved: dict[str, Any] = {}
+        #: The saved position, if the job has no step left and so does not move the data there.
+        self._unmoved: dict[str, Any] = {}
         self._is_checked = False
         #: The newest step that was handed out.
         self.step = 0
@@ -76,6 +78,8 @@ class Progress:
             members["rng"] = self._rng.state_dict()
         if self.data is None:
             return members
+        if self._unmoved:
+            return {**self._unmoved, **members}
         names = sorted(self._generators_beside())
         states = self._generators.states() if names else {}
         members["generators"] = {name: states[name] for name in names}
@@ -125,6 +129,7 @@ class Progress:
         if self.data is None:
             return
         if not is_needed:
+            self._unmoved = self._saved
             epoch = self._saved.get("position", {}).get("epoch", 0)
             self.data.move_to(Position(epoch), Change())
             return

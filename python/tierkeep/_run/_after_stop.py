@@ -15,11 +15,22 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 _TAG = "tierkeep.stopped_at:"
+_LEFT_TAG = "tierkeep.left_loop"
 
 
 def stop_tag(step: int) -> str:
     """The tag of the saves that follow a stop at `step`."""
     return f"{_TAG}{step}"
+
+
+def left_tags(saved: int) -> list[str]:
+    """The tags of the step in which a script has left its loop. The run resumes from `saved`."""
+    return [stop_tag(saved), _LEFT_TAG]
+
+
+def is_mark(tag: str) -> bool:
+    """Whether this is one of these tags."""
+    return tag == _LEFT_TAG or tag.startswith(_TAG)
 
 
 def stopped_at(tags: Iterable[str]) -> int | None:

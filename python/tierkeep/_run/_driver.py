@@ -34,8 +34,12 @@ class Driver:
         #: What each checkpoint records about the script.
         self.script = restorer.script
         #: Begins an attempt that saves a step again. The old checkpoint counts until the new one is
-        #: complete. An agent of release 0.1 refuses this.
-        self.replace = restorer.replace
+        #: complete.
+        self.replace = saver.second_saves.replace
+        #: The newest checkpoint before a step that retention is not deleting.
+        self.kept_before = saver.second_saves.kept_before
+        #: For a loop that the script may leave within a step.
+        self.left_step = saver.left_step
         #: Whether `find` would carry out a `rollback_to`.
         self.is_pending = restorer.is_pending
         #: In place of `fill`, if the trainer has loaded the state from a checkpoint of its own.

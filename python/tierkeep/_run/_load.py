@@ -128,7 +128,10 @@ def latest_step(
     ram_dir: str | os.PathLike[str] | None = None,
     storage_options: Mapping[str, str] | None = None,
 ) -> int | None:
-    """Returns the step that a job would resume from now, or None if the run has no checkpoint.
+    """Returns the step that `load` would read now, or None if the run has no checkpoint.
+
+    A job resumes from that step too, unless it is the step in which a script has left
+    `Checkpointer.loop` with `break`.
 
     This function takes no lock and writes nothing. Its arguments mean the same as in `load`.
     """
@@ -137,7 +140,7 @@ def latest_step(
     except CheckpointNotFoundError:
         step = None
     else:
-        step = reader.latest_step()
+        step = reader.latest_step(to_read=True)
     if step is None:
         warn_of_other_tools(os.fsdecode(destination), "latest_step returns None")
     return step

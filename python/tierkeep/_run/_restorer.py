@@ -479,7 +479,7 @@ class Restorer:
         self._saves.resumed_metrics = {} if found is None else found.meta["metrics"]
 
     def _has_checkpoint(self) -> bool:
-        return self._session.reader().latest_step() is not None
+        return self._session.reader().latest_step(to_read=True) is not None
 
     def check_begun(self) -> None:
         """Raises at the first step what the first save would raise, perhaps hours later."""

@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING, Any
 
 from tierkeep import _advice, _jax
 from tierkeep._run import _abort, _stop
-from tierkeep._run._after_stop import stop_tag
+from tierkeep._run._after_stop import is_mark, left_tags, stop_tag
 from tierkeep._run._agreement import Agreement
 from tierkeep._run._best import BestSteps
 from tierkeep._run._capacity import CapacityCheck
 from tierkeep._run._cost import DefaultCost
 from tierkeep._run._keeping import RetentionCheck
+from tierkeep._run._left_step import LeftStep
 from tierkeep._run._optimizer_guard import Guarded
 from tierkeep._run._restorer import Restorer
 from tierkeep._run._saves import (
@@ -28,6 +29,7 @@ from tierkeep._run._saves import (
     not_there,
     with_way_out,
 )
+from tierkeep._run._second_save import Change, SecondSaves
 from tierkeep._run._session import IDLE_SECONDS, Session
 from tierkeep._run._skips import Skips
 from tierkeep._settings import _auto
@@ -48,6 +50,9 @@ if TYPE_CHECKING:
     from tierkeep._weights._publish import Publisher
 
 logger = logging.getLogger("tierkeep")
+
+#: The metrics and tags of a save.
+_Metadata = tuple[dict[str, float], list[str]]
 
 # How long closing may take after an exception, when the process should end soon.
 _ABORT_SECONDS = 5.0
@@ -119,6 +124,8 @@ class Saver:
         self.guarded = Guarded(session)
         self._agreement = Agreement(session)
         self._skips = Skips(session)
+        self.second_saves = SecondSaves(session, restorer, saves)
+        self.left_step = LeftStep(session)
         self._capacity = CapacityCheck(session)
         # The attempt and the step for which `every="auto"` has last asked for a save.
         self._auto_saved: tuple[int | None, int] | None = None
@@ -157,7 +164,7 @@ class Saver:
         if number < before and not self._went_back:
             self._went_back = True
             logger.warning(
-                "step() was called with step %d after step %d, and tierkeep saves no step twice: "
+                "step() was called with step %d after step %d, but steps must increase: "
                 "count steps over all epochs and starts, as in epoch * len(loader) + batch",
                 number,
                 before,
@@ -267,18 +274,10 @@ class Saver:
         guarded = self.guarded.live() if self._policy.capture == "overlap" else None
         self._restorer.left_out.report(number, state)
         beside = self._restorer.script.beside(state)
-        beside = self._session.store_once.for_save(handle.attempt or 0, number, beside)
-        check = self._capacity if self._capacity.is_due else None
-        self._session.nodes.will_save()
-        self._session.is_saving = True
-        try:
-            with _jax.after_training(handle.will_save):
-                save = self._session.taken_apart.call(
-                    lambda stored: handle.save(number, stored, metadata, may_skip, guarded, check),
-                    beside,
-                )
-        finally:
-            self._session.is_saving = False
+        if handle.is_newest_saved(number):
+            save = self._save_again(number, beside, metadata, is_scheduled=is_scheduled)
+        else:
+            save = self._copy(number, beside, metadata, may_skip, guarded)
         self._session.note_progress()
         if is_scheduled:
             self._check_cost()
@@ -289,6 +288,69 @@ class Saver:
         if self._publisher is not None:
             self._publisher.look_at(state)
         return save
+
+    def _copy(
+        self, step: int, state: Any, metadata: _Metadata, may_skip: bool, guarded: list[Any] | None
+    ) -> Save:
+        session, handle = self._session, self._session.handle
+        state = session.store_once.for_save(handle.attempt or 0, step, state)
+        session.nodes.will_save()
+        session.is_saving = True
+        try:
+            with _jax.after_training(handle.will_save):
+                return session.taken_apart.call(
+                    lambda stored: handle.save(step, stored, metadata, may_skip, guarded), state
+                )
+        finally:
+            session.is_saving = False
+
+    def _save_again(
+        self, step: int, state: Any, metadata: _Metadata, *, is_scheduled: bool
+    ) -> Save:
+        """Replaces the checkpoint of `step` if the state has changed, or adds `metadata` to it."""
+        session, handle = self._session, self._session.handle
+        metrics, tags = metadata
+        adds = bool(metrics) or not all(map(is_mark, tags))
+        # The weights of a resumed step cannot be compared by themselves.
+        is_asked_for = not is_scheduled and (not adds or step == self.saves.resumed_step)
+        kept = None
+        # A script that accumulates gradients calls `step` with the same number within each step.
+        if not (is_scheduled and self._restorer.left_out.has_gradients()):
+            found = session.taken_apart.call(
+                lambda stored: handle.compare(step, stored, not is_asked_for),
+                session.store_once.for_save(handle.attempt or 0, step, state),
+            )
+            kept = self.second_saves.make_room(step, Change(*found), is_asked_for=is_asked_for)
+        if kept is None:
+            return handle.add_to_saved(step, metadata) or self._copy(
+                step, state, metadata, False, None
+            )
+        metadata = ({**kept.metrics, **metrics}, [*dict.fromkeys([*kept.tags, *tags])])
+        save = self._copy(step, state, metadata, False, None)
+        handle.promote(step)  # The old checkpoint is in all tiers.
+        if kept.is_pinned:
+            handle.pin(step, True)
+        return save
+
+    def save_left_step(self) -> None:
+        """Before a clean close: saves the state of a loop that the script has left in a step."""
+        session, saved = self._session, self.saves.saved_step()
+        left = self.left_step.take(self._restorer.newest_step, saved)
+        if left is None:
+            return
+        try:
+            if (
+                self.saves.newest is not None
+            ):  # No tier may skip the step that the run resumes from.
+                session.handle.end_with(saved)
+                self._promote(saved)
+            self.save(left.step, left.state, left.metrics, left_tags(saved))
+        except FencedError:
+            pass  # The newer start stores its own steps.
+        except (InvalidError, RuntimeError) as error:  # The script may have freed its model since.
+            logger.warning(
+                "step %d, in which the loop was left, is not saved: %s", left.step, error
+            )
 
     def _check_cost(self) -> None:
         cost = self._default_cost
@@ -379,6 +441,11 @@ class Saver:
         """See `Checkpointer.close`."""
         if not self._session.is_usable:
             return
+        try:
+            self.save_left_step()
+        except BaseException:
+            self.abort()
+            raise
         self._session.begin_closing()
         try:
             self._close_and_publish(timeout_s)

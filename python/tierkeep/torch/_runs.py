@@ -8,14 +8,12 @@ from __future__ import annotations
 
 import dataclasses
 import logging
-import os
 import sys
 from collections.abc import Iterable
 from typing import Any
 
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._nodes import reading
-from tierkeep._notes import add_note
 from tierkeep._run._saves import most_durable
 from tierkeep._settings import _ignored
 from tierkeep._settings._address import run_key
@@ -161,7 +159,7 @@ def begin(ckpt: Checkpointer, run: str, step: int, before: int | None) -> None:
         _replace(ckpt, run, step, before)
         return
     if before is None:
-        before = found.step if found.step < step else _complete_before(ckpt, step)
+        before = found.step if found.step < step else driver(ckpt).kept_before(step)
     if before is None:
         raise InvalidError(
             f"step {step} comes before all checkpoints of {run} (the newest is {found.step}): "
@@ -205,44 +203,12 @@ def _replace(ckpt: Checkpointer, run: str, step: int, before: int | None) -> Non
         logger.info("%s replaces step %s, because it is saved again", run, step)
     else:
         logger.warning("%s resumes from step %s and abandons newer steps", run, before)
-    below = step if before is None else before + 1
-    if _keeps_one(ckpt):
-        kept = _complete_before(ckpt, below)
-        below = 0 if kept is None else kept + 1
-    try:
-        driver(ckpt).replace(below)
-    except InvalidError as error:  # An agent of release 0.1 can only roll back.
-        if (before := _complete_before(ckpt, below)) is None:
-            add_note(error, f"(while replacing step {step}: if the agent is of 0.1, upgrade it)")
-            raise
-        why = "%s goes back to step %s, because it cannot replace step %s atomically: %s"
-        logger.warning(why, run, before, step, error)
-        driver(ckpt).find(before, rollback=True)
-    _forget_after(run, below - 1)
+    driver(ckpt).replace(step, before)
+    _forget_after(run, driver(ckpt).newest_step)
 
 
 def _forget_after(run: str, step: int) -> None:
     _seen[run_key(run)] = {known for known in seen(run) if known <= step}
-
-
-def _setting(ckpt: Checkpointer, name: str) -> Any:
-    """A setting of retention, for the most durable tier of the run."""
-    settings = ckpt.settings
-    is_bucket = settings.get("object") == os.fsdecode(settings["destination"])
-    return settings.get(f"object_{name}" if is_bucket else name)
-
-
-def _keeps_one(ckpt: Checkpointer) -> bool:
-    """Whether retention may be deleting the step before the newest one at this moment."""
-    return _setting(ckpt, "keep_last") == 1 and not ckpt.settings.get("keep_best")
-
-
-def _complete_before(ckpt: Checkpointer, step: int) -> int | None:
-    steps = [i for i in ckpt.steps() if i.complete and i.in_lineage and i.step < step]
-    if _keeps_one(ckpt):
-        every = _setting(ckpt, "keep_every")
-        steps = [info for info in steps if info.pinned or (every and info.step % every == 0)]
-    return max((info.step for info in steps), default=None)
 
 
 def default_level(save: Save) -> str:

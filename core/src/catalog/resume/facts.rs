@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     catalog::{
-        after_stop::read_stopped_at,
+        after_stop::{is_left_step, read_meta, stopped_at},
         attempt::{Attempts, Parent, has_records},
         last_start::LastStart,
         nodes::ROSTER,
@@ -98,6 +98,8 @@ pub(crate) struct Checked {
     pub(crate) savers: Vec<u32>,
     /// The stop's step, if it was saved after a stop and no start has resumed from it.
     pub(super) stopped_at: Option<u64>,
+    /// That stop was a script that left its loop within this step.
+    pub(super) is_left_step: bool,
     /// Newer ones that cannot be restored.
     pub(super) broken: Vec<BrokenStep>,
     /// Why there is none, although one was committed.
@@ -239,8 +241,10 @@ impl Facts {
             Checked { parent, savers, broken, has_history, place, ..Checked::default() };
         if let (Some(key), Some(&rank)) = (checked.key(), checked.savers.first())
             && !attempts.is_parent(&key)
+            && let Some(meta) = read_meta(&tiers, &key, Rank(rank))?
         {
-            checked.stopped_at = read_stopped_at(&tiers, &key, Rank(rank))?;
+            checked.stopped_at = stopped_at(&key, &meta);
+            checked.is_left_step = is_left_step(&meta);
         }
         if let Some(starter) = sources.starter {
             checked.is_here = identity::is_here(sources, attempts, parent)?;

@@ -4,6 +4,7 @@
 //!
 //! - A start resumes from the newest checkpoint that it can restore, and names what it leaves behind.
 //! - A step that was saved after a stop counts only if the user names it, or if no older one is left.
+//!   The step in which a script has left its loop counts only if the user names it.
 //! - A job that keeps failing on a step with NaN or infinity goes back once (`non_finite`).
 //! - A fallback abandons nothing on purpose. A step that it has left behind counts again if it returns while
 //!   no later start has a checkpoint of its own.
@@ -54,6 +55,8 @@ pub(crate) struct Plan {
     pub(crate) takes_newest: bool,
     /// The stop whose later saves are left behind.
     pub(crate) stop: Option<Parent>,
+    /// The step after `found` in which a script has left its loop. It can be read, but not resumed.
+    pub(crate) left_step: Option<Box<Checked>>,
     /// The step with NaN or infinity that this start, or an earlier one from the same step, has abandoned.
     pub(crate) non_finite: Option<Parent>,
     /// The user has deleted the run.
@@ -562,10 +565,14 @@ impl<'a> Decision<'a> {
         if let (Some(saved), Some(step)) = (later.parent, later.stopped_at) {
             self.plan.takes_newest = false;
             self.plan.stop = Some(Parent { step, ..saved });
-            self.plan.skipped.push(Skipped::Other(format!(
-                "{}, which was saved after training had stopped at step {step}",
-                saved.key()
-            )));
+            // A script may leave its loop at every start, so that is reported only if a checkpoint is lost.
+            if !later.is_left_step || (before.parent.is_none() && step > 0) {
+                self.plan.skipped.push(Skipped::Other(format!(
+                    "{}, which was saved after training had stopped at step {step}",
+                    saved.key()
+                )));
+            }
+            self.plan.left_step = later.is_left_step.then(|| Box::new(later));
         }
         Ok(())
     }
@@ -606,7 +613,11 @@ impl<'a> Decision<'a> {
             return Ok(None);
         }
         let before = self.checked(Target::Replace(step + 1))?;
-        Ok(before.key().is_some_and(|key| self.request.target.accepts(&key)).then_some(before))
+        let is_accepted = match before.key() {
+            Some(key) => self.request.target.accepts(&key),
+            None => self.plan.found.is_left_step && self.request.target == Target::Newest,
+        };
+        Ok(is_accepted.then_some(before))
     }
 
     /// The highest restorable step beyond `own` that later starts have left behind without meaning to.

@@ -1,11 +1,11 @@
-//! Compares a save with earlier ones: whether the weights have gone bad since, and what a second save of
-//! the same step adds.
+//! Compares a save with earlier ones: whether the weights have gone bad since, and how a second save of
+//! the same step differs from the first.
 //!
 //! # Invariants
 //!
 //! - A second save of a step with nothing new does nothing.
-//! - New metrics and tags are kept. Changed weights are not, because a step is stored once and all ranks
-//!   have it. That is reported as an error, but does not end the training.
+//! - New metrics and tags are kept. Changed weights are an error, because an attempt stores a step once. A
+//!   caller that wants to replace the step compares first, and begins a new attempt.
 //! - NaN and infinity are reported when they first appear, not at each save. The same holds for weights
 //!   that no longer change.
 
@@ -15,8 +15,10 @@ use std::{
     time::Duration,
 };
 
+use serde_json::Value as Json;
+
 use crate::{
-    catalog::{attempt::Parent, commit::TierListing, notes},
+    catalog::{commit::TierListing, notes},
     checkpointer::{
         Checkpointer, Inner, SaveRequest,
         snapshot::{CopyChecksums, Snapshot},
@@ -29,8 +31,7 @@ use crate::{
     ids::{Rank, Step},
     persist::save::{Level, Save, WeightCheck},
     session::RunningAttempt,
-    state::dtype::Dtype,
-    state::{State, copy::floats::FloatClass},
+    state::copy::floats::FloatClass,
     tier::{Tier, TierKind, fallback::read_error, read_manifest},
     util::notify::locked,
 };
@@ -46,6 +47,19 @@ const WARN_AFTER_UNCHANGED: u32 = 3;
 /// How many tensors with NaN or infinity a manifest names.
 const NAMED_MAX: usize = 16;
 
+/// The type name of what the Python package records beside a state. That differs from start to start.
+const RECORD: &str = "tierkeep._merge:Gap";
+
+/// How a state differs from the checkpoint of its step, on this rank.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Change {
+    /// The name of a tensor of floats that has changed.
+    pub weights: Option<String>,
+    /// Something else has changed. If an earlier start saved the step, this includes the weights, and any
+    /// state on a device counts as changed.
+    pub others: bool,
+}
+
 impl Checkpointer {
     /// The [`Bring::version`](crate::checkpointer::device::Bring::version) of the save of `step`, if a second
     /// save would be compared with it.
@@ -57,44 +71,80 @@ impl Checkpointer {
         version.filter(|_| newest.step() == step && !newest.is_void())
     }
 
-    /// Whether `step` is the newest save, and this rank's shard has the checksums of `state`. Its plain
-    /// values count only if it has no weights. False if that is unknown.
+    /// The checkpoint of `step` if it is the newest one, with its save unless an earlier start made it.
+    fn newest_at(&self, step: u64) -> Option<(CheckpointKey, Option<Save>)> {
+        let record = self.attempt()?;
+        let newest = locked(&self.inner.saves).values().rfind(|it| !it.is_void()).cloned();
+        match newest {
+            Some(save) => (save.step() == step)
+                .then(|| (CheckpointKey::new(Step(step), &record.attempt), Some(save))),
+            None => record.parent.filter(|it| it.step == step).map(|it| (it.key(), None)),
+        }
+    }
+
+    /// Whether `step` is the newest one that this start has saved or resumed from.
+    #[must_use]
+    pub fn is_newest_saved(&self, step: u64) -> bool {
+        self.newest_at(step).is_some()
+    }
+
+    /// Compares the state of `request` with the newest checkpoint, if that has its step. With
+    /// `only_weights`, compares no more than that, unless an earlier start saved the step.
     ///
-    /// If tensors are on a device, only the floats on the host are compared: the caller must also check
-    /// [`saved_version`](Self::saved_version).
+    /// # Errors
+    /// The state cannot be stored.
     ///
     /// # Safety
     /// As [`save`](Self::save).
-    #[doc(hidden)]
-    #[must_use]
-    pub unsafe fn is_saved_as(&self, step: u64, state: State) -> bool {
-        let is_same = || {
-            let save = locked(&self.inner.saves).last_key_value()?.1.clone();
-            if save.step() != step || !save.poll(Level::Ram, true, self.config().slot_wait).ok()? {
-                return None;
+    pub unsafe fn compare(&self, request: SaveRequest, only_weights: bool) -> Result<Change> {
+        let found = self.newest_at(request.step).filter(|_| self.config().saves());
+        let Some((key, save)) = found else { return Ok(Change::default()) };
+        let on_device = request.bring.as_ref().and_then(|bring| bring.version());
+        let mut tree = Vec::new();
+        let has_tree =
+            (!only_weights || save.is_none()) && request.state.tree.write_json(&mut tree).is_ok();
+        let layout = self.layout(request.state.tensors.iter().map(|t| &t.spec))?;
+        let snapshot = Snapshot::new(request.state, layout, self.config().threads)?;
+        if let Some(save) = &save {
+            // The first copy may still be running. If it failed, that is reported elsewhere.
+            let level = if only_weights { Level::Staged } else { Level::Ram };
+            if !save.poll(level, !only_weights, self.config().slot_wait).unwrap_or(false) {
+                return Ok(Change::default());
             }
-            let key = CheckpointKey::new(Step(step), &self.attempt()?.attempt);
-            let saved = self.own_manifest(&key)?;
-            let floats = [Dtype::F16, Dtype::BF16, Dtype::F32, Dtype::F64];
-            let has_weights = state.tensors.iter().any(|it| floats.contains(&it.spec.dtype));
-            if !has_weights {
-                let mut tree = Vec::new();
-                state.tree.write_json(&mut tree).ok()?;
-                if serde_json::from_slice::<serde_json::Value>(&tree).ok()? != saved.tree {
-                    return Some(false);
-                }
-            }
-            let layout = self.layout(state.tensors.iter().map(|t| &t.spec)).ok()?;
-            let snapshot = Snapshot::new(state, layout, self.config().threads).ok()?;
-            if snapshot.is_on_host() {
-                // SAFETY: the caller's promise.
-                return Some(unsafe { snapshot.equals(&saved.payload) });
-            }
-            let before = save.remembered().floats.clone()?;
             // SAFETY: the caller's promise.
-            Some(before.is_same(&unsafe { snapshot.inspect() }))
+            let weights = unsafe { changed_weights(save, &snapshot, on_device) };
+            if weights.is_some() || only_weights {
+                return Ok(Change { weights, others: false });
+            }
+        }
+        let is_same = |saved: ShardManifest| {
+            let tree = serde_json::from_slice(&tree).ok().filter(|_| has_tree);
+            let is_compared = save.is_some() && !snapshot.is_on_host();
+            tree.map(without_record) == Some(without_record(saved.tree))
+                // SAFETY: the caller's promise.
+                && (is_compared || unsafe { snapshot.equals(&saved.payload) })
         };
-        is_same() == Some(true)
+        Ok(Change { weights: None, others: !self.own_manifest(&key).is_some_and(is_same) })
+    }
+
+    /// Adds metrics and tags to the newest checkpoint if that has `step`, and returns its [`Save`].
+    ///
+    /// # Errors
+    /// The handle is closed, or no thread can be started.
+    pub fn add_to_saved(&self, step: u64, meta: &Meta) -> Result<Option<Save>> {
+        self.check_open()?;
+        self.inner.promote(Some(step));
+        match self.newest_at(step) {
+            Some((key, Some(save))) => self.add_news(&save, key, meta).map(|()| Some(save)),
+            Some((key, None)) => self.save_resumed(&key, meta).map(Some),
+            None => Ok(None),
+        }
+    }
+
+    fn add_news(&self, save: &Save, key: CheckpointKey, meta: &Meta) -> Result<()> {
+        let Some(mut news) = notes::news(&save.remembered().meta, meta) else { return Ok(()) };
+        news.saved_unix_ms = self.inner.context().clock.unix_ms();
+        self.inner.note(save, key, news)
     }
 
     fn own_manifest(&self, key: &CheckpointKey) -> Option<ShardManifest> {
@@ -104,10 +154,10 @@ impl Checkpointer {
         Some(saved)
     }
 
-    /// Handles a second save of a step: keeps what is new, or reports that it is not kept.
+    /// Handles a second save of a step that this start has saved: keeps its new metrics and tags.
     ///
     /// # Errors
-    /// The state cannot be stored, or no thread can be started.
+    /// The weights have changed, the state cannot be stored, or no thread can be started.
     ///
     /// # Safety
     /// As [`save`](Self::save).
@@ -117,110 +167,90 @@ impl Checkpointer {
         request: SaveRequest,
         running: &dyn RunningAttempt,
     ) -> Result<()> {
-        let news = notes::news(&save.remembered().meta, &request.meta);
-        let newest = locked(&self.inner.saves).last_key_value().map_or(0, |(step, _)| *step);
-        if news.is_none() && newest > save.step() {
-            // The weights of older saves are not remembered, so they cannot be compared.
-            if !self.inner.warned_older.swap(true, Ordering::Relaxed) {
-                let text = format!(
-                    "step {} was saved before step {newest} and cannot be saved again: steps must \
-                     increase, so count them over all epochs",
-                    save.step()
-                );
-                self.event_log().error("not_saved", Some(save.step()), text);
-            }
-            return Ok(());
+        let (step, meta) = (save.step(), request.meta.clone());
+        // The weights of older saves are not remembered, so they cannot be compared.
+        if !self.is_newest_saved(step) && meta.metrics.is_empty() && meta.tags.is_empty() {
+            return Err(Error::invalid(format!(
+                "step {step} is saved already, and only the newest step can be saved again: steps \
+                 must increase, so count them over all epochs"
+            )));
         }
-        let changed = if self.config().saves() {
-            // SAFETY: the caller's promise.
-            unsafe { self.changed_since(save, request) }?
-        } else {
-            None
-        };
-        if let Some(changed) = changed {
-            if std::mem::replace(&mut save.remembered().reported_changed, true) {
-                return Ok(());
-            }
-            let step = save.step();
-            let text = format!(
-                "step {step} is saved already, with other values of {changed}: a step is stored once, so \
-                 neither the changed state nor its metrics and tags are kept. Save it as a later step, as in \
-                 save({}, ...), and count steps over all epochs; or change it before the first save",
-                step + 1
-            );
-            self.event_log().error("not_saved", Some(step), text);
-            return Ok(());
-        }
-        let Some(mut news) = news else { return Ok(()) };
-        news.saved_unix_ms = self.inner.context().clock.unix_ms();
-        let key = CheckpointKey::new(Step(save.step()), &running.record().attempt);
-        self.inner.note(save, key, news)
-    }
-
-    /// The name of a tensor that has changed since the first save of the step, if there is one.
-    ///
-    /// # Safety
-    /// As [`save`](Self::save).
-    unsafe fn changed_since(&self, save: &Save, request: SaveRequest) -> Result<Option<String>> {
-        // The first copy may still be running. If it failed, that is reported elsewhere.
-        if !save.poll(Level::Staged, false, self.config().slot_wait).unwrap_or(false) {
-            return Ok(None);
-        }
-        let (floats, version) = {
-            let remembered = save.remembered();
-            (remembered.floats.clone(), remembered.version)
-        };
-        let Some(before) = floats else { return Ok(None) };
-        let on_device = request.bring.as_ref().and_then(|bring| bring.version());
-        let layout = self.layout(request.state.tensors.iter().map(|t| &t.spec))?;
-        let snapshot = Snapshot::new(request.state, layout, self.config().threads)?;
         // SAFETY: the caller's promise.
-        let now = unsafe { snapshot.inspect() };
-        let others = version.zip(on_device).is_some_and(|(before, now)| before != now);
-        let named = before.difference(&now).map(|name| name.to_string());
-        Ok(named.or_else(|| others.then(|| "tensors on a device".into())))
+        if let Some(name) = unsafe { self.compare(request, true) }?.weights {
+            return Err(Error::invalid(format!(
+                "step {step} is saved already, with other values of {name}: save the new state as a \
+                 later step"
+            )));
+        }
+        self.add_news(save, CheckpointKey::new(Step(step), &running.record().attempt), &meta)
     }
+}
+
+/// The name of a tensor of floats that has changed since `save`. `on_device` is the version of the snapshot's
+/// tensors on devices.
+///
+/// # Safety
+/// As [`Checkpointer::save`].
+unsafe fn changed_weights(
+    save: &Save,
+    snapshot: &Snapshot,
+    on_device: Option<u64>,
+) -> Option<String> {
+    let (floats, version) = {
+        let remembered = save.remembered();
+        (remembered.floats.clone()?, remembered.version)
+    };
+    // SAFETY: the caller's promise.
+    let named = floats.difference(&unsafe { snapshot.inspect() }).map(|name| name.to_string());
+    let has_other_version = version.zip(on_device).is_some_and(|(before, now)| before != now);
+    named.or_else(|| has_other_version.then(|| "tensors on a device".into()))
+}
+
+/// A stored tree without the record, which is one of the root's children.
+fn without_record(mut tree: Json) -> Json {
+    let is_record = |value: &Json| value["namedtuple"][0] == RECORD;
+    let children = match &mut tree {
+        Json::Object(kind) => kind.values_mut().next(),
+        list => Some(list),
+    };
+    if let Some(Json::Array(children)) = children {
+        children.retain(|child| !is_record(child) && !is_record(&child[1]));
+    }
+    tree
 }
 
 /// How often to check whether the checkpoint that was resumed from has reached disk.
 const LOOK: Duration = Duration::from_millis(100);
 
 impl Checkpointer {
-    /// True if this start resumed from `step` and has saved nothing since: a job that had
-    /// ended was started again.
-    pub(super) fn is_there(&self, parent: &Parent, step: u64) -> bool {
-        parent.step == step && locked(&self.inner.saves).is_empty()
-    }
-
-    /// Warns unless `state` has the tensors of `key`, which this start has resumed from.
+    /// Handles a save of the step that this start has resumed from, if it has saved nothing since.
+    ///
+    /// # Errors
+    /// The state has changed, or no thread can be started.
     ///
     /// # Safety
     /// As [`save`](Self::save).
-    pub(super) unsafe fn warn_if_changed(&self, key: &CheckpointKey, state: State) {
-        let is_same = || {
-            let saved = self.own_manifest(key)?;
-            let layout = self.layout(state.tensors.iter().map(|t| &t.spec)).ok()?;
-            let snapshot = Snapshot::new(state, layout, self.config().threads).ok()?;
-            // SAFETY: the caller's promise.
-            Some(unsafe { snapshot.equals(&saved.payload) })
-        };
-        if !self.config().saves() || is_same() == Some(true) {
-            return;
+    pub(super) unsafe fn save_resumed_again(
+        &self,
+        key: &CheckpointKey,
+        request: SaveRequest,
+    ) -> Result<Save> {
+        let meta = request.meta.clone();
+        // SAFETY: the caller's promise.
+        if unsafe { self.compare(request, false) }?.others {
+            return Err(Error::invalid(format!(
+                "{} is saved already, with another state: save the new state as a later step",
+                key.step
+            )));
         }
-        let text = format!(
-            "{} is saved already: this job resumed from it, so tierkeep saves nothing in its \
-             place. Save a state that has changed since as a later step",
-            key.step
-        );
-        self.event_log().warn("already_saved", Some(key.step.0), text);
+        self.save_resumed(key, &meta)
     }
 
-    /// Handles a save of the checkpoint that this start resumed from. Nothing is copied, and the returned
-    /// [`Save`] shows where that checkpoint is. New metrics and tags are kept.
+    /// A [`Save`] that shows where the checkpoint is that this start resumed from. Adds new metrics and tags.
     ///
     /// # Errors
     /// No thread can be started.
-    pub(super) fn save_resumed(&self, key: &CheckpointKey, meta: &Meta) -> Result<Save> {
+    fn save_resumed(&self, key: &CheckpointKey, meta: &Meta) -> Result<Save> {
         let save = Save::new(key.step.0);
         let why = || Error::Skipped {
             step: key.step,

@@ -21,6 +21,7 @@ use tierkeep::{
     format::paths::CheckpointKey,
     ids::{AttemptRef, Rank, Step},
     persist::save::Level,
+    restore::reader::Purpose,
     restore::reader::Reader,
     tier::{Tier, disk::DiskTier},
 };
@@ -415,7 +416,8 @@ impl Trial {
             let agent = config.agent.clone().map_or("off".into(), Into::into);
             let reader = Access::of(&config, Some(agent))
                 .attach(Checkpointer::look(&config)?, &config.destination);
-            let (reader, (key, ..)) = reader.choose_now(&ResumeRequest::default())?;
+            let (reader, (key, ..)) =
+                reader.choose_now(&ResumeRequest::default(), Purpose::Resume)?;
             job::read(&reader.shard(&key, Rank(0))?).map(|()| key.step.0)
         })
     }
