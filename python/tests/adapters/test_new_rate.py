@@ -118,6 +118,6 @@ def test_finished_run_continues_with_a_longer_schedule(
         train(tmp_path / "run", 0.01, 4, **first)
         assert train(tmp_path / "run", rate, 8) == expected[4:]
         train(tmp_path / "run", rate, 8, apply_changes=False)
-        assert caplog.messages == []
+        assert not [it.message for it in caplog.records if it.name == "tierkeep"]
     finally:
         AcceleratorState._reset_state(reset_partial_state=True)

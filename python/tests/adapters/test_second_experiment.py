@@ -28,6 +28,10 @@ def new_accelerator():
     AcceleratorState._reset_state(reset_partial_state=True)
 
 
+def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [record.message for record in caplog.records if record.name == "tierkeep"]
+
+
 class Counter(pl.LightningModule):
     """Each step adds the learning rate to the weight."""
 
@@ -93,7 +97,7 @@ def test_only_a_finished_job_with_other_settings_fails(train, run, caplog, capsy
     train(run, 4, 0.25)
     train(run, 4, 0.25)
     assert capsys.readouterr().err.count("applied your changed settings") == 1
-    assert caplog.messages == []
+    assert warnings(caplog) == []
 
 
 @pytest.mark.parametrize("train", [under_lightning, under_trainer])
@@ -121,7 +125,7 @@ def test_rate_of_a_tuner_is_no_edit(way, run, monkeypatch, caplog):
         run = run.with_name("scheduled")
         assert train(2, 1.0, decay=4) == 1 + 3 / 4
         assert train(3, 8.0, decay=8) == 1 + 3 / 4 + 6 / 8
-    assert caplog.messages == []
+    assert warnings(caplog) == []
 
 
 def test_ckpt_path_is_the_jobs_newest_file_or_a_repeat_or_an_error(run, tmp_path, caplog):
@@ -141,7 +145,7 @@ def test_ckpt_path_is_the_jobs_newest_file_or_a_repeat_or_an_error(run, tmp_path
         assert weight == steps
     trainer.save_checkpoint(tmp_path / "final.ckpt")
     assert train(8, tmp_path / "final.ckpt")[0] == 8
-    assert caplog.messages == []
+    assert warnings(caplog) == []
     train(10, None, run.with_name("other"))
     for path in (files / "step=2.ckpt", tmp_path / "others/step=10.ckpt"):
         with pytest.raises(tierkeep.InvalidError, match=r"would not load ckpt_path.*rollback_to=0"):

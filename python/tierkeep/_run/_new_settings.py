@@ -66,7 +66,7 @@ class NewSettings:
 
     def look(self, state: Any) -> None:
         """Call it before each restore."""
-        if not (self._script.has_saved or self.is_settled):
+        if not (self._script.has_saved or (self.is_settled and self._starts.has_optimizer)):
             self._starts.note(state)
         for tuning in self._starts.tunings(state):
             self._hardware.setdefault(_DEVICE, tuning.device())

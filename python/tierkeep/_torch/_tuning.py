@@ -59,6 +59,11 @@ class Starts:
                 self._states[id(live)] = weakref.ref(live), copied(start)
         self._settings.update((one.path, list(one.of_script())) for one in self.tunings(state))
 
+    @property
+    def has_optimizer(self) -> bool:
+        """Whether `note` has seen one."""
+        return bool(self._settings)
+
     def outdated(self, state: Any) -> list[str]:
         """The paths of the settings whose optimizer the script has since replaced in `state`."""
         optimizers = _objects(state)[0] if self._settings else {}
@@ -110,7 +115,11 @@ class Tuning:
     def current(self) -> Values:
         """The settings that the objects have now."""
         states = [_state_of(one.live) for one in self._schedules]
-        return self._values(_options(self._optimizer), states)
+        groups = _options(self._optimizer)
+        for group, ours in zip(groups, self._groups, strict=False):
+            if "initial_lr" in group and "initial_lr" not in ours:
+                group["lr"] = group.pop("initial_lr")  # Its scheduler is created after the restore.
+        return self._values(groups, states)
 
     def rates(self) -> list[float]:
         """The current learning rate of each parameter group that has one."""
