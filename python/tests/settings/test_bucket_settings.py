@@ -22,6 +22,9 @@ def store(monkeypatch, tmp_path, ram):
             self.end_headers()
             self.wfile.write(b"<Result><Blobs></Blobs></Result>")
 
+        def do_PUT(self):
+            self.do_GET()
+
         def log_message(self, *_):
             pass
 
@@ -68,6 +71,12 @@ def first_request(store, scheme):
 def signer(headers):
     key, region = re.search(r"Credential=(.*?)/\d+/(.*?)/", headers["Authorization"]).groups()
     return key, region, headers["x-amz-security-token"]
+
+
+def test_disabled_metadata_service_is_not_asked_for_missing_keys(store):
+    with pytest.raises(tierkeep.TierkeepError, match=r"keys are missing.*METADATA_DISABLED"):
+        first_request(store, "s3")
+    assert store.seen == []
 
 
 @pytest.mark.sample(2)
