@@ -232,8 +232,9 @@ class Checkpointer:
         stop_signals: The signals that make `loop` and `stop_requested` stop the job, as in
             `["SIGUSR1"]`. The default is SIGTERM, plus SIGUSR1 and SIGUSR2, which Slurm and
             submitit use to warn a job before they end it. If your script has its own handler for
-            SIGUSR1 or SIGUSR2, that signal does not stop the job unless you list it here. `loop`
-            also stops on SIGINT (Ctrl-C).
+            SIGUSR1 or SIGUSR2, that signal does not stop the job unless you list it here. By
+            default, `loop` and the integrations for trainers also stop on Ctrl-C. With `[]`, no
+            signal stops the job.
         threads: The number of threads that copy the state. By default, it depends on the size of
             the state and on the number of cores.
         publish: A repository on the Hugging Face Hub, as in `"hf://org/model"`. The lowest rank
@@ -710,7 +711,8 @@ class Checkpointer:
         Raises:
             InvalidError: The state cannot be saved, for one of the reasons listed under `save`. The
                 first call of `step` checks this even if no save is due, so that you learn of a
-                mistake early.
+                mistake early. You also get this error if the step is saved already with other
+                weights, because only `save` replaces a checkpoint.
         """
         if self._saver.wants(step, metrics):
             return self.save(step, state, metrics=metrics, tags=tags)

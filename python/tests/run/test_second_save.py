@@ -54,15 +54,20 @@ def test_replaced_step_keeps_its_pin_and_tags_but_not_the_metrics_of_other_weigh
     assert (new.pinned, new.tags, new.metrics) == (True, ("first", "second"), {})
 
 
-def test_repeated_step_within_an_accumulation_keeps_the_first_save(run, caplog):
+def test_step_may_repeat_its_number_only_while_gradients_accumulate(run):
     model = torch.nn.BatchNorm1d(2)
     state = {"model": model, "optimizer": torch.optim.SGD(model.parameters(), 0.1)}
     with tierkeep.Checkpointer(run, every=1) as ckpt:
         ckpt.restore(state)
+        model.weight.grad = torch.ones(2)
         state["optimizer"].step()
+        model.zero_grad()
         ckpt.step(1, state)
         model(torch.rand(4, 2)).sum().backward()
         ckpt.step(1, state)
+        state["optimizer"].step()
+        with pytest.raises(tierkeep.InvalidError, match="called again with step 1"):
+            ckpt.step(1, state)
     assert tierkeep.load(run)["model"]["num_batches_tracked"] == 0
 
 

@@ -313,14 +313,19 @@ class Saver:
         adds = bool(metrics) or not all(map(is_mark, tags))
         # The weights of a resumed step cannot be compared by themselves.
         is_asked_for = not is_scheduled and (not adds or step == self.saves.resumed_step)
-        kept = None
-        # A script that accumulates gradients calls `step` with the same number within each step.
-        if not (is_scheduled and self._restorer.left_out.has_gradients()):
-            found = session.taken_apart.call(
-                lambda stored: handle.compare(step, stored, not is_asked_for),
-                session.store_once.for_save(handle.attempt or 0, step, state),
+        found = session.taken_apart.call(
+            lambda stored: handle.compare(step, stored, not is_asked_for),
+            session.store_once.for_save(handle.attempt or 0, step, state),
+        )
+        change, kept = Change(*found), None
+        if not is_scheduled:
+            kept = self.second_saves.make_room(step, change, is_asked_for=is_asked_for)
+        # While gradients accumulate, the number may stay the same, and statistics of layers change.
+        elif change.weights is not None and not self._restorer.left_out.has_gradients():
+            raise InvalidError(
+                f"step() was called again with step {step}, although {change.weights} has changed: "
+                "count steps over all epochs. To replace the checkpoint of a step, call save()"
             )
-            kept = self.second_saves.make_room(step, Change(*found), is_asked_for=is_asked_for)
         if kept is None:
             return handle.add_to_saved(step, metadata) or self._copy(
                 step, state, metadata, False, None
