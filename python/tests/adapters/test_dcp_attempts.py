@@ -236,17 +236,12 @@ def test_failed_overwrite_of_a_step_keeps_the_original(run, steps, keep_last):
     assert tierkeep.load(run)["w"].tolist() == [step] * 3
 
 
-def test_step_is_overwritten_non_atomically_with_a_warning_if_the_agent_is_too_old(
-    run, monkeypatch, caplog
-):
-    def refuse(ckpt, step):
-        raise tierkeep.InvalidError("the run already has checkpoints or attempts")
-
-    monkeypatch.setattr("tierkeep._run._restorer.Restorer.replace", refuse)
-    for step, value in [(1, 1.0), (2, 2.0), (2, 7.5)]:
-        save(run, step, value)
-    assert lineage(run) == [1, 2] and tierkeep.load(run)["w"].tolist() == [7.5] * 3
-    assert "cannot replace step 2 atomically" in caplog.text
+def test_step_in_ram_reaches_the_disk_before_it_is_replaced(run):
+    for value in (1.0, 7.5):
+        writer = StorageWriter(run / "step-1", level="ram", disk_every=100)
+        dcp.save({"w": torch.full((3,), value)}, storage_writer=writer)
+    old, _ = tierkeep.steps(run)
+    assert old.sealed and tierkeep.load(run)["w"].tolist() == [7.5] * 3
 
 
 def test_existing_step_is_kept_without_overwrite(run: Path) -> None:

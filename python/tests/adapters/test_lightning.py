@@ -403,7 +403,7 @@ def test_second_fit_continues_from_the_in_memory_state(run: Path) -> None:
 def test_a_sigterm_ends_the_training_after_a_step_that_is_saved(run: Path, step: int) -> None:
     baseline, _, _ = fit(run / "whole")
     asked = (step, lambda: os.kill(os.getpid(), signal.SIGTERM))
-    (_, seen), _, _ = fit(run, asked, keeps={"stop_on_sigterm": True})
+    (_, seen), _, _ = fit(run, asked)
     assert len(seen) == step + 1  # The signal came after this step had been looked at.
     again, begin, _ = fit(run)
     assert begin == step + 1
@@ -412,12 +412,14 @@ def test_a_sigterm_ends_the_training_after_a_step_that_is_saved(run: Path, step:
 
 def test_sigterm_without_stop_on_sigterm_does_not_exit_with_success(run):
     with pytest.raises(SystemExit) as ending:
-        fit(run, (2, lambda: os.kill(os.getpid(), signal.SIGTERM)))
+        fit(
+            run, (2, lambda: os.kill(os.getpid(), signal.SIGTERM)), keeps={"stop_on_sigterm": False}
+        )
     assert ending.value.code == 143
 
 
 def test_second_fit_after_sigterm_runs_to_completion(run):
-    callback, ends = CheckpointCallback(run, every=1, stop_on_sigterm=True), []
+    callback, ends = CheckpointCallback(run, every=1), []
     for stop in [(1, lambda: os.kill(os.getpid(), signal.SIGTERM)), None]:
         model, trains = Net(), trainer([callback], max_epochs=2)
         model.stop = stop

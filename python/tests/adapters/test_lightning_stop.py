@@ -21,7 +21,7 @@ def test_no_final_model_is_written_after_sigterm_until_the_script_has_read_stopp
     def stopped_in(step):
         asked = (step - 1, lambda: signal.raise_signal(signal.SIGTERM))
         _stop.forget()
-        return fit(run, asked, keeps={"stop_on_sigterm": True}, max_epochs=1)[2]
+        return fit(run, asked, max_epochs=1)[2]
 
     trains = stopped_in(2)
     with pytest.raises(SystemExit, match="143"):
@@ -182,7 +182,7 @@ def test_lightning_requeues_its_job_which_resumes_exactly(
 
     def job():
         trains = fit(
-            run / "requeued", callbacks=[Signalled], keeps={"every": 2, "stop_on_sigterm": True},
+            run / "requeued", callbacks=[Signalled], keeps={"every": 2},
             plugins=[SLURMEnvironment(requeue_signal=number)], default_root_dir=tmp_path,
             max_epochs=1,
         )[2]  # fmt: skip
@@ -205,8 +205,7 @@ def test_lightning_requeues_its_job_which_resumes_exactly(
 @pytest.mark.parametrize("stop", [None, (2, test_lightning.died)])
 def test_fit_leaves_no_patch_behind(run, stop):
     handlers = list(map(signal.getsignal, (signal.SIGTERM, signal.SIGUSR1)))
-    keeps = {"stop_on_sigterm": True}
-    trains = fit(run, stop, callbacks=impatient(9), keeps=keeps, max_epochs=1)[2]
+    trains = fit(run, stop, callbacks=impatient(9), max_epochs=1)[2]
     assert list(map(signal.getsignal, (signal.SIGTERM, signal.SIGUSR1))) == handlers
     assert len(trains.callbacks) == 3
     loop = trains.fit_loop

@@ -39,6 +39,28 @@ def train(keeper, out, at=None, *callbacks, **options):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("when", ["in a notebook", "in the last step", "twice"])
+def test_ctrl_c_always_ends_the_script_and_interrupts_again_afterwards(
+    run, tmp_path, monkeypatch, when
+):
+    class Press(TrainerCallback):
+        def on_step_begin(self, args, state, control, **more):
+            if state.global_step + 1 == at:
+                for _ in range(1 + (when == "twice")):
+                    signal.raise_signal(signal.SIGINT)
+
+    at = STEPS if when == "in the last step" else 3
+    if when == "in a notebook":
+        monkeypatch.setattr("sys.ps1", ">>> ", raising=False)
+    keeper = CheckpointCallback(run, every=1)
+    with pytest.raises(SystemExit if when == "in the last step" else KeyboardInterrupt):
+        train(keeper, tmp_path / "out", None, Press())
+    assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    assert when == "twice" or tierkeep.latest_step(run) == at
+    assert train(keeper, tmp_path / "out").state.global_step == STEPS
+
+
+@pytest.mark.slow
 def test_no_final_model_is_written_until_the_script_has_read_stopped(run, tmp_path):
     trainer = train(keeper := CheckpointCallback(run, every=100), tmp_path / "out", at=3)
     writers = [

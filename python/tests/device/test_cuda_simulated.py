@@ -482,7 +482,7 @@ def test_a_storage_that_is_freed_before_its_copy_fails_the_save(
 
 
 @pytest.mark.parametrize("change", ["nothing", "fused step", "through data"])
-def test_second_save_reports_changes_that_torch_does_not_count(run, caplog, change):
+def test_second_save_stores_changes_that_torch_does_not_count(run, change):
     model = torch.nn.Linear(8, 8, bias=False, device="cuda")
     model.weight.grad = torch.ones_like(model.weight)
     state = {"model": model, "transposed": ramp(3, 5).t()}
@@ -493,7 +493,7 @@ def test_second_save_reports_changes_that_torch_does_not_count(run, caplog, chan
         elif change == "through data":
             model.weight.data.add_(1)
         ckpt.save(1, state, metrics={"loss": 0.1})
-    assert ("saved already" in caplog.text) == (change != "nothing")
+    assert len(tierkeep.steps(run)) == 1 + (change != "nothing")
 
 
 def test_preparations_for_a_save_begin_after_the_queued_training(run: Path, cuda: FakeCuda) -> None:

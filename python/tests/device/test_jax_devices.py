@@ -151,9 +151,7 @@ def test_replicas_together_fetch_one_copy_from_their_devices(run, monkeypatch, c
 
 
 @pytest.mark.parametrize("second", ["same", "equal", "changed"])
-def test_saving_a_step_again_adds_its_metrics_only_if_the_arrays_are_unchanged(
-    run, monkeypatch, second
-):
+def test_saving_a_step_again_replaces_it_only_if_the_arrays_have_changed(run, monkeypatch, second):
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.save(1, state := arrays(1)).wait("disk")
         if second == "same":
@@ -161,7 +159,8 @@ def test_saving_a_step_again_adds_its_metrics_only_if_the_arrays_are_unchanged(
         else:
             state = arrays(1 if second == "equal" else 2)
         ckpt.save(1, state, metrics={"loss": 0.5})
-    assert ckpt.steps()[0].metrics == ({} if second == "changed" else {"loss": 0.5})
+    metrics = [info.metrics for info in ckpt.steps()]
+    assert metrics == [{}] * (second == "changed") + [{"loss": 0.5}]
 
 
 def test_new_jax_array_never_reuses_the_identity_of_a_freed_one():

@@ -38,8 +38,7 @@ def test_finish_ends_the_run_for_good_and_break_does_not(run, caplog, capsys):
                     if finishes:
                         loop.finish()
                     break
-    (left,) = warnings(caplog)
-    assert "call loop.finish()" in left
+    assert not warnings(caplog)
     assert "has ended this run at step 6" in capsys.readouterr().err
 
 

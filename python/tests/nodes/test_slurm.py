@@ -139,7 +139,7 @@ def test_preempted_job_saves_its_last_step_and_resumes_from_it(
         ("grace", "torchrun", 143),
         ("no grace", "python", 0),
         ("no grace", "torchrun", 143),
-        ("time limit", "python", 138),
+        ("time limit", "python", 143),
         ("scancel", "python", 143),
     ],
 )

@@ -184,11 +184,11 @@ def test_wait_rejects_an_unknown_level_or_scope(run: Path) -> None:
         assert ckpt.save(2, STATE).wait("disk", 30).is_due_for_disk
 
 
-def test_saving_the_same_step_twice_keeps_the_first_checkpoint(run: Path) -> None:
+def test_only_the_newest_step_can_be_saved_again(run: Path) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(STATE)
         ckpt.save(3, STATE)
-        assert ckpt.save(3, {"x": torch.ones(1)}).step == 3
+        assert ckpt.save(3, STATE).step == 3
         with pytest.raises(tierkeep.InvalidError, match=r"older than step 3.*rollback_to=STEP"):
             ckpt.save(2, STATE)
         with pytest.raises(tierkeep.InvalidError, match="step = -1"):

@@ -11,6 +11,7 @@ from polling import until, until_idle
 from processes import ended, python
 
 import tierkeep
+from tierkeep._checkpointer import driver
 
 STATE = {"w": np.zeros(4)}
 
@@ -141,7 +142,7 @@ def test_waits_for_the_callback_of_an_event(run):
         ckpt.save(1, STATE)
         until_idle(ckpt)
         ckpt.on_event(callback)
-        ckpt.save(1, {"w": np.ones(4)})  # Reports that the step is saved already.
+        driver(ckpt)._session.handle.report_init("an event")
         until_busy_with(ckpt, "an event has not been delivered")
         released.set()
         until_idle(ckpt)

@@ -178,14 +178,15 @@ def test_restart_with_the_other_mode_keeps_the_best_step(run):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("change", [0, 1])
-def test_save_of_the_resumed_step_warns_only_if_it_has_changed(run, caplog, change):
+def test_save_of_the_resumed_step_replaces_it_only_if_it_has_changed(run, change):
     state = {"w": np.arange(1_200_000.0).reshape(1000, -1).T, "counts": np.arange(3)}
     for _ in range(2):
         with tierkeep.Checkpointer(run) as ckpt:
             ckpt.restore(state)
             state["w"][-1, -1] += change
             ckpt.save(1, state)
-    assert caplog.text.count("is saved already") == change
+    assert len(tierkeep.steps(run)) == 1 + change
+    assert np.array_equal(tierkeep.load(run)["w"], state["w"])
 
 
 def test_finished_job_that_starts_again_gets_no_warning_about_its_metric(run, caplog):

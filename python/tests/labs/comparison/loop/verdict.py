@@ -121,7 +121,7 @@ def _check_end(rank, plain, how, is_hit):
         assert rank.all("weights") == plain.all("weights"), "it ends with other weights"
         codes = [0]
     elif how in STOPS:
-        codes = [128 + signal.Signals[how if is_hit else "SIGTERM"]]
+        codes = [130 if is_hit and how == "SIGINT" else 143]
     else:
         # A rank may notice that the other one is dead, before it reaches its own interruption.
         codes = {"SIGKILL": [-signal.SIGKILL, 1], "exception": [1], "break": [0], None: []}[how]
