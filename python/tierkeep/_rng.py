@@ -102,7 +102,7 @@ class Rng:
         if devices < len(states):
             # A job with fewer devices in each process may go on: it is no
             # longer the same job anyway.
-            logger.warning(
+            logger.info(
                 "random numbers of %d CUDA devices were saved, this process has %d: restore leaves "
                 "out those of the other devices",
                 len(states),

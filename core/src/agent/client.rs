@@ -593,7 +593,7 @@ impl RepairService for AgentRepair {
     fn repair(&self, rank: Rank, damaged: &[BTreeSet<usize>]) {
         let repair = wire::Mend { rank: rank.0, damage: damage(damaged), ..Default::default() };
         if let Err(e) = self.connection.ask(Call::Mend(repair), 10 * SHORT) {
-            tracing::warn!("could not ask the agent to repair {rank}'s shard: {}", e.chain());
+            tracing::info!("could not ask the agent to repair {rank}'s shard: {}", e.chain());
         }
     }
 
@@ -612,7 +612,7 @@ impl RepairService for AgentRepair {
     fn lost(&self, rank: Rank) {
         let repair = wire::Mend { rank: rank.0, lost: true, ..Default::default() };
         if let Err(e) = self.connection.ask(Call::Mend(repair), SHORT) {
-            tracing::warn!("could not notify the agent that {rank}'s shard is lost: {}", e.chain());
+            tracing::info!("could not notify the agent that {rank}'s shard is lost: {}", e.chain());
         }
     }
 }

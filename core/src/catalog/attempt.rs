@@ -450,7 +450,7 @@ fn store_once(
     let beside = (durable == Durable::Now).then_some((*first, &name_again));
     for (tier, name) in beside.into_iter().chain(again) {
         if let Err(e) = tier.create(name, bytes) {
-            tracing::warn!(
+            tracing::info!(
                 "{}: could not write a second copy of {name}: {}",
                 tier.address(),
                 e.chain()

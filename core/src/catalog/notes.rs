@@ -154,7 +154,7 @@ pub(crate) fn keep(
     write(&**home, key, rank, meta)?;
     for tier in tiers {
         if let Err(e) = copy(&**home, &**tier, &BTreeSet::from([key.clone()])) {
-            tracing::warn!(
+            tracing::info!(
                 "{}: could not copy the metrics and tags of {key} yet: {}",
                 tier.address(),
                 e.chain()

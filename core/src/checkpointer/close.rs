@@ -142,7 +142,7 @@ impl Inner {
             // After an error, the next start finds the progress in RAM.
             let reply = running.request(Request::FlushProgress).unwrap_or_default();
             if let (Some(advice), CloseMode::Done) = (reply.advice, how) {
-                self.context().event_log.warn("not_freed", None, advice);
+                self.context().event_log.info("not_freed", None, advice);
             }
         }
         self.owner.shut(how);

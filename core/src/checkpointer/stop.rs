@@ -169,7 +169,7 @@ impl Stopping {
                         "the job stops after step {last}; this rank learned that too late and \
                          stops after step {step}"
                     );
-                    event_log.warn("stopping_late", Some(last), text);
+                    event_log.info("stopping_late", Some(last), text);
                 } else {
                     let text = format!("the job was asked to stop: it ends after step {last}");
                     event_log.info("stopping", Some(last), text);

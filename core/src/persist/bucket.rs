@@ -431,7 +431,7 @@ impl BucketLane {
                 if self.context.is_bucket_only() { decisions.forget_before(step) } else { Ok(()) }
             });
         if let Err(e) = forgotten {
-            tracing::warn!(
+            tracing::info!(
                 "could not delete the coordination records before step {step}: {}",
                 e.chain()
             );

@@ -607,12 +607,12 @@ impl PeerLane {
             locked(&self.state).unsure = Some((older, confirmed));
         }
         if let Err(e) = self.free_parity(&[key]) {
-            tracing::warn!("could not free older parity: {}", e.chain());
+            tracing::info!("could not free older parity: {}", e.chain());
         }
         if self.context.config.leads()
             && let Err(e) = self.context.decisions.forget_copies_before(step)
         {
-            tracing::warn!("could not delete older coordination records: {}", e.chain());
+            tracing::info!("could not delete older coordination records: {}", e.chain());
         }
     }
 

@@ -107,7 +107,7 @@ impl Recorder {
             let own = recorder.clone();
             let thread = std::thread::Builder::new();
             if let Err(e) = thread.name("tierkeep-times".into()).spawn(move || own.run(index)) {
-                tracing::warn!("could not start the thread that records times for the report: {e}");
+                tracing::info!("could not start the thread that records times for the report: {e}");
             }
         }
         Some(recorder)

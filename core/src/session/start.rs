@@ -264,7 +264,7 @@ fn lead(
                         && tries < TRIES
                         && deadline.left(&*storage.clock).is_some() =>
                 {
-                    tracing::warn!("{}; choosing the resume point again", e.chain());
+                    tracing::info!("{}; choosing the resume point again", e.chain());
                     tries += 1;
                     storage.clock.pause(AGAIN);
                     storage.check_closed()?;
@@ -302,7 +302,7 @@ fn lead(
                 if !e.is_not_found() || deadline.left(&*storage.clock).is_none() {
                     return Err(e);
                 }
-                tracing::warn!("{}; choosing the resume point again", e.chain());
+                tracing::info!("{}; choosing the resume point again", e.chain());
                 storage.clock.pause(AGAIN);
             }
         }

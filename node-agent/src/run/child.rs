@@ -25,7 +25,7 @@ use std::{
 use libc::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
 use tierkeep::util::clock::{Clock, Deadline, SystemClock};
 
-use super::messages::{Result, failure, warn};
+use super::messages::{Result, failure, info, warn};
 use crate::exit::{FAILED, Failure, OK};
 
 /// The variable that the command and its descendants are recognised by.
@@ -155,7 +155,7 @@ pub(super) fn end_remains(tag: &str) -> Result<()> {
     let deadline = Deadline::after(&SystemClock, GRACE);
     let mut pids = kill_remains(tag);
     if !pids.is_empty() {
-        warn(format_args!("killed the processes {pids:?}, which the command has left behind"));
+        info(format_args!("killed the processes {pids:?}, which the command has left behind"));
     }
     while !pids.is_empty() {
         if deadline.left(&SystemClock).is_none() {
@@ -194,7 +194,7 @@ fn end_orphans(tag: &str) {
     kill_remains(tag);
     if !asked.is_empty() && !is_stopping() {
         let pids = Vec::from_iter(asked);
-        warn(format_args!("ended the processes {pids:?}, which the command has left behind"));
+        info(format_args!("ended the processes {pids:?}, which the command has left behind"));
     }
 }
 

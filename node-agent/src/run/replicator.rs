@@ -17,7 +17,7 @@ use super::{
     launcher::Position,
     layout::{Folder, ORBAX},
     listing::OWN,
-    messages::{Result, warn},
+    messages::{Result, info, warn},
     rank::{Backup, Rank},
     unpack::{rename, staged},
 };
@@ -104,7 +104,7 @@ impl Replicator {
             self.last_backup = Some((step, SystemClock.monotonic()));
         }
         for skipped in self.requested.range(..step) {
-            warn(format_args!("step {step} is backed up in place of the skipped step {skipped}"));
+            info(format_args!("step {step} is backed up in place of the skipped step {skipped}"));
         }
         self.requested.retain(|requested| *requested > step);
         delete_steps_before(step, folder, &folder.path);

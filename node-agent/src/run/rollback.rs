@@ -21,7 +21,7 @@ use super::{
     finished::Phase,
     layout::{Candidate, Pointer},
     listing::{OWN, created_ns},
-    messages::{Result, warn},
+    messages::{Result, info, warn},
     others::Rewind,
     unpack::move_aside,
     watch::Watcher,
@@ -124,7 +124,7 @@ impl Watcher<'_> {
             label += 1;
         }
         if self.rank.group.rank == 0 {
-            warn(format_args!(
+            info(format_args!(
                 "an earlier start has already had this request for step {step}, and it counts only once, so \
                  the run resumes from its newest step. To go back now, use `--rollback-to {step}:{label}`"
             ));
@@ -221,7 +221,7 @@ impl Watcher<'_> {
             };
             if !self.rank.group.gather(is_missing)?[0] {
                 if found.is_ok() && self.rank.group.rank == 0 {
-                    warn(format_args!("the run goes back from step {reached} to step {step}"));
+                    info(format_args!("the run goes back from step {reached} to step {step}"));
                 }
                 return Ok((found?, false));
             }

@@ -37,7 +37,7 @@ pub(super) async fn bring_to_safety(host: &Arc<AgentServer>, has_peers: impl Fn(
             }
         }
     };
-    tracing::warn!(
+    tracing::info!(
         "received a signal to stop, and this node is leaving the cluster ({why}): the agent stops \
          when the trainers have ended and their newest steps are on other nodes or in the bucket"
     );

@@ -54,7 +54,7 @@ impl Leaving {
         let before = self.host.leaving();
         let now = reasons.notice.as_ref().or(reasons.node.as_ref());
         match now {
-            Some(why) if before.as_ref() != Some(why) => tracing::warn!(
+            Some(why) if before.as_ref() != Some(why) => tracing::info!(
                 "this node is leaving the cluster: {why}; the agent writes the newest steps to \
                  disk and bucket now, and peers move its replicas to other nodes"
             ),

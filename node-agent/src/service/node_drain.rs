@@ -100,7 +100,7 @@ impl Departure {
         let places = places.or_else(|| {
             let kept = serde_json::from_slice(&std::fs::read(&copy).ok()?).ok();
             if kept.is_some() {
-                tracing::warn!(
+                tracing::info!(
                     "using this node's labels as they were recorded before the agent restarted"
                 );
             }
@@ -232,7 +232,7 @@ impl Departure {
                 };
                 tracing::info!("autoscalers {what}");
             }
-            Err(e) if is_conflict(&e) && first => tracing::warn!(
+            Err(e) if is_conflict(&e) && first => tracing::info!(
                 "another client has set whether autoscalers may remove this node, and the agent \
                  leaves that unchanged: {e:#}"
             ),

@@ -440,12 +440,12 @@ def test_rollback_to_a_native_step_holds_without_a_new_save_and_the_flag(
 
 
 @pytest.mark.long
-def test_rollback_is_not_repeated_if_the_run_is_lost(job, folder, run, caplog):
+def test_rollback_is_not_repeated_if_the_run_is_lost(job, folder, run, capsys):
     job(9)
     job(9, "4", rate=10)
     subprocess.run([COMMAND, "rm", run], check=True)
     assert job(9, "4") == (8, 44)
-    assert "counts only once" in caplog.text
+    assert "counts only once" in capsys.readouterr().err
     assert job(9, "4:2") == (4, 4)
     assert abandoned(folder) == ["8", "8+"]
 

@@ -129,7 +129,7 @@ def test_rng_states_of_missing_devices_are_skipped(
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)  # CUDA may still fail to start.
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
     monkeypatch.setattr(torch.cuda, "set_rng_state", lambda x, device: put.update({device: x}))
-    with caplog.at_level("WARNING", "tierkeep"):
+    with caplog.at_level("INFO", "tierkeep"):
         rng.load_state_dict(state)
     assert list(put) == [0]
     assert "of 3 CUDA devices were saved, this process has 1" in caplog.text

@@ -54,11 +54,11 @@ def test_bucket_alone_knows_the_request(tmp_path: Path, run: Path) -> None:
     assert starts == [0, 2, 2, 4]
 
 
-def test_step_that_is_not_reached_never_causes_a_later_rollback(run: Path, caplog) -> None:
+def test_step_that_is_not_reached_never_causes_a_later_rollback(run: Path, caplog, capsys) -> None:
     job(run, 2)
     assert [job(run, 6, 4)[0] for _ in range(2)] == [2, 6]
     assert "cannot go back to step 4" in caplog.text
-    assert "counts only once" in caplog.text and "gone back" not in caplog.text
+    assert "counts only once" in capsys.readouterr().err and "gone back" not in caplog.text
 
 
 @pytest.mark.sample(1)

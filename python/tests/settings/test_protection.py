@@ -68,15 +68,15 @@ def test_torchrun_restarts_until_its_limit(count, limit, restarts):
     assert _supervisor.will_restart(env) == restarts
 
 
-@pytest.mark.parametrize(("stall", "warnings"), [(0.04, 0), (0.06, 1), (2.0, 1)])
-def test_default_schedule_gets_one_warning_above_five_percent(caplog, stall, warnings):
+@pytest.mark.parametrize(("stall", "lines"), [(0.04, 0), (0.06, 1), (2.0, 1)])
+def test_default_schedule_is_reported_once_above_five_percent(capsys, stall, lines):
     cost = DefaultCost()
     stalled = 100.0  # The first save has allocated the slots.
     for step in range(1, 1000):
         stalled += stall
         if cost.wants_look():
             cost.look(step + stalled, stalled)
-    assert len(caplog.records) == warnings
+    assert capsys.readouterr().err.count("of its time in saves") == lines
 
 
 @pytest.mark.parametrize("kind", ["Adam", "AdamW", "SGD"])

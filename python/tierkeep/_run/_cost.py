@@ -1,10 +1,8 @@
-"""Warns once if a job loses much time to the default schedule, which saves every step."""
+"""Reports once if a job loses much time to the default schedule, which saves every step."""
 
 from __future__ import annotations
 
-import logging
-
-logger = logging.getLogger("tierkeep")
+from tierkeep._run import _status
 
 _SHARE_MAX = 0.05
 #: A smaller loss is not worth a line, whatever its share is.
@@ -22,12 +20,12 @@ class DefaultCost:
         self._saves = 0
         #: The time and the sum of the stalls after the first saves.
         self._first: tuple[float, float] | None = None
-        self._has_warned = False
+        self._has_reported = False
 
     def wants_look(self) -> bool:
         """Called after each save."""
         self._saves += 1
-        return not self._has_warned and self._saves % _SAVES_A_LOOK == _FIRST_SAVES
+        return not self._has_reported and self._saves % _SAVES_A_LOOK == _FIRST_SAVES
 
     def look(self, now: float, stall_seconds: float) -> None:
         if self._first is None:
@@ -36,9 +34,9 @@ class DefaultCost:
         elapsed = now - self._first[0]
         lost = stall_seconds - self._first[1]
         if lost >= _SECONDS_MIN and lost > _SHARE_MAX * elapsed:
-            self._has_warned = True
-            logger.warning(
-                "this job spends %.0f %% of its time in saves, because it saves after every step "
-                'by default. Pass every="auto", or a number of steps, or set TIERKEEP_EVERY',
-                100 * lost / elapsed,
+            self._has_reported = True
+            _status.report(
+                f"this job spends {100 * lost / elapsed:.0f} % of its time in saves, because it "
+                'saves after every step by default. Pass every="auto", or a number of steps, or '
+                "set TIERKEEP_EVERY"
             )

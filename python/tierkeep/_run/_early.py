@@ -81,7 +81,7 @@ def _prepare(session: Session, state: Any, *, allocates: bool = True) -> None:
         raise
     except TierkeepError as error:
         # For example, the agent does not answer. The first save tries again.
-        logger.warning(
+        logger.info(
             "tierkeep could not reserve memory before the first save, which will try again: %s",
             error,
         )

@@ -14,12 +14,15 @@ from dataclasses import dataclass
 from typing import Literal
 
 from tierkeep._advice import Advisor
+from tierkeep._run import _status
 from tierkeep._tierkeep import Events, flush_log
 
 logger = logging.getLogger("tierkeep")
 atexit.register(flush_log)
 
 _LEVELS = {"info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
+#: These events are no warnings, but the user must see them without configuring `logging`.
+_OF_STATUS = ("deleted", "not_freed", "other_ranks")
 
 # The longest wait for one event. An event ends the wait at once.
 _SECONDS = 1.0
@@ -91,6 +94,8 @@ def _dispatch_all(
             is_repeated = severity == "info" and kind.endswith("_failed")
             level = logging.DEBUG if is_repeated else _LEVELS[severity]
             logger.log(level, "%s%s", prefix, text, extra={"kind": kind, "step": step})
+            if kind in _OF_STATUS and not logger.isEnabledFor(level):
+                _status.report(text)
             _call(callbacks, Event(severity, kind, text, step, rank))
 
 

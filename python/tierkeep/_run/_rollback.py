@@ -19,6 +19,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from tierkeep import _advice
+from tierkeep._run import _status
 from tierkeep._run._session import Session
 from tierkeep._state._script import split_record
 from tierkeep._tierkeep import Found
@@ -94,11 +95,10 @@ def log_repeat(request: Rollback, done: list[str]) -> None:
 
     The run may never have gone back: a request for a step that it had not reached is listed too.
     """
-    logger.warning(
-        "an earlier start has already had this request for step %d, and it counts only once, so "
-        "the run resumes from its newest step. To go back now, use %s",
-        request.step,
-        _advice.go_back(repr(_advice.unused_request(request.step, done))),
+    remedy = _advice.go_back(repr(_advice.unused_request(request.step, done)))
+    _status.report(
+        f"an earlier start has already had this request for step {request.step}, and it counts "
+        f"only once, so the run resumes from its newest step. To go back now, use {remedy}"
     )
 
 

@@ -34,10 +34,9 @@ from tierkeep._device._cuda import Stager
 from tierkeep._facts import StepInfo
 from tierkeep._nodes import Nodes
 from tierkeep._ranks.group import Group, Judge
-from tierkeep._run import _heartbeat, _supervisor
+from tierkeep._run import _heartbeat, _status, _supervisor
 from tierkeep._run._changes import Changes
 from tierkeep._run._events import Callback, EventDispatcher
-from tierkeep._run._status import Status
 from tierkeep._run._store_once import StoreOnce
 from tierkeep._settings import _numa
 from tierkeep._settings._address import is_url
@@ -88,7 +87,7 @@ class Session:
         self._path = path if is_url(path) else os.fsdecode(self._expected["destination"])
         #: The bucket's URL if the run has one, and otherwise its directory.
         self.name: str = self._expected.get("object") or self._path
-        self.status = Status(self.name, self.rank)
+        self.status = _status.Status(self.name, self.rank)
         self.nodes = Nodes(self._path, settings, agent, fresh)
         self.store_once = StoreOnce(self.nodes, settings, allow_pickle)
         self._is_set_up = False
@@ -437,10 +436,10 @@ class Session:
                     break
                 if not is_logged and self.opened.idle_s() >= _QUIET_SECONDS:
                     is_logged = True
-                    logger.warning(
-                        "close() waits up to %d s more for the last checkpoint of all ranks to "
-                        "reach %s. It returns as soon as that is done",
-                        *(left(), self.settings["object"]),
+                    _status.report(
+                        f"close() waits up to {left():.0f} s more for the last checkpoint of all "
+                        f"ranks to reach {self.settings['object']}. It returns as soon as that is "
+                        "done"
                     )
         finally:
             # The wait was too long or was interrupted. Close anyway: what is in RAM is safe there.

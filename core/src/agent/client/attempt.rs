@@ -214,7 +214,7 @@ impl RunningAttempt for AgentAttempt {
         let stop = Call::StopAfter(wire::StopAfter { step });
         match self.connection.ask_until(&stop, SHORT, None) {
             Ok(answer) => answer.into_iter().for_each(|(answer, _)| self.shared.learn_from(answer)),
-            Err(e) => tracing::warn!("could not report the last step to the agent: {}", e.chain()),
+            Err(e) => tracing::info!("could not report the last step to the agent: {}", e.chain()),
         }
     }
 
@@ -232,7 +232,7 @@ impl RunningAttempt for AgentAttempt {
             Ok(Some(_)) => self.shared.set_reported(failed),
             Ok(None) => {} // The next agent gets this request.
             Err(e) => {
-                tracing::warn!("could not report the failed steps to the agent: {}", e.chain());
+                tracing::info!("could not report the failed steps to the agent: {}", e.chain());
                 self.shared.set_reported(failed); // The agent has received it, and failed.
             }
         }

@@ -202,7 +202,7 @@ impl Attempts {
 /// logged, because readers ignore these files and the next summary replaces them too.
 pub(super) fn prune(tier: &dyn Tier, record: &AttemptRecord) {
     if let Err(e) = try_prune(tier, record) {
-        tracing::warn!(
+        tracing::info!(
             "{}: could not delete the records of old launches of the job: {}",
             tier.address(),
             e.chain()

@@ -65,7 +65,7 @@ pub(crate) fn sync_start(disk: &dyn Tier, attempt: &AttemptRef, rank: Rank) -> R
         if let Ok((_, bytes)) = read_file(disk, &name, number)
             && let Err(e) = disk.create(&copy_file(number), &bytes)
         {
-            tracing::warn!("could not write a second copy of {name}: {}", e.chain());
+            tracing::info!("could not write a second copy of {name}: {}", e.chain());
         }
     }
     sync_path(disk, &claim_name(attempt, rank))

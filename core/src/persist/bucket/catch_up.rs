@@ -67,7 +67,7 @@ impl BucketLane {
                 && let Err(e) = self.catch_up_on(key)
             {
                 self.context.lifecycle.check()?;
-                tracing::warn!(
+                tracing::info!(
                     "{key} is not in the bucket yet, and is tried again after the next upload: {}",
                     e.chain()
                 );

@@ -25,7 +25,7 @@ impl BucketLane {
             let run = || self.context.run(Thread::Collector, drop, || Ok(self.collect()));
             let refused = thread.spawn_scoped(scope, run).err();
             if let Some(e) = &refused {
-                tracing::warn!("could not start a thread, so uploads wait for deletions: {e}");
+                tracing::info!("could not start a thread, so uploads wait for deletions: {e}");
             }
             uploads(&|| {
                 if refused.is_some() {

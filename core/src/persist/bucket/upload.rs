@@ -126,7 +126,7 @@ impl BucketLane {
             match pack(&payload, shard.manifest(), shard.manifest_bytes(), &self.room()) {
                 // Without room for the compressed file, the shard is uploaded as it is.
                 Err(e @ Error::Io { .. }) => {
-                    tracing::warn!(
+                    tracing::info!(
                         "could not compress {key}, so the upload is uncompressed: {}",
                         e.chain()
                     );

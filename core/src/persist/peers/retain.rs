@@ -46,7 +46,7 @@ impl PeerLane {
                 Ask::Confirm(wire::Confirm { key, rank, store }),
             );
             let result = asked.inspect_err(|e| {
-                tracing::warn!("{} does not confirm its replica: {}", receipt.node, e.chain());
+                tracing::info!("{} does not confirm its replica: {}", receipt.node, e.chain());
             });
             result.is_ok()
         };

@@ -135,7 +135,7 @@ impl RamShards {
             // No node can read the manifests of all others, so nothing proves a difference either.
             static REPORTED: Once = Once::new();
             REPORTED.call_once(|| {
-                tracing::warn!(
+                tracing::info!(
                     "replicated tensors are not compared between the nodes of this job, because a rank \
                      shares tensors with too many groups of ranks"
                 );

@@ -58,7 +58,7 @@ impl Drop for SlotMap {
         if let PinState::Pinned(pin) = std::mem::take(&mut *locked(&self.known))
             && !pin.unpin(self.map.as_mut_ptr() as usize)
         {
-            tracing::warn!(
+            tracing::info!(
                 "a checkpoint's RAM buffer stays mapped because a device may still use it"
             );
             return;

@@ -85,7 +85,7 @@ impl Placement {
         let has_moved = near.count() > 0 && sched_setaffinity(None, &near).is_ok();
         let result = work();
         if has_moved && let Err(e) = sched_setaffinity(None, &before) {
-            tracing::warn!("could not restore the CPU affinity of a thread: {e}");
+            tracing::info!("could not restore the CPU affinity of a thread: {e}");
         }
         result
     }

@@ -420,7 +420,7 @@ impl Upload<'_> {
             Ok(()) => Ok(Outcome::Complete),
             Err(e) if e.is_no_such_upload() => self.is_there(crc),
             Err(e) if e.is_bad_digest() => {
-                tracing::warn!(
+                tracing::info!(
                     "{}: the store refused the complete object: {e}",
                     self.action("write")
                 );

@@ -24,6 +24,7 @@ from pathlib import Path
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._job.managers.base import Manager
 from tierkeep._job.native import RollbackPoint
+from tierkeep._run import _status
 from tierkeep._run._rollback import Rollback, log_repeat
 from tierkeep._settings._address import is_url
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
@@ -83,7 +84,7 @@ def _move_aside(manager: Manager, name: str) -> None:
         target += "+"
     manager.make_folder(_ASIDE)
     os.rename(os.path.join(manager.folder, name), target)
-    logger.warning("moved the abandoned checkpoint %s to %s", name, target)
+    _status.report(f"moved the abandoned checkpoint {name} to {target}")
 
 
 class Pending:
