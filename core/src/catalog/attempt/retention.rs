@@ -119,3 +119,38 @@ impl Attempts {
         run
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::catalog::attempt::tests::record;
+
+    proptest! {
+        /// Earlier releases did not apply `keep_last` and `keep_every` to a bucket beside a disk.
+        #[test]
+        fn unchanged_start_after_an_upgrade_keeps_all_that_the_recorded_rules_kept(
+            disk in (1_usize..6, prop::option::of(2_u64..5)),
+            bucket in (1_usize..6, prop::option::of(2_u64..5)),
+            repeats_settings: bool,
+            default_keep_last in prop::option::of(1_usize..6),
+        ) {
+            let recorded = |(last, every)| Some(Rules::new(last, 1, every).into());
+            let (disk_keeps, bucket_keeps) = (recorded(disk), recorded(bucket));
+            let start = record(1, None, false);
+            let info = StartInfo { disk_keeps, bucket_keeps, ..StartInfo::default() };
+            let starts = [(start.attempt, info)].into();
+            let attempts = Attempts { starts, ..Attempts::of(vec![start]) };
+            let mut given = Retention { default_keep_last, ..Retention::default() };
+            if repeats_settings {
+                (given.keep_last, given.keep_every) = (Some(disk.0), disk.1);
+            }
+            let run = attempts.retention_with(&given, true);
+            for (tier, (last, every)) in [(TierKind::Disk, disk), (TierKind::Object, bucket)] {
+                let now = run.rules(tier, 1).policy;
+                prop_assert!(now.keep_last >= last && (every.is_none() || now.keep_every == every));
+            }
+        }
+    }
+}
