@@ -338,14 +338,9 @@ def test_level_overrules_a_schedule_with_a_warning(root, tmp_path, monkeypatch, 
 
 
 @pytest.mark.parametrize(
-    ("name", "has_disk", "place"),
-    [
-        ("object_every", True, "disk"),
-        ("object_every", False, "RAM"),
-        ("disk_every", True, "RAM"),
-    ],
+    ("name", "has_disk"), [("object_every", True), ("object_every", False), ("disk_every", True)]
 )
-def test_schedule_holds_with_a_warning(root, tmp_path, monkeypatch, caplog, name, has_disk, place):
+def test_schedule_holds_without_a_warning(root, tmp_path, monkeypatch, caplog, name, has_disk):
     monkeypatch.setenv(f"TIERKEEP_{name.upper()}", "3")
     bucket = tmp_path / "arrays"
     handler = Handler(f"file://{bucket}", disk=tmp_path / "disk" if has_disk else None)
@@ -353,8 +348,41 @@ def test_schedule_holds_with_a_warning(root, tmp_path, monkeypatch, caplog, name
         for step in (3, 4, 5):
             one.save(step, args=Save(made(step)))
     assert on_disk(bucket) == {3, 5}
-    assert caplog.text.count(f"this machine's {place}") == 1
-    assert "has no effect" not in caplog.text
+    assert not [record for record in caplog.records if record.name == "tierkeep"]
+
+
+def test_manager_resumes_from_the_uploaded_step_after_its_machine_is_lost(root, tmp_path, ram):
+    def on_machine(name: str, place: Path = root) -> Any:
+        handler = Handler(
+            f"file://{tmp_path}/bucket/gpt",
+            disk=tmp_path / name,
+            ram_dir=ram / name,
+            object_every=4,
+        )
+        options = ocp.CheckpointManagerOptions(max_to_keep=2)
+        return ocp.CheckpointManager(place, item_handlers=handler, options=options)
+
+    def directories(place: Path) -> list[int]:
+        return sorted(int(path.name) for path in place.iterdir() if path.name.isdigit())
+
+    shared = tmp_path / "shared"
+    with on_machine("first") as one:
+        for step in range(3, 8):
+            one.save(step, args=Save(made(step)))
+        one.wait_until_finished()
+        assert (one.all_steps(), directories(root)) == ([6, 7], [4, 6, 7])
+        shutil.copytree(root, shared)  # These two are all that outlives the machine.
+        shutil.copytree(tmp_path / "bucket", tmp_path / "left")
+    shutil.rmtree(tmp_path / "bucket")
+    (tmp_path / "left").rename(tmp_path / "bucket")
+    with on_machine("second", shared) as one:
+        assert one.latest_step() == 4
+        assert equal(one.restore(4, args=Restore(made(0))), made(4))
+        for step in range(5, 9):
+            one.save(step, args=Save(made(step + 10)))
+        one.wait_until_finished()
+        assert equal(one.restore(7, args=Restore(made(0))), made(17))
+    assert directories(shared) == [7, 8]
 
 
 #: It is killed when tierkeep has step 5, and Orbax has committed only step 4.

@@ -25,6 +25,8 @@ logger = logging.getLogger("tierkeep")
 class _Followed:
     durable_step: int = -1
     under_way: list[Save] = dataclasses.field(default_factory=list)
+    #: The steps whose saves have ended without reaching the most durable tier.
+    missed: set[int] = dataclasses.field(default_factory=set)
 
 
 _followed: weakref.WeakKeyDictionary[Checkpointer, _Followed] = weakref.WeakKeyDictionary()
@@ -44,9 +46,16 @@ def durable_step(ckpt: Checkpointer) -> int:
         is_durable = now.object if has_bucket else now.disk
         if is_durable:
             followed.durable_step = max(followed.durable_step, save.step)
+        elif now.done:
+            followed.missed.add(save.step)
         if is_durable or now.done:
             followed.under_way.remove(save)
     return followed.durable_step
+
+
+def may_go(ckpt: Checkpointer, step: int, successor: int) -> bool:
+    """Whether a job that has lost its machine would not need `step`, which `successor` replaces."""
+    return durable_step(ckpt) >= successor or step in _followed[ckpt].missed
 
 
 def stand_in(steps: Iterable[StepInfo], lost: int, tag: str | None = None) -> StepInfo | None:
@@ -56,9 +65,8 @@ def stand_in(steps: Iterable[StepInfo], lost: int, tag: str | None = None) -> St
     return max(named, key=lambda info: info.step, default=None)
 
 
-def warn_of_loss(path: str, run: str, lost: int, loaded: int) -> None:
+def warn_of_loss(path: str, lost: int, used: int) -> None:
     logger.warning(
-        "%s names step %d, which has not reached the durable storage of %s: loading step %d in "
-        "its place",
-        *(path, lost, run, loaded),
+        "%s names step %d, which has not reached the run's durable storage: using step %d instead",
+        *(path, lost, used),
     )

@@ -443,7 +443,7 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
                         "checkpoint"
                     ) from error
                 if self.ckpt.rank == 0:
-                    placeholders.warn_of_loss(directory, place.run, place.step, older.step)
+                    placeholders.warn_of_loss(directory, place.step, older.step)
                 self._stand_ins[place] = place._replace(step=older.step)
                 found = reader.choose_for(self.ckpt.rank, older.step)
             known = self._reading = CheckpointShards(place.run, found, reader)

@@ -178,7 +178,7 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
                     "is in the run, so move or copy both together)",
                 )
                 raise
-            placeholders.warn_of_loss(os.fspath(path), marker.run, marker.step, older.step)
+            placeholders.warn_of_loss(os.fspath(path), marker.step, older.step)
             checkpoint = self._read(
                 marker._replace(step=older.step, attempt=older.attempt), weights_only
             )

@@ -21,7 +21,7 @@ The run keeps what Orbax has committed until Orbax deletes it.
 from tierkeep._settings import _versions
 
 with _versions.importing(__name__, "orbax-checkpoint", "jax"):
-    from tierkeep.orbax import _cleanup
+    from tierkeep.orbax import _cleanup, _lost
     from tierkeep.orbax._handler import Handler, Restore, Save
     from tierkeep.orbax._next import PyTreeHandler, context
     from tierkeep.orbax._runs import close_all
@@ -29,3 +29,4 @@ with _versions.importing(__name__, "orbax-checkpoint", "jax"):
 __all__ = ["Handler", "PyTreeHandler", "Restore", "Save", "close_all", "context"]
 
 _cleanup.guard()
+_lost.guard()

@@ -26,6 +26,22 @@ def check_manager(manager: Any) -> None:
     expect_names("orbax-checkpoint", manager, *names, effect=effect)
 
 
+def wrap_deleter(manager: Any, wrap: Callable[[Any, Any], Any]) -> None:
+    """Replaces the object that deletes the manager's directories with `wrap(it, manager)`."""
+    effect = "Orbax may delete the only step that would survive the loss of this machine"
+    expect_names("orbax-checkpoint", manager, "_checkpoint_deleter", effect=effect)
+    if hasattr(manager, "_checkpoint_deleter"):
+        manager._checkpoint_deleter = wrap(manager._checkpoint_deleter, manager)
+
+
+def filter_listed_steps(cls: Any, keep: Callable[[Any, list[Any]], list[Any]]) -> None:
+    """Passes the steps that a manager finds in its directory through `keep(manager, infos)`."""
+    effect = "Orbax may try to resume from a step that was lost with its machine"
+    expect_names("orbax-checkpoint", cls, "_load_checkpoint_infos", effect=effect)
+    if (load := getattr(cls, "_load_checkpoint_infos", None)) is not None:
+        cls._load_checkpoint_infos = lambda it, *args, **more: keep(it, load(it, *args, **more))
+
+
 def options_of(manager: Any) -> Any:
     return manager._options
 

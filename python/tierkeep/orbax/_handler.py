@@ -11,7 +11,7 @@ from etils import epath
 
 from tierkeep._tierkeep import parse_address
 from tierkeep.errors import InvalidError
-from tierkeep.orbax import _cleanup, _runs
+from tierkeep.orbax import _cleanup, _lost, _runs
 
 
 class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
@@ -37,9 +37,10 @@ class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
     write or upload. With `object_every=100`, for example, only every 100th step waits for the
     bucket. To choose yourself which tier Orbax waits for, pass `level`.
 
-    Orbax resumes from its newest committed step. If that step was stored only on a machine that has
-    since been lost, `restore` raises an error. To resume from an older step, find the newest step
-    that `tierkeep ls` still shows, and delete Orbax's directories of all later steps.
+    If the newest committed steps were stored only on a machine that has since been lost, the
+    manager logs a warning and no longer lists them, so the job resumes from the newest step that is
+    left. For this, the directory of such a step stays until a newer step is in the run's most
+    durable tier, even if `max_to_keep` would delete it.
 
     The `Checkpointer` option `busy="skip"` has no effect here, because this handler never skips a
     save. If you pass that option, you get a warning.
@@ -75,6 +76,7 @@ class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
         where = None if run is None else parse_address(os.fsdecode(run)).rstrip("/")
         _cleanup.name(where)
         self._how = _runs.HandlerSettings(where, level, timeout_s, processes.primary_host, options)
+        _lost.note(self._how)
         self._keys: set[str] = set()
 
     # -- the protocol ------------------------------------------------------------------------

@@ -1,8 +1,7 @@
 """Chooses the tier that a step reaches before Orbax commits it.
 
-Orbax resumes from its newest directory, and deletes older ones whatever their tiers. By default, a
-step reaches every tier that its schedules send it to, and a warning says what the loss of the other
-steps would need. An explicit level holds for every step, so it overrules the schedules.
+By default, a step reaches every tier that its schedules send it to. An explicit level holds for
+every step, so it overrules the schedules.
 """
 
 from __future__ import annotations
@@ -55,20 +54,6 @@ def for_every_step(run: str, level: str | None, options: Mapping[str, Any]) -> d
     return changed
 
 
-def risk(run: str, options: Mapping[str, Any]) -> str:
-    """The warning for a run whose schedules choose the tiers."""
-    schedules = _schedules(_last_tier(run), options)
-    named = " and ".join(f"{name}={value}" for name, value in schedules.items())
-    if options.get("disk") is not None and "disk_every" not in schedules:
-        level = "disk"
-        place = "on this machine's disk"
-    else:
-        level = "ram"
-        place = "in this machine's RAM, until newer ones replace them"
-    return (
-        f"with {named}, Orbax commits steps that are only {place}. A killed job resumes by itself. "
-        "If the machine is lost, restore fails until you delete Orbax's directories after the "
-        f"newest step that `tierkeep ls {run}` shows, so let Orbax keep such steps, as with "
-        f'keep_period. Pass level="{level}" to accept this, or use `tierkeep run`, which falls '
-        "back by itself"
-    )
+def may_be_early(level: str | None, options: Mapping[str, Any]) -> bool:
+    """Whether Orbax may commit a step before it is in the most durable tier."""
+    return level != "object" if level else bool(_schedules("object", options))

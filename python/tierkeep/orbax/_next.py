@@ -10,7 +10,7 @@ import orbax.checkpoint.experimental.v1 as ocp
 from etils import epath
 
 from tierkeep._settings import _versions
-from tierkeep.orbax import _cleanup, _compat, _runs, _trees
+from tierkeep.orbax import _cleanup, _compat, _lost, _runs, _trees
 
 # The name of the tree that Orbax's `save` and `load` are about.
 _STATE = "state"
@@ -100,6 +100,7 @@ def context(handler: type[PyTreeHandler] = PyTreeHandler) -> ocp.Context:
     """
     _versions.require("orbax-checkpoint", "0.12", "tierkeep.orbax.context")
     _cleanup.name(handler.run)
+    _lost.note(_runs.HandlerSettings(handler.run, handler.level, 0.0, 0, handler.options))
     known = ocp.handlers.global_registry()
     registry = ocp.handlers.local_registry(include_global_registry=False)
     for kind, name in known.get_all_entries():

@@ -20,6 +20,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import logging
 import os
@@ -45,7 +46,7 @@ from tierkeep._settings._checks import names
 from tierkeep._state._paths import Include
 from tierkeep._tierkeep import Found, Reader, Save
 from tierkeep.errors import CheckpointNotFoundError, InvalidError, TierkeepError
-from tierkeep.orbax import _cleanup, _levels, _places, _shardings, _trees
+from tierkeep.orbax import _cleanup, _deletions, _levels, _places, _shardings, _trees
 
 logger = logging.getLogger("tierkeep")
 
@@ -134,6 +135,7 @@ def save(directory: epath.Path, tree: Any, how: HandlerSettings) -> Commit:
     known = _for_saving(run, at, how)
     # With this tag, the pin does not override the schedules of tiers beyond the level.
     saved = known.ckpt.save(at.step, stored, tags=["tierkeep.orbax"])
+    _deletions.follow(at.root, known.ckpt, saved)
     attempt = driver(known.ckpt).attempt
     assert attempt is not None
     _seen.setdefault(run_key(run), {})[at.step] = attempt
@@ -158,7 +160,7 @@ def restore(
     later resumes from this step.
     """
     reference = _reference(directory)
-    found = _find(reference, how)
+    found = find(reference, how)
     allow_pickle = names(how.options.get("allow_pickle", ()))
     threads = how.options.get("threads")
     mine, kinds = (None, reference.keys) if target is None else _trees.own(target)
@@ -188,7 +190,7 @@ def restore(
 def metadata(directory: epath.Path, how: HandlerSettings) -> Any:
     """The tree with a `jax.ShapeDtypeStruct` for each array."""
     reference = _reference(directory)
-    found = _find(reference, how)
+    found = find(reference, how)
     builder = _trees.Abstract(found, names(how.options.get("allow_pickle", ())))
     return _trees.with_keys(builder.make(found.tree, ())(), reference.keys)
 
@@ -207,6 +209,7 @@ def close(key: str) -> None:
     if known is None or not known.is_usable:
         return
     try:
+        _deletions.finish(known.ckpt, known.how.timeout_s)
         if known.how.is_primary:
             _release(known)
     finally:
@@ -216,7 +219,7 @@ def close(key: str) -> None:
 # -- reading ---------------------------------------------------------------------------------
 
 
-def _find(reference: _places.Reference, how: HandlerSettings) -> Found:
+def find(reference: _places.Reference, how: HandlerSettings) -> Found:
     """This process's part of the checkpoint, from the nearest place that has it."""
     run, step, attempt, _ = reference
     rank, _ = _who(how.options)
@@ -285,14 +288,13 @@ def _for_saving(run: str, at: _places.Place, how: HandlerSettings) -> Open:
     ignored = _ignored.STORAGE | _ignored.METRICS | _ignored.SKIPS
     ignored |= _levels.overruled(level, how.options)
     _ignored.warn("Orbax", ckpt.rank, how.options, ignored)
-    if ckpt.rank == 0 and level is None:
-        logger.warning("%s", _levels.risk(run, how.options))
-    _begin(known.ckpt, run, at.step)
+    _begin(known.ckpt, run, at)
     return known
 
 
-def _begin(ckpt: Checkpointer, run: str, step: int) -> None:
-    """Begins the attempt that saves `step`."""
+def _begin(ckpt: Checkpointer, run: str, at: _places.Place) -> None:
+    """Begins the attempt that saves the step `at`."""
+    step = at.step
     # The ranks decide together which checkpoint is the newest: this node's directory may lack it.
     found = driver(ckpt).find()
     complete = [info for info in ckpt.steps() if info.complete]
@@ -304,11 +306,18 @@ def _begin(ckpt: Checkpointer, run: str, step: int) -> None:
         return
     if before is None:
         if found.step >= step:
-            logger.warning("%s starts over and abandons step %s", run, found.step)
+            _report(at, found.step, f"{run} starts over and abandons step {found.step}")
             driver(ckpt).find(fresh=True)
     elif (before.step, before.attempt) != (found.step, found.attempt):
-        logger.warning("%s resumes from step %s and abandons newer steps", run, before.step)
+        _report(at, found.step, f"{run} resumes from step {before.step} and abandons newer steps")
         driver(ckpt).find(before.step, before.attempt, rollback=True)
+
+
+def _report(at: _places.Place, abandoned: int, text: str) -> None:
+    """A step without a directory is no loss: Orbax has deleted it, or has never committed it."""
+    names = (path.name for path in at.root.iterdir()) if at.root.exists() else ()
+    is_listed = any(_places.number(name) == abandoned for name in names)
+    logger.log(logging.WARNING if is_listed else logging.INFO, "%s", text)
 
 
 def _before(run: str, step: int, complete: list[StepInfo], line: list[StepInfo]) -> StepInfo | None:
@@ -334,5 +343,6 @@ def _release(known: Open) -> None:
         # Check by name too, because a listing may miss a directory that is being renamed.
         if step is None or mark.name in there or (root / mark.name).exists():
             continue
-        known.ckpt.unpin(step)
+        with contextlib.suppress(CheckpointNotFoundError):  # It was lost with a machine.
+            known.ckpt.unpin(step)
         mark.unlink()
