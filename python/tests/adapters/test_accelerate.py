@@ -163,7 +163,8 @@ def test_state_saved_by_hooks_is_restored(
     baseline = averaged(tmp_path / "whole", 6)
     assert "register_for_checkpointing" not in caplog.text
     monkeypatch.setattr("tierkeep.accelerate._hooks._SMALL_BYTES", 0)
-    averaged(run, 3)
+    with caplog.at_level(logging.INFO, "tierkeep"):
+        averaged(run, 3)
     assert "register_for_checkpointing: tierkeep copies it without files" in caplog.text
     assert same(averaged(run, 6).state_dict(), baseline.state_dict())
 
@@ -285,21 +286,68 @@ def test_a_new_run_begins_with_the_weights_of_another(run: Path, tmp_path: Path)
             keeper.save(begin + 1 if begin else 1)
 
 
-def test_data_loader_that_cannot_resume_mid_epoch_is_reported(
+def read_rows(run: Path, stop: int, *, skips: bool = False, **loading: Any) -> list[Any]:
+    """The rows and random numbers of each step, with a validation after every third one."""
+    seeded = loading.pop("seeded", False)
+    acc = accelerator(use_stateful_dataloader=False, use_seedable_sampler=seeded)
+    torch.manual_seed(0)
+    if loading.pop("has_generator", False):
+        loading["generator"] = torch.Generator().manual_seed(5)
+    data = list(range(20))
+    loader = torch.utils.data.DataLoader(data, batch_size=BATCH, shuffle=True, **loading)
+    _, loader, valid = acc.prepare(nn.Linear(2, 2), loader, torch.utils.data.DataLoader(data))
+    seen = []
+    with Keeper(acc, run) as keeper:
+        found = keeper.restore()
+        step = found.step if found else 0
+        while step < stop:
+            loader.set_epoch(step // 5)
+            for batch in acc.skip_first_batches(loader, step % 5) if skips and step % 5 else loader:
+                step += 1
+                seen.append((batch.tolist(), torch.rand(1).item()))
+                if step % 3 == 0:
+                    seen.append(next(iter(valid)).item())
+                keeper.step(step)
+                if step == stop:
+                    break
+    return seen
+
+
+@pytest.mark.sample(3)
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"seeded": True},
+        {"skips": True},
+        {"has_generator": True},
+        {"has_generator": True, "skips": True},
+        {"num_workers": 1, "persistent_workers": True},
+    ],
+    ids=" ".join,
+)
+def test_default_loader_resumes_at_its_batch_without_a_warning(
+    run: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, options: Any
+) -> None:
+    expected = read_rows(tmp_path / "whole", 17, **options)
+    resumed = [row for stop in (2, 5, 7, 9, 17) for row in read_rows(run, stop, **options)]
+    assert resumed == expected
+    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+def test_only_a_loader_that_resumes_with_other_rows_is_reported(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    prepared = accelerator(use_stateful_dataloader=False)
-    prepared.prepare(nn.Linear(2, 2), torch.utils.data.DataLoader(rows(), batch_size=BATCH))
-    with caplog.at_level(logging.WARNING, "tierkeep"), Keeper(prepared, run) as keeper:
-        keeper.restore()
-    assert "dataloader cannot save its position in the data" in caplog.text
-    caplog.clear()
-    prepared = accelerator(use_seedable_sampler=False)
-    in_order = torch.utils.data.DataLoader(rows(), batch_size=BATCH)
-    shuffled = torch.utils.data.DataLoader(rows(), batch_size=BATCH, shuffle=True)
-    prepared.prepare(nn.Linear(2, 2), in_order, shuffled)
-    with caplog.at_level(logging.WARNING, "tierkeep"), Keeper(prepared, run) as keeper:
-        keeper.restore()
+    for step in (1, 2):
+        assert "dataloader" not in caplog.text
+        prepared = accelerator(use_seedable_sampler=False)
+        loaders = [torch.utils.data.DataLoader(rows(), BATCH, shuffle=True) for _ in range(2)]
+        *_, loader = prepared.prepare(nn.Linear(2, 2), *loaders)
+        with Keeper(prepared, run) as keeper:
+            keeper.restore()
+            batches = iter(loader)
+            next(batches)
+            keeper.save(step)
     [warning] = [text for text in caplog.messages if "dataloader" in text]
     assert warning.startswith("dataloader_1 is shuffled without a seed")
 

@@ -36,6 +36,12 @@ AHEAD_MAX = 2
 #: The details about an epoch's first batch: checksums of it and of its first row, and its rows.
 FIRST_BATCH = ("first", "row", "size")
 
+_NOT_REWOUND = Doubt(
+    "it is an iterator that does not begin as it did before the restart, so loop has skipped "
+    "nothing, which is right only if its source keeps the position",
+    "If it wraps a loader, pass that instead. Otherwise give it state_dict and load_state_dict",
+)
+
 
 def _counting_parts(data: Any) -> dict[str, Any]:
     """The objects that may count the epochs, apart from the samplers of loaders."""
@@ -62,29 +68,6 @@ class ByIterator(Reader):
         self._watch = self.generators.watcher()
         self._recent: collections.deque[Any] = collections.deque(maxlen=AHEAD_MAX + 1)
 
-    def weakness(self) -> str | None:
-        if self._stateful is not None or self.length is not None:
-            return None
-        if isinstance(self.data, Iterator):
-            return (
-                "it is an iterator without a state. If it begins with the same batch after a "
-                "restart, loop reads and drops all batches so far, and otherwise none. If it wraps "
-                "a loader, pass that instead: loop repeats it for each epoch"
-            )
-        slow = (
-            "it has no state and no length, so a resume reads and drops the epoch's batches so "
-            "far, and warns if they differ. "
-        )
-        if rows := libraries.shuffle_buffer(self.data):
-            return slow + (
-                "A StatefulDataLoader would be quicker, but each resume could then skip the "
-                f"{rows} rows in the shuffle buffer"
-            )
-        return slow + (
-            "If that takes too long, give the stream state_dict and load_state_dict, and read it "
-            "with torchdata's StatefulDataLoader"
-        )
-
     def begin(self, epoch: int) -> Iterator[Any]:
         return self._begin(epoch, is_deep=True)
 
@@ -106,7 +89,7 @@ class ByIterator(Reader):
         is_once = isinstance(self.data, Iterator) and self.length is None
         if is_once and change.is_none and self._differs(at, "first"):
             self._details["first"] = at.details["first"]
-            # It has not begun again, so its source keeps the position.
+            self.doubt = _NOT_REWOUND
             return itertools.chain(first, iterator)
         logger.info("reading %d batches again, to reach the position in the data", at.batches)
         self._advance(iterator, at.batches - 1, recent)

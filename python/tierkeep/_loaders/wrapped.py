@@ -208,8 +208,6 @@ class ByInnerLoaders(ByIterator):
 
     def weakness(self) -> str | None:
         taps = [tap for tap in self._taps.values() if tap.passes]
-        if not taps:
-            return super().weakness()
         return next(filter(None, (tap.reader.weakness() for tap in taps)), None)
 
     def details(self, batches: int) -> dict[str, Any]:

@@ -40,7 +40,7 @@ class Hooks:
         self._accelerator = accelerator
         #: From the newest save or from a restore.
         self.files: carried_files.Files = []
-        self._has_warned = False
+        self._has_advised = False
         #: Whether FSDP or DeepSpeed saves for the hooks. All ranks agree on it at the first save.
         self._saves_shards: bool | None = None
 
@@ -66,9 +66,9 @@ class Hooks:
                 self._call_savers(weights, folder)
                 self.files = carried_files.read(str(folder))
             size = sum(data.nbytes for _, data in self.files)
-        if size > _SMALL_BYTES and not self._has_warned:
-            self._has_warned = True
-            logger.warning(
+        if size > _SMALL_BYTES and not self._has_advised:
+            self._has_advised = True
+            logger.info(
                 "the hooks of register_save_state_pre_hook need %d bytes of files at each save, "
                 "and the training waits for them. To avoid this, give an object with state_dict "
                 "to accelerator.register_for_checkpointing: tierkeep copies it without files",

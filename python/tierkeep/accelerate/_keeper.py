@@ -9,6 +9,7 @@ go to disk while the training waits.
 
 from __future__ import annotations
 
+import itertools
 import logging
 import os
 from collections.abc import Iterable, Mapping
@@ -34,10 +35,12 @@ from tierkeep._settings import _versions
 from tierkeep._settings._checks import flag, setting
 from tierkeep._settings._retention import keeping
 from tierkeep._tierkeep import Save
+from tierkeep._torch import _data_position
 from tierkeep.accelerate import _common
 from tierkeep.accelerate._common import RankState, State, numbered
 from tierkeep.accelerate._compat import check_accelerator, prepared
 from tierkeep.accelerate._hooks import Hooks
+from tierkeep.accelerate._passes import CountedPlace
 from tierkeep.errors import InvalidError
 
 if TYPE_CHECKING:
@@ -49,13 +52,10 @@ logger = logging.getLogger("tierkeep")
 class Keeper:
     """Saves and restores everything that an `Accelerator` has prepared.
 
-    To resume at the right position in the data, create the `Accelerator` with
-    `DataLoaderConfiguration(use_stateful_dataloader=True, use_seedable_sampler=True)`. These
-    settings give you torchdata's stateful loaders, and a seed for their shuffling.
-
-    Without stateful loaders, tierkeep restores only which epoch the job was in. You must then call
-    `accelerator.skip_first_batches` to skip the batches of that epoch that were already trained.
-    Even so, the random numbers after the resume differ from those of an uninterrupted job.
+    After a restore, each prepared loader continues with the batch that follows the checkpoint. A
+    default loader reads the earlier batches of that epoch again to get there, unless your script
+    calls `accelerator.skip_first_batches` itself. To save that time, create the `Accelerator` with
+    `DataLoaderConfiguration(use_stateful_dataloader=True, use_seedable_sampler=True)`.
 
     If all ranks have the same model (DistributedDataParallel), only the first rank saves it, as
     Accelerate itself does. If the model is sharded (FSDP2, ZeRO, tensor parallelism), every rank
@@ -110,6 +110,8 @@ class Keeper:
         self._hooks = Hooks(accelerator)
         self._held: RankState | None = None
         self._parts: list[int] = []
+        #: By the ids of the prepared loaders.
+        self._places: dict[int, Place] = {}
         self._resumed_step: int | None = None
 
     def restore(
@@ -132,8 +134,6 @@ class Keeper:
         Call it on all ranks, after the accelerator has prepared everything and before you begin to
         iterate over the data loaders. See `Checkpointer.restore` for the arguments and the result.
         """
-        for trouble in _without_place(prepared(self.accelerator).loaders):
-            logger.warning("%s", trouble)
         if not prepared(self.accelerator).models and self.ckpt.latest_step() is None:
             raise InvalidError("nothing is prepared: call accelerator.prepare(...) first")
         for loader in prepared(self.accelerator).loaders:
@@ -158,15 +158,8 @@ class Keeper:
         if found is not None:
             self._resumed_step = found.step
             self._hooks.load(found, lambda: held.first(found))
-            before, now = len(found.other_ranks) + 1, len(self.ckpt.settings["savers"])
-            loaders = prepared(self.accelerator).loaders if self.ckpt.rank == 0 else ()
-            if before != now and any(loader.use_stateful_dataloader for loader in loaders):
-                logger.warning(
-                    "%d ranks saved the position in the data and the job has %d now. Accelerate's "
-                    "loaders count batches per rank, so unless the global batch size is the same, "
-                    "this epoch repeats or skips rows",
-                    *(before, now),
-                )
+            if self.ckpt.rank == 0:
+                self._warn_of_other_rows(len(found.other_ranks) + 1)
         return restored
 
     def step(
@@ -257,7 +250,7 @@ class Keeper:
             rest: State = {"accelerator": _Count(acc, self._hooks), "rng": Rng()}
             for name, some in (
                 ("scheduler", lists.schedulers),
-                ("dataloader", [Place(loader) for loader in lists.loaders]),
+                ("dataloader", list(itertools.starmap(self._place, enumerate(lists.loaders)))),
                 ("custom_checkpoint", lists.custom),
             ):
                 rest.update((numbered(name, index), part) for index, part in enumerate(some))
@@ -269,6 +262,38 @@ class Keeper:
             )
             self._parts = parts
         return self._held
+
+    def _place(self, index: int, loader: Any) -> Place:
+        if id(loader) not in self._places:
+            name, changes = numbered("dataloader", index), driver(self.ckpt).changes
+            self._places[id(loader)] = (
+                Place(loader)
+                if loader.use_stateful_dataloader
+                else CountedPlace(loader, name, self.ckpt.world_size, changes)
+            )
+        return self._places[id(loader)]
+
+    def _warn_of_other_rows(self, ranks_before: int) -> None:
+        """Warns of each loader that was restored within an epoch, and will not find its row."""
+        ranks = len(self.ckpt.settings["savers"])
+        for index, loader in enumerate(prepared(self.accelerator).loaders):
+            place, why = self._place(index, loader), None
+            if isinstance(place, CountedPlace):
+                if not place.is_within_epoch:
+                    continue
+            elif not _data_position.is_within_epoch(loader.base_dataloader, loader.dl_state_dict):
+                continue
+            elif reason := of_accelerate.lacks_seed(loader):
+                why = reason
+            elif reason := libraries.lost_buffer(loader.base_dataloader):
+                why = f"cannot resume exactly: {reason}"
+            if ranks != ranks_before:
+                why = (
+                    f"was saved by {ranks_before} ranks, and the job has {ranks} now. Accelerate's "
+                    "loaders count batches per rank, so this epoch may repeat or skip rows"
+                )
+            if why:
+                logger.warning("%s %s", numbered("dataloader", index), why)
 
 
 class _Count:
@@ -284,18 +309,3 @@ class _Count:
     def load_state_dict(self, state: State) -> None:
         self._accelerator.step = state["step"]
         self._hooks.files = state.get(FILES, [])
-
-
-def _without_place(loaders: list[Any]) -> Iterable[str]:
-    """Warnings about loaders that cannot continue in the middle of an epoch."""
-    for index, loader in enumerate(loaders):
-        name = numbered("dataloader", index)
-        if not loader.use_stateful_dataloader:
-            yield (
-                f"{name} cannot save its position in the data, so a resume starts the epoch again: "
-                "use DataLoaderConfiguration(use_stateful_dataloader=True)"
-            )
-        elif why := of_accelerate.lacks_seed(loader):
-            yield f"{name} {why}"
-        elif why := libraries.lost_buffer(loader.base_dataloader):
-            yield f"{name} cannot resume exactly: {why}"

@@ -132,7 +132,6 @@ def main():
     source = source_of(plan.seed, rank, world)
     state = job.state(source.state, plan.is_plain)
     if plan.is_plain:
-        record("warns", source.warns)
         steps = plain_steps(source, plan.finish or plan.total, plan.accumulate)
         train(job, plan, rank, SimpleNamespace(state=state), steps)
         return

@@ -24,7 +24,6 @@ class Source(NamedTuple):
     set_epoch: Callable[[int], None] = lambda epoch: None
     #: What the script puts into its state.
     state: Any = None
-    warns: bool = False
 
 
 class Rows(td.Dataset):
@@ -220,11 +219,11 @@ def source_of(seed, rank=0, world=1):
         return Source(cursor, cursor.set_epoch, cursor if is_in_state else None)
     if kind == "endless":
         endless = (torch.rand(2, generator=generator) for _ in itertools.count())
-        return Source(endless, state=generator if is_in_state else None, warns=True)
+        return Source(endless, state=generator if is_in_state else None)
     if kind == "stream":
         stream = Stream(Rows(count, None if noise in ("own", "transform") else noise))
         loader = td.DataLoader(stream, num_workers=workers, **batching)
-        return Source(loader, stream.set_epoch, warns=True)
+        return Source(loader, stream.set_epoch)
     if kind == "counting":
         return Source(td.DataLoader(rows, batch_sampler=Counting(count), **options))
     if kind == "drawing":

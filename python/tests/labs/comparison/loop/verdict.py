@@ -101,7 +101,7 @@ def check(plan):
                 is_hit = how is not None and number in interruption["ranks"]
                 _check_end(rank, plain, how, is_hit)
                 _check_steps(rank, plain, safe)
-                _check_warnings(rank, plain, how, number)
+                _check_warnings(rank, how)
             if how in STOPS and len(ranks) == 1:
                 assert ranks[0].all("step")[-1][0] == interruption["step"], "it has trained on"
             safe = _saved(plan, ranks[0], how, interruption)
@@ -136,12 +136,9 @@ def _check_steps(rank, plain, safe):
     assert steps == wanted, f"after step {start}: {steps[:2]}, not {wanted[:2]}"
 
 
-def _check_warnings(rank, plain, how, number):
+def _check_warnings(rank, how):
     texts = [text for (text,) in rank.all("warning")]
-    of_data = [text for text in texts if "cannot save the exact position" in text]
-    has_read = bool(rank.all("step") or how)
-    assert len(of_data) == (plain.all("warns") == [[True]] and number == 0 and has_read), texts
-    true = ["cannot save the exact position", "has ended this run", "in a row resumed from step"]
+    true = ["has ended this run", "in a row resumed from step"]
     true += WHEN_SLOW
     if how == "break":
         true += [r"call loop\.finish", "keep_best has had no effect"]
