@@ -129,7 +129,7 @@ def test_job_with_other_shards_loses_steps_only_on_request(start, flags, ranks):
     start(reshardable, at=13)
     refused = start(changed, ranks=ranks)
     assert refused.code != 0 and not refused.losses, refused.log
-    assert "--ckpt-step 13 --ckpt-convert-format" in refused.log
+    assert "the earlier job with --ckpt-convert-format" in refused.log
     result = start(changed, ranks=ranks, launcher=["--accept-older"])
     assert (result.code, list(result.losses)) == (0, [11, 12]), result.log
     assert result.log.count("so it will resume from Megatron's own step 10") == 1
@@ -140,7 +140,7 @@ def test_job_with_other_shards_loses_steps_only_on_request(start, flags, ranks):
 def test_job_with_other_shards_resumes_from_the_converted_step(start):
     reshardable = "--dist-ckpt-optim-fully-reshardable"
     start(reshardable, at=3)
-    start(f"{reshardable} --ckpt-step 3 --ckpt-convert-format torch_dist --ckpt-convert-save to")
+    start(f"{reshardable} --ckpt-convert-format torch_dist --ckpt-convert-save to")
     changed = f"{reshardable} --overlap-grad-reduce --ddp-bucket-size 100000 --load to/torch_dist"
     assert list(start(changed, at=5).losses) == [4, 5]
     assert list(start(changed, at=7).losses) == [6, 7]

@@ -109,6 +109,22 @@ def test_order_that_cannot_be_repeated_gets_a_warning(run, caplog):
     assert "does not begin as it did" in text
 
 
+@pytest.mark.parametrize("first_row", [0, 100])
+@pytest.mark.parametrize("is_iterator", [False, True])
+def test_stream_gets_a_warning_only_if_it_resumes_with_other_rows(
+    run, caplog, first_row, is_iterator
+):
+    def stream(first):
+        rows = range(first, first + 9)
+        kind = type("Stream", (), {"__iter__": lambda _: iter(rows)})
+        return (row for row in rows) if is_iterator else kind()
+
+    assert batches(run, 3, stream(0)) == [0, 1, 2]
+    assert not warnings(caplog)
+    is_exact = batches(run, 5, stream(first_row)) == [3, 4]
+    assert (is_exact, len(warnings(caplog))) == ((False, 1) if first_row else (True, 0))
+
+
 def test_sampler_that_reshuffles_with_the_numbers_of_the_training_gets_a_warning(run, caplog):
     class Buckets:
         def __iter__(self):

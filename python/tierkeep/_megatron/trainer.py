@@ -191,7 +191,7 @@ class _Trainer:
                 with contextlib.suppress(_OtherShardsError):
                     return self._load_ours(opened, found, load)
                 if not is_native:
-                    raise InvalidError(_other_shards(found))
+                    raise InvalidError(_other_shards(found, f"--ckpt-step {step} "))
             return load(non_persistent_ckpt_type=None)
         if opened.shown(self.manager) is not None:
             with contextlib.suppress(_OtherShardsError):
@@ -351,12 +351,13 @@ def _fill(ours: Driver, found: Found, entry: str, groups: list[dict[str, Any]]) 
         ours.fill_part(found, {entry: group}, paths)
 
 
-def _other_shards(found: Found) -> str:
+def _other_shards(found: Found, step_flag: str = "") -> str:
     return (
         f"this job cannot load step {found.step}, because the parallelism or the model has changed "
         f"since it was saved with {_layout_of(found)}. To convert the step, start the earlier job "
-        f"with --ckpt-step {found.step} --ckpt-convert-format torch_dist --ckpt-convert-save "
-        "FOLDER and without --no-save-optim, and then this one with --load FOLDER/torch_dist"
+        f"with {step_flag}--ckpt-convert-format torch_dist --ckpt-convert-save FOLDER, and then "
+        "this one with --load FOLDER/torch_dist. Leave out any --no-save-optim in the first start, "
+        "and --finetune in the second"
     )
 
 
