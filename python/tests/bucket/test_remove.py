@@ -277,6 +277,19 @@ def test_rm_without_a_terminal_changes_nothing(folder: Folder, ram: Path) -> Non
     assert folder.names() == before and resumes(folder) == 3
 
 
+@pytest.mark.parametrize("is_same_endpoint", [True, False])
+def test_deleted_prefix_does_not_come_back_from_ram(s3: S3, is_same_endpoint: bool) -> None:
+    ended(python(KILLED, f"{s3.root}/gpt", json.dumps({"storage_options": s3.options})))
+    for name in s3.names():
+        s3.client.delete_object(Bucket=servers.BUCKET, Key=s3.prefix + name)
+    if is_same_endpoint:
+        assert resumes(s3) is None
+        return
+    s3.options["aws_endpoint"] = s3.options["aws_endpoint"].replace("127.0.0.1", "localhost")
+    with pytest.raises(tierkeep.UnavailableError, match="endpoint"):
+        resumes(s3)
+
+
 def test_rm_deletes_the_results_of_tierkeep_run(bucket: Bucket, tmp_path: Path) -> None:
     out = tmp_path / "out"
     script = f"mkdir -p {out}/step-1; cd {out}; echo 1 > step-1/w; touch step-1/DONE; echo 2 > log"

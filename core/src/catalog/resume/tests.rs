@@ -200,7 +200,7 @@ fn every_small_history_follows_the_resume_rules() {
         if let Verdict::Refuse(why) = world.verdict(&mut facts, Fallback::Never, Waited::Long) {
             let text = why.into_error("run", Default::default()).chain();
             let denies = text.contains("accept_older does not start at step 0");
-            assert!(!(plans[2].is_some() && denies), "{text}: {world:?}");
+            assert!(!(plans[2].is_some() && best.is_none() && denies), "{text}: {world:?}");
         }
 
         let is_current = |it: &Saved| it.0 == 2 || world.resumed.is_none_or(|step| it.1 <= step);

@@ -157,6 +157,11 @@ impl Folder {
         origin.is_deleted().then_some(saved_in)
     }
 
+    /// Whether this node's RAM has the records of `attempt` and of a later one.
+    pub(super) fn is_replaced(&self, attempt: &AttemptRef) -> Result<bool> {
+        Ok(Attempts::load(&[&self.ram()])?.newest_first().skip(1).any(|known| known == *attempt))
+    }
+
     /// Creates the folder and the record, unless they exist.
     pub(super) fn create(&self) -> Result<()> {
         let _changing = locked(&self.changing);

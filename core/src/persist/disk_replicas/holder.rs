@@ -65,16 +65,16 @@ pub(super) fn answer(run: &Arc<RunReplicas>, from: &str, request: &Request) -> R
     let deadline = Deadline::after(&SystemClock, ANSWER_WITHIN / 3);
     let folder = &run.folder;
     let theirs = &request.summary;
-    match &request.running {
-        Some(attempt) if folder.is_used_by(attempt, from)? => {
-            return Ok(Reply::SharedFolder);
-        }
-        Some(_) => {}
-        None => {
-            if let Some(saved_in) = folder.was_deleted() {
-                return Ok(Reply::Deleted { saved_in });
-            }
-        }
+    if let Some(attempt) = &request.running
+        && folder.is_used_by(attempt, from)?
+    {
+        return Ok(Reply::SharedFolder);
+    }
+    // Only a job that still runs creates a deleted folder again. A request can outlive its attempt.
+    if let Some(saved_in) = folder.was_deleted()
+        && request.running.as_ref().map_or(Ok(true), |attempt| folder.is_replaced(attempt))?
+    {
+        return Ok(Reply::Deleted { saved_in });
     }
     if request.running.is_some() || request.store.is_some() {
         folder.create()?;
