@@ -59,16 +59,16 @@ def test_exit_code_is_143_for_every_signal_but_ctrl_c():
 
 
 @pytest.mark.parametrize("saves_in_a_later_hook", [False, True])
-@pytest.mark.parametrize(("keep_every", "warnings"), [(10, 1), (12, 0)])
-def test_steps_to_keep_that_are_never_saved_give_one_warning(
-    run, caplog, saves_in_a_later_hook, keep_every, warnings
-):
-    with tierkeep.Checkpointer(run, every=4, keep_every=keep_every) as ckpt:
+def test_steps_to_keep_are_saved_between_the_scheduled_ones(run, saves_in_a_later_hook):
+    with tierkeep.Checkpointer(run, every=4, keep_every=10) as ckpt:
         ckpt.restore({"weight": 0})
         training = job.Job(ckpt, driver(ckpt))
-        for step in (1, 2, 3):
-            training.after_step(step, before=step - 1 if saves_in_a_later_hook else None)
-    assert caplog.text.count("keeps only the multiples of") == warnings
+        actions = {
+            step: training.after_step(step, before=step - 1 if saves_in_a_later_hook else None)
+            for step in range(1, 21)
+        }
+    saved = [step for step, action in actions.items() if action is decisions.Action.SAVE]
+    assert saved == [4, 8, 10, 12, 16, 20]
 
 
 def train_until_sigterm(run):

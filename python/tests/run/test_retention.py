@@ -32,13 +32,10 @@ def test_steps_to_keep_forever_are_saved_regardless_of_the_time_interval(run):
     assert durable(run) == [100, 200, 300]
 
 
-@pytest.mark.parametrize(("keep_every", "warning_count"), [(100, 1), (90, 0), (1, 0)])
-def test_retention_interval_that_is_not_a_multiple_of_the_save_interval_warns(
-    run, caplog, keep_every, warning_count
-):
-    with tierkeep.Checkpointer(run, every=30, keep_every=keep_every) as ckpt:
-        train(ckpt, 2)
-        assert caplog.text.count("keeps only the multiples of") == warning_count
+def test_steps_to_keep_forever_are_saved_although_the_save_interval_skips_them(run):
+    with tierkeep.Checkpointer(run, every=30, keep_every=100, keep_last=1) as ckpt:
+        train(ckpt, 330)
+    assert durable(run) == [100, 200, 300, 330]
 
 
 @pytest.mark.sample(2)

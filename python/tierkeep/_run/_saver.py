@@ -18,7 +18,6 @@ from tierkeep._run._agreement import Agreement
 from tierkeep._run._best import BestSteps
 from tierkeep._run._capacity import CapacityCheck
 from tierkeep._run._cost import DefaultCost
-from tierkeep._run._keeping import RetentionCheck
 from tierkeep._run._left_step import LeftStep
 from tierkeep._run._optimizer_guard import Guarded
 from tierkeep._run._restorer import Restorer
@@ -105,6 +104,11 @@ class Policy:
             all(setting(name, arguments[name], "") == "" for name in ("every", "every_minutes")),
         )
 
+    def kept_multiples(self, settings: Mapping[str, Any]) -> set[int]:
+        """The multiples of these numbers stay for ever, so they are saved whatever `every` is."""
+        intervals = (settings.get(name) or 0 for name in ("keep_every", "object_keep_every"))
+        return {steps for steps in intervals if steps > self.every}
+
 
 class Saver:
     """The saves of one Checkpointer."""
@@ -129,7 +133,7 @@ class Saver:
         self._capacity = CapacityCheck(session)
         # The attempt and the step for which `every="auto"` has last asked for a save.
         self._auto_saved: tuple[int | None, int] | None = None
-        self._keeping = RetentionCheck(session.settings, policy.every)
+        self._kept_multiples = policy.kept_multiples(session.settings)
         self.best = BestSteps(session.settings, saves)
         self._resumes = 0
         self._has_stall_begun = False
@@ -196,7 +200,7 @@ class Saver:
         """Takes over the retention settings that a restore has read from the run."""
         if self._resumes != self.saves.resumes:
             self._resumes, settings = self.saves.resumes, self._session.settings
-            self._keeping = RetentionCheck(settings, self._policy.every)
+            self._kept_multiples = self._policy.kept_multiples(settings)
             self.best.follow(settings)
 
     def _has_time(self) -> bool:
@@ -206,8 +210,9 @@ class Saver:
     def is_scheduled(self, step: int, before: int) -> bool:
         """Whether `step`, which follows `before`, is due. Call it before `stop_requested`."""
         self._follow_run()
-        self._keeping.check_multiples()
         if not self._policy.auto:
+            if step > before and any(step % steps == 0 for steps in self._kept_multiples):
+                return True
             return step // self._policy.every > before // self._policy.every and self._is_due(step)
         self._restorer.begin_if_new()
         handle = self._session.handle
@@ -624,7 +629,7 @@ class Saver:
 
     def _is_due(self, step: int) -> bool:
         """Whether `every_minutes` allows to save `step`. All ranks get the same answer."""
-        if not self._policy.pause_s or self._keeping.singles_out(step):
+        if not self._policy.pause_s:
             return True
         self._restorer.begin_if_new()
         has_paused = time.monotonic() - self._saved_at >= self._policy.pause_s
