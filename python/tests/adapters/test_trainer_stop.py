@@ -12,6 +12,7 @@ from same import fingerprint
 from test_transformers import STEPS, all_of, data, make
 from transformers import EarlyStoppingCallback, TrainerCallback
 
+import tierkeep
 from tierkeep._job import unfinished
 from tierkeep._job.stop_rules import StopRules
 from tierkeep.transformers import CheckpointCallback
