@@ -45,6 +45,11 @@ print(step)
 """
 
 
+def _as(uid: int, gid: int, groups: tuple[int, ...] = ()) -> list[str]:
+    members = ",".join(map(str, (gid, *groups)))
+    return ["setpriv", f"--reuid={uid}", f"--regid={gid}", f"--groups={members}"]
+
+
 class Cluster:
     """Agents that run as root and have the credentials of one bucket."""
 
@@ -58,17 +63,27 @@ class Cluster:
         self.s3 = boto3.client("s3", "us-east-1", endpoint_url=options["aws_endpoint"], **keys)
 
     def start(self, node: str, gossips: bool = False) -> None:
-        socket = self.place / f"{node}.sock"
+        socket = self.place / node / "agent.sock"
+        socket.parent.mkdir(exist_ok=True)
+        socket.parent.chmod(0o755)
         words = [COMMAND, "agent", "--socket", socket, "--ram-bytes-max", "64MiB"]
-        words += ["--ram-dir", f"{self.ram}/{node}-{{uid}}", "--state-dir", self.place / node]
+        words += ["--ram-dir", f"{self.ram}/{node}-{{uid}}", "--state-dir", socket.parent]
         words += ["--buckets", f"s3://{servers.BUCKET}/team"]
         if gossips:
+            key = self.place / "key"
+            key.touch(0o600)
+            key.write_text("k" * 44)
             self.gossip.append(f"127.0.0.1:{ports.reserve()}")
             words += ["--node", node, "--insecure", "--gossip", self.gossip[-1]]
-            words += ["--seeds", self.gossip[0]]
+            words += ["--seeds", self.gossip[0], "--cluster-key", key]
         self.agents[node] = subprocess.Popen(words, env=os.environ | self.credentials, umask=0o022)
         status = [COMMAND, "status", "--json", "--agent", socket]
-        until(lambda: subprocess.run(status, capture_output=True).returncode == 0, "the agent")
+
+        def answers() -> bool:
+            assert self.agents[node].poll() is None, "the agent has exited"
+            return subprocess.run(status, capture_output=True).returncode == 0
+
+        until(answers, "the agent's answer")
 
     def train(
         self,
@@ -85,12 +100,13 @@ class Cluster:
         env = os.environ | self.credentials | {"HOME": "/", "TIERKEEP_AGENT": "off"}
         env["TIERKEEP_RAM_DIR"] = f"{self.ram}/own-{uid}"
         if node:
-            env |= {"TIERKEEP_AGENT": f"{self.place}/{node}.sock", "AWS_SECRET_ACCESS_KEY": "none"}
-        done = subprocess.run(
-            [sys.executable, "-c", TRAIN, f"s3://{servers.BUCKET}/team/{run}", disk],
-            env=env, cwd="/", capture_output=True, text=True,
-            user=uid, group=gid or uid, extra_groups=groups, umask=umask,
-        )  # fmt: skip
+            env |= {
+                "TIERKEEP_AGENT": f"{self.place}/{node}/agent.sock",
+                "AWS_SECRET_ACCESS_KEY": "none",
+            }
+        words = [*_as(uid, gid or uid, groups), sys.executable, "-c", TRAIN]
+        words += [f"s3://{servers.BUCKET}/team/{run}", str(disk)]
+        done = subprocess.run(words, env=env, cwd="/", capture_output=True, text=True, umask=umask)
         return done.stderr if done.returncode else done.stdout.strip()
 
     def names(self, run: str) -> list[str]:
@@ -118,7 +134,7 @@ class Cluster:
 @pytest.fixture(scope="module")
 def bucket(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
     probe = [sys.executable, "-c", "import numpy, tierkeep"]
-    if subprocess.run(["setpriv", f"--reuid={ALICE}", *probe], cwd="/").returncode:
+    if subprocess.run([*_as(ALICE, ALICE), *probe], cwd="/").returncode:
         pytest.skip(f"NOT TESTED: owners of runs; other users cannot run {sys.executable}")
     with servers.s3(tmp_path_factory.mktemp("s3")) as options:
         yield options
