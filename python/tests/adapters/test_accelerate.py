@@ -295,7 +295,7 @@ def read_rows(run: Path, stop: int, *, skips: bool = False, **loading: Any) -> l
         loading["generator"] = torch.Generator().manual_seed(5)
     data = list(range(20))
     loader = torch.utils.data.DataLoader(data, batch_size=BATCH, shuffle=True, **loading)
-    _, loader, valid = acc.prepare(nn.Linear(2, 2), loader, torch.utils.data.DataLoader(data))
+    net, loader, valid = acc.prepare(nn.Linear(2, 2), loader, torch.utils.data.DataLoader(data))
     seen = []
     with Keeper(acc, run) as keeper:
         found = keeper.restore()
@@ -304,6 +304,7 @@ def read_rows(run: Path, stop: int, *, skips: bool = False, **loading: Any) -> l
             loader.set_epoch(step // 5)
             for batch in acc.skip_first_batches(loader, step % 5) if skips and step % 5 else loader:
                 step += 1
+                nn.init.constant_(net.weight, step)
                 seen.append((batch.tolist(), torch.rand(1).item()))
                 if step % 3 == 0:
                     seen.append(next(iter(valid)).item())

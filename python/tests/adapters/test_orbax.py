@@ -373,7 +373,8 @@ def test_manager_resumes_from_the_uploaded_step_after_its_machine_is_lost(root, 
         assert (one.all_steps(), directories(root)) == ([6, 7], [4, 6, 7])
         shutil.copytree(root, shared)  # These two are all that outlives the machine.
         shutil.copytree(tmp_path / "bucket", tmp_path / "left")
-    shutil.rmtree(tmp_path / "bucket")
+    for lost in (tmp_path / "bucket", tmp_path / "first", ram / "first"):
+        shutil.rmtree(lost, ignore_errors=True)
     (tmp_path / "left").rename(tmp_path / "bucket")
     with on_machine("second", shared) as one:
         assert one.latest_step() == 4

@@ -105,7 +105,8 @@ class CountedPlace(Place):
             now = _Pass(self._generators.states(), self._has_workers)
         else:
             now = dataclasses.replace(saved)
-            with self._generators.kept():
+            # The other loader's first batch includes reading ahead, which may end the sampler.
+            with self._generators.kept(except_for=() if is_own else self._generators.own()):
                 self._generators.load(saved.start)
                 head = list(itertools.islice(batches, 1))
                 if is_own:
