@@ -229,10 +229,9 @@ def find(reference: _places.Reference, how: HandlerSettings) -> Found:
     reading.connect(run, step, how.options)
     ram_dir = how.options.get("ram_dir")
     for home, run_options in homes(run, how.options):
-        reader = Reader(
-            anywhere(home, run_options), ram_dir and os.fspath(ram_dir), dict(run_options or {})
-        )
+        address = anywhere(home, run_options)
         try:
+            reader = Reader(address, ram_dir and os.fspath(ram_dir), dict(run_options or {}))
             return reader.choose_for(rank, step, attempt)
         except CheckpointNotFoundError as error:
             missing = error
