@@ -299,12 +299,14 @@ class Saver:
     ) -> Save:
         session, handle = self._session, self._session.handle
         state = session.store_once.for_save(handle.attempt or 0, step, state)
+        check = self._capacity if self._capacity.is_due else None
         session.nodes.will_save()
         session.is_saving = True
         try:
             with _jax.after_training(handle.will_save):
                 return session.taken_apart.call(
-                    lambda stored: handle.save(step, stored, metadata, may_skip, guarded), state
+                    lambda stored: handle.save(step, stored, metadata, may_skip, guarded, check),
+                    state,
                 )
         finally:
             session.is_saving = False
