@@ -2,6 +2,7 @@
 
 import collections
 import fractions
+import io
 import json
 import pickle
 import sys
@@ -56,10 +57,16 @@ def test_other_objects_of_torchtitan_need_allow_pickle(values, monkeypatch):
     assert through_torchtitan(values, names(())) == values
 
 
-def test_pickle_in_place_of_a_tensors_storage_is_refused():
+@pytest.mark.parametrize("is_zip", [False, True])
+def test_pickle_in_place_of_a_tensors_storage_is_refused(is_zip):
+    data = pickle.dumps(UNLISTED, 2)
+    if is_zip:  # A zip archive's first bytes can also be read as harmless pickles.
+        torch.save(UNLISTED, archive := io.BytesIO())
+        data = b"PK\x03\x04\n." + b"N." * 4 + archive.getvalue()
+
     class Storage:
         def __reduce__(self):
-            return torch.storage._load_from_bytes, (pickle.dumps(UNLISTED, 2),)
+            return torch.storage._load_from_bytes, (data,)
 
     with pytest.raises(tierkeep.InvalidError, match="invalid tensor"):
         through_torchtitan({"object": Storage()})

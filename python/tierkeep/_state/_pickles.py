@@ -93,6 +93,8 @@ def _load_storage(data: bytes) -> Any:
     """`data` is five pickles and then the elements. `weights_only` does not read that format."""
     file = io.BytesIO(data)
     try:
+        if not data.startswith(pickle.PROTO):  # torch would read a zip archive in another way.
+            raise InvalidError("it does not begin with a pickle")
         for _ in range(5):
             _StorageCheck(file).load()
     except Exception as error:  # A malformed pickle can raise any type.
