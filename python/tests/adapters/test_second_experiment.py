@@ -101,10 +101,12 @@ def test_only_a_finished_job_with_other_settings_fails(train, run, caplog, capsy
 
 
 @pytest.mark.parametrize("train", [under_lightning, under_trainer])
-def test_other_data_is_not_resumed(train, run):
+def test_only_a_finished_job_with_other_data_fails(train, run, capsys):
     train(run, 2, 0.5)
-    with pytest.raises(tierkeep.MismatchError, match="the data set has changed"):
-        train(run, 4, 0.5, seed=7)
+    with pytest.raises(tierkeep.MismatchError, match=r"the data set .*No step is left"):
+        train(run, 2, 0.5, seed=7)
+    train(run, 4, 0.5, seed=7)
+    assert "differ from those of step 2: the data set" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("way", ["tuner", "other trainer", "callback"])

@@ -35,7 +35,7 @@ class Experiment:
     def compare(
         self, run: Driver, record: Record | None, limit: object, how: Mapping[str, Any]
     ) -> None:
-        """Raises if `record` is of another model or data set. All ranks call this.
+        """Raises if `record` is of another experiment (`inputs.check`). All ranks call this.
 
         Args:
             limit: the job's numbers of steps and epochs.
@@ -46,10 +46,9 @@ class Experiment:
         of_model = dict(self._of_model)
         if is_expected:
             del of_model[inputs.MODEL]
-        inputs.check(run, record, of_model | self._of_data)
-        self._changed = []
+        self._changed = inputs.check(run, record, of_model | self._of_data)
         if self.is_first and run.newest_step:
-            self._changed = arguments.agreed_changes(run, saved, self.arguments)
+            self._changed += arguments.agreed_changes(run, saved, self.arguments)
         earlier = (saved or {}).get(edits.LIMITS)
         self._may_have_later_stage = edits.is_earlier_stage(earlier, str(limit))
         self._limits = edits.with_limit([*(earlier or ()), *self._limits], str(limit))

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
+from tierkeep._advice import WayIn
 from tierkeep._job import edits
 from tierkeep._run._driver import Driver
 from tierkeep._state._script import Inputs, Record
@@ -85,10 +86,15 @@ def of_data(data: Any) -> list[str]:
     return [f"{size} with checksum {checksum}" if checksum else size]
 
 
-def check(run: Driver, record: Record | None, live: Inputs) -> None:
-    """Raises if an input has none of the descriptions that the checkpoint has for it."""
+def check(run: Driver, record: Record | None, live: Inputs) -> list[edits.Change]:
+    """Raises if an input has none of the descriptions that the checkpoint has for it.
+
+    With a callback in the script, other data is only a changed setting, which this returns. An
+    unchanged script gets other data if it makes a split without a seed, or reads a growing folder.
+    """
+    changed: list[edits.Change] = []
     if record is None or record.inputs is None:
-        return
+        return changed
     # A script may give each rank its own part of the data.
     is_resized = record.world_size != run.world_size or record.rank != run.rank
     for kind, now in live.items():
@@ -100,12 +106,17 @@ def check(run: Driver, record: Record | None, live: Inputs) -> None:
             if _may_be_secret(before[0]) or _may_be_secret(now[0]):
                 change = f"the {kind} has changed: {run.name} has another string"
             change += ". It resumes anyway: give a new experiment a run path of its own"
+        elif kind == DATA and run.advisor.way_in is not WayIn.ATTACHED:
+            effect = edits.Effect.INCIDENTAL if is_resized else edits.Effect.TRAINING
+            changed.append(edits.Change(f"the {DATA} ({before[0]} -> {now[0]})", effect))
+            continue
         elif run.checks_experiment and not (is_resized and kind == DATA):
             raise MismatchError(
                 f"{change}. For a new experiment, {edits.new_run(run)}. To resume anyway, as after "
                 "a shuffle without a seed, set TIERKEEP_CHECK_STATE=0"
             )
         logger.warning("%s", change)
+    return changed
 
 
 def _may_be_secret(setting: str) -> bool:

@@ -123,8 +123,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     Raises (when you call `fit`):
         InvalidError: The Trainer uses FSDPStrategy, DeepSpeedStrategy or XLA, none of which is
             supported.
-        MismatchError: The checkpoint does not match this model or this data set, or you have
-            changed the settings of a finished job.
+        MismatchError: The checkpoint does not match this model, or you have changed the settings
+            or the data of a finished job.
     """
 
     #: Whether `tierkeep run` has added this callback. It then says what the job resumes from.

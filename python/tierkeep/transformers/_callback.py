@@ -237,7 +237,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         Raises:
             InvalidError: The Trainer uses FSDP1 or `auto_find_batch_size`. tierkeep supports
                 neither here.
-            MismatchError: The run belongs to another model or another data set.
+            MismatchError: The run belongs to another model.
         """
         unfinished.will_train(os.fspath(self._open["destination"]))
         _common.check(trainer.accelerator)
