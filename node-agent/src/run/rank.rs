@@ -177,7 +177,9 @@ impl Rank {
             while let Ok(event) = events.next(CLOSE) {
                 match event {
                     Some(event) if event.kind == "save_failed" => {} // `save` returns it.
-                    Some(event) if event.kind == "other_ranks" => {} // It is about tensors.
+                    Some(event) if ["deleted", "not_freed"].contains(&&*event.kind) => {
+                        info(event.text)
+                    }
                     Some(event) if event.kind == "fresh" => {} // The rollback logs its own line.
                     Some(event) if event.severity == Severity::Error => error(event.text),
                     Some(event) if event.severity == Severity::Warning => {

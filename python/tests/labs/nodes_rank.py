@@ -9,6 +9,7 @@ import numpy as np
 import torch.distributed as dist
 
 import tierkeep
+from tierkeep._run import _status
 
 rank = int(os.environ["RANK"])
 state = {"w": np.zeros(int(os.environ.get("NUMBERS", 1000)))}
@@ -16,6 +17,8 @@ logged = []
 handler = logging.Handler(logging.WARNING)
 handler.emit = lambda record: logged.append(record.getMessage())
 logging.getLogger("tierkeep").addHandler(handler)
+status_lines = []
+_status.show = status_lines.append
 ckpt = None
 
 

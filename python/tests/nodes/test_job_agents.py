@@ -36,7 +36,8 @@ def started(nodes, step=0, **variables):
 def test_agents_launched_by_a_job_survive_a_node_replacement_and_exit_with_it(lab):
     a, b, c, spare = lab.nodes
     job = started([a, a, b, c])
-    (line,), *others = job.each("logged")
+    (line,), *others = job.each("status_lines")
+    assert not any(job.each("logged"))
     assert "n1 at 10.77.0.2:" in line and "TIERKEEP_AGENT=off" in line and not any(others)
     assert "n2" in b.run(COMMAND, "status", "--cluster")
     job.save(1, "peer")
@@ -112,7 +113,7 @@ def test_restart_during_an_upload_resumes_and_later_jobs_need_no_old_node(lab):
     job.kill()
     job = Job(lab.nodes[:3], NUMBERS="1000000", AWS_SESSION_TOKEN="new")
     assert job.restore(run, disk=disk) == 1
-    assert "3 started, 0 kept" in job.each("logged")[0][0]
+    assert "3 started, 0 kept" in job.each("status_lines")[0][0]
     job.save(2, "object")
     job.close()
     assert_nothing_is_left(lab.nodes)
@@ -207,7 +208,7 @@ def test_two_jobs_on_the_same_nodes_have_their_own_agents_and_keys(lab):
     first, second = started(nodes), Job(nodes)
     assert second.restore(f"{lab.run}-2") == 0
     Job(nodes).refuses(["in use by a live job on n0"], lab.run, **SOON)
-    address = re.search(r"n1 at ([\d.:]+)", first.each("logged")[0][0])[1]
+    address = re.search(r"n1 at ([\d.:]+)", first.each("status_lines")[0][0])[1]
     for job, answer in ((first, "b'HTTP'"), (second, "refused")):
         keys = job.each("os.path.dirname(ckpt.settings['agent'])")[0]
         assert nodes[0].run("stat", "--format=%a", keys) == "700\n"
@@ -239,7 +240,7 @@ def test_the_agents_use_the_jobs_interface_although_no_host_name_resolves(lab):
     for number, node in enumerate(nodes, 1):
         node.run("sh", "-c", f"ip addr add 10.78.0.{number}/24 dev ib0 && ip link set ib0 up")
     job = started(nodes, GLOO_SOCKET_IFNAME="ib0")
-    assert "n1 at 10.78.0.2:" in job.each("logged")[0][0]
+    assert "n1 at 10.78.0.2:" in job.each("status_lines")[0][0]
     job.save(1, "peer")
     job.kill()
     job = Job(nodes, GLOO_SOCKET_IFNAME="ib0", TIERKEEP_SOCKET_IFNAME="wlan")
@@ -291,7 +292,7 @@ def test_job_that_exits_normally_has_uploaded_its_last_step(lab, ranks, disk_eve
     job.save(1, "peer")
     job.save(2, "disk" if disk_every == 1 else "ram")
     job.each("ckpt.close(60)")
-    assert [len(lines) for lines in job.each("logged")] == [1, 0]
+    assert not any(job.each("logged"))
     job.kill()
     assert tierkeep.latest_step(f"file://{lab.root}/gpt") == 2
     assert_nothing_is_left(lab.nodes)

@@ -332,11 +332,10 @@ class Nodes:
         self._mesh, others = mesh, len(mesh.nodes) - 1
         if self._rank == 0 and chosen.text:
             kept = sum(node["is_kept"] for node in mesh.nodes)
-            logger.warning(
-                "tierkeep runs an agent on each node of this job, because %s: %s (%d started, %d "
-                "kept from the last start). They use TLS, and end with the job. "
-                "TIERKEEP_AGENT=off turns this off",
-                *(chosen.text, mesh.addresses(), len(mesh.nodes) - kept, kept),
+            _status.report(
+                f"this job runs an agent on each node, because {chosen.text}: {mesh.addresses()} "
+                f"({len(mesh.nodes) - kept} started, {kept} kept from the last start). They use "
+                "TLS, and end with the job. TIERKEEP_AGENT=off turns this off"
             )
         given = {**self._given, "agent": os.path.join(place.agent_dir, "agent.sock")}
         if others < (settings["replicas"] or 1):

@@ -430,5 +430,5 @@ fn report_savers(storage: &RankStorage, decided: &Checked) {
         ours.len(),
         ranks(ours)
     );
-    storage.event_log.warn("other_ranks", Some(parent.step), text);
+    storage.event_log.info("other_ranks", Some(parent.step), text);
 }

@@ -24,12 +24,10 @@ logger = logging.getLogger("comparison")
 _CODES = {End.FINISH: 0, End.SIGTERM: 143}
 
 #: Warnings that are right.
-_ALWAYS = ["runs an agent on each node"]
 _AFTER_LOSS = [
     r"(starts at step 0|resumes from .*)\. Missing: ",
     "a job without a name saved on other nodes",
 ]
-_AFTER_RESIZE = ["reassembles sharded tensors"]
 _AFTER_REQUEST = ["abandons its steps from"]
 
 
@@ -139,11 +137,9 @@ def check(plan: Plan, cluster: Cluster) -> None:
     logger.info("%s", plan._replace(starts=len(plan.starts)))
     job = Job(plan, cluster)
     history = History(plan)
-    expected_warnings = [*_ALWAYS, *WHEN_SLOW]
+    expected_warnings = [*WHEN_SLOW]
     for index, start in enumerate(plan.starts):
         logger.info("seed %d: %s", plan.seed, start)
-        if start.nodes != plan.starts[0].nodes:
-            expected_warnings += _AFTER_RESIZE
         if index and start.nodes < plan.starts[index - 1].nodes:
             history.lose_node(plan.starts[index - 1].nodes)
             expected_warnings += _AFTER_LOSS
