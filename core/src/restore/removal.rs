@@ -42,7 +42,7 @@ pub(crate) const GATE: &str = "_removing";
 pub(crate) const MARK: &str = "_removed";
 
 /// What a run's folder has besides its steps.
-const OURS: [&str; 25] = [
+const OURS: [&str; 26] = [
     ATTEMPTS,
     BAD,
     FIRST_URL,
@@ -55,6 +55,7 @@ const OURS: [&str; 25] = [
     "_failed",
     "_files",
     "_job_agents",
+    crate::config::job::JOIN_KEY,
     "_locks",
     SLOTS_ON_DISK,
     "_node",
