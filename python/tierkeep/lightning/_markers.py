@@ -136,10 +136,10 @@ def absolute(path: str) -> str:
 
 def _read(at: str, key: str) -> dict[str, Any] | None:
     files = _host.get_filesystem(at)
-    if not files.isfile(at) or files.size(at) > _BYTES_MAX:
+    if not files.isfile(at) or (key == _KEY and files.size(at) > _BYTES_MAX):
         return None
     with files.open(at, "rb") as file:
-        data = file.read(_BYTES_MAX)
+        data = file.read()
     if not data.startswith(b"{"):
         return None
     try:
