@@ -26,8 +26,8 @@ def variables(keys):
 
 def test_node_that_does_not_see_a_shared_run_is_refused(lab):
     a, b, other = lab.nodes
-    job = Job([a, b])
-    assert job.restore(run := lab.root / "gpt") == 0
+    job, run = Job([a, b]), lab.root / "gpt"
+    assert job.restore(run) == 0
     job.save(1, "disk")
     job.close()
     hide(other, run)
