@@ -88,7 +88,7 @@ fn missing_right(address: &Address, action: &str) -> String {
 struct Mistake(&'static [&'static str], &'static str, bool);
 
 const MISTAKES: [Mistake; 9] = [
-    Mistake(&[METADATA_IS_DISABLED], METADATA_IS_DISABLED, true),
+    Mistake(&[METADATA_IS_DISABLED], METADATA_IS_DISABLED, false),
     // Before the rights, because S3 answers with the same status.
     Mistake(
         &["InvalidObjectState", "BlobArchived"],
