@@ -72,6 +72,7 @@ fn train(configs: Vec<Config>, stops: bool, between: impl Fn(u64) + Sync) -> Vec
 /// Three ranks, of which the last one does not save.
 fn configs(bucket: &tempfile::TempDir, of: impl Fn(u32) -> Config) -> Vec<Config> {
     let bucket = Bucket::new(&format!("file://{}/run", bucket.path().display()), 1).ok();
+    let bucket = bucket.map(|bucket| Bucket { keep_every: Some(0), ..bucket });
     let config = |rank| Config {
         savers: vec![0, 1],
         keep_every: Some(17),

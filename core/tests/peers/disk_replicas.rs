@@ -294,7 +294,7 @@ fn start_without_keep_every_leaves_both_copies_of_the_kept_steps() {
         job.each(common::close);
         settle();
     }
-    assert_two_copies(&world, 1, &[2, 4, 10]);
+    assert_two_copies(&world, 1, &[2, 4, 6, 8, 10]);
 }
 
 #[test]

@@ -14,6 +14,7 @@ from tierkeep._job import placeholders
 from tierkeep._nodes.folder import homes
 from tierkeep._notes import add_note
 from tierkeep._run._load import load, steps
+from tierkeep._settings._retention import keeping
 from tierkeep.errors import CheckpointNotFoundError, InvalidError, TierkeepError
 from tierkeep.lightning import _changes, _host, _markers
 from tierkeep.lightning._compat import load_options, module_from
@@ -236,7 +237,7 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
 
     def _handle(self, run: str) -> Any:
         self._used.setdefault(run, set())
-        options = {"keep_last": 1, **self._options}
+        options = keeping(1, self._options)
         return _runs.handle(run, 0, 1, None, options, explicit=False, adapter="CheckpointIO").ckpt
 
     def _note(self, run: str, path: str | os.PathLike[str]) -> str:

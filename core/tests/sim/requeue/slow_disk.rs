@@ -82,6 +82,7 @@ impl Script {
 
 fn keep_on_disk(job: &mut Job) {
     job.config.keep_every = Some(KEEP_EVERY);
+    job.config.bucket.iter_mut().for_each(|bucket| bucket.keep_every = Some(0));
 }
 
 fn keep_in_bucket(job: &mut Job) {
