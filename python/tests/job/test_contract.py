@@ -24,6 +24,10 @@ def lines(result: Result, pattern: str) -> int:
     return len(re.findall(rf"^tierkeep: .*{pattern}", result.log, re.M))
 
 
+def assert_no_warning(result: Result) -> None:
+    assert "tierkeep: warning" not in result.log, result.log
+
+
 def assert_resumes(result: Result, step: int) -> None:
     assert result.steps[:1] == [step + 1], result.log
     assert lines(result, rf"resuming .*step {step}\b") == bool(step), result.log
@@ -68,6 +72,7 @@ def check_contract(run, monkeypatch, way, is_launched, ranks):
         assert_resumes(result, saved)
         assert result.weight is None, f"{event}: the script has used a half-trained model"
         if event in STOPS:
+            assert_no_warning(result)
             saved = result.steps[-1]  # Several ranks may need some steps to agree.
             assert saved == scheduled + 2 or ranks > 1, result.log
             assert result.code == STOPS[event], result.log
@@ -92,11 +97,13 @@ def check_contract(run, monkeypatch, way, is_launched, ranks):
     assert (result.code, result.weight) == (0, total), result.log
     result = job.start(total)
     assert (result.code, result.steps, result.weight) == (0, [], total), result.log
+    assert_no_warning(result)
     knows_total = way != "Accelerate"
     assert lines(result, "no step (is )?left to train|trained nothing") == knows_total, result.log
     result = job.start(total + 3)
     assert_resumes(result, total)
     assert (result.code, result.weight) == (0, total + 3), result.log
+    assert_no_warning(result)
 
     # It goes back, is killed, and does not return to the abandoned steps.
     result = job.start(ENDLESS, "SIGKILL", at=12, back=5)
@@ -106,6 +113,7 @@ def check_contract(run, monkeypatch, way, is_launched, ranks):
     result = job.start(14, back=back)
     assert_resumes(result, 10)
     assert (result.code, result.weight) == (0, 14), result.log
+    assert_no_warning(result)
 
 
 @pytest.mark.parametrize("way", ["Trainer", "Lightning", "Orbax"])
@@ -116,3 +124,4 @@ def test_attached_job_resumes_after_a_kill(run, way):
     result = job.start(9)
     assert_resumes(result, 5)
     assert (result.code, result.weight) == (0, 9), result.log
+    assert_no_warning(result)

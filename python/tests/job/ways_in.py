@@ -18,7 +18,7 @@ import processes
 from megatron_server import megatron_server
 
 _HEAD = """
-import os, signal, sys
+import logging, os, signal, sys
 signal.signal(signal.SIGINT, signal.default_int_handler)  # Background jobs ignore it.
 if link := os.environ.get("LINK"):
     import launching
@@ -27,6 +27,12 @@ RUN, EVENT, BACK = os.environ["RUN"], os.environ["EVENT"], os.environ["BACK"] or
 TOTAL, AT = int(os.environ["TOTAL"]), int(os.environ["AT"])
 RANKS = int(os.environ.get("WORLD_SIZE", 1))
 os.chdir(os.path.dirname(RUN))
+
+def note_warning(record):
+    if record.levelno >= logging.WARNING:
+        print("tierkeep: warning:", record.getMessage(), file=sys.stderr, flush=True)
+    return record.levelno < logging.WARNING
+logging.getLogger("tierkeep").addFilter(note_warning)
 
 def in_step(step, weight):
     print("\\nSTEP", step, flush=True)
