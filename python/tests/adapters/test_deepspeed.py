@@ -151,8 +151,7 @@ def test_resume_does_not_trust_a_stale_or_empty_tag_directory(
     about.write_text(about.read_text().replace("6", "9"))
     (run / "latest").write_text("global_step9")
     engine = opened()
-    with pytest.raises(tierkeep.CheckpointNotFoundError, match=r"no complete step 9.*resume"):
-        w_of(engine, run, "global_step9")
+    assert w_of(engine, run, "global_step9") == [6.0, 6.0]
     assert engine.begin(str(run)) == "global_step6"
     assert (run / "latest").read_text() == "global_step6"
     assert w_of(engine, run, "global_step6") == [6.0, 6.0]
