@@ -3,6 +3,7 @@
 import contextlib
 import os
 import random
+import re
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -38,6 +39,15 @@ def save(ranks, step, **more):
     for one in [ckpt.save(step, state(step), **more) for ckpt in ranks]:
         with contextlib.suppress(tierkeep.UnavailableError):
             one.wait("disk", 60)
+
+
+def fill(run, filler):
+    """Leaves room for half a shard."""
+    for spare in run.glob("_staging/**/*"):  # A write would reuse it.
+        if spare.is_file() and spare.stat().st_size >= SHARD:
+            spare.unlink()
+    room = os.statvfs(run)
+    filler.write_bytes(bytes(room.f_bavail * room.f_frsize - SHARD // 2))
 
 
 def close(ranks):
@@ -170,11 +180,7 @@ def test_kept_steps_reach_a_disk_that_was_full_or_close_names_them(small_run, ow
         ckpt.restore(state(0))
     for step in STEPS:
         if step == first:
-            for spare in small_run.glob("_staging/**/*"):  # A write would reuse it.
-                if spare.is_file() and spare.stat().st_size >= SHARD:
-                    spare.unlink()
-            room = os.statvfs(small_run)
-            filler.write_bytes(bytes(room.f_bavail * room.f_frsize - SHARD // 2))
+            fill(small_run, filler)
         if step == end:
             filler.unlink()
         save(ranks, step)
@@ -192,6 +198,22 @@ def test_kept_steps_reach_a_disk_that_was_full_or_close_names_them(small_run, ow
                 found = state(0)
                 reader.restore(found, step=step, read_only=True)
             assert (found["w"] == step).all()
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("slots", [None, 2])
+def test_saves_continue_if_more_kept_steps_wait_for_room_than_have_slots(small_run, owner, slots):
+    ckpt = tierkeep.Checkpointer(
+        small_run, keep_every=2, slots=slots, timeouts_s={"slot_wait_s": 4}
+    )
+    ckpt.restore(state(0))
+    fill(small_run, filler := small_run.parent / "filler")
+    for step in range(1, 10):
+        ckpt.save(step, state(step)).wait("ram", 60)
+    filler.unlink()
+    named = {int(step) for step in re.findall(r"step (\d+) should stay", close([ckpt]))}
+    assert named == {2, 4, 6, 8} - on_disk(small_run) >= {6}
+    assert on_disk(small_run) >= ({8, 9} if slots else {2, 4, 9})
 
 
 @pytest.mark.system
