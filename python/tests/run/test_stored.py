@@ -224,6 +224,12 @@ def test_only_a_new_run_without_another_tier_is_refused_on_a_small_disk(small_ru
             assert ckpt.restore(large) is None
             with pytest.raises(tierkeep.InvalidError, match=r"needs 6\.\d+ MiB .* only 6"):
                 ckpt.save(1, large)
+    ckpt = tierkeep.Checkpointer(small_run, every=100)
+    for step in ckpt.loop(large, 50):
+        if step == 3:
+            break
+    with pytest.raises(tierkeep.InvalidError, match="a checkpoint needs"):
+        ckpt.close()
     with tierkeep.Checkpointer(small_run) as ckpt:
         ckpt.restore(state(0))
         save([ckpt], 1)

@@ -63,7 +63,8 @@ def _see_to_disk(session: Session, saver: Saver) -> None:
     if session.opened is None or not session.is_usable:
         session.changes.undo()
         return
-    saver.save_left_step()
+    with failing_the_process():
+        saver.save_left_step()
     saver.warn_of_unsaved_steps()
     if saver.saves.newest is not None and (_pool.is_worker() or not _finish_in_thread(saver)):
         _finish(saver)

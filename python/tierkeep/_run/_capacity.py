@@ -25,7 +25,8 @@ class CapacityCheck:
         self._session = session
         #: False once a save has passed the check.
         self.is_due = True
-        self._refusal: str | None = None
+        #: Why the run was refused, if it was.
+        self.refusal: str | None = None
 
     def __call__(self, shard_bytes: int) -> None:
         """Called before a save copies anything, so that a restart is a new run again.
@@ -33,9 +34,9 @@ class CapacityCheck:
         Raises:
             InvalidError: no durable tier can hold the checkpoint.
         """
-        self._refusal = self._refusal or self._decide(shard_bytes)
-        if self._refusal:
-            raise InvalidError(self._refusal)
+        self.refusal = self.refusal or self._decide(shard_bytes)
+        if self.refusal:
+            raise InvalidError(self.refusal)
         self.is_due = False
 
     def _decide(self, shard_bytes: int) -> str | None:

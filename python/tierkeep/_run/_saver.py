@@ -360,6 +360,8 @@ class Saver:
         except FencedError:
             pass  # The newer start stores its own steps.
         except (InvalidError, RuntimeError) as error:  # The script may have freed its model since.
+            if self._capacity.refusal:
+                raise
             logger.warning(
                 "step %d, in which the loop was left, is not saved: %s", left.step, error
             )
