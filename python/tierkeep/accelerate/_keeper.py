@@ -21,7 +21,7 @@ from accelerate import Accelerator
 from tierkeep._advice import WayIn
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
-from tierkeep._job import edits
+from tierkeep._job import edits, launcher
 from tierkeep._job.carried_files import FILES
 from tierkeep._job.decisions import Action
 from tierkeep._job.job import Job, is_success
@@ -138,6 +138,9 @@ class Keeper:
             raise InvalidError("nothing is prepared: call accelerator.prepare(...) first")
         for loader in prepared(self.accelerator).loaders:
             of_accelerate.drop_unseeded_order(loader)
+        if launcher.is_launched() and launcher.is_run(driver(self.ckpt).name):
+            launcher.begin()
+            rollback_to = launcher.rollback_to() or rollback_to
         held = self._all()
         found = driver(self.ckpt).find(
             step,
