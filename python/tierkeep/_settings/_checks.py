@@ -9,6 +9,7 @@ import os
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from tierkeep._settings._retention import Default
 from tierkeep._tierkeep import parse_boolean, size_in_bytes
 from tierkeep.errors import InvalidError
 
@@ -58,7 +59,8 @@ def unsigned(name: str, value: Any) -> int:
 def counts(arguments: dict[str, Any]) -> None:
     """Checks the arguments of `Checkpointer` that are counts, and turns them into integers."""
     for name in _COUNTS:
-        arguments[name] = count(name, arguments[name])
+        if not isinstance(arguments[name], Default):
+            arguments[name] = count(name, arguments[name])
     if not isinstance(timeouts := arguments["timeouts_s"] or {}, Mapping):
         raise TypeError(f'timeouts_s = {timeouts!r}: must be a dict, as in {{"lock_wait_s": 60}}')
 
