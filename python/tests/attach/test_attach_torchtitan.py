@@ -147,3 +147,21 @@ def test_manager_that_lives_until_the_interpreter_ends_prints_no_traceback(run, 
     variables = os.environ | SERVERS["torchtitan"].variables | {"GLOO_SOCKET_IFNAME": "lo"}
     job = subprocess.run(command, env=variables, capture_output=True, text=True, check=True)
     assert "Traceback" not in job.stderr
+
+
+def test_new_rate_applies_and_fails_a_finished_job(start):
+    def job(last, lr):
+        return f"""
+        from torchtitan.components.optim import AdamW
+        create, build = AdamW.Config, EXAMPLE["components"]
+        AdamW.Config = lambda **given: create(**given | {{"lr": {lr}}})
+        built = []
+        EXAMPLE["components"] = lambda *a, **k: built.extend(build(*a, **k)) or built
+        train({last}, is_last=True)
+        print(f"{{float(built[0].optimizers[0].param_groups[0]['lr']):.3f}}")
+        """
+
+    assert start(job(2, 0.3)).endswith("0.100")  # The first of three steps of the warm-up.
+    start(job(2, 0.3))
+    start(job(2, 0.6), error="No step is left to train")
+    assert start(job(3, 0.6)) == "step 2, weight 2\n0.200"

@@ -9,9 +9,11 @@ go to disk while the training waits.
 
 from __future__ import annotations
 
+import atexit
 import itertools
 import logging
 import os
+import sys
 from collections.abc import Iterable, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal
@@ -34,14 +36,14 @@ from tierkeep._run import _rollback
 from tierkeep._settings import _versions
 from tierkeep._settings._checks import flag, setting
 from tierkeep._settings._retention import keeping
-from tierkeep._tierkeep import Save
+from tierkeep._tierkeep import Save, fail_at_exit
 from tierkeep._torch import _data_position
 from tierkeep.accelerate import _common
 from tierkeep.accelerate._common import RankState, State, numbered
 from tierkeep.accelerate._compat import check_accelerator, prepared
 from tierkeep.accelerate._hooks import Hooks
 from tierkeep.accelerate._passes import CountedPlace
-from tierkeep.errors import InvalidError
+from tierkeep.errors import InvalidError, MismatchError
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -160,6 +162,8 @@ class Keeper:
         )
         if found is not None:
             self._resumed_step = found.step
+            if driver(self.ckpt).new_settings.edits:
+                atexit.register(self._at_exit)
             self._hooks.load(found, lambda: held.first(found))
             if self.ckpt.rank == 0:
                 self._warn_of_other_rows(len(found.other_ranks) + 1)
@@ -216,12 +220,27 @@ class Keeper:
             MismatchError: The script has changed the settings of an optimizer or a scheduler, but
                 has trained no step with them, because the run was finished already.
         """
-        run, resumed, self._resumed_step = driver(self.ckpt), self._resumed_step, None
-        is_finished = resumed == run.newest_step and not (run.updates() or self._job.has_signal)
+        is_untrained = self._take_untrained()
         self._job.end()
-        edits.report(run, run.newest_step, is_finished=is_finished)
+        edits.report(driver(self.ckpt), driver(self.ckpt).newest_step, is_finished=is_untrained)
         if not driver(self.ckpt).is_stop_checked:
             self._job.exit_if_interrupted()
+
+    def _take_untrained(self) -> bool:
+        """Whether the script ends by itself at the step that it has restored. True only once."""
+        atexit.unregister(self._at_exit)
+        run, resumed, self._resumed_step = driver(self.ckpt), self._resumed_step, None
+        return resumed == run.newest_step and not (run.updates() or self._job.has_signal)
+
+    def _at_exit(self) -> None:
+        """For a script with edits that never calls `close`."""
+        run = driver(self.ckpt)
+        try:
+            is_clean = run.is_usable and is_success(getattr(sys, "last_value", None))
+            edits.report(run, run.newest_step, is_finished=self._take_untrained() and is_clean)
+        except MismatchError as error:
+            logger.error("%s", error)
+            fail_at_exit()
 
     def __enter__(self) -> Self:
         self.ckpt.__enter__()
@@ -236,6 +255,7 @@ class Keeper:
         if is_success(error):
             self.close()
         else:
+            self._take_untrained()
             self.ckpt.__exit__(kind, error, trace)
 
     # -- the state ---------------------------------------------------------------------------

@@ -41,7 +41,7 @@ from tierkeep._run._atexit import failing_the_process
 from tierkeep._settings._address import is_url
 from tierkeep._settings._checks import switch
 from tierkeep._state import _markers, _non_finite
-from tierkeep._tierkeep import Found
+from tierkeep._tierkeep import Found, fail_at_exit
 from tierkeep.errors import InvalidError, MismatchError
 
 logger = logging.getLogger("tierkeep")
@@ -388,8 +388,9 @@ class Run:
         self._driver.decide(None, lambda _: None)
 
     def leave(self, manager: Manager) -> None:
-        """Closes the run with the manager that has saved to it."""
-        if manager.has_offered and manager.folder == self._folder:
+        """Closes the run with the manager that has saved to it, or that should have."""
+        has_edits = bool(self._driver.new_settings.edits)
+        if (manager.has_offered or has_edits) and manager.folder == self._folder:
             self.close(sys.exc_info()[1])
 
     def close(self, error: BaseException | None) -> None:
@@ -403,6 +404,7 @@ class Run:
                 edits.report(self._driver, loaded, is_finished=not self.job.has_signal)
             except MismatchError:
                 self.ckpt.close()
+                fail_at_exit()  # The manager may be closing in `__del__`, which ignores errors.
                 raise
         if is_clean:
             self._report_result()
