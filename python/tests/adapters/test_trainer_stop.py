@@ -55,10 +55,10 @@ def test_ctrl_c_always_ends_the_script_and_interrupts_again_afterwards(
         monkeypatch.setattr("sys.ps1", ">>> ", raising=False)
     keeper = CheckpointCallback(run, every=1)
     with pytest.raises(SystemExit if when == "in the last step" else KeyboardInterrupt):
-        train(keeper, tmp_path / "out", None, Press())
+        train(keeper, tmp_path / "out", None, Press(), max_steps=STEPS)
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
     assert when == "twice" or tierkeep.latest_step(run) == at
-    assert train(keeper, tmp_path / "out").state.global_step == STEPS
+    assert train(keeper, tmp_path / "out", max_steps=STEPS).state.global_step == STEPS
 
 
 @pytest.mark.slow

@@ -229,13 +229,15 @@ class Listener:
 
     def _uninstall(self, number: int, handler: _Handler) -> None:
         handler.is_listening = False
-        if number == signal.SIGINT and handler.before is signal.default_int_handler:
+        is_ctrl_c = number == signal.SIGINT and handler.before is signal.default_int_handler
+        if is_ctrl_c:
             _stop.first_ctrl_c = 0.0
             if _stop.first_signal == number:
                 forget()
         session = self._session()
         # A Checkpointer that did nothing else has installed the handler for another thread's loop.
-        is_needed = _stop.requested or (session is not None and session.opened is None)
+        is_for_thread = session is not None and session.opened is None
+        is_needed = is_for_thread or (_stop.requested and not is_ctrl_c)
         is_replaceable = handler.before is not None and signal.getsignal(number) is handler
         if is_replaceable and not is_needed:
             with contextlib.suppress(ValueError):  # This is not the main thread.
