@@ -35,6 +35,7 @@ from versions import has
 
 import tierkeep
 import tierkeep.lightning
+from tierkeep._run import _stop
 from tierkeep.lightning import (
     CheckpointCallback,
 )
@@ -405,6 +406,7 @@ def test_a_sigterm_ends_the_training_after_a_step_that_is_saved(run: Path, step:
     asked = (step, lambda: os.kill(os.getpid(), signal.SIGTERM))
     (_, seen), _, _ = fit(run, asked)
     assert len(seen) == step + 1  # The signal came after this step had been looked at.
+    _stop.forget()  # As in a new process.
     again, begin, _ = fit(run)
     assert begin == step + 1
     assert (again[0], seen + again[1]) == baseline
