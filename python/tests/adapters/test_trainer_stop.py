@@ -265,7 +265,7 @@ def test_stopped_script_ends_as_usual_but_not_with_success(tmp_path, ending, cod
         from tierkeep._job import unfinished
         log = open(sys.argv[1], "w")
         log.write("buffered")
-        unfinished.guard("run", [])
+        unfinished.guard("run", [], 143)
         {ending}
     """
     assert ended(python(script, tmp_path / "log")) == (code, "handler\n", "")
