@@ -172,6 +172,16 @@ def test_moved_run_is_read_from_its_new_location(run: Path, tmp_path: Path, open
     assert w_of(opened(), moved, "global_step3") == [3.0, 3.0]
 
 
+@pytest.mark.parametrize(("options", "kept"), [({}, [1, 2, 3, 4]), ({"keep_last": 1}, [4])])
+def test_every_tag_stays_unless_the_user_sets_a_limit(
+    run: Path, opened: Open, options: dict[str, Any], kept: list[int]
+) -> None:
+    engine = opened(level="disk", **options)
+    for step in range(1, 5):
+        save(engine, run, f"global_step{step}")
+    assert sorted(opened().tags().values()) == kept
+
+
 def test_tag_listing_omits_a_concurrently_deleted_checkpoint(
     run: Path, opened: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
