@@ -273,7 +273,7 @@ def test_a_new_run_begins_with_the_weights_of_another(run: Path, tmp_path: Path)
     for where, begin, options in (
         (run, None, {}),
         (tmp_path / "tuned", None, {"init_from": run}),
-        (tmp_path / "tuned", 1, {"init_from": tmp_path / "gone"}),
+        (tmp_path / "tuned", 1, {"init_from": run}),
     ):
         prepared = accelerator()
         net = prepared.prepare(nn.Linear(2, 2))

@@ -56,10 +56,10 @@ def test_released_way_with_rename_still_works(run, tmp_path):
 @pytest.mark.parametrize(
     "forms", [("optimizer", "training_state"), ("training_state", "optimizer")]
 )
-def test_changed_rate_is_noticed_across_the_move(run, forms, caplog):
+def test_changed_rate_is_noticed_across_the_move(run, forms, capsys):
     start(run, forms[0], 2)
-    start(run, forms[1], 2, lr=0.5)
-    assert "initial_lr 0.5 -> 0.1" in caplog.text
+    start(run, forms[1], 3, lr=0.5)
+    assert "initial_lr 0.1 -> 0.5" in capsys.readouterr().err
 
 
 def test_checkpoint_without_a_record_is_matched_by_position(run, monkeypatch):

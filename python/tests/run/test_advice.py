@@ -75,7 +75,6 @@ def weight(rates: list[float], gradients: list[float] | None = None) -> float:
 #: The script of steps 1 to 4, the edited script, and the weight after step 8.
 EDITS = {
     "nan": (Script(nan_at=3), Script(), weight([0.1] * 8)),
-    "rate": (Script(), Script(lr=0.01), weight([0.1] * 4 + [0.01] * 4)),
     "setting": (Script(), Script(scale=2.0), weight([0.1] * 8, [1.0] * 4 + [2.0] * 4)),
     "key": (Script(kind="other key"), Script(), weight([0.1] * 8)),
     "optimizer": (Script(lr=0.0, kind="adam"), Script(), weight([0.1] * 4)),

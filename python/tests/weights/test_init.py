@@ -90,7 +90,7 @@ def test_initial_weights_are_ignored_once_the_run_has_a_checkpoint(run: Path, so
     shutil.rmtree(source)
     again = trained(3)
     with tierkeep.Checkpointer(run, init_from=source) as ckpt:
-        found = ckpt.restore(again)
+        found = ckpt.restore(again, apply_changes=False)  # The seed also sets its rate.
         assert found is not None
         assert found.step == 1
         assert fingerprint(again) == fingerprint(state)
