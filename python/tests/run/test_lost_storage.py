@@ -56,7 +56,7 @@ def test_deleted_run_does_not_come_back_from_ram(
     if has_agent:
         request.getfixturevalue("agent")
     killed(f"{scheme}{run}")
-    shutil.rmtree(run)
+    run.rename(run.with_name("deleted"))  # In one call, because an agent still tidies up.
     if is_emptied:
         run.mkdir()
     assert [train(f"{scheme}{run}") for _ in range(2)] == [0, 1]
