@@ -46,16 +46,17 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [row.getMessage() for row in caplog.records if row.levelno >= logging.WARNING]
 
 
-def test_step_numbers_that_reset_each_epoch_warn_once(
+def test_step_numbers_that_reset_each_epoch_are_refused(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     state = job()
     with tierkeep.Checkpointer(run, every=2, **CLOSED) as ckpt:
         ckpt.restore(state)
-        for _epoch in range(3):
-            for batch in range(1, 5):
-                train(state)
-                ckpt.step(batch, state)
+        for batch in (1, 2, 3, 4, 1):
+            train(state)
+            ckpt.step(batch, state)
+        with pytest.raises(tierkeep.InvalidError, match="count them over all epochs"):
+            ckpt.step(2, state)
     logged = [text for text in warnings(caplog) if "over all epochs and starts" in text]
     assert len(logged) == 1
     assert "step 1 after step 4" in logged[0]

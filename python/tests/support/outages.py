@@ -45,10 +45,10 @@ def skipping(*, fails: bool = False) -> Iterator[None]:
         last_steps.add(step)
         real_end_with(handle, step)
 
-    def save(handle: Handle, step: int, state: Any, meta: Any, may_skip: bool, guarded: Any) -> Any:
+    def save(handle: Handle, step: int, state: Any, meta: Any, may_skip: bool, *more: Any) -> Any:
         if may_skip and not any(meta) and step not in last_steps:
             return _Skipped(step, fails)
-        return real(handle, step, state, meta, may_skip, guarded)
+        return real(handle, step, state, meta, may_skip, *more)
 
     with mock.patch.multiple(Handle, save=save, end_with=end_with):
         yield
