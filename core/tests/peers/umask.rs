@@ -34,8 +34,12 @@ fn walk(path: &Path, modes: &mut BTreeMap<PathBuf, (bool, u32)>) {
 fn modes(world: &World) -> BTreeMap<PathBuf, (bool, u32)> {
     let mut modes = BTreeMap::new();
     for machine in alive(world).iter().map(|node| world.machine(node)) {
-        walk(&machine.destination(), &mut modes);
         walk(&tierkeep::config::ram_dir(machine.ram.path(), &machine.destination()), &mut modes);
+        // A slot keeps its mode when a later step reuses it.
+        let is_slot =
+            |path: &Path| path.extension().is_some_and(|it| it == "safetensors" || it == "slot");
+        modes.retain(|path, _| !(path.starts_with(machine.ram.path()) && is_slot(path)));
+        walk(&machine.destination(), &mut modes);
     }
     modes
 }
@@ -56,12 +60,8 @@ fn agents_apply_the_umask_of_the_latest_job_to_replicas_rescues_and_repairs() {
         let check = |stage: &str| {
             let mut wrong = modes(&world);
             wrong.retain(|path, (is_dir, mode)| {
-                // A slot in RAM keeps its mode when a later step reuses it.
-                let is_slot =
-                    path.extension().is_some_and(|it| it == "safetensors" || it == "slot")
-                        && !path.starts_with(std::env::temp_dir());
                 let expected = if *is_dir { 0o777 } else { 0o666 } & !umask;
-                *mode != expected && !old.contains_key(path) && !is_slot
+                *mode != expected && !old.contains_key(path)
             });
             assert!(wrong.is_empty(), "umask {umask:03o}, {stage}: {wrong:#?}");
         };
