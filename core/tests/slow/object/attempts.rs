@@ -113,7 +113,8 @@ fn hundreds_of_restarts_leave_few_metadata_files_and_preserve_the_run_history() 
 fn compacting_the_restart_history_during_a_bucket_outage_loses_nothing() {
     let places = Places::new();
     let bucket = tempfile::tempdir().unwrap();
-    let config = Config { keep_last: Some(1), ..config(&places, bucket.path()) };
+    let mut config = Config { keep_last: Some(1), ..config(&places, bucket.path()) };
+    config.bucket.as_mut().unwrap().keep_last = Some(3);
     for step in 1..=2 {
         let ckpt = Checkpointer::open(config.clone()).unwrap();
         restart(&ckpt, 1);
