@@ -35,7 +35,7 @@ class Hooked(Stage):
 def build(split, seed, has_one_optimizer=False):
     parts = [Stage(numbers, seed) for numbers in split]
     trained = [nn.ModuleList(parts)] if has_one_optimizer else parts
-    optimizers = [torch.optim.AdamW(one.parameters(), lr=0.1 + seed) for one in trained]
+    optimizers = [torch.optim.AdamW(one.parameters(), lr=0.1) for one in trained]
     return parts, optimizers
 
 

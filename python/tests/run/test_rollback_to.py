@@ -32,14 +32,16 @@ def job(run: object, total: int, to: Any = None, lr: float = 1.0, **options: Any
 
 @pytest.mark.slow
 @pytest.mark.parametrize("step", [0, 2])
-def test_request_takes_effect_once_and_keeps_the_new_rate(run: Path, step: int, caplog) -> None:
+def test_request_takes_effect_once_and_keeps_the_new_rate(
+    run: Path, step: int, caplog, capsys
+) -> None:
     job(run, 6)
     # It ends before any save.
     assert job(run, step, step, lr=0.5, check_state=False) == (step, 0.5 / 2**step)
     assert job(run, 4, step, lr=0.5) == (step, 0.5 / 2**step)
     assert job(run, 5, lr=0.5) == (4, 0.5 / 2**4)
     assert job(run, 6, step, lr=0.5) == (5, 0.5 / 2**5)
-    assert f"rollback_to='{step}:2'" in caplog.text
+    assert f"rollback_to='{step}:2'" in capsys.readouterr().err
     assert job(run, 3, f"{step}:2", lr=0.25) == (step, 0.25 / 2**step)
     assert job(run, 3, step, lr=0.25)[0] == 3
     assert "put back" not in caplog.text
