@@ -116,7 +116,11 @@ impl CredentialProvider for NoCredentials {
     type Credential = AwsCredential;
 
     async fn get_credential(&self) -> Answer<Arc<AwsCredential>> {
-        Err(object_store::Error::Generic { store: "S3", source: METADATA_IS_DISABLED.into() })
+        // A `Generic` error would be retried.
+        Err(object_store::Error::Unauthenticated {
+            path: String::new(),
+            source: METADATA_IS_DISABLED.into(),
+        })
     }
 }
 
