@@ -28,6 +28,7 @@ pub mod mesh;
 #[doc(hidden)]
 pub mod parsers;
 mod progress;
+mod python_json;
 mod text;
 mod status_json;
 mod preview;

@@ -8,11 +8,6 @@ use std::{
 
 pub(crate) use tierkeep::util::size::human as bytes;
 
-/// Strict JSON of the same length, for JSON with a byte order mark or with Python's words for floats.
-pub(crate) fn strict_json(text: &str) -> String {
-    text.replace('\u{feff}', "   ").replace("Infinity", "1       ").replace("NaN", "1  ")
-}
-
 /// `2026-02-28 23:59:59` in UTC; `-` for 0.
 pub(crate) fn time(unix_ms: u64) -> String {
     if unix_ms == 0 {

@@ -8,7 +8,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use serde_json::{Value, value::RawValue};
+use jiter::{Jiter, JiterError, Peek};
+use serde_json::Value;
 use tierkeep::{state::dtype::Dtype, util::glob};
 
 use super::{
@@ -18,7 +19,7 @@ use super::{
 };
 use crate::{
     exit::{FAILED, Failure, NOT_FOUND, print_line},
-    text::strict_json,
+    python_json::{self, BYTE_ORDER_MARK},
 };
 
 pub(super) const CONFIG: &str = "config.json";
@@ -80,9 +81,9 @@ fn no_config(why: &str) -> Failure {
 
 /// The Python modules that a config names for `trust_remote_code`, or that such a module imports.
 fn modules(text: &str) -> Vec<String> {
-    let named = match serde_json::from_str::<Value>(&strict_json(text)) {
-        Ok(config) => config["auto_map"].to_string(),
-        Err(_) => text
+    let named = match python_json::parse::<Value>(text) {
+        Some(config) => config["auto_map"].to_string(),
+        None => text
             .lines()
             .filter_map(|line| line.trim_start().strip_prefix("from ."))
             .collect::<Vec<_>>()
@@ -152,9 +153,7 @@ pub(super) fn write(
 
 /// Accepts a file that is in the folder already, unless it contradicts the recorded one.
 fn keep(path: &Path, existing: &str, recorded: &str) -> Result<(), Failure> {
-    let parse = |text| {
-        serde_json::from_str::<BTreeMap<String, Value>>(&strict_json(text)).unwrap_or_default()
-    };
+    let parse = |text| python_json::parse::<BTreeMap<String, Value>>(text).unwrap_or_default();
     let theirs = parse(existing);
     let ours = parse(recorded);
     let is_setting = |key: &&String| {
@@ -180,48 +179,57 @@ fn keep(path: &Path, existing: &str, recorded: &str) -> Result<(), Failure> {
 
 /// The config with another `dtype`, which older releases of transformers call `torch_dtype`. All else stays
 /// as it is written.
-fn with_dtype(config: &str, dtype: Option<Dtype>) -> serde_json::Result<String> {
-    let mut config = config.trim_start_matches('\u{feff}').to_owned();
-    let text = strict_json(&config);
-    let members: Members<'_> = serde_json::from_str(&text)?;
+fn with_dtype(config: &str, dtype: Option<Dtype>) -> Result<String, String> {
+    let mut config = config.trim_start_matches(BYTE_ORDER_MARK).to_owned();
+    let mut tokens = python_json::tokens(&config);
+    let mut ranges = Vec::new();
+    // The first pass also limits the depth.
+    let checked = tokens.next_skip().and_then(|()| tokens.finish());
+    let keys = checked.and_then(|()| read_object(&mut python_json::tokens(&config), &mut ranges));
+    let keys = keys.map_err(|e| e.description(&tokens))?;
     let name = match dtype {
-        _ if members.contains_key("_diffusers_version") => return Ok(config),
+        _ if keys.iter().any(|key| key == "_diffusers_version") => return Ok(config),
         Some(Dtype::F64) => "\"float64\"",
         Some(Dtype::F32) => "\"float32\"",
         Some(Dtype::F16) => "\"float16\"",
         Some(Dtype::BF16) => "\"bfloat16\"",
         _ => return Ok(config),
     };
-    let mut ranges = dtypes(&text, &members);
-    ranges.sort_by_key(|range| range.start);
     for range in ranges.into_iter().rev() {
         config.replace_range(range, name);
     }
-    if !members.keys().any(|key| is_dtype(key)) {
-        let comma = if members.is_empty() { "" } else { "," };
+    if !keys.iter().any(|key| is_dtype(key)) {
+        let comma = if keys.is_empty() { "" } else { "," };
         config = config.replacen('{', &format!("{{\n  \"dtype\": {name}{comma}"), 1);
     }
     Ok(config)
 }
 
-type Members<'a> = BTreeMap<String, &'a RawValue>;
-
 fn is_dtype(key: &str) -> bool {
     key == "dtype" || key == "torch_dtype"
 }
 
-/// Where `text` has the types of a model and of the models inside it.
-fn dtypes(text: &str, members: &Members<'_>) -> Vec<Range<usize>> {
-    let mut ranges = Vec::new();
-    for (key, value) in members {
-        if is_dtype(key) {
-            let start = value.get().as_ptr().addr() - text.as_ptr().addr();
-            ranges.push(start..start + value.get().len());
-        } else if key != "quantization_config"
-            && let Ok(inner) = serde_json::from_str(value.get())
-        {
-            ranges.extend(dtypes(text, &inner));
+/// Returns the object's keys. Adds to `dtypes` where the text has the types of this model and of the models
+/// inside it.
+fn read_object(
+    tokens: &mut Jiter<'_>,
+    dtypes: &mut Vec<Range<usize>>,
+) -> Result<Vec<String>, JiterError> {
+    let mut keys = Vec::new();
+    let mut next = tokens.next_object()?.map(str::to_owned);
+    while let Some(key) = next {
+        let is_object = tokens.peek()? == Peek::Object;
+        let start = tokens.current_index();
+        if is_object && !is_dtype(&key) && key != "quantization_config" {
+            read_object(tokens, dtypes)?;
+        } else {
+            tokens.next_skip()?;
         }
+        if is_dtype(&key) {
+            dtypes.push(start..tokens.current_index());
+        }
+        keys.push(key);
+        next = tokens.next_key()?.map(str::to_owned);
     }
-    ranges
+    Ok(keys)
 }

@@ -8,7 +8,7 @@ use std::{
     path::Path,
 };
 
-use crate::text::strict_json;
+use crate::python_json;
 
 /// The most that is read of a pickle, a zip directory or a safetensors header.
 const METADATA_BYTES_MAX: u64 = 256 << 20;
@@ -42,8 +42,10 @@ pub(super) fn is_complete(path: &Path) -> io::Result<Option<bool>> {
     } else if head.get(4..) == Some(b"\0\0\0\0{\"") {
         Some(safetensors_len(&file, &head).is_some_and(|needed| needed <= len))
     } else if path.extension().is_some_and(|extension| extension == "json") {
-        let text = strict_json(&String::from_utf8_lossy(&std::fs::read(path)?));
-        Some(serde_json::from_str::<serde::de::IgnoredAny>(&text).is_ok())
+        let bytes = std::fs::read(path)?;
+        Some(
+            python_json::parse::<serde::de::IgnoredAny>(&String::from_utf8_lossy(&bytes)).is_some(),
+        )
     } else {
         (len == 0).then_some(false)
     })

@@ -5,14 +5,13 @@ use std::{fs, path::Path};
 use serde_json::Value;
 
 use super::{formats::pickled_checkpoints, listing::base_name};
+use crate::python_json;
 
 fn trainer_state(step: &Path) -> Option<Value> {
     let path = step.join("trainer_state.json");
     let is_file = path.symlink_metadata().is_ok_and(|it| it.is_file());
     let text = is_file.then(|| fs::read_to_string(&path).ok()).flatten();
-    let words = ["NaN", "-Infinity", "Infinity"]; // Python writes them, and JSON has none of them.
-    let strict = |text: String| words.iter().fold(text, |text, word| text.replace(word, "null"));
-    serde_json::from_str(&strict(text?)).ok()
+    python_json::parse(&text?)
 }
 
 /// The steps beside `name` that the Trainer or Lightning has recorded in it as the best.
@@ -53,4 +52,20 @@ pub(super) fn of_step(step: &Path, metric: &str) -> Result<Option<f64>, String> 
         return if may_come { Ok(None) } else { Err(format!("no {name} was logged so far")) };
     }
     Err(format!("the evaluation has no {name}, only {}", others.join(", ")))
+}
+
+#[cfg(test)]
+#[allow(clippy::disallowed_methods)] // Files of a test's own.
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_for_floats_are_read_as_such_only_outside_strings() {
+        let step = tempfile::tempdir().unwrap();
+        let state = r#"{"global_step": 5, "best_metric": -Infinity, "log_history": [
+            {"step": 5, "eval_Infinity-NaN_loss": 0.5, "eval_diverged": NaN}]}"#;
+        fs::write(step.path().join("trainer_state.json"), state).unwrap();
+        assert_eq!(of_step(step.path(), "Infinity-NaN_loss"), Ok(Some(0.5)));
+        assert_eq!(of_step(step.path(), "diverged"), Ok(None));
+    }
 }

@@ -180,10 +180,12 @@ def test_export_dtype_leaves_tensors_that_must_stay_in_fp32(run):
 
 
 def test_export_config_option_copies_only_model_files(run, tmp_path):
-    config = '{"auto_map": {"A": "net.Net"}, "top": Infinity, "dtype": "T", "torch_dtype": "T"}'
+    config = (
+        '{"auto_map": {"A": "net_Infinity.Net"}, "top": Infinity, "dtype": "T", "torch_dtype": "T"}'
+    )
     wanted = {
         "config.json": f"\ufeff{config}",
-        "net.py": "from .layers import Layer",
+        "net_Infinity.py": "from .layers import Layer",
         "layers.py": "",
         "video_preprocessor_config.json": "{}",
         "audio_tokenizer_config.json": "{}",

@@ -1,0 +1,20 @@
+//! Reads JSON files as Python writes them: a float may be `NaN`, `Infinity` or `-Infinity`.
+
+use jiter::{Jiter, serde::JiterDeserializer};
+use serde::de::DeserializeOwned;
+
+/// An editor on Windows may put this before the text.
+pub(crate) const BYTE_ORDER_MARK: char = '\u{feff}';
+
+/// In a `serde_json::Value`, the three words become strings. `None` if `text` is not a valid `T`.
+pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> Option<T> {
+    let text = text.trim_start_matches(BYTE_ORDER_MARK);
+    let mut parser = JiterDeserializer::new(text.as_bytes()).with_allow_inf_nan();
+    let value = T::deserialize(&mut parser).ok()?;
+    parser.finish().ok().map(|()| value)
+}
+
+/// For a caller that needs the positions of the values in `text`.
+pub(crate) fn tokens(text: &str) -> Jiter<'_> {
+    Jiter::new(text.as_bytes()).with_allow_inf_nan()
+}
