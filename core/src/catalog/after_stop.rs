@@ -2,8 +2,9 @@
 //!
 //! Nobody knows whether such a step was trained. The trainer stores it with a tag that names the stop's step.
 //!
-//! The step in which a script has left `Checkpointer.loop` is one of these, and has a second tag. Its number is
-//! right, so it is the newest one for a reader. But it may be half trained, so no start falls back to it.
+//! The step in which a script has left `Checkpointer.loop` is one of these, and has a second tag. Its
+//! number is right, so it is the newest one for a reader. But it may be half trained, so no start falls
+//! back to it.
 //!
 //! # Invariants
 //!

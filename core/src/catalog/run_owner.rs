@@ -129,7 +129,9 @@ mod tests {
     fn run_without_an_owner_goes_to_the_users_that_the_best_evidence_shows() {
         let set = |users: &[u32]| BTreeSet::from_iter(users.iter().copied());
         let users = |recorded, has_unnamed, served, file_owners| {
-            let (recorded, served, file_owners) = (set(recorded), set(served), set(file_owners));
+            let recorded = set(recorded);
+            let served = set(served);
+            let file_owners = set(file_owners);
             Vec::from_iter(Evidence { recorded, has_unnamed, served, file_owners }.users(9))
         };
         assert_eq!(users(&[], true, &[], &[]), [9]);

@@ -6,8 +6,8 @@
 //! # Invariants
 //!
 //! - If all kept saves have arrived, no tier is read.
-//! - A step that retention would delete is not lost: its pin was removed, better steps came, or a rollback has
-//!   abandoned it.
+//! - A step that retention would delete is not lost: its pin was removed, better steps came, or a rollback
+//!   has abandoned it.
 //! - Only this handle's saves count, so a restart does not fail for what an earlier start has lost.
 
 use std::{
@@ -177,7 +177,7 @@ fn ranking(config: &Config) -> Option<KeepBest> {
 
 /// What the durable tiers have.
 #[derive(Default)]
-struct Stored {
+struct DurableSteps {
     keys: BTreeSet<CheckpointKey>,
     pins: BTreeSet<CheckpointKey>,
     scores: BTreeMap<CheckpointKey, Score>,
@@ -185,7 +185,7 @@ struct Stored {
     is_partial: bool,
 }
 
-impl Stored {
+impl DurableSteps {
     /// Reads only as many `tiers` as it takes to find all of `wanted`.
     fn read(tiers: &[Arc<dyn Tier>], config: &Config, wanted: &[&CheckpointKey]) -> Self {
         let mut stored = Self::default();
@@ -246,7 +246,8 @@ fn in_words(lost: &[(Entry, Reason)], config: &Config) -> String {
 }
 
 impl Checkpointer {
-    /// The disk of a new run that has no other durable tier. `None` for other runs, and if its size is unknown.
+    /// The disk of a new run that has no other durable tier. `None` for other runs, and if its size is
+    /// unknown.
     #[must_use]
     pub fn capacity_for_new_run(&self) -> Option<Capacity> {
         let running = self.inner.owner.running_attempt()?;
@@ -299,7 +300,7 @@ impl Inner {
         kept.drop_abandoned(record);
         let missing = kept.missing(config, BTreeMap::new());
         let wanted = Vec::from_iter(missing.iter().map(|(entry, _)| &entry.key));
-        let stored = Stored::read(&self.owner.tiers(), config, &wanted);
+        let stored = DurableSteps::read(&self.owner.tiers(), config, &wanted);
         let missing = kept.missing(config, stored.scores.clone()).into_iter();
         let lost = Vec::from_iter(
             missing.filter_map(|(entry, why)| stored.lacks(&entry, &why).map(|why| (entry, why))),

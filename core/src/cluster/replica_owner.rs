@@ -80,5 +80,5 @@ pub(crate) struct ReplicaOwner {
     /// How many replicas the shard should have on other nodes.
     pub(crate) replicas: usize,
     /// The umask of the job. Earlier releases have not noted it.
-    pub(crate) umask: Option<umask::Known>,
+    pub(crate) umask: Option<umask::TimedUmask>,
 }

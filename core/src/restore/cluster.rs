@@ -18,6 +18,7 @@ use std::{
 
 use super::{
     find::Wanted,
+    purpose::Purpose,
     reader::{Reader, StepInfo},
     sources::MoreCopies,
     view::{Change, ClusterView},
@@ -29,7 +30,7 @@ use crate::{
         disk_replicas::{ReplicaRecord, user_mark},
         nodes::{Roster, marked_on_disks, marked_on_peers, names},
         pointer::Pointer,
-        resume::{Checked, Facts, Fallback, Plan, Refusal, Sources, preview},
+        resume::{Facts, Fallback, Plan, Refusal, Sources, preview},
         resume_point::{
             BrokenStep, RestorableCache, ResumePoint, ResumeRequest, answering, decide_once,
         },
@@ -42,21 +43,6 @@ use crate::{
     tier::{Tier, TierKind},
     util::sys::host,
 };
-
-/// What a reader wants the newest checkpoint for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
-    /// To train on from it.
-    Resume,
-    /// To load or export it. That may be the step in which a script has left its loop.
-    Read,
-}
-
-impl Purpose {
-    fn choice(self, plan: &Plan) -> &Checked {
-        plan.left_step.as_deref().filter(|_| self == Self::Read).unwrap_or(&plan.found)
-    }
-}
 
 /// How often a reader takes a view while a running job changes the run.
 const VIEWS_MAX: usize = 4;

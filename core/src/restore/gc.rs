@@ -22,12 +22,10 @@ use crate::{
         reader::Reader,
         view::{Change, Deletions},
     },
-    tier::{
-        Tier, TierKind,
-        disk::{DiskTier, is_full},
-    },
+    tier::{Tier, TierKind, disk::DiskTier},
     util::{
         clock::{Clock, SystemClock},
+        failed_saves::is_full,
         files::sweep_dead,
         lock::{Ownership, is_held, start_lock_path},
     },

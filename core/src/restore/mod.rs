@@ -17,6 +17,7 @@ pub mod origin;
 pub mod parts;
 pub(crate) mod priority;
 pub mod probe;
+mod purpose;
 pub mod reader;
 pub(crate) mod removal;
 pub mod reshard;

@@ -11,7 +11,7 @@ use std::{
     sync::Arc,
 };
 
-pub use super::cluster::Purpose;
+pub use super::purpose::Purpose;
 use crate::{
     catalog::{
         attempt::{Attempts, Lineage},

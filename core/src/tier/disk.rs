@@ -45,6 +45,7 @@ use crate::{
     util::{
         buffer::{AlignedBuf, padded},
         clock::{Clock, SystemClock},
+        failed_saves::is_full,
         files::{STAGING, create_staged, move_file, publish_in, remove, staging_path, sweep_dead},
         mount::is_local,
         notify::locked,
@@ -483,12 +484,6 @@ fn write_payload(file: &File, staged: &Path, payload: &dyn Payload) -> Result<()
         other => other?,
     }
     file.set_len(payload.len()).at("set the length of", staged)
-}
-
-/// Whether an operation failed for lack of room: on the disk, in its inode table, or in this user's quota.
-pub(crate) fn is_full(error: &Error) -> bool {
-    use io::ErrorKind::{QuotaExceeded, StorageFull};
-    matches!(error, Error::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded))
 }
 
 /// Whether the file system accepts only sequential writes. A mount of rclone without a cache does, and

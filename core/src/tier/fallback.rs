@@ -22,15 +22,14 @@ use std::{
 };
 
 use super::{
-    CheckedShards, Created, Entry, Payload, Receipt, Source, Tier, TierKind,
-    disk::{DiskTier, is_full},
-    find_record,
-    memory::MemoryTier,
+    CheckedShards, Created, Entry, Payload, Receipt, Source, Tier, TierKind, disk::DiskTier,
+    find_record, memory::MemoryTier,
 };
 use crate::{
     error::{Error, Result},
     format::paths::{ATTEMPTS, CheckpointKey, parse_step_dir},
     ids::Rank,
+    util::failed_saves::is_full,
 };
 
 /// The directory of the refused files, in the run's RAM directory.

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{error::Error, ids::Rank, tier::disk::is_full};
+use crate::{error::Error, ids::Rank};
 
 /// How many failed steps are remembered for each stage.
 const STEPS_MAX: usize = 256;
@@ -65,6 +65,12 @@ pub(crate) fn blame(rank: Rank, error: &Error) -> String {
         (false, false) => "",
     };
     format!("{rank}: {mark}{}", error.chain())
+}
+
+/// Whether an operation failed for lack of room: on the disk, in its inode table, or in this user's quota.
+pub(crate) fn is_full(error: &Error) -> bool {
+    use std::io::ErrorKind::{QuotaExceeded, StorageFull};
+    matches!(error, Error::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded))
 }
 
 /// Whether `reason` is the [`blame`] for a write that exceeded the user's disk quota.
@@ -128,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_ranks_can_tell_a_full_disk_and_an_exceeded_quota_from_other_failures() {
+    fn other_ranks_can_distinguish_a_full_disk_and_an_exceeded_quota_from_other_failures() {
         let marks = [libc::EDQUOT, libc::ENOSPC, libc::EIO].map(|code| {
             let source = std::io::Error::from_raw_os_error(code);
             let reason = blame(Rank(1), &Error::Io { what: "write x".into(), source });

@@ -198,7 +198,8 @@ pub(crate) fn login_group(uid: u32) -> Option<u32> {
     let mut entry = std::mem::MaybeUninit::<libc::passwd>::uninit();
     let mut strings = vec![0; 16 << 10];
     let mut found = std::ptr::null_mut();
-    let (buffer, len) = (strings.as_mut_ptr(), strings.len());
+    let buffer = strings.as_mut_ptr();
+    let len = strings.len();
     // SAFETY: the call writes only to `entry`, to `found` and to `len` bytes at `buffer`. Afterwards `found`
     // is null, or points to the initialised `entry`.
     unsafe {

@@ -36,7 +36,7 @@ pub(crate) fn current() -> u32 {
 
 /// A umask as it is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Known {
+pub(crate) struct TimedUmask {
     bits: u32,
     /// When the job connected. 0: this is the umask of a command, and not of a job.
     unix_ms: u64,
@@ -44,7 +44,7 @@ pub(crate) struct Known {
 
 /// A umask that may be unknown. Clones share the value, so all of them follow a restarted job.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(from = "Option<Known>", into = "Option<Known>")]
+#[serde(from = "Option<TimedUmask>", into = "Option<TimedUmask>")]
 pub(crate) struct Umask(Arc<AtomicU64>);
 
 /// In the atomic, this flag is above the bits of the umask, and the time is above the flag.
@@ -53,7 +53,7 @@ const TIME_SHIFT: u32 = 7;
 
 impl Umask {
     pub(crate) fn of_command(bits: u32) -> Self {
-        Some(Known { bits, unix_ms: 0 }).into()
+        Some(TimedUmask { bits, unix_ms: 0 }).into()
     }
 
     /// Keeps the umask that a client has sent, unless a later one is known.
@@ -69,26 +69,26 @@ impl Umask {
         before != self.bits()
     }
 
-    pub(crate) fn known(&self) -> Option<Known> {
+    pub(crate) fn known(&self) -> Option<TimedUmask> {
         let value = self.0.load(Ordering::Acquire);
         let bits = (value & u64::from(PRIVATE)) as u32;
-        (value != 0).then_some(Known { bits, unix_ms: value >> TIME_SHIFT })
+        (value != 0).then_some(TimedUmask { bits, unix_ms: value >> TIME_SHIFT })
     }
 
     pub(crate) fn bits(&self) -> Option<u32> {
         self.known().map(|known| known.bits)
     }
 
-    fn of_job(&self) -> Option<Known> {
+    fn of_job(&self) -> Option<TimedUmask> {
         self.known().filter(|known| known.unix_ms > 0)
     }
 
     pub(crate) fn of(message: Option<wire::Umask>) -> Self {
-        message.map(|wire::Umask { bits, unix_ms }| Known { bits, unix_ms }).into()
+        message.map(|wire::Umask { bits, unix_ms }| TimedUmask { bits, unix_ms }).into()
     }
 
     pub(crate) fn wire(&self) -> Option<wire::Umask> {
-        self.known().map(|Known { bits, unix_ms }| wire::Umask { bits, unix_ms })
+        self.known().map(|TimedUmask { bits, unix_ms }| wire::Umask { bits, unix_ms })
     }
 
     /// From now on, this thread and the threads that it starts create files with this umask.
@@ -117,15 +117,15 @@ impl PartialEq for Umask {
 
 impl Eq for Umask {}
 
-impl From<Option<Known>> for Umask {
-    fn from(known: Option<Known>) -> Self {
+impl From<Option<TimedUmask>> for Umask {
+    fn from(known: Option<TimedUmask>) -> Self {
         let umask = Self::default();
         known.into_iter().for_each(|known| umask.set(known.bits, known.unix_ms));
         umask
     }
 }
 
-impl From<Umask> for Option<Known> {
+impl From<Umask> for Option<TimedUmask> {
     fn from(umask: Umask) -> Self {
         umask.known()
     }
@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn run_follows_the_umask_of_its_latest_job_and_never_that_of_a_command() {
-        let job = |bits, unix_ms| Umask::from(Some(Known { bits, unix_ms }));
+        let job = |bits, unix_ms| Umask::from(Some(TimedUmask { bits, unix_ms }));
         let run = Umask::default();
         let clone = run.clone();
         for (other, expected) in [

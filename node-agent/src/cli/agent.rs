@@ -93,8 +93,8 @@ settings! {
     /// Serve a status page (/), /status.json, /metrics, /healthz and /readyz here, as in 127.0.0.1:9177
     /// [default: off]
     http: "TIERKEEP_AGENT_HTTP", "ADDRESS:PORT";
-    /// Who may read the status page, and the names of runs in the metrics: only programs on this node (local),
-    /// or anybody who can reach the port (open) [default: local]
+    /// Who may read the status page, and the names of runs in the metrics: only programs on this node
+    /// (local), or anybody who can reach the port (open) [default: local]
     status_page: "TIERKEEP_STATUS_PAGE", "local|open";
     /// How many training processes and other clients may be connected at once [default: 256]
     trainers_max: "TIERKEEP_AGENT_TRAINERS_MAX", "N";

@@ -1,5 +1,5 @@
-//! The first messages on a connection of the [`Group`](super::group::Group), in which each side proves that it
-//! has the run's [`JoinKey`], if either side requires that.
+//! The first messages on a connection of the [`Group`](super::group::Group), in which each side proves that
+//! it has the run's [`JoinKey`], if either side requires that.
 
 use std::io;
 
@@ -10,7 +10,7 @@ use tierkeep::{
     ids::Id,
 };
 
-use super::{group::Connection, messages::warn};
+use super::{connection::Connection, messages::warn};
 use crate::service::join_key::{JoinKey, STORAGE_WITHIN};
 
 #[derive(Serialize, Deserialize)]

@@ -10,14 +10,13 @@
 use std::{
     collections::BTreeMap,
     fs::{self, File},
-    io::{self, BufRead, BufReader, Read, Write},
+    io,
     net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs},
     path::Path,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
-use rustix::net::sockopt;
 use serde::{Serialize, de::DeserializeOwned};
 use tierkeep::{
     ids::Id,
@@ -26,6 +25,7 @@ use tierkeep::{
 
 use super::{
     admission,
+    connection::{CONNECT, Connection},
     launcher::Position,
     listing::OWN,
     messages::{At, Result, failure, info},
@@ -34,44 +34,7 @@ use crate::{service::join_key::JoinKey, text};
 
 /// All nodes must have the same.
 const PROTOCOL: &str = env!("CARGO_PKG_VERSION");
-const LINE_BYTES_MAX: u64 = 64 << 20;
-const CONNECT: Duration = Duration::from_secs(3);
 const RETRY: Duration = Duration::from_millis(20);
-/// A node whose kernel does not answer for this long is lost.
-const SILENCE_MS: u32 = 120_000;
-
-pub(super) struct Connection(BufReader<TcpStream>);
-
-impl Connection {
-    fn new(stream: TcpStream) -> io::Result<Self> {
-        stream.set_nodelay(true)?;
-        sockopt::set_socket_keepalive(&stream, true)?;
-        sockopt::set_tcp_keepidle(&stream, CONNECT)?;
-        sockopt::set_tcp_keepintvl(&stream, CONNECT)?;
-        sockopt::set_tcp_user_timeout(&stream, SILENCE_MS)?;
-        Ok(Self(BufReader::new(stream)))
-    }
-
-    pub(super) fn send(&mut self, line: &str) -> io::Result<()> {
-        self.0.get_mut().write_all(format!("{line}\n").as_bytes())
-    }
-
-    fn receive(&mut self) -> io::Result<String> {
-        let mut line = String::new();
-        self.0.by_ref().take(LINE_BYTES_MAX).read_line(&mut line)?;
-        if line.pop() == Some('\n') { Ok(line) } else { Err(io::Error::other("it has ended")) }
-    }
-
-    pub(super) fn greeting(&mut self) -> io::Result<String> {
-        self.receive_within(CONNECT)
-    }
-
-    pub(super) fn receive_within(&mut self, limit: Duration) -> io::Result<String> {
-        self.0.get_ref().set_read_timeout(Some(limit))?;
-        let line = self.receive()?;
-        self.0.get_ref().set_read_timeout(None).map(|()| line)
-    }
-}
 
 /// Clones are the same group.
 #[derive(Clone)]

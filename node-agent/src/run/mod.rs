@@ -37,6 +37,7 @@ mod rank;
 mod schedule;
 mod admission;
 mod agents;
+mod connection;
 mod group;
 mod handshake;
 mod launcher;

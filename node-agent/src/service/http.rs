@@ -251,7 +251,9 @@ async fn numbers(State(about): State<HttpState>) -> Response {
         // Report the ranks even if the file system does not answer.
         let memory =
             memory.inspect_err(|e| tracing::warn!("could not count the RAM in use: {}", e.chain()));
-        let (memory, leaving, health) = (memory.ok(), leaving.is_some(), health.ok());
+        let memory = memory.ok();
+        let leaving = leaving.is_some();
+        let health = health.ok();
         let mut snapshot =
             MetricsSnapshot { memory, ranks, peers, leaving, shares, health, goodput };
         if !about.shows_names {

@@ -56,8 +56,8 @@ pub struct JoinKey {
 }
 
 impl JoinKey {
-    /// Has the key of an earlier start, if this node has kept one. `is_shared`: the nodes report that they all
-    /// see the run's folder.
+    /// Has the key of an earlier start, if this node has kept one. `is_shared`: the nodes report that they
+    /// all see the run's folder.
     #[must_use]
     pub fn new(config: &Config, is_shared: bool) -> Self {
         let storage = match config.bucket.as_ref().filter(|_| !is_shared) {
@@ -96,7 +96,8 @@ impl JoinKey {
         };
         let id = id_of(&key);
         if !self.is_offered {
-            let (name, text) = (id.clone(), key.clone());
+            let name = id.clone();
+            let text = key.clone();
             self.storage.within_limit(move |storage| storage.write(&name, &text)).map_err(|e| {
                 self.failed("write the key by which the job's nodes recognise each other", &e)
             })?;
@@ -127,11 +128,12 @@ impl JoinKey {
         }
     }
 
-    /// Keeps the key for a restart. The rank of `config` must be open. If this fails, the restart reads the key
-    /// from the storage.
+    /// Keeps the key for a restart. The rank of `config` must be open. If this fails, the restart reads the
+    /// key from the storage.
     pub fn keep(&self, config: &Config) {
         let Some(key) = &self.key else { return };
-        let (copy, text) = (copy_of(config), format!("{}{key}", owner(config)));
+        let copy = copy_of(config);
+        let text = format!("{}{key}", owner(config));
         if !fs::read_to_string(&copy).is_ok_and(|kept| kept == text) {
             let _ = write_private(&copy, &text);
         }
@@ -177,7 +179,8 @@ impl Storage {
         &self,
         call: impl FnOnce(&Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (storage, (done, answer)) = (self.clone(), mpsc::channel());
+        let storage = self.clone();
+        let (done, answer) = mpsc::channel();
         let thread = std::thread::Builder::new().spawn(move || done.send(call(&storage)).is_ok());
         thread.map_err(|source| Error::Io { what: "start a thread".into(), source })?;
         answer.recv_timeout(STORAGE_WITHIN + Duration::from_secs(1)).unwrap_or_else(|_| {

@@ -168,7 +168,8 @@ fn seeds(given: Option<&SettingValue>) -> Result<Vec<String>, Failure> {
     Ok(seeds.into_iter().map(String::from).collect())
 }
 
-/// Parses a list of `key=value`, whose keys may be levels of the topology. `as_in` is an example for the error.
+/// Parses a list of `key=value`, whose keys may be levels of the topology. `as_in` is an example for the
+/// error.
 pub(super) fn pairs(
     key: &str,
     given: Option<&SettingValue>,

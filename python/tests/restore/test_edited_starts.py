@@ -146,7 +146,7 @@ def test_apply_changes_takes_no_setting(run, value):
 
 
 @pytest.mark.parametrize("spell", [float, str, lambda number: f"{number}.0"])
-def test_whole_numbers_in_any_spelling(run, spell):
+def test_integers_in_any_spelling(run, spell):
     numbers = {"every": 2, "keep_last": 3, "rank": 0, "world_size": 1}
     options = {name: spell(number) for name, number in numbers.items()}
     with tierkeep.Checkpointer(run, ranks=[spell(0)], **options) as ckpt:

@@ -18,7 +18,7 @@ from tierkeep._ranks.entries import SharedEntries
 from tierkeep._ranks.group import of_first_rank
 from tierkeep._ranks.store import distributed
 from tierkeep._settings import _launchers
-from tierkeep._settings._checks import whole
+from tierkeep._settings._checks import integer
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
@@ -91,7 +91,7 @@ def savers(ranks: Iterable[int] | None, found: Ranks) -> list[int]:
     if isinstance(ranks, int | str):
         raise InvalidError(f"ranks = {ranks!r}: must be a list, as in [0]")
     try:
-        chosen = sorted(whole("ranks", rank) for rank in ranks)
+        chosen = sorted(integer("ranks", rank) for rank in ranks)
     except TypeError:
         raise TypeError(f"ranks = {ranks!r}: must be a list of integers, as in [0]") from None
     if not chosen:

@@ -34,12 +34,12 @@ from tierkeep._run._skips import Skips
 from tierkeep._settings import _auto
 from tierkeep._settings._checks import (
     at_least_one,
+    integer,
     minutes_of,
     numbers,
     one_of,
     setting,
     switch,
-    whole,
     words,
 )
 from tierkeep._tierkeep import Save
@@ -656,7 +656,7 @@ class Saver:
         try:
             number = operator.index(step)
         except TypeError:
-            number = whole("step", step)
+            number = integer("step", step)
         if number < 0:
             raise InvalidError(f"step = {number}: must be 0 or more, the number of completed steps")
         if self._restorer.failed_step is not None:

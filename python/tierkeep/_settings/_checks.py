@@ -26,19 +26,19 @@ class OutOfRangeError(InvalidError, OverflowError):
     """A number does not fit its argument. Released programs catch this as `OverflowError`."""
 
 
-class NotWholeError(InvalidError, TypeError):
+class NotIntegerError(InvalidError, TypeError):
     """An argument is no whole number. Released programs catch this as `TypeError`."""
 
 
-def whole(name: str, value: Any) -> int:
+def integer(name: str, value: Any) -> int:
     """A whole number, also if it is written as `3.0`, `1e5` or `"3"`."""
     number = value
     with contextlib.suppress(TypeError, ValueError):
         if isinstance(value, str):
             number = int(value) if value.strip().isdecimal() else float(value)
-        is_whole_float = isinstance(number, float) and number.is_integer()
-        return int(number) if is_whole_float else operator.index(number)
-    raise NotWholeError(f"{name} = {value!r:.200}: must be a whole number")
+        is_integer_float = isinstance(number, float) and number.is_integer()
+        return int(number) if is_integer_float else operator.index(number)
+    raise NotIntegerError(f"{name} = {value!r:.200}: must be a whole number")
 
 
 def count(name: str, value: Any) -> int | None:
@@ -48,7 +48,7 @@ def count(name: str, value: Any) -> int | None:
 
 def unsigned(name: str, value: Any) -> int:
     """A whole number that fits an unsigned integer."""
-    number = whole(name, value)
+    number = integer(name, value)
     if number < 0:
         raise OutOfRangeError(f"{name} = {number}: must not be negative")
     if number >> (bits := 32 if name in _OF_32_BITS else 64):
@@ -95,7 +95,7 @@ def flag(value: Any) -> Any:
 
 
 def at_least_one(name: str, value: int | str) -> int:
-    number = whole(name, value)
+    number = integer(name, value)
     if number < 1:
         raise InvalidError(f"{name} = {number}: must be at least 1")
     return number

@@ -57,7 +57,8 @@ def _needs_resolver(config: Any, key: Any, visiting: tuple[int, ...] = ()) -> bo
         for name in re.findall(r"[^.\[\]]+", path):
             if not is_config(target):
                 return True
-            part = name if isinstance(target, Mapping) and name in target.keys() else int(name)  # noqa: SIM118
+            is_key = isinstance(target, Mapping) and name in target.keys()  # noqa: SIM118
+            part = name if is_key else int(name)
             if _needs_resolver(target, part, (*visiting, id(node))):
                 return True
             target = target[part]

@@ -121,7 +121,8 @@ impl GuardedBucket {
         Ok(&*self.tier)
     }
 
-    /// Admits the user, or returns the refusal. Does neither for a run without an owner, unless it `may_claim`.
+    /// Admits the user, or returns the refusal. Does neither for a run without an owner, unless it
+    /// `may_claim`.
     fn check(&self, may_claim: bool) -> Result<Option<Error>> {
         let RunLocation { uid, gid, groups, .. } = &self.run;
         let url = &self.bucket.url;
@@ -167,7 +168,7 @@ impl GuardedBucket {
         }))
     }
 
-    /// Each start by an owner decides anew whether the run is shared.
+    /// Each start by an owner decides again whether the run is shared.
     fn update_group(&self, owner: Owner) -> Result<Owner> {
         let group = owner.users.contains(&self.run.uid).then(|| self.group()).flatten();
         let Some(group) = group.filter(|group| *group != owner.group) else { return Ok(owner) };
@@ -183,7 +184,8 @@ impl GuardedBucket {
     fn enclosing_run(&self) -> Result<Option<&str>> {
         let url = &self.bucket.url;
         for (at, _) in url.match_indices('/').skip(2) {
-            let (outer, rest) = (&url[..at], &url[at + 1..]);
+            let outer = &url[..at];
+            let rest = &url[at + 1..];
             if !rest.split('/').next().is_some_and(is_ours) {
                 continue;
             }

@@ -93,7 +93,8 @@ impl Attempts {
     /// The settings of a run whose last start has recorded only rules. A number in those may have been a
     /// default, so it becomes a setting only if a start with `given` would otherwise keep fewer steps.
     fn derived_retention(&self, given: &Retention, has_disk: bool) -> Retention {
-        let (disk, bucket) = (TierKind::Disk, TierKind::Object);
+        let disk = TierKind::Disk;
+        let bucket = TierKind::Object;
         let if_more = |tier, run: &Retention| {
             let before = self.recorded(tier).next()?.rules.policy.keep_last;
             (before > given.over(run).rules(tier, 1).policy.keep_last).then_some(before)
@@ -137,7 +138,8 @@ mod tests {
             default_keep_last in prop::option::of(1_usize..6),
         ) {
             let recorded = |(last, every)| Some(Rules::new(last, 1, every).into());
-            let (disk_keeps, bucket_keeps) = (recorded(disk), recorded(bucket));
+            let disk_keeps = recorded(disk);
+            let bucket_keeps = recorded(bucket);
             let start = record(1, None, false);
             let info = StartInfo { disk_keeps, bucket_keeps, ..StartInfo::default() };
             let starts = [(start.attempt, info)].into();

@@ -4,7 +4,8 @@
 //!
 //! - The history in the bucket continues, because all clusters see it. Without one, the most recent start
 //!   does. Between different runs, only a rollback or `fresh` chooses.
-//! - Without agents and without a bucket, the run in the folder continues. Another one in RAM was deleted there.
+//! - Without agents and without a bucket, the run in the folder continues. Another one in RAM was deleted
+//!   there.
 //! - Two attempts are of different histories if their ancestors contradict each other, or if the one with the
 //!   higher number started without knowing the other. A higher number alone decides nothing.
 //! - A history without a complete checkpoint gives way. One with a checkpoint is set aside only after the

@@ -210,8 +210,8 @@ impl<'a> Decision<'a> {
         refuse(Refusal::PartlyDeleted { nodes: names(deleted_on), away })
     }
 
-    /// If the run's storage is empty and may only be unmounted, or if disks have what the bucket has lost, the
-    /// user chooses between the old run and a new one.
+    /// If the run's storage is empty and may only be unmounted, or if disks have what the bucket has lost,
+    /// the user chooses between the old run and a new one.
     fn missing_storage(&mut self) -> Result<(), Stop> {
         let Facts { job, empty_bucket, on_other_storage, nodes, evidence, silent, .. } = self.facts;
         let is_unnamed = matches!(self.plan.target, Target::Newest | Target::New);

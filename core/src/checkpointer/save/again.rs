@@ -167,7 +167,8 @@ impl Checkpointer {
         request: SaveRequest,
         running: &dyn RunningAttempt,
     ) -> Result<()> {
-        let (step, meta) = (save.step(), request.meta.clone());
+        let step = save.step();
+        let meta = request.meta.clone();
         // The weights of older saves are not remembered, so they cannot be compared.
         if !self.is_newest_saved(step) && meta.metrics.is_empty() && meta.tags.is_empty() {
             return Err(Error::invalid(format!(

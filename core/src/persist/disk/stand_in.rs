@@ -11,8 +11,8 @@ use crate::{
     error::{Error, Result},
     format::paths::CheckpointKey,
     persist::{ledger::Event, outcome::Outcome, save::Level},
-    tier::{Payload, disk::is_full, fallback::is_broken},
-    util::notify::locked,
+    tier::{Payload, fallback::is_broken},
+    util::{failed_saves::is_full, notify::locked},
 };
 
 impl DiskLane {

@@ -34,8 +34,8 @@ impl LocalSession {
         let (mut record, _) = attempt::read(&tiers, attempt.attempt.number)?;
         if record.retention.is_none() {
             // An agent of an earlier release has recorded this start.
-            let (given, has_disk) =
-                (storage.config.retention(), storage.config.keeps_steps_on_disk());
+            let given = storage.config.retention();
+            let has_disk = storage.config.keeps_steps_on_disk();
             record.retention =
                 Some(attempt::Attempts::load(&tiers)?.retention_with(&given, has_disk));
         }

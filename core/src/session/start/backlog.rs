@@ -120,7 +120,8 @@ impl Search<'_> {
         let mut pinned = pins(&*storage.disk)?;
         pinned.extend(self.ask_bucket(pins).into_iter().flatten());
         let has_nan = self.parent_has_nan();
-        let (of_disk, of_bucket) = (config.disk_rules(), config.bucket_rules());
+        let of_disk = config.disk_rules();
+        let of_bucket = config.bucket_rules();
         if !of_bucket.iter().chain([&of_disk]).any(keeps_old_steps) && pinned.is_empty() && !has_nan
         {
             return Ok(Vec::new());

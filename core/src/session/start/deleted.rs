@@ -55,8 +55,8 @@ pub(crate) fn note_records(config: &Config, attempt: &AttemptRef) -> Result<()> 
     }
 }
 
-/// If this node's folder has lost the run: the last attempt that ran here. It ends with [`BY_RM`] if `tierkeep
-/// rm` has deleted the run, and with [`OTHER_STORAGE`] if nothing shows that it was deleted.
+/// If this node's folder has lost the run: the last attempt that ran here. It ends with [`BY_RM`] if
+/// `tierkeep rm` has deleted the run, and with [`OTHER_STORAGE`] if nothing shows that it was deleted.
 pub(crate) fn deleted_after(ram_dir: &Path, home: &Path) -> Option<String> {
     if let Some(attempt) = removed_after(home) {
         return Some(attempt + BY_RM);
