@@ -215,9 +215,9 @@ def test_branch_goes_once_the_run_has_passed_it_unless_the_user_rolled_back(url,
     assert train(run.parent, [10], step=8, rollback=True) == [9, 10]
 
 
-def test_end_of_a_job_logs_how_to_free_many_deleted_steps(url, caplog):
+def test_end_of_a_job_logs_how_to_free_many_deleted_steps(url, capsys):
     with tierkeep.Checkpointer(url) as ckpt:
         ckpt.restore({})
         for step in range(1, 11):
             ckpt.save(step, {"step": step}).wait("object")
-    assert re.search(rf"data of 7 deleted steps .*`tierkeep gc {url}`", caplog.text)
+    assert re.search(rf"data of 7 deleted steps .*`tierkeep gc {url}`", capsys.readouterr().err)
