@@ -133,7 +133,10 @@ def test_close_keeps_waiting_while_writes_progress_unless_a_timeout_was_given(
         return (now or len(waits) == 5) and handle.close(60, now, failed)
 
     ckpt._session.opened = SimpleNamespace(
-        close=close, idle_s=lambda: idle_s, settings=handle.settings
+        close=close,
+        idle_s=lambda: idle_s,
+        settings=handle.settings,
+        check_stored=handle.check_stored,
     )
     monkeypatch.setattr(_session, "time", SimpleNamespace(monotonic=lambda: sum(waits)))
     with pytest.raises(tierkeep.DeadlineError) if calls == 1 else contextlib.nullcontext():

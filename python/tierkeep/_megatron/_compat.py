@@ -12,7 +12,7 @@ from tierkeep._job.patches import replaced
 from tierkeep.errors import InvalidError
 
 #: The parameters that tierkeep reads or sets, by module and function.
-_PARAMETERS = {
+_PARAMETERS: dict[str, dict[str, tuple[str, ...]]] = {
     "training": {
         "checkpoint_and_decide_exit": ("iteration", "train_data_iterator"),
         "save_checkpoint_and_time": ("iteration", "checkpointing_context", "non_persistent_ckpt"),

@@ -25,8 +25,8 @@ def of(trainer: Any, module: Any, is_tuned: bool) -> Experiment:
     given: Arguments = {}
     for names, effect in ((_SCALED, Effect.SCALED), (_TRAINING, Effect.TRAINING)):
         given |= arguments.of_known({name: getattr(trainer, name) for name in names}, effect)
-    for name, values in _FILLED_IN.items():
-        if getattr(trainer, name) in values:
+    for name, filled_in in _FILLED_IN.items():
+        if getattr(trainer, name) in filled_in:
             given[name].descriptions.append(str(None))
     given |= arguments.of_hardware(trainer.world_size, trainer.strategy.root_device)
 
