@@ -58,17 +58,11 @@ nav:
       - Transformers and TRL: docs/guides/transformers.md
       - Lightning: docs/guides/lightning.md
       - Other frameworks: docs/guides/frameworks.md
-      - Existing weights: docs/guides/weights.md
-      - Migration: docs/guides/migrate.md
-      - Preemption: docs/guides/preemption.md
-      - Crashes and hangs: docs/guides/failures.md
+      - Stops and failures: docs/guides/failures.md
       - Test a resume: docs/guides/rehearse.md
   - Work with a run:
       - Work with a run: docs/start/runs.md
-      - The best model: docs/guides/best-model.md
-      - Export: docs/guides/export.md
-      - What failures cost: docs/guides/report.md
-      - Recipes: docs/guides/recipes.md
+      - Import and export: docs/guides/export.md
   - Clusters:
       - Buckets: docs/guides/buckets.md
       - Several nodes: docs/clusters/several-nodes.md

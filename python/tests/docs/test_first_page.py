@@ -14,6 +14,7 @@ import pytest
 from agents import COMMAND
 from chart import ROOT
 from hub import Hub
+from test_code_blocks import Block, find_blocks
 
 #: What the pages take for granted.
 BEGIN = """
@@ -35,12 +36,12 @@ with tierkeep.Checkpointer("ckpt/gpt") as ckpt:
         ckpt.save(step, state).wait("disk")
 """
 
-PAGE = (ROOT / "docs" / "guides" / "recipes.md").read_text()
-#: By headings, what is set as code below each.
-ANSWERS = {
-    heading: re.findall(r"^```python\n(.*?)^```|^    (\S[^\n]*)$", text, re.M | re.S)
-    for heading, text in re.findall(r"^## (.*?)\n(.*?)(?=^## |\Z)", PAGE, re.M | re.S)
-}
+SNIPPETS = [
+    block
+    for page in ("start/runs.md", "guides/export.md")
+    for block in find_blocks(ROOT / "docs" / page)
+    if block.comment.endswith(Path(__file__).name)
+]
 
 
 def python(text: str, place: Path, **variables: str) -> subprocess.CompletedProcess[str]:
@@ -85,27 +86,25 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("heading", [heading for heading, code in ANSWERS.items() if code])
+@pytest.mark.parametrize("block", SNIPPETS, ids=lambda it: it.location)
 def test_each_how_to_snippet_runs(
-    heading: str, trained: Path, ram: Path, tmp_path: Path, hub: Hub
+    block: Block, trained: Path, ram: Path, tmp_path: Path, hub: Hub
 ) -> None:
-    shutil.copytree(trained, tmp_path / "ckpt")
+    for name in ("gpt", "demo"):
+        shutil.copytree(trained / "gpt", tmp_path / "ckpt" / name)
     (tmp_path / "base").mkdir()
     (tmp_path / "base" / "config.json").write_text("{}")
-    for script, line in ANSWERS[heading]:
-        if script:
-            done = python(BEGIN + script, tmp_path)
-        else:
-            words = shlex.split(line, comments=True)
-            assert words[0] == "tierkeep"
-            done = subprocess.run(
-                [COMMAND, *words[1:]], cwd=tmp_path, capture_output=True, text=True
-            )
-        assert done.returncode == 0, (script or line, done.stderr)
+    if block.language == "python":
+        done = python(BEGIN + block.code, tmp_path)
+    else:
+        words = shlex.split(block.code, comments=True)
+        assert words[0] == "tierkeep"
+        done = subprocess.run([COMMAND, *words[1:]], cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 0, (block.code, done.stderr)
 
 
 def test_how_to_snippets_are_found_in_the_docs() -> None:
-    assert len([heading for heading, code in ANSWERS.items() if code]) > 8
+    assert len(SNIPPETS) >= 5
 
 
 EPOCHS = """

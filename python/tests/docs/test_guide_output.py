@@ -1,6 +1,7 @@
 """Each guide opens with commands and their output. This runs them, and compares the output.
 
 A Python block that begins with `# NAME.py` becomes that file, and `s3://` a temporary folder.
+The pages show the working directory as `/home/me`.
 Times, sizes, decimals and hashes may differ from the page, and `...` stands for any text.
 """
 
@@ -21,8 +22,14 @@ from test_code_blocks import find_blocks
 
 pytestmark = pytest.mark.slow
 
+#: Every transcript of these pages is run, and not only the first.
+TOURS = [ROOT / "docs" / it for it in ("start/runs.md", "guides/failures.md", "guides/export.md")]
 #: Megatron's trainer needs a GPU or the lab's stand-ins, so its guide has no command to run here.
-GUIDES = sorted(it for it in (ROOT / "docs" / "guides").glob("*.md") if it.stem != "megatron")
+GUIDES = sorted(
+    it
+    for it in (ROOT / "docs" / "guides").glob("*.md")
+    if it.stem != "megatron" and it not in TOURS
+)
 #: These import a framework, or start new interpreters with PyTorch.
 SLOW = {
     "convert",
@@ -58,7 +65,7 @@ def output_of(command: str, folder: Path) -> str:
         done = subprocess.run(
             words, cwd=folder, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         )
-    text = done.stdout.replace(bucket, "s3://").replace(f"{folder}/", "")
+    text = done.stdout.replace(bucket, "s3://").replace(f"{folder}/", "/home/me/")
     if done.returncode == -signal.SIGKILL:
         return f"{text}Killed\n"
     assert done.returncode == 0, (command, done.stdout, done.stderr)
@@ -105,10 +112,10 @@ def test_guide_opens_with_a_command_and_its_output(page: Path, ram: Path, tmp_pa
     assert_same_output(shown, printed)
 
 
-def test_work_with_a_run_shows_the_output_of_every_command(ram: Path, tmp_path: Path) -> None:
-    page = ROOT / "docs" / "start" / "runs.md"
-    write_scripts(page, tmp_path)
-    sessions = [block.code for block in find_blocks(page) if block.language == "console"]
-    assert sessions
-    for shown in sessions:
-        assert_same_output(shown, replay(shown, tmp_path))
+@pytest.mark.parametrize("page", TOURS, ids=lambda it: it.stem)
+def test_page_shows_the_output_of_every_command(page: Path, ram: Path, tmp_path: Path) -> None:
+    opening, *others = [block.code for block in find_blocks(page) if block.language == "console"]
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    assert_same_output(opening, transcript(page, tmp_path))
+    for shown in others:
+        assert_same_output(shown, SLOW_DISK.sub("", replay(shown, tmp_path)))

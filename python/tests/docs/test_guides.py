@@ -70,8 +70,8 @@ def test_tutorial_saves_its_last_step_and_exports_the_model(ram: Path, tmp_path:
 
 
 def test_migration_keeps_the_weights_and_the_optimizer(ram: Path, tmp_path: Path) -> None:
-    recipes = [MODEL + recipe for recipe in code("guides/migrate.md")]
-    [commands] = code("guides/migrate.md", "sh")
+    recipes = [MODEL + it for it in code("guides/export.md") if not it.startswith("# tune.py")]
+    [commands] = code("guides/export.md", "sh")
     for line in commands.splitlines():  # The last two recipes load these exports.
         export = f"assert not tierkeep._export._tasks.export({shlex.split(line)[1:]})\n"
         recipes.insert(-2, f"import tierkeep._export._tasks\n{export}")
