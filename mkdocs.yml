@@ -40,12 +40,9 @@ nav:
   - Home: README.md
   - Contents: docs/README.md
   - Start:
-      - Installation: docs/start/install.md
-      - Tutorial: docs/start/tutorial.md
-      - Choose a way in: docs/start/choosing.md
-      - Do you need agents?: docs/start/agents.md
+      - Installation and tutorial: docs/start/tutorial.md
+      - Choose a set-up: docs/start/choosing.md
       - Comparison with other tools: docs/start/comparison.md
-      - Caveats: docs/start/caveats.md
   - Add it to a job:
       - Your own loop: docs/guides/loop.md
       - Convert a script: docs/guides/convert.md
@@ -74,8 +71,7 @@ nav:
       - Recovery: docs/clusters/recovery.md
       - Security: docs/clusters/security.md
   - Concepts:
-      - Tiers and memory: docs/concepts/tiers.md
-      - Saving and retention: docs/concepts/saving.md
+      - Tiers, schedules and retention: docs/concepts/saving.md
       - Restoring: docs/concepts/restoring.md
       - Guarantees: docs/concepts/guarantees.md
       - Glossary: docs/glossary.md

@@ -1,4 +1,4 @@
-"""Plays each cell of the table "What survives" in docs/clusters/recovery.md on real agents.
+"""Plays each cell of the table "What survives" in docs/clusters/several-nodes.md on real agents.
 
 The expected results are read from that table. Each test is one column: the jobs of all set-ups run
 on the same three nodes and suffer the loss together. The bucket is a folder outside the nodes.
@@ -20,8 +20,14 @@ from repository import ROOT, SUPPORT
 
 pytestmark = pytest.mark.system
 
-PAGE = ROOT / "docs/clusters/recovery.md"
-STEPS = {"newest step": IN_RAM, "disk step": ON_DISK, "bucket step": IN_BUCKET, "nothing": 0}
+PAGE = ROOT / "docs/clusters/several-nodes.md"
+STEPS = {
+    "newest step": IN_RAM,
+    "replicated step": IN_RAM,  # The jobs wait for the replicas of each step.
+    "disk step": ON_DISK,
+    "bucket step": IN_BUCKET,
+    "nothing": 0,
+}
 
 
 def table():
@@ -39,9 +45,9 @@ def setups(made):
     alone = {**agents, "agent": False, "ram_dir": f"{made.here}/ram/alone", "replicas": 0}
     bucket = {"destination": f"file://{made.root}/bucket/run", "object_every": IN_BUCKET}
     return {
-        "shared folder, no agents": {**alone, "destination": f"{shared}/alone"},
-        "shared folder, agents": {**agents, "destination": f"{shared}/agents"},
-        "local disks, agents": {**agents, "destination": f"{disk}/copies"},
+        "shared folder, no replicas": {**alone, "destination": f"{shared}/alone"},
+        "shared folder, replicas": {**agents, "destination": f"{shared}/agents"},
+        "local disks, replicas": {**agents, "destination": f"{disk}/copies"},
         "local disks, parity": {**agents, "destination": f"{disk}/xor", "redundancy": "xor:3"},
         "local disks, `disk_replicas=False`": {
             **agents,
@@ -49,7 +55,7 @@ def setups(made):
             "disk_replicas": False,
         },
         "local disks, `replicas=0`": {**agents, "destination": f"{disk}/none", "replicas": 0},
-        "local disks, agents, bucket": {**agents, **bucket, "disk": f"{disk}/bucket"},
+        "local disks, replicas, bucket": {**agents, **bucket, "disk": f"{disk}/bucket"},
     }
 
 
