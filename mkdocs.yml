@@ -103,7 +103,6 @@ nav:
       - Benchmarks: benches/RESULTS.md
       - Benchmark method: benches/README.md
       - Changelog: CHANGELOG.md
-      - Upgrading from 0.1: docs/reference/upgrade.md
   - Contributing:
       - First steps: CONTRIBUTING.md
       - Security policy: SECURITY.md

@@ -136,7 +136,11 @@ def markdown() -> str:
     parts = []
     for command in commands():
         items = [f"- `{it.usage}`: {' '.join(escaped(it.help).split())}" for it in command.options]
-        parts += [f"## {command.name}", escaped(command.about), f"```text\n{command.usage}\n```"]
+        parts += [
+            f"## {command.name}",
+            escaped(command.about),
+            f"```text\n{command.usage}\n```",
+        ]
         parts.append("\n".join(items))
         if command.after_help:
             parts.append(f"```text\n{command.after_help}\n```")

@@ -66,8 +66,16 @@ def screenshot(url: str, target: Path) -> None:
     """Writes the page without its empty margins, and with few colors to keep the file small."""
     with tempfile.TemporaryDirectory() as profile:
         flags = ["--headless", "--disable-gpu", "--disable-quic", "--no-first-run"]
-        flags += ["--disable-background-networking", "--disable-component-update", "--disable-sync"]
-        flags += ["--hide-scrollbars", "--virtual-time-budget=1500", f"--window-size={WINDOW}"]
+        flags += [
+            "--disable-background-networking",
+            "--disable-component-update",
+            "--disable-sync",
+        ]
+        flags += [
+            "--hide-scrollbars",
+            "--virtual-time-budget=1500",
+            f"--window-size={WINDOW}",
+        ]
         flags += [f"--user-data-dir={profile}", f"--screenshot={profile}/page.png"]
         if os.geteuid() == 0:
             flags.append("--no-sandbox")  # Chromium does not start as root without it.

@@ -61,6 +61,42 @@ INTEGRATIONS = {
     "torch_checkpointing": ("configured", "newest"),
     "fsspec": ("FileSystem",),
 }
+SETTINGS = Path(__file__).parents[1] / "reference" / "settings.md"
+#: The first words of the paragraphs that only `help()` shows, because a guide has their facts.
+REPEATED = {
+    "tierkeep.Checkpointer": (
+        "A run is one experiment",
+        "A save copies the state",
+        "A node may have an agent",
+        "Many arguments take",
+    ),
+    "loop": ("If you leave the loop",),
+    "restore": (
+        "If the run has no checkpoint and",
+        "`init_from` normally",
+        "Remove `include`",
+    ),
+    "save": (
+        "tierkeep warns when it first",
+        "A final `save`",
+        "If your script ignores the stop",
+    ),
+    "tierkeep.transformers.CheckpointCallback": (
+        "If all ranks have the same model",
+        "Some subclasses of the Trainer",
+        "After SIGTERM",
+        "If you start a finished job",
+        "If you pass `keep_best`",
+    ),
+    "tierkeep.lightning.CheckpointCallback": (
+        "If you pass `keep_best`",
+        "A `ModelCheckpoint` can lose",
+        "Once the run has a checkpoint",
+        "If you start a finished job",
+        "After SIGTERM",
+    ),
+    "tierkeep.torch.training_state": ("You can switch", "With pipeline parallelism"),
+}
 #: The sections of a docstring that have one `name: text` entry for each item, and their titles.
 LISTS = {"Args": "Arguments", "Attributes": "Attributes", "Raises": "Raises"}
 LINE_LENGTH = 100
@@ -155,7 +191,7 @@ def describe(definition: Definition, name: str) -> Iterator[str]:
     elif "Args:" in (ast.get_docstring(definition) or ""):
         [constructor] = [node for node in methods(definition) if node.name == "__init__"]
         yield code(signature(constructor, name).removesuffix(" -> None"))
-    yield from paragraphs(definition)
+    yield from (it for it in paragraphs(definition) if not it.startswith(REPEATED.get(name, ())))
 
 
 def signature(function: ast.FunctionDef, name: str) -> str:
@@ -198,6 +234,9 @@ def paragraphs(definition: Definition) -> Iterator[str]:
         if section and section[1] in LISTS:
             entries = re.split(r"\n(?=\S)", textwrap.dedent(body))
             yield f"**{LISTS[section[1]]}**{section[2] or ''}"
+            if (definition.name, section[1]) == ("Checkpointer", "Args"):
+                yield "[Settings](settings.md) describes the arguments that are not listed here."
+                entries = [entry for entry in entries if not is_in_settings(entry)]
             yield "\n".join(map(list_item, entries))
         elif title == "Returns:":
             yield "**Returns**"
@@ -207,6 +246,13 @@ def paragraphs(definition: Definition) -> Iterator[str]:
             yield code(textwrap.dedent(block))
         else:
             yield escaped(block)
+
+
+def is_in_settings(entry: str) -> bool:
+    """Whether the settings page has a row for each argument that this entry describes."""
+    rows = re.findall(r"^\| (`[^|]*)\|", SETTINGS.read_text(), re.M)
+    described = {name for row in rows for name in re.findall(r"`(\w+)`", row)}
+    return described >= set(entry.partition(":")[0].split(", "))
 
 
 def list_item(entry: str) -> str:
