@@ -14,6 +14,14 @@ pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> Option<T> {
     parser.finish().ok().map(|()| value)
 }
 
+/// Whether `text` is one whole value, even if no Rust type could hold it.
+pub(crate) fn is_whole(text: &str) -> bool {
+    // Python writes a lone surrogate for each byte of a path that is not UTF-8, and jiter refuses it.
+    let text = text.trim_start_matches(BYTE_ORDER_MARK).replace(r"\ud", r"\u0");
+    let mut tokens = tokens(&text);
+    tokens.next_skip().is_ok() && tokens.finish().is_ok()
+}
+
 /// For a caller that needs the positions of the values in `text`.
 pub(crate) fn tokens(text: &str) -> Jiter<'_> {
     Jiter::new(text.as_bytes()).with_allow_inf_nan()
