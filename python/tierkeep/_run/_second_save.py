@@ -25,7 +25,7 @@ from tierkeep._run._after_stop import is_mark
 from tierkeep._run._restorer import Restorer
 from tierkeep._run._saves import Saves, most_durable
 from tierkeep._run._session import IDLE_SECONDS, Session
-from tierkeep.errors import FencedError, InvalidError
+from tierkeep.errors import FencedError, InvalidError, UnavailableError
 
 logger = logging.getLogger("tierkeep")
 
@@ -122,7 +122,9 @@ class SecondSaves:
     def _wait_until_stored(self, step: int) -> None:
         handle = self._session.handle
         # Rank 0 may begin the new attempt before another rank has seen the end of the old one's.
-        with contextlib.suppress(*([FencedError] if self._session.rank else [])):
+        # A first save that has failed stays in RAM, and the second one writes the step again.
+        ended = [FencedError] if self._session.rank else []
+        with contextlib.suppress(UnavailableError, *ended):
             if (first := handle.add_to_saved(step, ({}, []))) is None:
                 return
             handle.promote(step)
