@@ -197,3 +197,43 @@ def test_script_may_pass_its_newest_file_as_resume_from(run, tmp_path, caplog):
     assert (state["model"]["w"].item(), caplog.messages) == (6, [])
     with pytest.raises(tierkeep.InvalidError, match="would not load resume_from"):
         start(run, sgd(), 8, resume_from=folder / "step-3.pt")
+
+
+def halving(step: int) -> float:
+    return 0.5**step
+
+
+def constant(step: int) -> float:
+    return 1.0
+
+
+SCHEDULES = {
+    "cosine": lambda optimizer: lrs.CosineAnnealingLR(optimizer, 4),
+    "linear": lambda optimizer: lrs.LinearLR(optimizer, 1.0, 0.1, 20),
+    "steps": lambda optimizer: lrs.StepLR(optimizer, 1, 0.5),
+    "halving": lambda optimizer: lrs.LambdaLR(optimizer, halving),
+    "constant": lambda optimizer: lrs.LambdaLR(optimizer, constant),
+}
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [("cosine", "linear"), ("steps", "cosine"), ("halving", "constant")]
+)
+def test_another_kind_of_schedule_gives_the_rates_of_a_new_run(run, old, new):
+    def rates(name: str, steps: Any) -> list[float]:
+        state, found = sgd(), []
+        state["scheduler"] = SCHEDULES[name](state["optimizer"])
+        for _ in steps(state):
+            found.append(state["optimizer"].param_groups[0]["lr"])
+            step(state)
+            state["scheduler"].step()
+        return found
+
+    def resumed(name: str, total: int) -> list[float]:
+        with tierkeep.Checkpointer(run) as ckpt:
+            return rates(name, lambda state: ckpt.loop(state, total))
+
+    resumed(old, 4)
+    with pytest.raises(tierkeep.MismatchError, match="No step is left"):
+        resumed(new, 4)
+    assert resumed(new, 6) + resumed(new, 8) == rates(new, lambda _: range(8))[4:]

@@ -147,7 +147,10 @@ class _Comparison:
         paths = [path for path in self._edited if not self._is_blocked(path)]
         has_new_function = bool(self._applies) and tuning.has_new_function()
         has_new_function &= tuning.obstacle() is None
-        is_lost = any(self._is_restored(path) or tuning.is_of_function(path) for path in paths)
+        is_lost = any(
+            self._is_restored(path) or tuning.is_of_function(path) or tuning.is_class(path)
+            for path in paths
+        )
         if self._applies is False or not (is_lost or has_new_function or (self._applies and paths)):
             return None
         before = tuning.rates()

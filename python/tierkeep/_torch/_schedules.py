@@ -69,13 +69,15 @@ def has_new_function(scheduler: Any) -> bool:
     return False
 
 
-def arguments_of_functions(scheduler: Any) -> Iterator[tuple[str, int | float]]:
-    """The numbers that `functools.partial` gives to the functions of each `LambdaLR`, as in the
-    schedules of Transformers.
+def settings_of_functions(scheduler: Any) -> Iterator[tuple[str, int | float | str]]:
+    """The name of each function of a `LambdaLR`, and the numbers that `functools.partial` gives to
+    it, as in the schedules of Transformers.
     """
     functions = (one for part in _parts(scheduler) for one in getattr(part, "lr_lambdas", ()))
     for index, function in enumerate(functions):
-        keywords = function.keywords if isinstance(function, functools.partial) else {}
+        is_partial = isinstance(function, functools.partial)
+        inner, keywords = (function.func, function.keywords) if is_partial else (function, {})
+        yield f"{index}/name", getattr(inner, "__name__", type(inner).__name__)
         for name, value in keywords.items():
             if type(value) in (int, float):
                 yield f"{index}/{name}", value

@@ -161,8 +161,12 @@ class Tuning:
         return self.is_rate(path) or _is_below(path, self._schedules)
 
     def is_of_function(self, path: str) -> bool:
-        """Whether this is an argument of the function of a `LambdaLR`, which no restore changes."""
+        """Whether this describes the function of a `LambdaLR`, which no restore changes."""
         return any(path.startswith(f"{one.path}/{_FUNCTION}/") for one in self._schedules)
+
+    def is_class(self, path: str) -> bool:
+        """Whether this is the class of a scheduler, which no restore changes either."""
+        return any(path == f"{one.path}/class" for one in self._schedules)
 
     def owns(self, path: str) -> bool:
         """Whether `apply` is responsible for the value at `path`."""
@@ -273,8 +277,8 @@ class Tuning:
             if state is not None:
                 values[f"{schedule.path}/class"] = type(schedule.live).__name__
                 values.update(_settings(state, schedule.path))
-                for name, number in _schedules.arguments_of_functions(schedule.live):
-                    values[f"{schedule.path}/{_FUNCTION}/{name}"] = number
+                for name, value in _schedules.settings_of_functions(schedule.live):
+                    values[f"{schedule.path}/{_FUNCTION}/{name}"] = value
         return {path: value for path, value in values.items() if value is not MISSING}
 
     def _path(self, index: int, name: str) -> str:
