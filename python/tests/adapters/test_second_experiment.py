@@ -68,9 +68,9 @@ def under_lightning(run: Path, steps: int, lr: float, seed: int = 0) -> None:
     lightning_trainer(run, steps, keeper).fit(Counter(lr), rows(seed))
 
 
-def under_trainer(run: Path, steps: int, lr: float, seed: int = 0) -> None:
+def under_trainer(run: Path, steps: int, lr: float, seed: int = 0, saves: str = "no") -> None:
     args = TrainingArguments(
-        f"{run}-out", max_steps=steps, learning_rate=lr, save_strategy="no", use_cpu=True,
+        f"{run}-out", max_steps=steps, learning_rate=lr, save_strategy=saves, use_cpu=True,
         report_to="none", disable_tqdm=True,
     )  # fmt: skip
     trainer = Trainer(Model(0), args, train_dataset=data(seed))
@@ -98,6 +98,14 @@ def test_only_a_finished_job_with_other_settings_fails(train, run, caplog, capsy
     train(run, 4, 0.25)
     assert capsys.readouterr().err.count("applied your changed settings") == 1
     assert warnings(caplog) == []
+
+
+def test_trainers_checkpoint_of_a_deleted_run_is_no_result_of_another_rate(run):
+    under_trainer(run, 2, 0.5, saves="steps")
+    tierkeep.remove(run)
+    with pytest.raises(tierkeep.MismatchError, match=r"0\.5 -> 0\.25.*No step is left"):
+        under_trainer(run, 2, 0.25, saves="steps")
+    under_trainer(run, 2, 0.5, saves="steps")
 
 
 @pytest.mark.parametrize("train", [under_lightning, under_trainer])

@@ -311,8 +311,10 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._rollback_to = native.label
         if start.origin is Origin.NATIVE:
             assert native.path is not None
-            if applies is None and native.is_requested:
-                applies = True  # A rollback gives up the saved state anyway.
+            # A rollback gives up the saved state anyway. A run without checkpoints has no record of
+            # the settings, so only the loaded ones can show an edit.
+            if applies is None and (native.is_requested or found is None):
+                applies = True
             _native.apply_changes(trainer, ckpt, found, applies, self._cleanup)
             self._subclass.was_written(start.step)
             return self._resume_from(native.path)
