@@ -269,7 +269,8 @@ trainer.save_model("elsewhere")
     print(start(run, script, LORA="1" * has_lora))
     ours = stored(run) / "tierkeep-model-2"
     theirs = run.with_name("elsewhere")
-    assert set(os.listdir(ours)) >= set(os.listdir(theirs)) - {"README.md"}
+    assert set(os.listdir(ours)) >= set(os.listdir(theirs)) - {"README.md", "training_args.bin"}
+    assert not (ours / "training_args.bin").exists()  # It would hold `hub_token`.
     (file,) = theirs.glob("*.safetensors")
     torch.testing.assert_close(load_file(ours / file.name), load_file(file), rtol=0, atol=0)
 

@@ -21,9 +21,6 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-import torch
-from transformers.trainer import TRAINING_ARGS_NAME
-
 from tierkeep._job import launcher, results
 from tierkeep._job.job import of_first_rank
 from tierkeep._job.patches import wrapped
@@ -226,7 +223,9 @@ def _write_model(trainer: Any, folder: str) -> None:
 
 
 def _write_extras(trainer: Any) -> Path:
-    """Gives the launcher what `save_model` writes beside the weights and their config."""
+    """Gives the launcher the tokenizer. `save_model` would also write the training arguments, but
+    they may hold a token or a password that the script has not asked to store.
+    """
     folder = launcher.reports() / "model"
     if not folder.parent.exists():  # The launcher is on another node.
         return folder
@@ -237,7 +236,6 @@ def _write_extras(trainer: Any) -> Path:
         folder.mkdir(exist_ok=True)
         if tokenizer is not None:
             tokenizer.save_pretrained(str(folder))
-        torch.save(trainer.args, folder / TRAINING_ARGS_NAME)
-    except Exception as error:  # The script has not asked for them.
-        logger.info("an exported model will lack its tokenizer or its arguments: %r", error)
+    except Exception as error:  # The script has not asked for it.
+        logger.info("an exported model will lack its tokenizer: %r", error)
     return folder
