@@ -153,6 +153,19 @@ def test_exit_code_reports_a_lost_step_without_close(run, owner, lives, blocked,
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("blocked", "expected"), [(0, 0), (5, 1)])
+def test_forked_child_reports_a_lost_step_without_close(run, blocked, expected):
+    script = NO_CLOSE.partition("kept = ")[0] + (
+        "import multiprocessing\n"
+        "(child := multiprocessing.get_context('fork').Process(target=train)).start()\n"
+        "child.join()\n"
+        "sys.exit(child.exitcode)"
+    )
+    command = [sys.executable, "-c", script, run, "local", str(blocked), "0"]
+    assert subprocess.run(command, check=False, timeout=100).returncode == expected
+
+
+@pytest.mark.slow
 def test_tierkeep_run_passes_on_the_exit_code_of_a_lost_step(run):
     script = [sys.executable, "-c", NO_CLOSE, run, "local", "2", "0"]
     done = subprocess.run(

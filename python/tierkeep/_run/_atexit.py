@@ -13,6 +13,7 @@ import atexit
 import contextlib
 import logging
 import os
+import sys
 import threading
 import weakref
 from collections.abc import Iterator
@@ -57,6 +58,12 @@ def failing_the_process() -> Iterator[None]:
         notes = "".join(f". {note}" for note in getattr(error, "__notes__", ()))
         logger.error("this job has failed to store its checkpoints: %s%s", error, notes)
         fail_at_exit()
+        multiprocessing = sys.modules.get("multiprocessing")
+        if (
+            multiprocessing and multiprocessing.parent_process()
+        ):  # A forked child runs no exit handler.
+            leave = os._exit
+            vars(os)["_exit"] = lambda status: leave(status or 1)
 
 
 def _see_to_disk(session: Session, saver: Saver) -> None:
