@@ -11,7 +11,7 @@
 #+                 build the first and the last release from git, and upgrade their agents under a job; as root
 #+   make compare-releases
 #+                 stop and restart the last release's examples and guides on it and on this build, and compare;
-#+                 RELEASE=COMMIT takes another one, PROGRAMS="readme orbax" runs some, FRESH=1 ignores stored results
+#+                 PROGRAMS="readme orbax" runs some, FRESH=1 ignores stored results
 #+
 
 .PHONY: install-oldest install-between test-oldest test-between quick-oldest quick-between \
@@ -44,7 +44,7 @@ quick-oldest quick-between: quick-%: install-%
 	$(call older-tests,quick,$(QUICK_TESTS))
 
 compare-releases: $(SETUP) develop
-	$(LAB_PYTHON) -m comparison.releases $(or $(RELEASE),$(lastword $(RELEASED))) $(PROGRAMS) $(if $(FRESH),--fresh)
+	$(LAB_PYTHON) -m comparison.releases $(lastword $(RELEASED)) $(PROGRAMS) $(if $(FRESH),--fresh)
 
 # In an environment of its own, without the constraints.
 test-newest:

@@ -9,10 +9,14 @@ from comparison.releases.program import Program, Start, files_with_scripts
 
 NOT_COVERED = {
     "docs/guides/buckets.md": "its two lines save nothing, and name a real bucket",
+    "docs/guides/convert.md": "it shows parts of the scripts in examples/convert",
     "docs/guides/transformers.md": "it downloads models; the examples use the same callback",
     "examples/adapters/small.py": "it is no program; the other examples import it",
+    "examples/convert/before.py": "it does not use tierkeep",
+    "examples/convert/task.py": "it is no program; the other scripts import it",
     "examples/demo/*": "the demo kills at moments that depend on the clock",
     "examples/kubernetes/train_jax.py": "it needs a coordinator; guide-jax has the same loop",
+    "examples/nvrx/train.py": "it needs torchrun and NVIDIA's resiliency extension",
     "examples/torchtitan/train.py": "it needs torchrun and an environment with torchtitan",
 }
 
@@ -111,6 +115,7 @@ PROGRAMS = {
         edits={"{ckpt!r}": "", "256, 32": "8, 4", "    kind = ": "    global net; kind = "},
         weights="[parameter.to_local() for parameter in net.parameters()]",
     ),
+    "convert": Program("examples/convert/after.py", STOPPED_AND_KILLED),
     "folder-counter": Program(
         "examples/any-trainer/counter.py",
         [Start(), Start(is_new_machine=True)],
@@ -166,10 +171,34 @@ PROGRAMS = {
     "tutorial": Program(
         "docs/start/tutorial.md", STOPPED, ["ckpt/gpt"], edits={"5_000": "105"}, weights="model"
     ),
+    "choosing": Program(
+        "docs/start/choosing.md",
+        STOPPED,
+        runs=["ckpt/gpt"],
+        before=NAMES + "total = 120\n",
+        edits={"train(state)": "train(model, optimizer, dataset)"},
+        weights="model",
+    ),
+    "runs": Program(
+        "docs/start/runs.md",
+        [Start("--steps 300"), Start("--steps 400 --rollback-to 200 --lr 0.001 --apply-changes")],
+        edits={
+            "saved = tierkeep.load(": "torch.manual_seed(0)  # ",
+            'print(model.load_state_dict(saved["model"]))': "",
+        },
+        weights="model",
+    ),
     "guide-best-model": Program(
         "docs/guides/best-model.md",
         [Start(stop_after_save=1), Start()],
         runs=["ckpt/best"],
+        weights="state",
+    ),
+    "guide-failures": Program(
+        "docs/guides/failures.md",
+        TWICE,
+        runs=["ckpt/hang"],
+        edits={"time.sleep(10)": "pass"},
         weights="state",
     ),
     "guide-frameworks": Program(
@@ -189,7 +218,7 @@ PROGRAMS = {
     "guide-loop": Program(
         "docs/guides/loop.md",
         [*STOPPED, Start()],
-        runs=["ckpt/gpt"],
+        runs=["ckpt/gpt", "ckpt/epochs"],
         before=NAMES,
         edits={'every="auto"': "every=50"},
         weights="model",
