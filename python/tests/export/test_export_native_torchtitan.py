@@ -48,7 +48,7 @@ class MakesFolder:
 
 def save_attached(run, entries):
     record = {"folder": "checkpoint", "is_native": False, "needs_native": False}
-    save(run, {**_torchtitan._state(entries), RECORD: record})
+    save(run, {**_torchtitan._state(entries, ()), RECORD: record})
 
 
 def content(folder):

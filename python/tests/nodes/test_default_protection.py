@@ -29,6 +29,10 @@ def warnings(job):
     return [line for lines in job.each("logged") for line in lines]
 
 
+def status(job):
+    return "\n".join(line for lines in job.each("status_lines") for line in lines)
+
+
 def limit_memory(nodes, mib):
     for node in nodes:
         node.run("mount", "-t", "tmpfs", "-o", f"size={mib}m", "small", "/dev/shm")
@@ -41,12 +45,12 @@ def lose(job, nodes):
     job.kill()
 
 
-def test_newest_step_survives_the_loss_of_a_node(lab, capfd):
+def test_newest_step_survives_the_loss_of_a_node(lab):
     a, b, spare, _ = lab.nodes
     job = started([a, b])
     job.save(1, "peer")
     assert warnings(job) == []
-    assert capfd.readouterr().err.count("survives a crash and the loss of one node") == 1
+    assert status(job).count("survives a crash and the loss of one node") == 1
     assert not list(lab.run.glob(".tierkeep-*"))
     lose(job, [b])
     job = started([a, spare], 1)
@@ -110,14 +114,14 @@ def test_one_setting_opens_no_port(lab, setting):
     ("numbers", "line"),
     [("1000000", "has agents but no replicas"), ("3000000", "has no agents and no replicas")],
 )
-def test_short_memory_on_one_node_lowers_the_protection_of_all(lab, capfd, numbers, line):
+def test_short_memory_on_one_node_lowers_the_protection_of_all(lab, numbers, line):
     nodes = lab.nodes[:2]
     limit_memory(nodes[1:], 64)
     job = started(nodes, NUMBERS=numbers)
     for step in (1, 2, 3):
         job.save(step, "ram")
     assert len(warnings(job)) <= 1
-    assert line in capfd.readouterr().err
+    assert line in status(job)
     job.kill()
     started(nodes, 3, NUMBERS=numbers).close()
 
