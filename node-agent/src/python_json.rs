@@ -14,8 +14,8 @@ pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> Option<T> {
     parser.finish().ok().map(|()| value)
 }
 
-/// Whether `text` is one whole value, even if no Rust type could hold it.
-pub(crate) fn is_whole(text: &str) -> bool {
+/// Whether `text` is one complete value, even if no Rust type could hold it.
+pub(crate) fn is_complete(text: &str) -> bool {
     // Python writes a lone surrogate for each byte of a path that is not UTF-8, and jiter refuses it.
     let text = text.trim_start_matches(BYTE_ORDER_MARK).replace(r"\ud", r"\u0");
     let mut tokens = tokens(&text);

@@ -42,7 +42,7 @@ pub(super) fn is_complete(path: &Path) -> io::Result<Option<bool>> {
     } else if head.get(4..) == Some(b"\0\0\0\0{\"") {
         Some(safetensors_len(&file, &head).is_some_and(|needed| needed <= len))
     } else if path.extension().is_some_and(|extension| extension == "json") {
-        Some(python_json::is_whole(&String::from_utf8_lossy(&std::fs::read(path)?)))
+        Some(python_json::is_complete(&String::from_utf8_lossy(&std::fs::read(path)?)))
     } else {
         (len == 0).then_some(false)
     })
