@@ -74,7 +74,11 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
     }
     let mut tries = 0;
     let (key, copied) = loop {
-        let chosen = choose(&mut reader, &args.which, Purpose::Resume);
+        let mut chosen = choose(&mut reader, &args.which, Purpose::Resume);
+        if chosen.is_err() && args.all {
+            // The script may have left its loop before the first save.
+            chosen = choose(&mut reader, &args.which, Purpose::Read);
+        }
         // A command may have written a model and no step.
         if chosen.is_err()
             && !wants_run
@@ -120,7 +124,9 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
     };
     let target = Reader::open_with(&args.to, ram_dir, options)?;
     if args.all {
-        copy_history(context, &reader, &key, (&args.to, &target))?;
+        // The step in which a script has left its loop is newer than the one that a job resumes from.
+        let (last, _) = choose(&mut reader, &args.which, Purpose::Read)?;
+        copy_history(context, &reader, (&key, &last), (&args.to, &target))?;
     } else if args.which.step.is_none() && args.to != args.dest {
         let is_pinned = reader.pins().is_ok_and(|pins| !pins.is_empty());
         if is_pinned || reader.recorded_best().is_ok_and(|best| best.is_some()) {
@@ -200,16 +206,17 @@ fn copy(
     Ok(copied)
 }
 
-/// Follows the copy of `newest`, so that no job resumes from an older step of an interrupted copy.
+/// Copies the steps up to `last`. Follows the copy of `resumed`, so that no job resumes from an older step of
+/// an interrupted copy.
 fn copy_history(
     context: &Context<'_>,
     from: &Reader,
-    newest: &CheckpointKey,
+    (resumed, last): (&CheckpointKey, &CheckpointKey),
     (to, target): (&Path, &Reader),
 ) -> Result<(), Failure> {
-    copy_lineage(from, newest, target.home())?;
+    copy_lineage(from, last, target.home())?;
     let copy_step = |StepInfo { key, pinned, .. }: &StepInfo| -> Result<(), Failure> {
-        if key != newest {
+        if key != resumed {
             let step = Some(key.step);
             let attempt = Some(key.attempt.number);
             let (_, savers, _) =
@@ -225,7 +232,7 @@ fn copy_history(
     };
     // One damaged step costs no other.
     let mut outcome = Ok(());
-    for step in history(from, newest)? {
+    for step in history(from, last)? {
         if let Err(e) = copy_step(&step) {
             print_line(&format!("warning: {} is NOT copied", step.key));
             outcome = Err(e);

@@ -54,6 +54,23 @@ def test_a_copy_of_all_steps_ends_like_its_original(run, bucket, tmp_path):
     assert steps[:2] == [(1, False, 0.0), (2, True, 1.0)]
 
 
+@pytest.mark.parametrize("left_at", [2, 9])
+def test_a_copy_of_all_steps_has_the_state_after_a_break(run, tmp_path, left_at):
+    def train_until(path, last):
+        state = {"w": numpy.zeros(1)}
+        with tierkeep.Checkpointer(path, every=5) as ckpt:
+            for number in (loop := ckpt.loop(state, 20)):
+                state["w"] += 1
+                if number == last:
+                    break
+        return loop.start, state["w"][0]
+
+    _, trained = train_until(run, left_at)
+    command("restore", run, "--to", moved := tmp_path / "moved", "--all")
+    assert tierkeep.load(moved)["w"][0] == trained
+    assert train_until(moved, None) == train_until(run, None)
+
+
 @pytest.mark.slow
 def test_commands_warn_if_the_newest_step_has_nan(run, tmp_path):
     train(run, [1.0])
