@@ -84,7 +84,7 @@ impl Checkpointer {
             place.notifier.wait(seen, left.min(Duration::from_millis(50)));
         }
         if let Some(running) = finishing {
-            self.inner.look_for_lost_steps(running.record());
+            self.inner.look_for_lost_steps(running);
         }
         Ok(true)
     }

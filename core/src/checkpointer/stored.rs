@@ -8,7 +8,8 @@
 //! - If all kept saves have arrived, no tier is read.
 //! - A step that retention would delete is not lost: its pin was removed, better steps came, or a rollback
 //!   has abandoned it.
-//! - Only this handle's saves count, so a restart does not fail for what an earlier start has lost.
+//! - Only this handle's saves count, and the steps that were deleted under it (`persist::disk::deleted`). So a
+//!   restart does not fail for what an earlier start has lost.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -224,7 +225,7 @@ impl DurableSteps {
     }
 }
 
-fn in_words(lost: &[(Entry, Reason)], config: &Config) -> String {
+fn in_words(mut parts: Vec<String>, lost: &[(Entry, Reason)], config: &Config) -> String {
     let describe = |(entry, reason): &(Entry, Reason)| {
         let error = [Level::Disk, Level::Object].into_iter().find_map(|level| {
             let is_meant = level == Level::Object || !config.is_bucket_only();
@@ -233,9 +234,11 @@ fn in_words(lost: &[(Entry, Reason)], config: &Config) -> String {
         let cause = error.map_or(String::new(), |error| format!(" ({})", error.chain()));
         format!("{} {}, but it is not stored{cause}", entry.key.step, reason.in_words())
     };
-    let mut parts = Vec::from_iter(lost.iter().take(NAMED_MAX).map(describe));
-    if lost.len() > NAMED_MAX {
-        parts.push(format!("the same holds for {} later steps", lost.len() - NAMED_MAX));
+    let count = parts.len() + lost.len();
+    parts.extend(lost.iter().take(NAMED_MAX).map(describe));
+    if count > NAMED_MAX {
+        parts.truncate(NAMED_MAX);
+        parts.push(format!("the same holds for {} later steps", count - NAMED_MAX));
     }
     format!(
         "{}. `tierkeep ls {}` shows the steps that the run has. If a missing step is still in RAM, \
@@ -289,13 +292,15 @@ impl Inner {
     }
 
     /// Finds the answer of [`Checkpointer::check_stored`]. A newer start of the job answers for itself.
-    pub(super) fn look_for_lost_steps(&self, record: &AttemptRecord) {
+    pub(super) fn look_for_lost_steps(&self, running: &dyn RunningAttempt) {
+        let record = running.record();
         let config = &in_force(&self.context().config, record);
         // The node of such a rank may have no shards to look at.
         let is_blind = !config.saves() && config.agent.is_some();
         if is_blind || self.owner.check_open(false).is_err() {
             return;
         }
+        let deleted = running.request(Request::DeletedSteps).unwrap_or_default().deleted_steps;
         let mut kept = locked(&self.kept);
         kept.drop_abandoned(record);
         let missing = kept.missing(config, BTreeMap::new());
@@ -305,6 +310,6 @@ impl Inner {
         let lost = Vec::from_iter(
             missing.filter_map(|(entry, why)| stored.lacks(&entry, &why).map(|why| (entry, why))),
         );
-        kept.lost = (!lost.is_empty()).then(|| in_words(&lost, config));
+        kept.lost = (deleted.len() + lost.len() > 0).then(|| in_words(deleted, &lost, config));
     }
 }

@@ -14,6 +14,7 @@ mod before_seal;
 mod capacity;
 mod checksum;
 mod choose;
+mod deleted;
 mod elsewhere;
 mod failed;
 mod full;
@@ -136,6 +137,7 @@ struct DiskState {
     /// See [`DiskLane::refusal`].
     refusal: Option<String>,
     protected: protected::ProtectedCopy,
+    deletion: deleted::Deletion,
 }
 
 /// Copies steps from RAM to disk. See the module's documentation.
@@ -314,6 +316,7 @@ impl DiskLane {
 
     /// Writes the shards of `step` that this rank is in charge of.
     fn write_all(&self, step: u64) -> Result<()> {
+        self.follow_deletion(step)?;
         self.sync_start()?;
         let disk = &*self.context.disk;
         let key = self.context.key_of(step);
@@ -539,6 +542,7 @@ impl DiskLane {
         } else if config.leads() {
             let _ = decisions.seal(step); // Without it, other nodes find the seal later.
         }
+        self.note_if_kept(key);
         let was_unreplicated = self.is_unreplicated(step);
         if was_unreplicated {
             self.note_seal(key);

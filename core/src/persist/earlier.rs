@@ -58,6 +58,10 @@ pub(crate) struct ShardSources {
 }
 
 impl ShardSources {
+    pub(super) fn bucket(&self) -> Option<&dyn Tier> {
+        self.bucket.as_deref()
+    }
+
     pub(crate) fn new(peers: Option<Peers>, bucket: Option<Arc<dyn Tier>>) -> Self {
         Self { peers, bucket, inventory: Mutex::default(), copying: Mutex::default() }
     }

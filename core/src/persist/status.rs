@@ -214,6 +214,11 @@ impl Persister {
         self.disk.capacity()
     }
 
+    /// In words, each kept step that was lost when the run's folder was deleted.
+    pub(crate) fn deleted_kept_steps(&self) -> Vec<String> {
+        self.disk.deleted_kept_steps()
+    }
+
     /// Why the disk tier does not answer, if it does not.
     pub(crate) fn trouble(&self) -> Option<String> {
         self.disk.trouble().or_else(|| self.disk.refusal())

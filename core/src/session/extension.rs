@@ -38,6 +38,8 @@ pub(crate) enum Request {
     RetryDisk { begins: bool },
     /// Asks how much this rank's disk can hold.
     Capacity,
+    /// This rank closes, and asks which kept steps were deleted with the run's folder.
+    DeletedSteps,
 }
 
 /// Requests that may come before an attempt.
@@ -100,4 +102,6 @@ pub(crate) struct Reply {
     /// The newest step on disk.
     pub(crate) sealed: Option<u64>,
     pub(crate) capacity: Option<Capacity>,
+    /// Each in words.
+    pub(crate) deleted_steps: Vec<String>,
 }

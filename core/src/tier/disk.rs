@@ -40,7 +40,7 @@ use crate::{
     error::{Context, Error, Result},
     format::{
         chunk::CHUNK_BYTES,
-        paths::{COMPLETE_MARK, SEAL, TOMBSTONE, parse_payload_name},
+        paths::{ATTEMPTS, COMPLETE_MARK, SEAL, TOMBSTONE, parse_payload_name},
     },
     util::{
         buffer::{AlignedBuf, padded},
@@ -48,6 +48,7 @@ use crate::{
         failed_saves::is_full,
         files::{STAGING, create_staged, move_file, publish_in, remove, staging_path, sweep_dead},
         mount::is_local,
+        mount_table::mount_point,
         notify::locked,
         sys,
     },
@@ -79,6 +80,8 @@ pub struct DiskTier {
     leaves: u64,
     quotas: Arc<[Quota]>,
     extra: Vec<extra::ExtraDisk>,
+    /// See [`check_mounted`](Self::check_mounted).
+    mounted_at: Option<PathBuf>,
     /// Other hosts are known to use the directory.
     has_other_hosts: AtomicBool,
     is_local: OnceLock<bool>,
@@ -102,8 +105,8 @@ impl DiskTier {
         let dir = PosixDir { root: root.into(), durable: true };
         let kind = TierKind::Disk;
         let leaves = 0;
-        let (quotas, extra, has_other_hosts, is_local, open_dir) = Default::default();
-        Self { dir, kind, leaves, quotas, extra, has_other_hosts, is_local, open_dir }
+        let (quotas, extra, mounted_at, has_other_hosts, is_local, open_dir) = Default::default();
+        Self { dir, kind, leaves, quotas, extra, mounted_at, has_other_hosts, is_local, open_dir }
     }
 
     /// Opens a directory on a file system that all nodes share, to be used in place of a bucket. The first
@@ -121,6 +124,27 @@ impl DiskTier {
     /// The same tier, which refuses payloads that exceed a quota.
     pub(crate) fn within(self, quotas: Arc<[Quota]>) -> Self {
         Self { quotas, ..self }
+    }
+
+    /// The same tier, which takes no files while the volume that it is on now is unmounted.
+    pub(crate) fn on_its_volume(self) -> Self {
+        Self { mounted_at: mount_point(self.root()), ..self }
+    }
+
+    /// Refuses to begin a second run beneath an empty mount point. Another volume at the same place is a
+    /// replacement, and is used. Costs one `stat` while the run has its records.
+    ///
+    /// # Errors
+    /// The error of a read-only disk, which a job outlasts.
+    pub(crate) fn check_mounted(&self) -> Result<()> {
+        let Some(at) = &self.mounted_at else { return Ok(()) };
+        let is_above = |now: PathBuf| now != *at && at.starts_with(now);
+        if self.root().join(ATTEMPTS).exists() || !mount_point(self.root()).is_some_and(is_above) {
+            return Ok(());
+        }
+        let why = format!("{} is no longer mounted: mount it again", at.display());
+        let source = io::Error::new(io::ErrorKind::ReadOnlyFilesystem, why);
+        Err(Error::Io { what: format!("write to {}", self.root().display()), source })
     }
 
     /// Allocates the blocks of a file that will be `len` bytes long, and checks that the node and each quota
@@ -164,7 +188,7 @@ impl DiskTier {
     /// Another handle on the same directory, with the same limits.
     pub(crate) fn with_same_limits(&self) -> Self {
         let tier = Self::reader(self.root()).leaving(self.leaves).within(self.quotas.clone());
-        tier.spread_over(self.extra.clone())
+        Self { mounted_at: self.mounted_at.clone(), ..tier.spread_over(self.extra.clone()) }
     }
 
     /// The bytes of payloads that still fit. A limit that cannot be read does not count.
@@ -230,6 +254,7 @@ impl DiskTier {
     /// # Errors
     /// The directory cannot be written, for another reason than a lack of room.
     pub(crate) fn has_room(&self) -> Result<bool> {
+        self.check_mounted()?;
         let probe = staging_path(&self.dir.root, "probe");
         let write = || {
             let file = create_staged(&probe)?;
@@ -325,6 +350,7 @@ impl Tier for DiskTier {
     }
 
     fn put(&self, name: &str, payload: &dyn Payload) -> Result<Receipt> {
+        self.check_mounted()?;
         if let Some(receipt) = self.put_extra(name, payload)? {
             return Ok(receipt);
         }
@@ -370,6 +396,7 @@ impl Tier for DiskTier {
     }
 
     fn create(&self, name: &str, bytes: &[u8]) -> Result<Created> {
+        self.check_mounted()?;
         let dest = self.dir.path(name)?;
         let open = locked(&self.open_dir).take();
         let created = match open.filter(|(path, _)| dest.parent() == Some(path)) {
@@ -383,6 +410,7 @@ impl Tier for DiskTier {
     }
 
     fn create_unsynced(&self, name: &str, bytes: &[u8]) -> Result<Created> {
+        self.check_mounted()?;
         PosixDir { root: self.root().into(), durable: false }.create(name, bytes)
     }
 

@@ -43,6 +43,11 @@ pub(crate) fn mount_of(path: &Path) -> String {
     mount.map_or("a file system".into(), |it| format!("{} ({})", it.at.display(), it.kind))
 }
 
+/// Where the file system is mounted on which `dir` is, or would be.
+pub(crate) fn mount_point(dir: &Path) -> Option<PathBuf> {
+    Some(Mount::of(&nearest(dir)?)?.at)
+}
+
 /// Identifies the storage on which `dir` is, or would be, in one word. A new file system on the same device
 /// is another storage, and so is another volume of the same file system.
 pub(crate) fn storage_of(dir: &Path) -> Option<String> {

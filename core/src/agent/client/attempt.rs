@@ -251,6 +251,7 @@ impl RunningAttempt for AgentAttempt {
                 | Request::FindLoss { .. }
                 | Request::RetryDisk { .. }
                 | Request::Capacity
+                | Request::DeletedSteps
         );
         if is_optional && self.connection.away().is_some() {
             return Err(self.connection.is_away()); // A restart must not wait for the agent.

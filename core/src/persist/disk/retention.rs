@@ -185,6 +185,7 @@ impl DiskLane {
         let mut held = holds(&rules, &facts);
         self.drop_owed_if_full(&found, &mut held);
         self.note_spared(&found, &held);
+        self.note_kept(&held);
         let victims = retention::victims(&rules, &facts, &held);
         victims.iter().for_each(|victim| survey.forget(victim.key.step));
         locked(&self.state).survey = survey;

@@ -113,6 +113,7 @@ impl Persister {
     /// Called after the trainer has pinned `step`, or has removed the pin.
     pub(crate) fn was_pinned(&self, step: u64, pinned: bool) -> Result<()> {
         self.disk.share_pins();
+        self.disk.note_pin(step, pinned);
         self.context.apply(Event::MarkHolds(step, Reason::Pinned, pinned));
         if pinned { self.keep_late(step, Reason::Pinned, Reason::Promoted) } else { Ok(()) }
     }

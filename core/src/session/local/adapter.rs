@@ -233,6 +233,10 @@ impl RunningAttempt for LocalAttempt {
                 let is_writing = persister.is_busy() && persister.is_carrying();
                 return Ok(Reply { is_writing, sealed: persister.sealed(), ..Reply::default() });
             }
+            Request::DeletedSteps => {
+                let deleted_steps = self.persister.deleted_kept_steps();
+                return Ok(Reply { deleted_steps, ..Reply::default() });
+            }
             Request::Capacity => {
                 return Ok(Reply { capacity: self.persister.capacity(), ..Reply::default() });
             }

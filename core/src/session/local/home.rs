@@ -58,7 +58,7 @@ impl Home {
         if !config.is_lone() {
             check_links(&root)?;
         }
-        Ok(Self { disk: node_disk::writer(&root)?.within(quotas), ..home })
+        Ok(Self { disk: node_disk::writer(&root)?.within(quotas).on_its_volume(), ..home })
     }
 
     /// `None` in place of an error that the job can live with. The first step that fails on disk logs it.

@@ -117,6 +117,7 @@ impl LocalSession {
             ram_dir: storage.config.ram_dir(),
             disk: storage.disk.clone(),
             disk_limits: storage.disk_limits.clone(),
+            has_lost_folder: deleted::has_lost_folder,
             file_server: FileServer::new(
                 storage.config.home(),
                 storage.clock.clone(),

@@ -73,3 +73,9 @@ pub(crate) fn deleted_after(ram_dir: &Path, home: &Path) -> Option<String> {
     let ending = if storage_of(home)? == noted { "" } else { OTHER_STORAGE };
     Some(format!("{attempt}{ending}"))
 }
+
+/// The same for a running job. It does not bring back a run that `tierkeep rm` has deleted.
+pub(crate) fn has_lost_folder(config: &Config) -> bool {
+    !config.is_bucket_only()
+        && deleted_after(&config.ram_dir(), &config.home()).is_some_and(|it| !it.ends_with(BY_RM))
+}
