@@ -55,7 +55,7 @@ use crate::{
     restore::{origin::Origin, removal::Gate, shard::ShardReader, sources::RestoreEnd},
     session::{
         context::{RankStorage, SessionContext},
-        start::{ParentDurability, begin, failure, lease_run},
+        start::{ParentDurability, begin, failure, if_full, lease_run},
     },
     tier::{
         Tier, TierKind,
@@ -165,7 +165,8 @@ impl LocalSession {
         };
         // An agent has waited for `tierkeep rm` already.
         let (home, budget, ram, ownership) =
-            if mapped { Gate::pass(&config, &*clock, take_rank) } else { take_rank() }?;
+            if mapped { Gate::pass(&config, &*clock, take_rank) } else { take_rank() }
+                .map_err(|e| if_full(&config, e))?;
         takes_over(ownership.id())?;
         Origin::write(&config)?;
         let live = mapped.then(|| reclaim::announce(&config, &*clock)).transpose()?;
@@ -219,7 +220,7 @@ impl LocalSession {
         let start_lock = match storage.config.leads().then(|| storage.start_lock()) {
             // Ranks with peers find their leader through its agent.
             Some(Err(e)) if storage.peers.is_some() && is_broken(&e) => None,
-            other => other.transpose()?,
+            other => other.transpose().map_err(|e| if_full(&storage.config, e))?,
         };
         Ok(Self {
             storage,

@@ -53,6 +53,7 @@ use crate::{
         survey::{InBucket, in_bucket, lost_payloads},
     },
     cluster::inventory::Inventory,
+    config::Config,
     error::{Error, ErrorKind, Result},
     format::paths::{AttemptDir, CheckpointKey},
     ids::{Rank, Step},
@@ -65,6 +66,7 @@ use crate::{
     tier::{Tier, TierKind, disk::DiskTier, fallback::FALLBACK},
     util::{
         clock::Deadline,
+        failed_saves::is_full,
         lock::{is_held, rank_lock, start_lock_path},
         sys::host,
     },
@@ -160,11 +162,27 @@ const POLL_NOTIFIED: Duration = Duration::from_millis(50);
 pub(crate) fn begin(storage: &RankStorage, request: Request, decision: u32) -> Result<Started> {
     let deadline = Deadline::after(&*storage.clock, storage.config.attempt_wait);
     if storage.config.leads() {
-        return failure::recording(storage, || lead(storage, request, decision, &deadline));
+        let lead = || lead(storage, request, decision, &deadline);
+        return failure::recording(storage, || lead().map_err(|e| if_full(&storage.config, e)));
     }
     std::thread::scope(|scope| {
         follow(storage, decision, deadline, &mut EarlyFetch::new(scope, storage))
     })
+}
+
+/// Adds what to do to an error of a start, if the run's disk has refused one of its small files.
+pub(crate) fn if_full(config: &Config, error: Error) -> Error {
+    let home = config.home().display().to_string();
+    match (is_full(&error), error) {
+        (true, Error::Io { what, source }) if what.contains(&home) => {
+            let what = format!(
+                "start the job, because its disk is full. Free some space there, and start the job \
+                 again. No checkpoint has changed. Could not {what}"
+            );
+            Error::Io { what, source }
+        }
+        (_, other) => other,
+    }
 }
 
 /// The start on any other rank than the leader.

@@ -125,3 +125,19 @@ def test_nothing_is_stored_beneath_a_mount_point(volume_run, mount, owner, retur
         with pytest.raises(tierkeep.UnavailableError, match="no longer mounted"):
             ckpt.close()
         assert not volume_run.exists()
+
+
+def test_start_on_a_full_disk_says_what_to_do(volume_run):
+    with tierkeep.Checkpointer(volume_run) as ckpt:
+        save(ckpt, 1)
+    filler = volume_run.parent / "filler"
+    with pytest.raises(OSError, match="No space"):
+        filler.write_bytes(bytes(4 << 20))
+    with (
+        pytest.raises(tierkeep.UnavailableError, match="Free some space"),
+        tierkeep.Checkpointer(volume_run) as ckpt,
+    ):
+        ckpt.restore(state(0))
+    filler.unlink()
+    with tierkeep.Checkpointer(volume_run) as ckpt:
+        assert ckpt.restore(state(0)).step == 1
