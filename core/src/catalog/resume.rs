@@ -32,6 +32,7 @@ pub(crate) use self::{
     request::{Named, Request, Target, Waited},
     rules::{Plan, Verdict},
     sources::{NodeLiveness, OtherNodes, Sources, Starter},
+    storage::ReadRun,
 };
 use crate::{
     catalog::attempt::Attempts,

@@ -1,8 +1,8 @@
 //! Chooses the local folder of a run that has a bucket and a disk.
 //!
 //! The usual folder is `<disk>/<last part of the URL>`. If that belongs to another run
-//! (`catalog::folder_owner`), the run gets a separate one, with a hash of its URL in the name. RAM, locks
-//! and agents identify a run by its folder, so they are separate too.
+//! (`catalog::folder_owner`) or to another user, the run gets a separate one, with a hash of its URL in the
+//! name. RAM, locks and agents identify a run by its folder, so they are separate too.
 //!
 //! # Invariants
 //!
@@ -15,7 +15,7 @@
 //!   it resumes (`session::start::folder_check`).
 
 use std::{
-    os::unix::net::UnixStream,
+    os::unix::{fs::MetadataExt, net::UnixStream},
     path::{Path, PathBuf},
     sync::{Arc, mpsc},
     time::Duration,
@@ -183,6 +183,9 @@ pub fn look(config: &Config) -> View {
     {
         *text = format!("{text} (that folder has steps up to {step})");
     }
+    if in_usual.are_of_other_user && facts.newest == 0 {
+        objection.get_or_insert_with(|| format!("{} belongs to another user", usual.display()));
+    }
     let may_move = owner == Owner::Ours && config.world > 1 && !in_usual.are_of_cluster;
     View {
         objection,
@@ -247,7 +250,15 @@ fn tiers_of(config: &Config, folders: [&Path; 2]) -> [AgentTiers; 2] {
         disk: Arc::new(DiskTier::reader(folder)),
         are_of_cluster: false,
         are_of_tenant: false,
+        are_of_other_user: config.token_file.is_none() && is_of_other_user(folder),
     })
+}
+
+/// Whether another user owns `folder`, and this one may not write to it.
+fn is_of_other_user(folder: &Path) -> bool {
+    use rustix::{fs, io::Errno, process::geteuid};
+    std::fs::metadata(folder).is_ok_and(|meta| meta.is_dir() && meta.uid() != geteuid().as_raw())
+        && fs::access(folder, fs::Access::WRITE_OK | fs::Access::EXEC_OK) == Err(Errno::ACCESS)
 }
 
 /// A broken disk must not hide the records in RAM.

@@ -292,6 +292,7 @@ impl Reader {
             others: self.view.as_ref().map(|view| view.nodes.answers()),
             silent: Vec::new(),
             starter: None,
+            read_run: self.run.as_ref(),
         };
         // A reader prefers the bucket's records, which hide those of a start during an outage.
         let mut on_nodes = sources.tiers.clone();
@@ -301,6 +302,11 @@ impl Reader {
             _ => attempts,
         };
         preview(&sources, attempts, Fallback::Automatic)
+    }
+
+    /// Whether a start would take the run for a deleted one.
+    pub(super) fn is_deleted(&self, attempts: Attempts) -> bool {
+        matches!(self.verdict(attempts, self.tiers()), Ok((_, Ok(plan))) if plan.is_deleted)
     }
 
     /// Without an agent: the newest checkpoint that the local files know of, and where the rest of it is.
@@ -390,6 +396,8 @@ impl Reader {
         match verdict {
             Ok(plan) if !is_wanted(&plan) => by_name(&facts.attempts),
             Ok(plan) if plan.is_deleted => {
+                let path =
+                    self.run.as_ref().map_or(path, |it| it.destination.display().to_string());
                 Err(Error::NotFound { what: format!("run {path}, which was deleted,") })
             }
             Ok(plan) => {

@@ -22,6 +22,7 @@ use crate::{
         copies::{BadCopy, ShardCopy, copies_of},
         folder_owner::are_of_other_url,
         notes::Notes,
+        resume::ReadRun,
         resume_point::{ResumeRequest, lineage_of},
         retention,
         survey::{CheckpointListing, Survey, bad_mark_name, bad_marks, survey},
@@ -55,6 +56,8 @@ pub struct Reader {
     pub(crate) local: Vec<Arc<dyn Tier>>,
     pub(crate) cluster: Option<Arc<dyn Cluster>>,
     pub(crate) view: Option<Arc<ClusterView>>,
+    /// `None` if the caller has chosen the tiers.
+    pub(crate) run: Option<ReadRun>,
 }
 
 /// Everything that a user may want to know about one checkpoint.
@@ -153,6 +156,7 @@ impl Reader {
         let destination = &*config::absolute(destination)?;
         let root = config::ram_root(ram_root);
         let mut tiers: Vec<Arc<dyn Tier>> = Vec::new();
+        let mut run = Some(ReadRun::new(destination, &root, options));
         let ram = config::ram_dir(&root, destination);
         let in_files = config::ram_dir(&destination.join(SLOTS_ON_DISK), destination);
         if is_dir(&ram)? {
@@ -171,7 +175,7 @@ impl Reader {
                 return Err(Error::NotFound { what });
             }
             tiers.push(bucket);
-            return Ok(Self::of(tiers));
+            return Ok(Self { run, ..Self::of(tiers) });
         }
         if destination.is_file() {
             return Err(Error::invalid(format!(
@@ -181,6 +185,7 @@ impl Reader {
         }
         if is_ram_dir(destination, &root) {
             tiers = vec![Arc::new(MemoryTier::reader(destination))];
+            run = None;
         } else if is_dir(destination)? {
             tiers.push(Arc::new(DiskTier::reader(destination)));
         }
@@ -193,13 +198,13 @@ impl Reader {
                 ),
             });
         }
-        Ok(Self::of(tiers))
+        Ok(Self { run, ..Self::of(tiers) })
     }
 
     /// Creates a reader for tiers that are open already, nearest first.
     #[must_use]
     pub fn of(tiers: Vec<Arc<dyn Tier>>) -> Self {
-        Self { local: tiers.clone(), tiers, cluster: None, view: None }
+        Self { local: tiers.clone(), tiers, cluster: None, view: None, run: None }
     }
 
     /// The tiers, nearest first.
@@ -284,6 +289,10 @@ impl Reader {
                     Ok(decision) => {
                         view.resume = decision.parent.map(|p| p.key());
                         view.passed_over = decision.passed_over;
+                    }
+                    // What is left of a deleted run is not listed.
+                    Err(e) if e.is_not_found() && self.is_deleted(attempts.clone()) => {
+                        return Ok(Overview { trouble: vec![e], ..view });
                     }
                     // This error repeats the one about the lineage.
                     Err(_) if !view.trouble.is_empty() => {}

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import shutil
 import signal
+import subprocess
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from agents import COMMAND
 from processes import ended, python
 
 import tierkeep
@@ -61,6 +63,42 @@ def test_deleted_run_does_not_come_back_from_ram(
         run.mkdir()
     assert [train(f"{scheme}{run}") for _ in range(2)] == [0, 1]
     assert [record.message for record in caplog.records if record.levelname != "INFO"] == []
+
+
+@pytest.mark.parametrize("is_emptied", [False, True])
+@pytest.mark.parametrize("scheme", ["", "file://"])
+def test_deleted_run_is_not_read_from_ram(run, tmp_path, scheme, is_emptied):
+    path = f"{scheme}{run}"
+    killed(path)
+    shutil.rmtree(run)
+    if is_emptied:
+        run.mkdir()
+    assert tierkeep.latest_step(path) is None
+    with pytest.raises(tierkeep.CheckpointNotFoundError, match=f"{path}, which was deleted"):
+        tierkeep.load(path)
+    for words in (["ls", path], ["export", path, "--to", tmp_path / "model.safetensors"]):
+        done = subprocess.run([COMMAND, *words], capture_output=True, text=True)
+        assert (done.returncode, done.stdout) == (3, "")
+        assert "which was deleted" in done.stderr
+
+
+@pytest.mark.parametrize("scheme", ["", "file://"])
+def test_run_is_read_from_ram_if_the_storage_may_be_unmounted(ram, tmp_path, other_storage, scheme):
+    mount = tmp_path / "mount"
+    mount.symlink_to(other_storage)
+    # The name in RAM follows links, so a folder is named by its real path.
+    path = f"{scheme}{mount if scheme else other_storage}/gpt"
+    killed(path)
+    if scheme:
+        mount.unlink()
+        mount.mkdir()
+    else:
+        shutil.rmtree(other_storage / "gpt")
+        [note] = ram.glob("gpt-*/_disk")
+        attempt = str(note.readlink()).split()[0]
+        note.unlink()
+        note.symlink_to(f"{attempt} 0:0")  # The run was on another file system.
+    assert (tierkeep.latest_step(path), tierkeep.load(path)["step"]) == (7, 7)
 
 
 def test_deleted_run_does_not_replace_the_one_that_another_node_has_started(run, ram):

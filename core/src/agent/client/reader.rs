@@ -32,11 +32,14 @@ use super::{Agent, default_sockets, find_agent};
 use crate::{
     agent::protocol::{
         operator_socket,
-        query::{Details, FolderId, Query, decode, folder_id},
+        query::{Details, FolderId, OF_OTHER_USER, Query, decode, folder_id},
     },
     catalog::{
-        attempt::Attempts, last_start::LastStart, nodes::names, pointer::Pointer,
-        resume::OtherNodes,
+        attempt::Attempts,
+        last_start::LastStart,
+        nodes::names,
+        pointer::Pointer,
+        resume::{OtherNodes, ReadRun},
     },
     cluster::{
         Peers,
@@ -85,6 +88,8 @@ pub(crate) struct AgentTiers {
     pub(crate) disk: Arc<dyn Tier>,
     pub(crate) are_of_cluster: bool,
     pub(crate) are_of_tenant: bool,
+    /// On some node, the folder belongs to another user, and this one may not write to it.
+    pub(crate) are_of_other_user: bool,
 }
 
 impl Access {
@@ -117,7 +122,8 @@ impl Access {
             Some(url) => crate::tier::object::open(url, options)?,
             None => Arc::new(DiskTier::reader(&destination)),
         };
-        let reader = self.attach(Reader::of(vec![home]), &destination);
+        let run = Some(ReadRun::new(&destination, &self.ram_root, options));
+        let reader = self.attach(Reader { run, ..Reader::of(vec![home]) }, &destination);
         let now = reader.refreshed()?;
         let exists = now.attempts()?.newest().is_some() || now.latest_step()?.is_some();
         if exists { Ok(reader) } else { Err(absent) }
@@ -174,7 +180,9 @@ impl Access {
             let (inventory, silent) = Inventory::take(&runs::own(&tunnel, folder), &nodes);
             // Wait only once for a node that hangs.
             let is_silent = |node: &String| {
-                silent.iter().any(|(name, e)| name == node && e.kind() != ErrorKind::Invalid)
+                let has_answered =
+                    |e: &Error| e.kind() == ErrorKind::Invalid || is_of_other_user(e);
+                silent.iter().any(|(name, e)| name == node && !has_answered(e))
             };
             nodes.retain(|node| !is_silent(node));
             let [ram, disk] = PeersTier::both(&inventory);
@@ -183,6 +191,7 @@ impl Access {
                 disk: Arc::new(disk),
                 are_of_cluster: tunnel.members.gossips,
                 are_of_tenant: tunnel.members.has_tenants,
+                are_of_other_user: silent.iter().any(|(_, e)| is_of_other_user(e)),
             }
         }))
     }
@@ -305,6 +314,10 @@ impl Cluster for Run {
         }
         Ok(Some(view))
     }
+}
+
+fn is_of_other_user(error: &Error) -> bool {
+    error.kind() == ErrorKind::Fenced && error.chain().contains(OF_OTHER_USER)
 }
 
 /// The error of a node that refuses this user, or any error if no node has answered.

@@ -8,6 +8,7 @@ use std::{fs, os::unix::fs::MetadataExt, path::PathBuf, sync::Arc};
 
 use super::{NodeState, rank::HostedRank, users::on_own_thread};
 use crate::{
+    agent::protocol::query::OF_OTHER_USER,
     catalog::{
         attempt::{self, AttemptRecord, StartInfo},
         nodes::ROSTER,
@@ -112,8 +113,8 @@ impl LocalRun<'_> {
     pub(super) fn check_owner(self) -> Result<()> {
         let home = self.home();
         removal::check_path(&self.location.destination, &home, &self.ram_dir())?;
-        let meta =
-            [ATTEMPTS, ROSTER, "."].iter().find_map(|name| fs::metadata(home.join(name)).ok());
+        let paths = [home.join(ATTEMPTS), home.join(ROSTER), home.clone()];
+        let meta = paths.iter().find_map(|path| fs::metadata(path).ok());
         let Some(meta) = meta.filter(|meta| ![0, meta.uid()].contains(&self.location.uid)) else {
             return Ok(());
         };
@@ -122,11 +123,7 @@ impl LocalRun<'_> {
         if meta.mode() & if is_member { 0o020 } else { 0o002 } != 0 {
             return Ok(());
         }
-        let message = format!(
-            "{} belongs to user {}: run this as that user or as root",
-            home.display(),
-            meta.uid()
-        );
+        let message = format!("{} belongs to user {}: {OF_OTHER_USER}", home.display(), meta.uid());
         Err(Error::Shared { kind: ErrorKind::Fenced, message })
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, path::PathBuf};
 
-use super::request::Target;
+use super::{request::Target, storage::ReadRun};
 use crate::{
     catalog::{
         attempt::{self, AttemptRecord, Attempts},
@@ -32,6 +32,8 @@ pub(crate) struct Sources<'a> {
     pub(crate) silent: Vec<String>,
     /// `None` for a reader.
     pub(crate) starter: Option<&'a dyn Starter>,
+    /// For a reader that has opened the run by its path.
+    pub(crate) read_run: Option<&'a ReadRun>,
 }
 
 /// What connected agents have answered.
@@ -75,10 +77,10 @@ pub(crate) trait Starter {
 impl<'a> Sources<'a> {
     /// For a caller that has only the answers of all nodes, its own included.
     pub(crate) fn of_nodes(path: String, all: &'a dyn OtherNodes) -> Self {
-        let (own, dirs, silent, starter) = Default::default();
+        let (own, dirs, silent, starter, read_run) = Default::default();
         let tiers = all.tiers().into();
         let home = all.tiers()[1];
-        Self { path, tiers, own, home, dirs, others: Some(all), silent, starter }
+        Self { path, tiers, own, home, dirs, others: Some(all), silent, starter, read_run }
     }
 
     pub(crate) fn bucket(&self) -> Option<&'a dyn Tier> {

@@ -1,23 +1,59 @@
 //! Facts that show whether a job was given the storage that its run is in.
 
+use std::path::{Path, PathBuf};
+
 use super::sources::{Sources, Starter};
 use crate::{
     catalog::{
         attempt::{Attempts, has_records},
+        nodes::ROSTER,
         survey::{CheckpointListing, survey},
     },
-    config::Config,
+    config::{self, Config},
     error::Result,
+    session::start::deleted::deleted_after,
     tier::{
         Tier,
         disk::DiskTier,
         object::{
             self,
-            address::{is_same_run, normalized},
+            address::{Options, is_same_run, is_url, normalized},
             identity::store_of,
         },
     },
 };
+
+/// Where a reader looks for a run. This gives it the facts about a deletion that a start has.
+#[derive(Clone, Debug)]
+pub(crate) struct ReadRun {
+    pub(crate) destination: PathBuf,
+    ram_dir: PathBuf,
+    /// For a URL: see [`store_of`].
+    store: Option<String>,
+}
+
+impl ReadRun {
+    pub(crate) fn new(destination: &Path, ram_root: &Path, options: &Options) -> Self {
+        let ram_dir = config::ram_dir(ram_root, destination);
+        let run = Self { destination: destination.into(), ram_dir, store: None };
+        Self { store: run.url().and_then(|url| store_of(url, options)), ..run }
+    }
+
+    fn url(&self) -> Option<&str> {
+        self.destination.to_str().filter(|text| is_url(text))
+    }
+
+    /// See [`Starter::deleted_after`]. One folder does not show that a run was deleted if the run is also
+    /// in a bucket, or on other nodes.
+    pub(super) fn deleted_after(&self, attempts: &Attempts) -> Option<String> {
+        let last = attempts.start_info(&attempts.newest()?.attempt);
+        let has_bucket = self.url().is_some() || last.is_some_and(|it| it.url.is_some());
+        if has_bucket || self.ram_dir.join(ROSTER).exists() {
+            return None;
+        }
+        deleted_after(&self.ram_dir, &self.destination)
+    }
+}
 
 /// The bucket has had the run, and now has neither its records nor a checkpoint.
 pub(super) struct EmptyBucket {
@@ -33,23 +69,31 @@ impl EmptyBucket {
     /// The bucket no longer answers.
     pub(super) fn find(sources: &Sources<'_>, attempts: &Attempts) -> Result<Option<Self>> {
         let settings = sources.starter.map(Starter::config).and_then(|it| it.bucket.as_ref());
-        let Some((settings, bucket)) = settings.zip(sources.bucket()) else { return Ok(None) };
+        let url = settings.map(|it| it.url.as_str()).or_else(|| sources.read_run?.url());
+        let Some((url, bucket)) = url.zip(sources.bucket()) else { return Ok(None) };
         if attempts.are_in_bucket() {
             return Ok(None);
         }
         // A start that has reached its bucket has created its record there.
         let starts = attempts.newest_first().filter_map(|attempt| attempts.start_info(&attempt));
         let stored = starts
-            .take_while(|start| start.url.as_ref().is_some_and(|it| is_same_run(it, &settings.url)))
+            .take_while(|start| start.url.as_ref().is_some_and(|it| is_same_run(it, url)))
             .find(|start| !start.without_bucket);
         let Some(stored) = stored else { return Ok(None) };
+        // A reader may have taken `attempts` from the nodes alone.
+        if settings.is_none() && has_records(bucket)? {
+            return Ok(None);
+        }
         // A rule that deletes old objects takes the records first.
         if survey(&[bucket])?.iter().any(CheckpointListing::sealed) {
             return Ok(None);
         }
-        let is_same_store =
-            stored.store.is_some() && stored.store == store_of(&settings.url, &settings.options);
-        Ok(Some(Self { url: settings.url.clone(), is_same_store }))
+        let store = match settings {
+            Some(settings) => store_of(url, &settings.options),
+            None => sources.read_run.and_then(|run| run.store.clone()),
+        };
+        let is_same_store = stored.store.is_some() && stored.store == store;
+        Ok(Some(Self { url: url.into(), is_same_store }))
     }
 }
 

@@ -157,6 +157,7 @@ impl<'a> Round<'a> {
             path: config.destination.display().to_string(),
             tiers: own.iter().copied().chain(others).chain(bucket).collect(),
             own,
+            read_run: None,
             home: &*self.storage.disk,
             dirs: Some((config.ram_dir(), config.home())),
             others: self.answers.as_ref().map(|answers| answers as _),
