@@ -25,6 +25,7 @@ mod damaged_chunks;
 mod drain;
 mod extension;
 mod files;
+mod handover;
 #[doc(hidden)]
 pub mod health;
 mod job;
@@ -367,7 +368,7 @@ impl AgentServer {
         // Replicas that this node holds for the rank become the rank's own shards.
         let place = (crate::config::real(&config.destination), config.rank);
         self.prefetcher.wait_for(&place, config.agent_wait());
-        self.replicas.release(&place, &config.ram_dir());
+        self.replicas.release(&config.ram_dir(), crate::ids::Rank(config.rank));
         // An older session of this rank has ended by now, so there is nothing to take over from.
         let mut session = LocalSession::open(config, ground, &|tier| tier, &|_| Ok(()))?;
         session.storage.disk_replicas =

@@ -69,12 +69,15 @@ fn two_users_of_one_agent_cannot_read_or_write_each_others_runs() {
     assert!(refused.contains("Permission denied"), "{refused}");
     let slots = places.ram().join(format!("of-{ONE}"));
     assert!(two.ask(&format!("list {}", slots.display())).contains("Permission denied"));
-    // Also where the directory is open to all, a rank is its user's while the agent keeps it.
+    // Also where the directory is open to all, a rank is its user's while its trainer lives.
     open_to_all(first.parent().unwrap());
     let walk = std::process::Command::new("chmod").args(["-R", "a+rwX"]).arg(&first).status();
     assert!(walk.unwrap().success());
     let refused = trainer_as(TWO, &first, places.ram()).receive("refused");
-    assert_eq!(refused, format!("rank 0 of {} belongs to user {ONE}", first.display()));
+    assert_eq!(
+        refused,
+        format!("rank 0 of {} belongs to user {ONE}: stop that job first", first.display())
+    );
     saves(&mut one, 2);
     one.kill();
     // A user's restart is served, whatever others tried.

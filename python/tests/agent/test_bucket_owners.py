@@ -30,17 +30,22 @@ pytestmark = [
 ]
 
 #: Every Linux system knows these users, and gives each a login group with the same number.
-ALICE, BOB = 1, 2
+ALICE, BOB, STRANGER = 1, 2, 3
 TEAM = 5000
 REFUSED = "belongs to another user"
 
 TRAIN = """
-import sys, numpy, tierkeep
+import os, sys, numpy, tierkeep
 state = {"x": numpy.zeros(2)}
 with tierkeep.Checkpointer(sys.argv[1], disk=sys.argv[2] or None) as ckpt:
     found = ckpt.restore(state)
     step = found.step if found else 0
-    ckpt.save(step + 1, state).wait("object", 120)
+    save = ckpt.save(step + 1, state)
+    for tier in sys.argv[3].split():
+        if tier == "crash":
+            print(step, flush=True)
+            os._exit(0)
+        assert save.wait(tier, 30), tier
 print(step)
 """
 
@@ -95,8 +100,12 @@ class Cluster:
         umask: int = 0o022,
         gid: int | None = None,
         groups: tuple[int, ...] = (),
+        then: str = "object",
     ) -> str:
-        """Saves one more step. Returns the step that the job resumed, or its error."""
+        """Saves one more step. Returns the step that the job resumed, or its error.
+
+        `then` lists the tiers that the job waits for, and may end with "crash".
+        """
         env = os.environ | self.credentials | {"HOME": "/", "TIERKEEP_AGENT": "off"}
         env["TIERKEEP_RAM_DIR"] = f"{self.ram}/own-{uid}"
         if node:
@@ -105,7 +114,7 @@ class Cluster:
                 "AWS_SECRET_ACCESS_KEY": "none",
             }
         words = [*_as(uid, gid or uid, groups), sys.executable, "-c", TRAIN]
-        words += [f"s3://{servers.BUCKET}/team/{run}", str(disk)]
+        words += [f"s3://{servers.BUCKET}/team/{run}", str(disk), then]
         done = subprocess.run(words, env=env, cwd="/", capture_output=True, text=True, umask=umask)
         return done.stderr if done.returncode else done.stdout.strip()
 
@@ -203,6 +212,30 @@ def test_team_shares_a_run_in_a_setgid_folder_and_its_bucket(cluster: Cluster) -
     folder.chmod(0o2770)
     for step, uid in enumerate((ALICE, BOB, ALICE)):
         assert cluster.train(uid, "folder", disk=folder, umask=0o002, groups=(TEAM,)) == str(step)
+
+
+def test_teammate_continues_a_crashed_run_on_the_same_nodes(cluster: Cluster) -> None:
+    for node in "ab":
+        cluster.start(node, gossips=True)
+    for step, (uid, node) in enumerate([(ALICE, "a"), (BOB, "a"), (ALICE, "a"), (BOB, "b")]):
+        then = "peer crash" if step < 2 else "peer object crash"
+        assert cluster.train(uid, "crash", node, umask=0o002, gid=TEAM, then=then) == str(step)
+        assert REFUSED in cluster.train(STRANGER, "crash", node)
+
+
+@pytest.mark.parametrize("umask", [0o077, 0o022])
+@pytest.mark.parametrize("node", ["a", "b", None])
+def test_urls_of_two_users_with_the_same_name_share_a_disk(
+    cluster: Cluster, node: str | None, umask: int
+) -> None:
+    if node:
+        cluster.start(node, gossips=node == "b")
+    for step in "01":
+        for uid in (ALICE, BOB):
+            run = f"{uid}-{node}-{umask}/gpt"
+            assert cluster.train(uid, run, node, disk=cluster.place, umask=umask) == step
+    assert (cluster.place / "gpt").stat().st_uid == ALICE
+    assert [folder.stat().st_uid for folder in cluster.place.glob("gpt-*")] == [BOB]
 
 
 @pytest.mark.parametrize("evidence", ["agent", "other_agent", "folder", "none"])

@@ -2,8 +2,8 @@
 //!
 //! # Invariants
 //!
-//! - A rank that this agent owns has no `ReplicaStore` here. After a restart, the agent also creates
-//!   none for a rank that a live process on this node owns without an agent.
+//! - A rank that this agent owns has no `ReplicaStore` of the same user here. After a restart, the agent also
+//!   creates none for a rank that a live process on this node owns without an agent.
 //! - If a trainer on this node is dead and a newer attempt has its rank on another node, its shards
 //!   become replicas. None is deleted for that: the rank or the manager of the RAM frees them later.
 //! - Replicas are repaired only for a known owner. After a restart, the agent reads the owner from a
@@ -45,7 +45,7 @@ type RemoteRank = (RunLocation, Arc<ReplicaStore>);
 #[derive(Debug)]
 pub(super) struct Replicas {
     pub(super) node: Arc<NodeState>,
-    /// By the run's directory and the rank.
+    /// By the run's directory in RAM and the rank. So each user of a run has separate stores.
     pub(super) stores: Mutex<HashMap<(PathBuf, u32), RemoteRank>>,
 }
 
@@ -61,12 +61,16 @@ impl Replicas {
         locations.into_values().collect()
     }
 
-    /// Whether this agent owns the rank.
-    fn owns(&self, place: &(PathBuf, u32)) -> bool {
+    /// Whether this agent owns the rank, with its slots in `ram_dir`.
+    fn owns(&self, place: &(PathBuf, u32), ram_dir: &Path) -> bool {
+        let is_there = |hosted: &Arc<HostedRank>| {
+            Some(&*hosted.session.storage.config.ram_root) == ram_dir.parent()
+        };
         let rank_entry = self.node.entry_at(place);
         // A rank that another thread is opening or closing counts as owned.
-        rank_entry
-            .is_some_and(|rank_entry| rank_entry.try_lock().is_none_or(|taken| taken.is_some()))
+        rank_entry.is_some_and(|rank_entry| {
+            rank_entry.try_lock().is_none_or(|taken| taken.as_ref().is_some_and(is_there))
+        })
     }
 
     /// The store for replicas of a rank of another node. Creates it if there is none.
@@ -94,7 +98,7 @@ impl Replicas {
             budget = budget.optional(0);
         }
         let mut replica_stores = locked(&self.stores);
-        if self.owns(&place) {
+        if self.owns(&place, &ram_dir) {
             return Err(Error::Fenced {
                 why: format!(
                     "this node refuses the replica, because {rank} runs on this node now, and \
@@ -102,11 +106,8 @@ impl Replicas {
                 ),
             });
         }
+        let place = (ram_dir.clone(), rank.0);
         if let Some((held, replica_store)) = replica_stores.get(&place) {
-            if self.node.users.root_of(held.uid) != self.node.users.root_of(location.uid) {
-                let why = format!("this node holds the replicas of {rank} for another user");
-                return Err(Error::Fenced { why });
-            }
             held.umask.follow(&location.umask);
             return Ok((place, replica_store.clone()));
         }
@@ -144,7 +145,9 @@ impl Replicas {
             if is_hosted || is_written || self.node.may_reconnect(location, rank) {
                 continue;
             }
-            let known = locked(&self.stores).get(&place).map(|(_, store)| store.clone());
+            let known = locked(&self.stores)
+                .get(&(ram_dir.clone(), rank.0))
+                .map(|(_, store)| store.clone());
             if let Some(store) = known {
                 // A restore may have fetched this rank's shard for another rank.
                 let has = |at: &&CheckpointListing| at.listings[0].manifests.contains(&rank);
@@ -162,7 +165,7 @@ impl Replicas {
         }
         let stores = locked(&self.stores);
         let of_run =
-            stores.iter().filter(|(place, (of, _))| place.0 == dir && of.uid == location.uid);
+            stores.iter().filter(|(place, (of, _))| place.0 == ram_dir && of.uid == location.uid);
         Ok(of_run.map(|(place, (_, store))| (place.1, store.clone())).collect())
     }
 
@@ -197,10 +200,15 @@ impl Replicas {
     /// Whether the run has a session, a store or a shard on this node.
     pub(super) fn has_ranks_of(&self, location: &RunLocation) -> Result<bool> {
         let dir = crate::config::real(&location.destination);
-        let has_store = locked(&self.stores).keys().any(|place| place.0 == dir);
+        let ram_dir = self.node.ram_dir(location);
+        let has_store = locked(&self.stores).keys().any(|place| place.0 == ram_dir);
         Ok(has_store
-            || self.node.rank_entries().iter().any(|(place, _)| place.0 == dir && self.owns(place))
-            || !ranks_in(&MemoryTier::reader(&self.node.ram_dir(location)))?.is_empty())
+            || self
+                .node
+                .rank_entries()
+                .iter()
+                .any(|(place, _)| place.0 == dir && self.owns(place, &ram_dir))
+            || !ranks_in(&MemoryTier::reader(&ram_dir))?.is_empty())
     }
 
     /// Ends the session of a rank whose trainer is dead, if its attempt `is_over`. Its shards stay, and
@@ -242,12 +250,13 @@ impl Replicas {
     }
 
     /// Called when the rank itself comes to this node. Its replicas here become its own shards.
-    pub(super) fn release(&self, place: &(PathBuf, u32), ram_dir: &Path) {
+    pub(super) fn release(&self, ram_dir: &Path, rank: Rank) {
+        let place = &(ram_dir.into(), rank.0);
         let replica_store = locked(&self.stores).remove(place);
         replica_store.iter().for_each(|(_, replica_store)| replica_store.end());
         // Delete the file also if this agent has never read it.
-        if let Err(e) = replica_owner::forget(&MemoryTier::reader(ram_dir), Rank(place.1)) {
-            tracing::warn!("{}: {}", Rank(place.1), e.chain());
+        if let Err(e) = replica_owner::forget(&MemoryTier::reader(ram_dir), rank) {
+            tracing::warn!("{rank}: {}", e.chain());
         }
         self.node.transfers.end_arrivals(place);
     }

@@ -267,6 +267,9 @@ impl Connection {
         let start = convert::id(&open.start)?;
         let nonce = convert::id(&open.nonce)?;
         let mut rank_entry = host.node.rank_entry(&config);
+        if open.back.is_none() {
+            host.end_rank_of_other_user(&rank_entry, &self.peer.who, config.lock_wait)?;
+        }
         let mut taken = rank_entry.lock_for_trainer();
         while open.back.is_none() && host.node.removals.is_being_removed(&config) && !self.is_over()
         {
@@ -286,7 +289,11 @@ impl Connection {
             // learn who has the rank.
             DiskTier::open(&config.home())?;
             return Err(Error::Fenced {
-                why: format!("{} belongs to user {}", other.name(), other.who.uid),
+                why: format!(
+                    "{} belongs to user {}: stop that job first",
+                    other.name(),
+                    other.who.uid
+                ),
             });
         }
         let there = taken.as_ref().filter(|hosted| hosted.session.storage.nonce == nonce).cloned();

@@ -8,7 +8,7 @@
 //! # Invariants
 //!
 //! - Each user's ram tier is a directory of its own. Only that user and root can enter it.
-//! - A rank that is kept for one user is never given to another one.
+//! - The memory of a rank is never given to another user, even if the rank is (`handover`).
 //! - The memory budget counts the ram tiers of all users.
 
 use std::{

@@ -35,7 +35,7 @@ pub(super) fn receive(run: LocalRun<'_>, from: String, lead: wire::Lead) -> Resu
     run.node.cluster.lead(run.location, led);
     // A rank that still writes here for an older attempt learns from these files that the attempt
     // is over.
-    for hosted in run.ranks() {
+    for hosted in run.ranks().iter().filter(|at| at.who.uid == run.location.uid) {
         for tier in [&hosted.session.storage.ram, &hosted.session.storage.disk] {
             attempt::keep(&**tier, &record, &bytes)?;
         }

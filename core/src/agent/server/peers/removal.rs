@@ -228,10 +228,8 @@ impl Removals {
         }
         self.add(run.location, removal);
         let stores = locked(&replicas.stores).clone().into_iter();
-        for (place, _) in
-            stores.filter(|(place, (of, _))| place.0 == dir && of.uid == run.location.uid)
-        {
-            replicas.release(&place, &ram_dir);
+        for (place, _) in stores.filter(|(place, _)| place.0 == ram_dir) {
+            replicas.release(&ram_dir, crate::ids::Rank(place.1));
         }
         run.node.disk_replicas.remove(run.location)?;
         run.node.cluster.forget(run.location);

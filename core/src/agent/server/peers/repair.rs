@@ -57,7 +57,7 @@ struct Repair {
 
 /// A rank whose replicas need repair.
 struct LostRank {
-    /// The run's real directory, and the rank.
+    /// The run's directory in RAM, and the rank.
     place: (PathBuf, u32),
     location: RunLocation,
     replica_store: Arc<ReplicaStore>,
@@ -123,8 +123,9 @@ impl Repairs {
         for (place, (location, replica_store)) in locked(&self.replicas.stores).iter() {
             let lost = |owner: &ReplicaOwner| owner.replicas > 0 && !alive.contains(&owner.node);
             let Some(owner) = replica_store.owner().filter(lost) else { continue };
-            let is_replaced = self.has_new_leader(place, location, &owner, alive) == Some(true)
-                && !self.holds_resumed(place, location, replica_store);
+            let is_replaced = self.has_new_leader(location, replica_store, &owner, alive)
+                == Some(true)
+                && !self.holds_resumed(location, replica_store);
             if replica_store.held().is_empty() || is_replaced {
                 continue;
             }
@@ -158,20 +159,20 @@ impl Repairs {
     /// Whether the leader of a newer attempt is alive. `None`: this agent knows no leader.
     fn has_new_leader(
         &self,
-        place: &(PathBuf, u32),
         location: &RunLocation,
+        replica_store: &ReplicaStore,
         owner: &ReplicaOwner,
         alive: &BTreeSet<String>,
     ) -> Option<bool> {
-        let led = self.node.cluster.led_at(&place.0, location.uid)?;
+        let led = self.node.cluster.led_at(&replica_store.real_dir, location.uid)?;
         Some(led.record.attempt.number > owner.attempt && alive.contains(&led.node))
     }
 
     /// The same. If this agent knows no leader, because it was away when the record was sent, it asks
     /// others.
     fn is_led_elsewhere(&self, lost_rank: &LostRank, alive: &BTreeSet<String>) -> bool {
-        let LostRank { place, location, owner, .. } = lost_rank;
-        let led = || self.has_new_leader(place, location, owner, alive);
+        let LostRank { location, replica_store, owner, .. } = lost_rank;
+        let led = || self.has_new_leader(location, replica_store, owner, alive);
         let Some(peers) = self.node.run(location).peers().ok().filter(|_| led().is_none()) else {
             return led() == Some(true);
         };
@@ -188,24 +189,24 @@ impl Repairs {
     }
 
     /// Whether `store` has the step that the newest attempt resumes from.
-    fn holds_resumed(
-        &self,
-        place: &(PathBuf, u32),
-        location: &RunLocation,
-        store: &ReplicaStore,
-    ) -> bool {
-        let parent =
-            self.node.cluster.led_at(&place.0, location.uid).and_then(|led| led.record.parent);
+    fn holds_resumed(&self, location: &RunLocation, store: &ReplicaStore) -> bool {
+        let parent = self
+            .node
+            .cluster
+            .led_at(&store.real_dir, location.uid)
+            .and_then(|led| led.record.parent);
         parent.is_some_and(|parent| store.held().contains(&parent.key()))
     }
 
     /// Whether the newest attempt resumes from a step that is held for `lost`, and still waits for ranks.
     fn lacks_ranks(&self, lost: &LostRank) -> bool {
-        let LostRank { place, location, replica_store, .. } = lost;
+        let LostRank { location, replica_store, .. } = lost;
         let Ok(peers) = self.node.run(location).peers() else { return false };
-        let Some(led) = peers.cluster.led_at(&place.0, location.uid) else { return false };
+        let Some(led) = peers.cluster.led_at(&replica_store.real_dir, location.uid) else {
+            return false;
+        };
         let savers = led.record.savers.len();
-        if savers == 1 || !self.holds_resumed(place, location, replica_store) {
+        if savers == 1 || !self.holds_resumed(location, replica_store) {
             return false;
         }
         let ask = Ask::Roster(wire::Roster { attempt: led.record.attempt.dir(), by_node: true });

@@ -199,7 +199,7 @@ impl RunMemory {
             let sent_in = owner.as_ref().map_or(0, |owner| owner.attempt);
             let holder = Holder::Store(rank, store.clone(), owner);
             if !is_live {
-                self.node.transfers.end_stalled_arrivals(&(self.key.0.clone(), rank));
+                self.node.transfers.end_stalled_arrivals(&(self.ram_dir.clone(), rank));
                 let holder = holder.clone();
                 found.holdings.push(Allocation { reason: Reason::Empty, key: None, holder });
             }
