@@ -94,7 +94,7 @@ def test_run_is_read_from_ram_if_the_storage_may_be_unmounted(ram, tmp_path, oth
         mount.mkdir()
     else:
         shutil.rmtree(other_storage / "gpt")
-        [note] = ram.glob("gpt-*/_disk")
+        [note] = [folder / "_disk" for folder in ram.glob("gpt-*")]
         attempt = str(note.readlink()).split()[0]
         note.unlink()
         note.symlink_to(f"{attempt} 0:0")  # The run was on another file system.
