@@ -48,9 +48,11 @@ fn commands_accept_a_ram_directory_without_a_disk() {
     assert_eq!(json["resume"]["step"], 30);
     assert_eq!(json["tiers"].as_array().unwrap().len(), 1);
     assert_eq!(json["tiers"][0]["tier"], "ram");
-    // The disk is gone: the destination still names the run.
+    // The folder was deleted: only the directory in RAM still names its checkpoints.
     tierkeep::testing::folders::remove(place.run()).unwrap();
-    assert_eq!(place.on("ls", &["--json"]).ok().json()["resume"]["step"], 30);
+    place.on("ls", &[]).fails(3, "which was deleted");
+    let json = place.tierkeep(&["ls".as_ref(), ram.as_os_str(), "--json".as_ref()]).ok().json();
+    assert_eq!(json["resume"]["step"], 30);
 }
 
 #[test]

@@ -8,8 +8,8 @@
 //! - If all kept saves have arrived, no tier is read.
 //! - A step that retention would delete is not lost: its pin was removed, better steps came, or a rollback
 //!   has abandoned it.
-//! - Only this handle's saves count, and the steps that were deleted under it (`persist::disk::deleted`). So a
-//!   restart does not fail for what an earlier start has lost.
+//! - Only this handle's saves count, and the steps that were deleted under it (`persist::disk::deleted`).
+//!   So a restart does not fail for what an earlier start has lost.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

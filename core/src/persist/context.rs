@@ -58,8 +58,6 @@ pub(crate) struct PersistContext {
     pub(crate) disk: Arc<dyn Tier>,
     /// The same without its wrappers, to ask how much room is left.
     pub(crate) disk_limits: Arc<DiskTier>,
-    /// Whether this node's folder has lost the run, by the rule of a start.
-    pub(crate) has_lost_folder: fn(&Config) -> bool,
     pub(crate) file_server: Arc<FileServer>,
     pub(crate) decisions: Decisions,
     pub(crate) event_log: EventLog,

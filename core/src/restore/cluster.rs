@@ -283,6 +283,7 @@ impl Reader {
         tiers: Vec<&dyn Tier>,
     ) -> Result<(Facts, Result<Plan, Refusal>)> {
         let dir = |kind| Some(self.local.iter().find(|tier| tier.kind() == kind)?.address().into());
+        let alone = self.run.as_ref().filter(|_| self.view.is_none());
         let sources = Sources {
             path: self.home().address(),
             tiers,
@@ -293,6 +294,7 @@ impl Reader {
             silent: Vec::new(),
             starter: None,
             read_run: self.run.as_ref(),
+            seen_deletion: alone.and_then(|run| super::deleted::seen_by_reader(run, &attempts)),
         };
         // A reader prefers the bucket's records, which hide those of a start during an outage.
         let mut on_nodes = sources.tiers.clone();

@@ -7,6 +7,7 @@ pub(crate) mod cluster;
 pub mod copy;
 #[doc(hidden)]
 pub mod damage;
+pub(crate) mod deleted;
 pub mod differing;
 pub mod fill;
 pub(crate) mod find;

@@ -16,7 +16,6 @@
 
 pub(crate) mod backlog;
 mod choice;
-pub(crate) mod deleted;
 pub(crate) mod failure;
 pub(crate) mod fetch;
 mod fetch_progress;

@@ -126,7 +126,10 @@ fn status_counts_copies_in_ram_only_until_idle_agents_free_them() {
         assert_eq!(before.node.map(|left| left.step), Some(trial.run.oracle.head()));
         os::sleep(3 * idle);
         let after = claims::settled_status(&mut trial)?.survives;
-        assert_eq!((after.node, after.power), (None, before.process));
+        // The time of a step is that of whichever rank's shard was read.
+        let [kept, was] =
+            [after.power, before.process].map(|it| it.map(|it| (it.step, it.attempt)));
+        assert_eq!((after.node, kept), (None, was));
         Ok(())
     });
 }

@@ -127,7 +127,7 @@ def test_nothing_is_stored_beneath_a_mount_point(volume_run, mount, owner, retur
         assert not volume_run.exists()
 
 
-def test_start_on_a_full_disk_says_what_to_do(volume_run):
+def test_start_on_a_full_disk_fails_with_advice(volume_run):
     with tierkeep.Checkpointer(volume_run) as ckpt:
         save(ckpt, 1)
     filler = volume_run.parent / "filler"

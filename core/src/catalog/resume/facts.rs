@@ -176,14 +176,12 @@ impl Facts {
 
     fn deletions(&self, sources: &Sources<'_>, suffix: &str) -> Result<BTreeSet<String>> {
         let last = self.attempts.newest().map(|last| last.attempt.dir() + suffix);
-        let read_alone = sources.read_run.filter(|_| sources.others.is_none());
-        let seen_by_reader = read_alone.and_then(|run| run.deleted_after(&self.attempts));
         let mut seen = Vec::from_iter(sources.others.iter().flat_map(|others| others.deletions()));
         seen.extend(
             sources
                 .starter
                 .and_then(Starter::deleted_after)
-                .or(seen_by_reader.as_deref())
+                .or(sources.seen_deletion.as_deref())
                 .map(|attempt| (attempt, self.nodes.me.as_str())),
         );
         seen.retain(|(attempt, _)| Some(*attempt) == last.as_deref());

@@ -34,6 +34,8 @@ pub(crate) struct Sources<'a> {
     pub(crate) starter: Option<&'a dyn Starter>,
     /// For a reader that has opened the run by its path.
     pub(crate) read_run: Option<&'a ReadRun>,
+    /// What such a reader has in place of [`Starter::deleted_after`].
+    pub(crate) seen_deletion: Option<String>,
 }
 
 /// What connected agents have answered.
@@ -77,10 +79,21 @@ pub(crate) trait Starter {
 impl<'a> Sources<'a> {
     /// For a caller that has only the answers of all nodes, its own included.
     pub(crate) fn of_nodes(path: String, all: &'a dyn OtherNodes) -> Self {
-        let (own, dirs, silent, starter, read_run) = Default::default();
+        let (own, dirs, silent, starter, read_run, seen_deletion) = Default::default();
         let tiers = all.tiers().into();
         let home = all.tiers()[1];
-        Self { path, tiers, own, home, dirs, others: Some(all), silent, starter, read_run }
+        Self {
+            path,
+            tiers,
+            own,
+            home,
+            dirs,
+            others: Some(all),
+            silent,
+            starter,
+            read_run,
+            seen_deletion,
+        }
     }
 
     pub(crate) fn bucket(&self) -> Option<&'a dyn Tier> {

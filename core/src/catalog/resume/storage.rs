@@ -6,12 +6,10 @@ use super::sources::{Sources, Starter};
 use crate::{
     catalog::{
         attempt::{Attempts, has_records},
-        nodes::ROSTER,
         survey::{CheckpointListing, survey},
     },
     config::{self, Config},
     error::Result,
-    session::start::deleted::deleted_after,
     tier::{
         Tier,
         disk::DiskTier,
@@ -27,7 +25,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(crate) struct ReadRun {
     pub(crate) destination: PathBuf,
-    ram_dir: PathBuf,
+    pub(crate) ram_dir: PathBuf,
     /// For a URL: see [`store_of`].
     store: Option<String>,
 }
@@ -39,19 +37,8 @@ impl ReadRun {
         Self { store: run.url().and_then(|url| store_of(url, options)), ..run }
     }
 
-    fn url(&self) -> Option<&str> {
+    pub(crate) fn url(&self) -> Option<&str> {
         self.destination.to_str().filter(|text| is_url(text))
-    }
-
-    /// See [`Starter::deleted_after`]. One folder does not show that a run was deleted if the run is also
-    /// in a bucket, or on other nodes.
-    pub(super) fn deleted_after(&self, attempts: &Attempts) -> Option<String> {
-        let last = attempts.start_info(&attempts.newest()?.attempt);
-        let has_bucket = self.url().is_some() || last.is_some_and(|it| it.url.is_some());
-        if has_bucket || self.ram_dir.join(ROSTER).exists() {
-            return None;
-        }
-        deleted_after(&self.ram_dir, &self.destination)
     }
 }
 

@@ -20,6 +20,7 @@ use crate::{
     error::Result,
     format::paths::{ATTEMPTS, CheckpointKey},
     persist::kept::Reason,
+    restore::deleted::has_lost_folder,
     tier::Tier,
     util::notify::locked,
 };
@@ -83,7 +84,7 @@ impl DiskLane {
         {
             return Ok(());
         }
-        if !(context.has_lost_folder)(config) {
+        if !has_lost_folder(config) {
             locked(&self.state).deletion.noticed_at = None;
         } else if noticed_at.is_none() {
             let newest = self.shards.lock().newest_step();

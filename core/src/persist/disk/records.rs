@@ -55,7 +55,7 @@ impl DiskLane {
     }
 
     /// Offers the disk the attempt records that it has refused. Until it has them, a deletion of the run's
-    /// directory cannot be noticed (`session::start::deleted`).
+    /// directory cannot be noticed (`restore::deleted`).
     pub(in crate::persist) fn store_refused_records(&self) {
         let has_offered = std::mem::replace(&mut locked(&self.state).has_offered_records, true);
         if !has_offered

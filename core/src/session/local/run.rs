@@ -24,11 +24,8 @@ use crate::{
         shards::Shard,
         timeline::Recorder,
     },
-    restore::priority::Resuming,
-    session::{
-        context::RankStorage,
-        start::{KnownReplicas, deleted},
-    },
+    restore::{deleted, priority::Resuming},
+    session::{context::RankStorage, start::KnownReplicas},
     util::{file_server::FileServer, notify::locked},
 };
 
@@ -117,7 +114,6 @@ impl LocalSession {
             ram_dir: storage.config.ram_dir(),
             disk: storage.disk.clone(),
             disk_limits: storage.disk_limits.clone(),
-            has_lost_folder: deleted::has_lost_folder,
             file_server: FileServer::new(
                 storage.config.home(),
                 storage.clock.clone(),

@@ -9,7 +9,6 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    deleted::deleted_after,
     folder_check::check_folder,
     other_job::{take_inventory, wait_for_bucket_lease},
     rescue,
@@ -31,7 +30,7 @@ use crate::{
         job::{JobNames, is_marked_as_shared},
     },
     error::{Error, ErrorKind, Result},
-    restore::probe::filesystem,
+    restore::{deleted::deleted_after, probe::filesystem},
     session::context::RankStorage,
     tier::{Tier, TierKind, fallback::read_error},
 };
@@ -158,6 +157,7 @@ impl<'a> Round<'a> {
             tiers: own.iter().copied().chain(others).chain(bucket).collect(),
             own,
             read_run: None,
+            seen_deletion: None,
             home: &*self.storage.disk,
             dirs: Some((config.ram_dir(), config.home())),
             others: self.answers.as_ref().map(|answers| answers as _),

@@ -16,8 +16,7 @@ use crate::{
         reply_of,
     },
     error::{Error, Result},
-    restore::origin::Origin,
-    session::start::deleted::deleted_after,
+    restore::{deleted::deleted_after, origin::Origin},
     tier::TierKind,
 };
 

@@ -11,8 +11,9 @@ use std::{fs, io, os::unix::fs::symlink, path::Path};
 
 use crate::{
     catalog::{
-        attempt::has_records,
-        resume::{BY_RM, OTHER_STORAGE},
+        attempt::{Attempts, has_records},
+        nodes::ROSTER,
+        resume::{BY_RM, OTHER_STORAGE, ReadRun},
     },
     config::Config,
     error::{Context, Result},
@@ -72,6 +73,17 @@ pub(crate) fn deleted_after(ram_dir: &Path, home: &Path) -> Option<String> {
     }
     let ending = if storage_of(home)? == noted { "" } else { OTHER_STORAGE };
     Some(format!("{attempt}{ending}"))
+}
+
+/// The same for a reader without agents. One folder does not show that a run was deleted if the run is also
+/// in a bucket, or on other nodes.
+pub(super) fn seen_by_reader(run: &ReadRun, attempts: &Attempts) -> Option<String> {
+    let last = attempts.start_info(&attempts.newest()?.attempt);
+    let has_bucket = run.url().is_some() || last.is_some_and(|it| it.url.is_some());
+    if has_bucket || run.ram_dir.join(ROSTER).exists() {
+        return None;
+    }
+    deleted_after(&run.ram_dir, &run.destination)
 }
 
 /// The same for a running job. It does not bring back a run that `tierkeep rm` has deleted.
