@@ -13,14 +13,14 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from tierkeep._loaders import libraries, position, sampled, stateful
 from tierkeep._loaders.generators import differing
 from tierkeep._loaders.parts import is_loader, length_of, parts_of, samplers_of
 from tierkeep._loaders.position import Change, Position
-from tierkeep._loaders.readers import ByIndex, Context, Doubt, Reader, accessors_of
+from tierkeep._loaders.readers import NOT_SKIPPED, ByIndex, Context, Doubt, Reader, accessors_of
 from tierkeep._loaders.replayed import ByIterator
 from tierkeep._loaders.wrapped import ByInnerLoaders
 from tierkeep._state import _tree
@@ -47,7 +47,7 @@ def reader_of(data: Any, context: Context) -> Reader:
         return ByIndex(data, context)
     # A subclass of `DataLoader` with an `__iter__` of its own is a wrapper around itself.
     parts = parts_of(data, until=lambda part: _has_own_state(part, context)).values()
-    inner = context._replace(is_inner=True)
+    inner = context._replace(is_inner=True, may_be_moved=False)
     readers = [_reader_without_replay(part, inner) for part in parts if is_loader(part)]
     found = [reader for reader in readers if reader is not None]
     if found:
@@ -80,10 +80,13 @@ def _reader_without_replay(data: Any, context: Context) -> Reader | None:
 
 
 class Data:
-    """`is_first_rank`: only that rank warns of what all ranks have in common."""
+    """`is_first_rank`: only that rank warns of what all ranks have in common. `name` is for the
+    warnings about a loader that a framework iterates over.
+    """
 
-    def __init__(self, reader: Reader, *, is_first_rank: bool) -> None:
+    def __init__(self, reader: Reader, *, is_first_rank: bool, name: str | None = None) -> None:
         self.reader = reader
+        self._name = name
         self._is_first_rank = is_first_rank
         self._at = Position()
         self._change = Change()
@@ -128,6 +131,17 @@ class Data:
         self._has_read_all = is_last and self.reader.rows() == self._at.rows
         return batch
 
+    def begin(self) -> None:
+        """For a framework, which ends the epochs itself: does what its `iter` would do."""
+        self._iterator = self._first_iterator()
+
+    def next_of_epoch(self) -> Any:
+        """After `begin`: the next batch, or `StopIteration`."""
+        assert self._iterator is not None
+        batch = next(self._iterator)
+        self._at.batches += 1
+        return batch
+
     def _was_resized(self) -> bool:
         """A script may replace the rows in an epoch's last step. Unlike in a plain `for` loop,
         PyTorch's sampler has not ended then, and would go on to the new number of rows.
@@ -140,11 +154,19 @@ class Data:
     def position(self) -> Position:
         if self._iterator is None:
             return self._saved if self._saved.batches else self._at
-        start = self._at.start
+        return self._with_details(self._at, self.reader.details(self._at.batches))
+
+    def position_for_later(self) -> Callable[[], Position]:
+        """Returns today's `position` even after another batch has been read."""
+        at = dataclasses.replace(self._at)
+        details = self.reader.details_for_later(at.batches)
+        return lambda: self._with_details(at, details())
+
+    def _with_details(self, at: Position, details: dict[str, Any]) -> Position:
+        start = at.start
         if start:  # The restore sets those that nothing has used since.
             start = differing(start, self.reader.generators.states())
-        details = self.reader.details(self._at.batches)
-        return dataclasses.replace(self._at, start=start, details=details)
+        return dataclasses.replace(at, start=start, details=details)
 
     def move_to(self, saved: Position, change: Change) -> None:
         """The next batch follows `saved`. This sets `has_other_batches` of `change` itself."""
@@ -196,7 +218,7 @@ class Data:
     def _warn_of_count(self, why: str) -> None:
         if self._is_first_rank:
             self._warning = (
-                f"this checkpoint {why}, so loop skips {self._at.batches} batches of epoch "
+                f"this checkpoint {why}, so the job skips {self._at.batches} batches of epoch "
                 f"{self._at.epoch}. If the order is random, this epoch repeats some rows and "
                 "misses others"
             )
@@ -208,11 +230,15 @@ class Data:
             at.batches = saved.batches
             at.start |= saved.start
             with self.reader.generators.kept(self._change.unsaved):
+                self.reader.doubt = None
                 iterator = self.reader.resume(saved, self._change)
+            if self.reader.doubt is NOT_SKIPPED:
+                at.batches = 0
         else:
             iterator = self.reader.begin(saved.epoch)
         self._at = at
-        warning = self._warning or self._of_doubt(self.reader.doubt) or self._of_weakness()
+        doubt = self.reader.doubt if saved.batches else None
+        warning = self._warning or self._of_doubt(doubt) or self._of_weakness()
         if warning:
             logger.warning("%s", warning)
         return iterator
@@ -227,12 +253,17 @@ class Data:
             rows = "The rows that it had read in the unfinished pass come again"
         else:
             rows = position.affected_rows(self._saved)
+        name = self._name or f"epoch {self._at.epoch} of the data"
         return (
-            f"epoch {self._at.epoch} of the data cannot continue at the exact row, because "
-            f"{doubt.reason}. {rows}. {doubt.advice}"
+            f"{name} cannot continue at the exact row, because {doubt.reason}. {rows}. "
+            f"{doubt.advice}"
         )
 
     def _of_weakness(self) -> str | None:
+        if self._name and not self._saved.batches:
+            return None  # The loader may be one for validation, within which no job resumes.
         why = self.reader.weakness() if self._is_first_rank else None
+        if self._name:
+            return why and f"{self._name} has no exact position: {why}"
         name = type(self.reader.data).__name__
         return why and f"loop cannot save the exact position in the data ({name}): {why}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import abc
+import copy
 import itertools
 import logging
 from collections.abc import Callable, Collection, Iterator
@@ -27,8 +28,10 @@ class Context(NamedTuple):
     changes: Changes
     #: Raises `InvalidError` for values that a checkpoint cannot store.
     check: Callable[[dict[str, Any]], None]
-    #: Whether the data is inside a wrapper, which has got the call of `set_epoch`.
+    #: Whether a wrapper or a framework iterates over the data, and so calls `set_epoch` itself.
     is_inner: bool = False
+    #: Whether the script may have moved its sampler or its stream to the position already.
+    may_be_moved: bool = False
 
 
 class Doubt(NamedTuple):
@@ -44,6 +47,12 @@ OTHER_ORDER = Doubt(
     "it does not begin as it did before the restart",
     "Make the order depend only on set_epoch and on seeded generators, and shuffle a new list in "
     "each epoch",
+)
+
+NOT_SKIPPED = Doubt(
+    "it does not begin as it did before the restart, so tierkeep has skipped nothing, which is "
+    "right only if your script restores the position itself",
+    OTHER_ORDER.advice,
 )
 
 
@@ -117,6 +126,18 @@ class Reader(abc.ABC):
         self.generators.load(origin.start)
         return self.begin(origin.epoch)
 
+    def details_after_pass(self) -> dict[str, Any]:
+        """For a framework that is about to begin another pass: what `load_after_pass` needs."""
+        return {}
+
+    def load_after_pass(self, details: dict[str, Any], change: Change) -> None:
+        """Makes `begin` follow a pass of an earlier start. The caller undoes the draws."""
+        return
+
+    def drop_pass(self) -> None:
+        """The script has left the pass, so its workers may end."""
+        return
+
     def set_epoch(self, epoch: int) -> None:
         if not self.context.is_inner:
             set_epoch(self.data, epoch)
@@ -130,6 +151,11 @@ class Reader(abc.ABC):
     def details(self, batches: int) -> dict[str, Any]:
         """`Position.details` after so many batches."""
         return {}
+
+    def details_for_later(self, batches: int) -> Callable[[], dict[str, Any]]:
+        """Returns today's `details` even after another batch has been read."""
+        details = copy.deepcopy(self.details(batches))
+        return lambda: details
 
     @abc.abstractmethod
     def resume(self, at: Position, change: Change) -> Iterator[Any]:

@@ -9,9 +9,11 @@ those, the last batch differs only if the rows do.
 from __future__ import annotations
 
 import collections
+import copy
+import functools
 import itertools
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from tierkeep._loaders import checksums, libraries
@@ -19,6 +21,7 @@ from tierkeep._loaders.generators import States, differing, plain
 from tierkeep._loaders.parts import Counters, is_loader, parts_of, set_epoch
 from tierkeep._loaders.position import Change, Position
 from tierkeep._loaders.readers import (
+    NOT_SKIPPED,
     OTHER_ORDER,
     Context,
     Doubt,
@@ -78,6 +81,13 @@ class ByIterator(Reader):
         recent = [differing(plain(states), now) for states in self._recent]
         return self._details | {"last": self._last.checksum(), "recent": recent}
 
+    def details_for_later(self, batches: int) -> Callable[[], dict[str, Any]]:
+        if self._stateful is not None:
+            return super().details_for_later(batches)
+        frozen = copy.copy(self)
+        self._recent = self._recent.copy()
+        return functools.partial(frozen.details, batches)
+
     def resume(self, at: Position, change: Change) -> Iterator[Any]:
         recent = self._recent_states(at, change)
         iterator = self._begin_again(at)
@@ -91,6 +101,9 @@ class ByIterator(Reader):
             self._details["first"] = at.details["first"]
             self.doubt = _NOT_REWOUND
             return itertools.chain(first, iterator)
+        if self.context.may_be_moved and self._begins_otherwise(at, change):
+            self.doubt = NOT_SKIPPED
+            return itertools.chain(first, iterator)
         logger.info("reading %d batches again, to reach the position in the data", at.batches)
         self._advance(iterator, at.batches - 1, recent)
         self.doubt = self._doubt(at, change)
@@ -100,7 +113,8 @@ class ByIterator(Reader):
         self._details = {"counters": self._counters.of_epochs(epoch)}
         self._count = 0
         self._recent.clear()
-        set_epoch(self.data, epoch, is_deep=is_deep)
+        if not self.context.is_inner:
+            set_epoch(self.data, epoch, is_deep=is_deep)
         iterator = self._iter(epoch)
         if accessors_of(iterator) is not None:
             self._stateful = iterator
@@ -138,7 +152,15 @@ class ByIterator(Reader):
             libraries.advance_persistent_stages(self.data, at.epoch)
         # The releases that saved no counters gave the epoch to fewer loaders.
         is_current = "counters" in at.details or not at.details
-        return self._begin(at.epoch, is_deep=is_current)
+        iterator = self._begin(at.epoch, is_deep=is_current)
+        self.generators.load(at.details.get("drawn", {}))
+        return iterator
+
+    def _begins_otherwise(self, at: Position, change: Change) -> bool:
+        """After the first batch. Each of several ranks must give the same answer."""
+        if change.worlds or change.is_other_rank:
+            return bool(change.worlds)
+        return self._differs(at, "row" if change.has_other_batches else "first")
 
     def _advance(
         self, iterator: Iterator[Any], count: int, recent: list[States], left: int = 0

@@ -24,6 +24,7 @@ from tierkeep._loaders.generators import Generators, States, differing
 from tierkeep._loaders.parts import Counters, samplers_of
 from tierkeep._loaders.position import Change, Position, is_divided_otherwise
 from tierkeep._loaders.readers import (
+    NOT_SKIPPED,
     OTHER_ORDER,
     Context,
     Doubt,
@@ -37,6 +38,9 @@ from tierkeep._settings._versions import module_if_has, require_names
 from tierkeep._state._variables import attributes
 from tierkeep._torch import _data_position
 from tierkeep.errors import InvalidError
+
+#: The samplers of these packages always begin at the first row of an epoch.
+_LIBRARIES = ("torch.", "lightning.", "lightning_fabric.", "pytorch_lightning.")
 
 
 def loader_class() -> Any:
@@ -129,6 +133,14 @@ class _Indices:
         self._taken = batches
         self.is_held = False
 
+    def look_at_first(self) -> None:
+        """Sets `first` and `row`, and drops nothing."""
+        rest = map(next, itertools.repeat(self._iterator))
+        head = list(itertools.islice(rest, 1))
+        if head:
+            self._note_first(head[0])
+        self._iterator = itertools.chain(head, rest)
+
     def _note_first(self, indices: Any) -> None:
         self.first = checksum(indices)
         self.row = of_first_row(indices)
@@ -166,6 +178,8 @@ class BySampler(Reader):
         self._seeds: States = {}
         #: The details that are fixed for an epoch.
         self._details: dict[str, Any] = {}
+        #: From `load_after_pass`: the seeds and generators of workers that have yet to start.
+        self._unstarted: dict[str, Any] = {}
         #: The generators of persistent workers before this epoch.
         self._earlier_workers: list[States] = []
 
@@ -183,7 +197,9 @@ class BySampler(Reader):
     def begin(self, epoch: int) -> Iterator[Any]:
         self._details = {"counters": self._counters.changed()}
         self.set_epoch(epoch)
-        if self._indices is None or not self.data.persistent_workers:
+        if self._unstarted:
+            self._start_as_saved()
+        if self._indices is None or not self._has_workers():
             iterator: Iterator[Any] = self._start([], is_held=False)
             return iterator
         self._details["seeds"] = self._seeds
@@ -191,6 +207,29 @@ class BySampler(Reader):
             self._earlier_workers = self._numbers.after(self._indices.sent)
         again: Iterator[Any] = loader_class().__iter__(self.data)
         return again
+
+    def details_after_pass(self) -> dict[str, Any]:
+        if self._indices is None or not self._has_workers():
+            return self._unstarted
+        workers = self._numbers.after(self._indices.sent) if self._numbers else []
+        return {"seeds": self._seeds, "workers": workers}
+
+    def load_after_pass(self, details: dict[str, Any], change: Change) -> None:
+        self._unstarted = details if self.data.persistent_workers and change.is_none else {}
+
+    def _has_workers(self) -> bool:
+        """Whether persistent workers wait for another pass."""
+        return self.data.persistent_workers and self.data._iterator is not None
+
+    def _start_as_saved(self) -> None:
+        saved, self._unstarted = self._unstarted, {}
+        counters = self._counters.changed()
+        with self.generators.kept():
+            self.generators.load(saved["seeds"])
+            self._start(saved["workers"], is_held=True)
+        self._counters.load(counters)
+        assert self._indices is not None
+        self._indices.is_held = False
 
     def details_of_beginning(self) -> dict[str, Any]:
         """The details with which `resume` repeats this epoch from its first batch."""
@@ -234,17 +273,31 @@ class BySampler(Reader):
         if not loader.num_workers:
             # In a wrapper, other loaders may have drawn since this one began.
             self.generators.load(at.details.get("drawn", {}))
-        self._indices.release_after(at.batches, at.details.get("ahead", []) if is_own else [])
-        self.doubt = self._doubt(at, change, self._indices)
-        iterator._num_yielded = at.batches
+        is_moved = self.context.may_be_moved and self._seems_moved(at, change, self._indices)
+        batches = 0 if is_moved else at.batches
+        ahead = at.details.get("ahead", []) if is_own and not is_moved else []
+        self._indices.release_after(batches, ahead)
+        self.doubt = NOT_SKIPPED if is_moved else self._doubt(at, change, self._indices)
+        iterator._num_yielded = batches
         if loader.num_workers:
             require_names("torch", iterator, "_worker_queue_idx_cycle", "_try_put_index")
-            for _ in range(at.batches % loader.num_workers):
+            for _ in range(batches % loader.num_workers):
                 next(iterator._worker_queue_idx_cycle)
             for _ in range(loader.prefetch_factor * loader.num_workers):
                 iterator._try_put_index()
         rest: Iterator[Any] = iterator
         return rest
+
+    def _seems_moved(self, at: Position, change: Change, indices: _Indices) -> bool:
+        """Whether a sampler of the script may have skipped the used rows itself."""
+        samplers = samplers_of(self.data).values()
+        if all(type(sampler).__module__.startswith(_LIBRARIES) for sampler in samplers):
+            return False
+        if change.worlds or change.is_other_rank:  # No checksum shows it on all ranks.
+            return bool(change.worlds)
+        indices.look_at_first()
+        name, now = ("row", indices.row) if change.has_other_batches else ("first", indices.first)
+        return at.details.get(name) not in (None, now)
 
     def _doubt(self, at: Position, change: Change, indices: _Indices) -> Doubt | None:
         """Compares the indices that a resume has dropped with the saved checksums."""

@@ -24,6 +24,7 @@ from tierkeep._loaders.generators import States, plain
 from tierkeep._loaders.parts import parts_of
 from tierkeep._loaders.position import Change, Position
 from tierkeep._loaders.readers import Context, Reader, accessors_of, after, cannot_follow, nexts
+from tierkeep._state._variables import attributes
 from tierkeep._torch import _data_position, _loader_start
 from tierkeep.errors import InvalidError
 
@@ -97,6 +98,13 @@ class ByState(Reader):
             return super().begin_again(origin, change)
         return itertools.chain(first, nexts(iterator))
 
+    def details_after_pass(self) -> dict[str, Any]:
+        return {"state": accessors_of(self._holder).state_dict()}
+
+    def load_after_pass(self, details: dict[str, Any], change: Change) -> None:
+        if "state" in details:
+            self._load_if_it_fits(details["state"], change)
+
     def _without_new_seed(self, iterator: Iterator[Any]) -> Iterator[Any]:
         """A `DataLoader` draws a seed for its workers when it creates its iterator, and some
         subclasses do that only for the first batch. The earlier start has drawn this epoch's seed.
@@ -133,6 +141,10 @@ class ByLoaderState(ByState):
 
     kind = "torchdata"
 
+    def __init__(self, data: Any, holder: Any, context: Context) -> None:
+        super().__init__(data, holder, context)
+        self.repeats_draws = context.is_inner
+
     def replicas(self) -> int:
         return _data_position.replicas(self.data) or 1
 
@@ -141,6 +153,34 @@ class ByLoaderState(ByState):
 
     def state_between_passes(self) -> dict[str, Any]:
         return {}  # Asking for the state would start the loader.
+
+    def details(self, batches: int) -> dict[str, Any]:
+        return super().details(batches) | {"sampler": self._kind_of_sampler()}
+
+    def details_after_pass(self) -> dict[str, Any]:
+        return {} if self.data._iterator is None else self.details(0)
+
+    def load_after_pass(self, details: dict[str, Any], change: Change) -> None:
+        loader = self.data
+        if "state" not in details or self._has_other_sampler(details):
+            return
+        if change.worlds and _data_position.is_stored_in_workers(loader, details["state"]):
+            return
+        _loader_start.defer(loader)
+        try:
+            state = _data_position.fitted(loader, loader.state_dict(), details["state"], None, "")
+        except InvalidError as error:
+            logger.info("the next epoch begins without the loader's state: %s", error)
+            return
+        self._load(state | {_FINISHED: True})
+        _loader_start.start_persistent_workers(loader)
+
+    def _kind_of_sampler(self) -> str:
+        return type(_data_position.sampler_of(self.data)).__name__
+
+    def _has_other_sampler(self, details: dict[str, Any]) -> bool:
+        """Lightning uses another sampler on several ranks, which would refuse the saved state."""
+        return details.get("sampler") not in (None, self._kind_of_sampler())
 
     def has_own_position(self) -> bool:
         return accessors_of(self.data.dataset) is not None or sampled.has_stream(self.data)
@@ -153,12 +193,16 @@ class ByLoaderState(ByState):
     def weakness(self) -> str | None:
         if self._is_in_state:
             return None  # The restore has warned.
+        if self.repeats_draws and attributes(_data_position.sampler_of(self.data)).get("generator"):
+            return None
         return _data_position.inexact(self.data, [self.data.generator])
 
     def resume(self, at: Position, change: Change) -> Iterator[Any]:
         loader = self.data
         has_buffer = not self._is_in_state and libraries.shuffle_buffer(loader) > 0
-        if has_buffer and change.worlds:  # `datasets` fails on such a state.
+        self.generators.load(at.start)  # A sampler or a stream without a state begins again.
+        # `datasets` fails on the state of a buffer from other ranks.
+        if change.worlds and (has_buffer or self._has_other_sampler(at.details)):
             self.doubt = cannot_follow(change)
             return after(self.begin(at.epoch), at.batches)
         if "state" not in at.details and not self._is_in_state:

@@ -143,6 +143,15 @@ class _Tap:
             self.origin.details = self.reader.details_of_beginning()
         return _Pass(self, iterator, iterator)
 
+    def details_after_pass(self) -> dict[str, Any]:
+        """Empty if a checkpoint cannot store them."""
+        details = self.reader.details_after_pass()
+        try:
+            self.reader.context.check(details)
+        except InvalidError:
+            return {}
+        return details
+
     def note(self, handed_out: int) -> None:
         """After the wrapper has handed out a batch."""
         lead = self.taken - handed_out
@@ -218,6 +227,19 @@ class ByInnerLoaders(ByIterator):
         if self._order is not None:
             details["order"] = self._order.state_dict()
         return details
+
+    def details_for_later(self, batches: int) -> Callable[[], dict[str, Any]]:
+        return Reader.details_for_later(self, batches)  # The taps move on too.
+
+    def details_after_pass(self) -> dict[str, Any]:
+        return {"inner": [tap.details_after_pass() for tap in self._taps.values()]}
+
+    def load_after_pass(self, details: dict[str, Any], change: Change) -> None:
+        for tap, saved in zip(self._taps.values(), details.get("inner", ()), strict=False):
+            tap.reader.load_after_pass(saved, change)
+
+    def drop_pass(self) -> None:
+        self._iterator = iter(())
 
     def resume(self, at: Position, change: Change) -> Iterator[Any]:
         if self._order is not None and "order" in at.details:

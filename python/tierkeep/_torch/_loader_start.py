@@ -52,6 +52,14 @@ def defer(state: Any) -> None:
             loader._iterator.generators.update(filter(is_generator, leaves))
 
 
+def start_persistent_workers(loader: Any) -> None:
+    """After `defer`, for a position at the end of an epoch. The script's `iter(loader)` then only
+    resets the workers, as it does in an uninterrupted job.
+    """
+    if loader.persistent_workers and isinstance(loader._iterator, _Deferred):
+        loader._iterator = loader._iterator.start()
+
+
 @contextlib.contextmanager
 def skipping_unstarted(state: Any) -> Iterator[None]:
     """For walks that save nothing: a loader without a position has an empty state in this block.
@@ -104,13 +112,13 @@ class _Deferred:
         """The loader's `__iter__` reads this first, and then returns the iterator that it has."""
         loader = self._loader
         try:
-            loader._iterator = self._start()
+            loader._iterator = self.start()
         except BaseException:
             loader._initial_iter_for_state_dict = True  # Another try must not lose the position.
             raise
         return bool(loader._iterator._finished)
 
-    def _start(self) -> Any:
+    def start(self) -> Any:
         loader = self._loader
         if self._position is None:
             return loader._get_iterator()
