@@ -56,9 +56,10 @@ from tierkeep.accelerate import _common
 from tierkeep.accelerate._common import RankState, State
 from tierkeep.accelerate._compat import keep_epoch_when_skipping
 from tierkeep.errors import InvalidError
-from tierkeep.transformers import _best, _files, _loop, _native, _overrides
+from tierkeep.transformers import _best, _files, _loop, _native, _overrides, _own_weights
 from tierkeep.transformers._compat import (
     LOAD_BEST,
+    LOAD_MODEL,
     LOOP,
     SAVE,
     RunningLoss,
@@ -257,6 +258,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._how.update(exclude=exclude, strict=strict, rename=rename, cast=cast, grow=grow)
         applies = self._how["apply_changes"] = _new_settings.requested(apply_changes)
         self._subclass = _files.SubclassFiles(trainer, self._train_gets_path)
+        converting = functools.partial(_own_weights.converting, trainer)
+        self._cleanup.enter_context(wrapped(trainer, LOAD_MODEL, converting))
         if self._subclass.are_needed:
             around = self._subclass.around_own_save
             self._cleanup.enter_context(wrapped(trainer, SAVE, around))
@@ -283,7 +286,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         request = _rollback.parse(rollback_to)
         may_resume = self._uses_output_dir and step is None
         run = self._open["destination"]
-        native = _native.TrainerSteps(ckpt, args.output_dir, run, request, may_resume)
+        native = _native.TrainerSteps(
+            ckpt, args.output_dir, run, request, may_resume, self._is_usable
+        )
         if request is not None:
             request = native.look_for(request, self._named)
         # This node's directory may lack checkpoints, so use the common decision of all ranks.
@@ -325,6 +330,13 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         shards = _common.first_shard(ckpt, found), found
         folder = self._subclass.resume_folder(shards, fields, is_changed)
         return self._resume_from(self._cleanup.enter_context(folder))
+
+    def _is_usable(self, folder: str) -> bool:
+        """Whether a checkpoint of the Trainer may take the place of an older step of the run."""
+        assert self._subclass is not None
+        if self._found is None:
+            return True
+        return self._subclass.loads_model or _own_weights.fills_model(self._trainer, folder)
 
     def _resume_from(self, path: str) -> str:
         assert self.ckpt is not None and self._trainer is not None
@@ -589,6 +601,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         assert self._trainer is not None and self._held is not None
         state, lost = self._trainer.state, self._lost
         self._save_last(state)  # Older releases send no event after the last evaluation.
+        load = functools.partial(_own_weights.converting, self._trainer, load)
         if lost and job.of_first_rank(self._held.ckpt, lost == state.best_model_checkpoint):
             _best.load_from_run(self._trainer, self._held, load, is_own)
         else:

@@ -16,6 +16,7 @@ LOOP = "_inner_training_loop"
 SAVE = "_save_checkpoint"
 LOAD_MODEL = "_load_from_checkpoint"
 LOAD_BEST = "_load_best_model"
+AFTER_LOAD = "_issue_warnings_after_load"
 LOAD_OPTIMIZER = "_load_optimizer_and_scheduler"
 MODEL_WRITERS = ("save_model", "_save")
 _PARTS = ("optimizer_and_scheduler", "scaler", "rng_state")
@@ -33,7 +34,7 @@ def check_trainer(trainer: Any) -> None:
     """Raises if the Trainer lacks a name that the callback replaces."""
     loop = (LOOP, "set_initial_training_values", "current_flos")
     files = (SAVE, LOAD_MODEL, LOAD_BEST, "_save_optimizer_and_scheduler", LOAD_OPTIMIZER)
-    require_names("transformers", trainer, *loop, *files)
+    require_names("transformers", trainer, *loop, *files, AFTER_LOAD)
     module = sys.modules["transformers.trainer"]
     if trainer.is_deepspeed_enabled:
         require_names("transformers", module, "deepspeed_load_checkpoint")

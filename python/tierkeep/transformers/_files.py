@@ -100,11 +100,12 @@ class SubclassFiles:
         self._save = getattr(trainer, _compat.SAVE)
         #: Whether each step of the run needs a checkpoint of the Trainer.
         self.are_needed = _adds_files(trainer, train_gets_path)
-        self._loads_model = _is_overridden(trainer, _compat.LOAD_MODEL)
+        #: Whether the script has code of its own to load the model.
+        self.loads_model = _is_overridden(trainer, _compat.LOAD_MODEL)
         self._writes_parts = _is_overridden(trainer, *_compat.PART_WRITERS.values())
         is_sharded = trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled
         #: Whether they include the files of the model.
-        self.have_model = self.are_needed and self._loads_model and not is_sharded
+        self.have_model = self.are_needed and self.loads_model and not is_sharded
         self._left_out = list(_NEVER_STORED)
         if not self.have_model:
             self._left_out.append(_MODEL_FILES)
@@ -204,7 +205,7 @@ class SubclassFiles:
         def load_model(load: Callable[..., None], path: str, *rest: Any, **more: Any) -> None:
             if path != folder or (has_model and self.have_model):
                 load(path, *rest, **more)
-            elif self._loads_model and has_files:
+            elif self.loads_model and has_files:
                 self._load_without_model(folder, lambda: load(path, *rest, **more))
 
         def load_engine(

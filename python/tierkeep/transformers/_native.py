@@ -34,6 +34,7 @@ class TrainerSteps:
 
     Args:
         may_resume: False if only a step that `rollback_to` names may be loaded from them.
+        is_usable: whether the job may resume from a folder that `rollback_to` does not name.
     """
 
     def __init__(
@@ -43,10 +44,11 @@ class TrainerSteps:
         run: str | os.PathLike[str],
         request: Rollback | None,
         may_resume: bool,
+        is_usable: Callable[[str], bool],
     ) -> None:
         self._ckpt = ckpt
         self._places = output_dir, run
-        self._may_resume = may_resume
+        self._may_resume, self._is_usable = may_resume, is_usable
         self._back: RollbackPoint | None = None
         #: The rollback that new checkpoints are marked with.
         self.label = None if request is None else str(request)
@@ -105,8 +107,10 @@ class TrainerSteps:
         if not self._may_resume:
             return None
         if self._back is None:
-            return self._own().newest(*self.ours)
-        return None if self._back.label is None else self._own().since_rollback(*self.ours)
+            return self._own().newest(*self.ours, self._is_usable)
+        if self._back.label is None:
+            return None
+        return self._own().since_rollback(*self.ours, self._is_usable)
 
 
 def apply_changes(

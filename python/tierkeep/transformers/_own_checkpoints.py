@@ -13,6 +13,7 @@ import json
 import logging
 import os
 import re
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -41,19 +42,19 @@ class OwnCheckpoints:
         self._output_dir = output_dir
         self._run = _hash(os.fsencode(run_key(os.fspath(destination)).rstrip("/")))
 
-    def newest(self, step: int, log: Log) -> str | None:
-        """The newest one that continues the run, which has reached `step` with this `log`."""
+    def newest(self, step: int, log: Log, is_usable: Callable[[str], bool]) -> str | None:
+        """The newest usable one that continues the run, which has reached `step` with `log`."""
         extra = _extra_checkpoint.find(self._output_dir)
         later = [path for path in self._after(step) if Path(path) != extra]
-        path = next((path for path in later if self._continues(path, step, log)), None)
-        if later and path is None and step == 0:
+        continuing = [path for path in later if self._continues(path, step, log)]
+        if later and not continuing and step == 0:
             logger.warning(
                 "%s is from another run or an abandoned start, so this run does not use it. To "
                 "resume from it, name it as resume_from_checkpoint. In a script with a keeper, "
                 "write `keeper.newest(trainer) or PATH`, so that a restart takes the newest step",
                 later[0],
             )
-        return path
+        return next(filter(is_usable, continuing), None)
 
     def at(self, step: int, named: str | None) -> str | None:
         """A complete one of `step`: the `named` one, or the one that this run has written."""
@@ -78,11 +79,11 @@ class OwnCheckpoints:
         if self._rollback:
             _mark(path, self._rollback, _ROLLBACK_MARK)
 
-    def since_rollback(self, step: int, log: Log) -> str | None:
+    def since_rollback(self, step: int, log: Log, is_usable: Callable[[str], bool]) -> str | None:
         """Like `newest`, for a run that has lost its steps from after the rollback."""
         extra = _extra_checkpoint.find(self._output_dir)
         for path in filter(self._follows_rollback, self._after(step)):
-            if Path(path) != extra and self._continues(path, step, log):
+            if Path(path) != extra and self._continues(path, step, log) and is_usable(path):
                 return path
         return None
 
