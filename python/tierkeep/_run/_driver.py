@@ -71,6 +71,8 @@ class Driver:
         self.new_settings = restorer.new_settings
         #: For an adapter whose framework takes the path of a checkpoint to train from.
         self.sources = restorer.sources
+        #: The check for missing state. An adapter sets its `framework`, or closes it.
+        self.missing = restorer.missing
         #: Whether a start fails if it is another experiment than that of the run.
         self.checks_experiment = saver.checks_state
         #: How often the state's only optimizer has stepped.

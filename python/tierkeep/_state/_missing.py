@@ -17,8 +17,8 @@ import random
 import re
 import sys
 import weakref
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
 
 from tierkeep._rng import Rng
 from tierkeep._settings._versions import module_if_has
@@ -51,6 +51,18 @@ _VALUES_MAX = 2000
 _checks: weakref.WeakSet[MissingState] = weakref.WeakSet()
 
 
+class Framework(NamedTuple):
+    """What the check needs to know from an integration that builds the state for the script."""
+
+    #: A sentence on how the script gets objects saved, with `{}` for their names.
+    fix: str
+    #: Returns the objects that the framework saves in a form of its own, or None if the script has
+    #: hooks that may save anything.
+    saves: Callable[[], list[Any] | None]
+    #: Whether it runs the loop. It then resumes the data and the random numbers by itself.
+    is_trainer: bool = False
+
+
 class MissingState:
     """The check of one Checkpointer."""
 
@@ -59,25 +71,28 @@ class MissingState:
         self._first_step = 0
         #: Set if an optimizer had not stepped at the last check: the step of the next one.
         self._again_at: int | None = None
-        #: The positions of generators, optimizers and loaders before training, by name and id.
+        #: The positions of generators, optimizers and loaders before training, by `_identity`.
         self._globals: dict[str, tuple[Any, Any]] = {}
         self._positions: dict[tuple[str, int], Any] = {}
         self.saved: _Saved | None = None
         #: Objects that a loop saves beside the state.
         self.beside: list[Any] = []
+        #: An integration sets this before its first save.
+        self.framework: Framework | None = None
 
     def enable(self, warns: bool) -> None:
-        """Turns the check on, unless a framework decides what is saved. Without `warns`, it only
-        notes the state, for the checks of other Checkpointers in this process.
+        """Turns the check on. Without `warns`, it only notes the state, for the checks of other
+        Checkpointers in this process.
         """
-        self._warns = warns
-        modules = (str(frame.f_globals.get("__name__")) for frame in _variables.frames())
-        caller = next((name for name in modules if not name.startswith("tierkeep._")), "")
-        self._is_due = caller == "tierkeep.accelerate" or not caller.startswith("tierkeep.")
+        self._is_due, self._warns = True, warns
         _checks.add(self)
         self.begin(0, None)
 
     def close(self) -> None:
+        """Turns the check off. So does an integration that only stores what a framework has
+        packed, because that state does not show which of the script's objects it comes from.
+        """
+        self._is_due, self.framework = False, None
         _checks.discard(self)
 
     def begin(self, step: int, state: Any) -> None:
@@ -86,7 +101,7 @@ class MissingState:
             return
         try:
             found = _variables.training_objects()
-            self._positions = {(name, id(v)): _position(kind, v) for name, kind, v in found}
+            self._positions = {_identity(n, kind, v): _position(kind, v) for n, kind, v in found}
             self._first_step, self._again_at = step, None
             self.saved = None if state is None else _Saved(state)
             # Otherwise the script has yet to create its model, which draws random numbers too.
@@ -109,19 +124,23 @@ class MissingState:
             return
         if missing:
             self._is_due = False
+            fix = "Add {} to the state" if self.framework is None else self.framework.fix
             logger.warning(
-                "the state of step %d lacks %s, so a resumed run will differ from this one. Add %s "
-                "to the state. `tierkeep rehearse` tests a resume, and check_state=False turns "
-                "this warning off",
+                "the state of step %d lacks %s, so a resumed run will differ from this one. %s. "
+                "`tierkeep rehearse` tests a resume, and %s turns this warning off",
                 step,
                 " and ".join(missing),
-                ", ".join(missing.values()),
+                fix.format(", ".join(missing.values())),
+                "check_state=False" if self.framework is None else "TIERKEEP_CHECK_STATE=0",
             )
 
     def _missing(self, step: int, state: Any) -> dict[str, str]:
-        """Maps the description of each missing object to the entry that the state needs."""
+        """Maps the description of each missing object to what the script has to add."""
+        framework = self.framework
+        if (of_framework := [] if framework is None else framework.saves()) is None:
+            return {}
         before, own = self.saved, _Saved(state)
-        own.add(self.beside)
+        own.add([*self.beside, *of_framework])
         self.saved = own
         if before is not None and before.modules != own.modules:
             self._globals = {}  # A new model has drawn its weights.
@@ -133,11 +152,14 @@ class MissingState:
             if not (is_first or is_optimizer) or any(one.has(key, kind, value) for one in states):
                 continue
             if self._is_used(name, kind, value, own):
-                missing[f"the {kind} `{name}` ({type(value).__name__})"] = f'"{key}": {name}'
+                entry = f'"{key}": {name}' if framework is None else name
+                missing[f"the {kind} `{name}` ({type(value).__name__})"] = entry
                 own.add(value)  # Its parts need no entry of their own.
             elif is_optimizer and not _is_plain_sgd(value):
                 # Gradients are being accumulated, or a gradient scaler has skipped the first steps.
                 self._is_due, self._again_at = True, 2 * step - self._first_step
+        if framework is not None:  # It saves all trained parameters, and the global generators.
+            return missing
         if is_first and len(states) == 1:
             for name, count in _unsaved_parameters(state):
                 missing[f"{count} parameters that {name} trains"] = "the module that has them"
@@ -150,7 +172,10 @@ class MissingState:
 
     def _is_used(self, name: str, kind: str, value: Any, saved: _Saved) -> bool:
         now = _position(kind, value)
-        has_moved = bool(self._positions.get((name, id(value)), now) != now)
+        has_moved = bool(self._positions.get(_identity(name, kind, value), now) != now)
+        if self.framework is not None and self.framework.is_trainer:
+            # The trainer of an earlier stage still has its optimizer for the same model.
+            return has_moved and kind in ("optimizer", "scheduler")
         if kind == "optimizer":
             return has_moved or (bool(now) and saved.is_trained_by(value))
         if kind == "scheduler":  # One that steps once in an epoch has not moved yet.
@@ -300,6 +325,11 @@ def _may_save_attributes(value: Any) -> bool:
         methods = (getattr(type(value), name, None) for name in ("state_dict", "get_extra_state"))
         return any(not getattr(method, "__module__", "").startswith("torch.") for method in methods)
     return kind not in ("scheduler", "tensor")
+
+
+def _identity(name: str, kind: str, value: Any) -> tuple[str, int]:
+    """A loop over optimizers gives them a second name. A new generator may get an old one's id."""
+    return name if kind == _RANDOM else kind, id(value)
 
 
 def _position(kind: str, value: Any) -> Any:

@@ -36,11 +36,12 @@ from tierkeep._run import _rollback
 from tierkeep._settings import _versions
 from tierkeep._settings._checks import flag, setting
 from tierkeep._settings._retention import keeping
+from tierkeep._state._missing import Framework
 from tierkeep._tierkeep import Save, fail_at_exit
 from tierkeep._torch import _data_position
 from tierkeep.accelerate import _common
 from tierkeep.accelerate._common import RankState, State, numbered
-from tierkeep.accelerate._compat import check_accelerator, prepared
+from tierkeep.accelerate._compat import check_accelerator, prepared, save_hooks
 from tierkeep.accelerate._hooks import Hooks
 from tierkeep.accelerate._passes import CountedPlace
 from tierkeep.errors import InvalidError, MismatchError
@@ -106,6 +107,7 @@ class Keeper:
         self._trained: dict[int, State] | None = {} if trainable_only else None
         self.ckpt = Checkpointer(destination, every=every, **options)
         driver(self.ckpt).advisor.way_in = WayIn.ACCELERATE
+        driver(self.ckpt).missing.framework = _framework(accelerator)
         of_accelerate.fix_positions(driver(self.ckpt).changes)
         self._job = Job(self.ckpt, driver(self.ckpt), is_own_loop=True)
         driver(self.ckpt).expect_ctrl_c()
@@ -317,6 +319,17 @@ class Keeper:
                 )
             if why:
                 logger.warning("%s %s", numbered("dataloader", index), why)
+
+
+def _framework(accelerator: Accelerator) -> Framework:
+    def saves() -> list[Any] | None:
+        return None if save_hooks(accelerator) else [*itertools.chain(*prepared(accelerator))]
+
+    return Framework(
+        "Pass {} to accelerator.register_for_checkpointing before the restore. An object without "
+        "state_dict and load_state_dict needs a wrapper that has them",
+        saves,
+    )
 
 
 class _Count:

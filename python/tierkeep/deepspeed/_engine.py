@@ -201,6 +201,7 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
             )
         self.name = "tierkeep"
         self.ckpt = Checkpointer(destination, **keeping(None, options))
+        driver(self.ckpt).missing.close()
         ignored = _ignored.STORAGE | _ignored.OVERLAP | _ignored.MODEL
         del ignored["stop_signals"]  # The script may call `ckpt.stop_requested`.
         _ignored.warn("DeepSpeed", self.ckpt.rank, options, ignored)

@@ -35,7 +35,7 @@ from tierkeep.lightning import (
     _tuner,
 )
 from tierkeep.lightning._edits import Edits
-from tierkeep.lightning._state import LightningState, state_of, writers_of
+from tierkeep.lightning._state import LightningState, framework_of, state_of, writers_of
 
 _OF_RESTORE = (
     "step", "attempt", "rollback", "accept_older", "strict", "exclude", "rename", "cast", "grow",
@@ -301,6 +301,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         options = {"destination": self._destination, **self._options}
         ckpt = best_model.open_run(options, *_best.ranking_of(trainer), self._state)
         driver(ckpt).advisor.way_in = self._way_in
+        driver(ckpt).missing.framework = framework_of(trainer)
         driver(ckpt).new_settings.is_tuned = self._is_tuned
         _ignored.warn("Lightning", ckpt.rank, options, _ignored.OVERLAP)
         return ckpt

@@ -13,7 +13,7 @@ from typing import Any
 
 from tierkeep import _tierkeep
 from tierkeep._job.patches import replaced
-from tierkeep._state import _markers, _omegaconf, _tree, _types
+from tierkeep._state import _markers, _missing, _omegaconf, _tree, _types
 from tierkeep._state._paths import Keys
 from tierkeep._torch import _ddp
 from tierkeep.errors import InvalidError
@@ -75,6 +75,24 @@ def state_of(
     if optimizers and _finetuning.callbacks(trainer):
         state["optim"] = [_finetuning.Unfreezing(unwrapped(model), one) for one in optimizers]
     return state, rest
+
+
+def framework_of(trainer: Any) -> _missing.Framework:
+    """For the check for missing state. Call it before a callback has replaced a scheduler."""
+    schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+
+    def saves() -> list[Any] | None:
+        if _is_seen(trainer):
+            return None
+        module = trainer.lightning_module
+        callbacks = [one for one in trainer.callbacks if _host.is_overridden("state_dict", one)]
+        return [module.optimizers(), trainer.datamodule, *schedulers, *callbacks]
+
+    return _missing.Framework(
+        "Save {} in the hook on_save_checkpoint, and load it in on_load_checkpoint",
+        saves,
+        is_trainer=True,
+    )
 
 
 class LightningState:

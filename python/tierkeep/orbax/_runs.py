@@ -283,6 +283,7 @@ def _for_saving(run: str, at: _places.Place, how: HandlerSettings) -> Open:
     reading.settle(run)
     level = _levels.of(run, how.level, how.options)
     ckpt = Checkpointer(run, **_levels.for_every_step(run, level, how.options))
+    driver(ckpt).missing.close()
     known = _open[key] = Open(ckpt, at, how)
     ignored = _ignored.STORAGE | _ignored.METRICS | _ignored.SKIPS
     ignored |= _levels.overruled(level, how.options)

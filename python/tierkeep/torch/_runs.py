@@ -126,6 +126,7 @@ def handle(
     _take_back(run)
     reading.settle(run)
     ckpt = Checkpointer(run, rank=rank, world_size=world, attempt_id=start, **options)
+    driver(ckpt).missing.close()
     ignored = _ignored.STORAGE | _ignored.METRICS | _ignored.OVERLAP
     if adapter != "DCP":
         ignored |= _ignored.MODEL | _ignored.SKIPS

@@ -48,7 +48,7 @@ from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
 from tierkeep._run import _new_settings, _rollback
 from tierkeep._settings._checks import flag
-from tierkeep._state import _markers
+from tierkeep._state import _markers, _missing
 from tierkeep._state._script import split_record
 from tierkeep._state._trainer_log import Log, rows_of
 from tierkeep._tierkeep import Found
@@ -414,6 +414,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         trained: dict[int, State] | None = {} if self._trainable_only else None
         internal = ("trainer", "order", "rng", "epoch_rng")
         self._held = _common.of_prepared(ckpt, [model], [optimizer], trained, rest, internal)
+        has_own_files = self._subclass is not None and self._subclass.are_needed
+        driver(ckpt).missing.framework = _framework(trainer, has_own_files)
         if self._lost and state.global_step and state.best_model_checkpoint is None:
             state.best_model_checkpoint = self._lost  # Newer releases forget a path that is gone.
         self._best = best_model.BestModels(
@@ -670,6 +672,18 @@ def _experiment_of(trainer: Trainer) -> Experiment:
     experiment = Experiment(trainer.model, given)
     experiment.note_data(trainer.train_dataset)
     return experiment
+
+
+def _framework(trainer: Trainer, has_own_files: bool) -> _missing.Framework:
+    def saves() -> list[Any] | None:
+        return None if has_own_files else [trainer.optimizer, trainer.lr_scheduler]
+
+    return _missing.Framework(
+        "In a subclass of the Trainer, save {} in _save_optimizer_and_scheduler, and load the file "
+        "in _load_optimizer_and_scheduler",
+        saves,
+        is_trainer=True,
+    )
 
 
 def _step_of(found: Found | None) -> int:

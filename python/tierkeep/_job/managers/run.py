@@ -39,7 +39,6 @@ from tierkeep._job.native import NativeRecord
 from tierkeep._run import _rollback
 from tierkeep._run._atexit import failing_the_process
 from tierkeep._settings._address import is_url
-from tierkeep._settings._checks import switch
 from tierkeep._state import _markers, _non_finite
 from tierkeep._tierkeep import Found, fail_at_exit
 from tierkeep.errors import InvalidError, MismatchError
@@ -72,8 +71,7 @@ class Run:
         )
         self._driver.advisor.way_in = WayIn.ATTACHED
         self._driver.expect_unsaved_steps()
-        if "check_state" not in asked.options:
-            self._driver.checks_experiment = switch("TIERKEEP_CHECK_STATE", default=True)
+        self._driver.missing.close()
         self._begin()
         #: The request of `--rollback-to`, until the first step after it.
         self._pending: rollback.Pending | None = None
@@ -530,6 +528,5 @@ def _options(asked: plan.Plan, manager: Manager) -> dict[str, Any]:
     usual = {
         "every": launcher.default_every(asked.options),
         "stop_signals": job.default_signals(with_sigterm=not manager.handles_sigterm()),
-        "check_state": False,  # The framework decides what belongs to the state.
     }
     return {**usual, **asked.options}
