@@ -84,11 +84,14 @@ class Loop:
         accumulate: int | None,
         restore: Mapping[str, Any],
     ) -> None:
-        from tierkeep._loop.progress import Progress  # Only here: adapters do not need it.
+        # Only here: adapters do not need them.
+        from tierkeep._loop.batches import Batches
+        from tierkeep._loop.progress import Progress
 
         self._ckpt = ckpt
         self._driver = driver
         self._accumulate = accumulate
+        self._batches = Batches(data)
         self._saves = not flag(restore.get("read_only"))
         #: Whether `tierkeep run` has started the script for this run, and waits for its reports.
         self._is_launched = self._saves and launcher.is_launched() and launcher.is_run(driver.name)
@@ -333,7 +336,7 @@ class Loop:
         elif self._accumulate is None:
             item = (step, self._batch())
         else:
-            item = (step, [self._batch() for _ in range(count)])
+            item = (step, self._batches.take(self._batch, count))
         progress.step = step
         return item
 
