@@ -17,6 +17,7 @@ from tierkeep._restore._builder import Make, own
 from tierkeep._restore._context import Context
 from tierkeep._restore._copy_plan import facts_of
 from tierkeep._restore._objects import Objects
+from tierkeep._restore._pickled import Pickled
 from tierkeep._state import _encoded, _markers, _nnx, _omegaconf, _tree, _types
 from tierkeep._state._left_out import is_copy
 from tierkeep._state._paths import Keys, place
@@ -43,6 +44,7 @@ class Containers:
         self._context = context
         self._builder, self._differences = context.builder, context.differences
         self._objects, self._is_new = objects, is_new
+        self._pickled = Pickled(context)
         #: The path and the new value of each restored NNX variable, by id.
         self._variables: dict[int, tuple[Keys, Any]] = {}
         #: Maps the id of each planned container or tensor to itself and its saved value.
@@ -53,6 +55,8 @@ class Containers:
         restored value; call it after the bytes are read. `live` may be MISSING. `included`:
         `include` matches a parent already.
         """
+        if not keys:
+            self._pickled.state = live
         included = included or self._context.include(keys)
         if self._context.exclude(keys):
             self._objects.optimizers.keep(saved, live, keys)
@@ -150,7 +154,9 @@ class Containers:
         if is_changed or self._context.copies.replaces_empty(saved, live, keys):
             make = self._builder.make_tensor(saved, keys)
             if is_changed and saved.lib == "numpy" and live.size:
-                _replaced.warn_of_variables(self._context, live, keys)
+                # NumPy cannot resize an array safely.
+                why = "was saved with another shape or dtype, so the state gets a new array"
+                _replaced.warn_of_variables(self._context, live, keys, why)
             if not hasattr(live, "detach") or id(live) in self._context.resized:
                 return make
             self._context.resized.add(id(live))
@@ -203,7 +209,9 @@ class Containers:
 
     def _match_leaf(self, saved: Any, live: Any, keys: Keys) -> Make:
         value = self._builder.leaf(saved, keys, live)
-        if type(value) is set and type(live) is set:
+        if isinstance(saved, _markers.Pickle):
+            value = self._pickled.planned(value, live, keys)
+        elif type(value) is set and type(live) is set:
             self._context.loads.backup.add_container(live)
 
             def update() -> Any:

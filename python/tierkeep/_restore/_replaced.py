@@ -48,11 +48,11 @@ def owns_memory(array: Any) -> bool:
     return array.base is None
 
 
-def warn_of_variables(context: Context, array: Any, keys: Keys) -> None:
-    """NumPy cannot resize an array safely, so a variable of the script keeps the replaced one."""
-    if name := next((name for name, value in _variables.variables() if value is array), None):
+def warn_of_variables(context: Context, live: Any, keys: Keys, why: str) -> None:
+    """For a value that the restore replaces, and that a variable of the script may still have."""
+    if name := next((name for name, value in _variables.variables() if value is live), None):
         context.differences.warnings.append(
-            f"{place(keys)} was saved with another shape or dtype, so the state gets a new array. "
+            f"{place(keys)} {why}. "
             f"The variable `{name}` still has the old one: read it from the state after restore"
         )
 
