@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from fractions import Fraction
 from pathlib import Path
 from typing import Any
 
@@ -203,6 +204,39 @@ def test_hyperparameters_that_are_code_are_omitted_with_a_warning(
     with pytest.raises(tierkeep.InvalidError, match="storage_options"):
         io.save_checkpoint({}, run / "b.ckpt", storage_options={"a": 1})
     assert not (run / "b.ckpt").exists()
+
+
+class Activated(pl.LightningModule):
+    def __init__(self, kind=nn.ReLU, loss=None):
+        super().__init__()
+        self.save_hyperparameters(logger=False)
+
+
+@pytest.mark.filterwarnings("ignore:Attribute 'loss'")
+@pytest.mark.parametrize(
+    ("given", "advice"),
+    [
+        ({}, None),
+        ({"kind": nn.Tanh}, r"kind=torch.*Tanh to"),
+        ({"loss": nn.L1Loss()}, "pass loss="),
+    ],
+)
+def test_load_uses_no_default_for_an_omitted_hyperparameter(run, given, advice):
+    hparams, path = dict(Activated(**given).hparams), run / "a.ckpt"
+    CheckpointIO().save_checkpoint({"hyper_parameters": hparams, "state_dict": {}}, path)
+    if advice:
+        with pytest.raises(tierkeep.InvalidError, match=advice):
+            load_from_checkpoint(Activated, path)
+    assert load_from_checkpoint(Activated, path, **given).hparams == hparams
+
+
+def test_weights_only_unpickles_no_type_of_the_variable(run, monkeypatch):
+    monkeypatch.setenv("TIERKEEP_ALLOW_PICKLE", "fractions:Fraction")
+    saved, io = {"hyper_parameters": {"part": Fraction(1, 3)}}, CheckpointIO()
+    io.save_checkpoint(saved, run / "a.ckpt")
+    assert io.load_checkpoint(run / "a.ckpt") == saved
+    with pytest.raises(tierkeep.InvalidError, match="fractions:Fraction"):
+        io.load_checkpoint(run / "a.ckpt", weights_only=True)
 
 
 def test_load_respects_map_location(run: Path) -> None:

@@ -18,7 +18,8 @@ from tierkeep._run._load import read
 from tierkeep._torch._wrappers import as_in_torch
 from tierkeep.errors import CheckpointNotFoundError, TierkeepError
 from tierkeep.lightning import _compat, _host
-from tierkeep.lightning._state import with_configs, writers_of
+from tierkeep.lightning._hyperparameters import with_configs, with_omitted
+from tierkeep.lightning._state import writers_of
 
 logger = logging.getLogger("tierkeep")
 
@@ -211,4 +212,4 @@ def _checkpoint(trainer: Any, ckpt: Checkpointer, step: int) -> dict[str, Any]:
     live.update({names.get(plain, key): saved[key] for plain, key in as_in_torch(saved).items()})
     if step == trainer.global_step and rank == 0:
         tree["lightning"]["optimizer_states"] = [one.state_dict() for one in trainer.optimizers]
-    return {"state_dict": live, **with_configs(tree["lightning"])}
+    return {"state_dict": live, **with_omitted(with_configs(tree["lightning"]), trainer)}

@@ -14,11 +14,12 @@ from tierkeep._job import placeholders
 from tierkeep._nodes.folder import homes
 from tierkeep._notes import add_note
 from tierkeep._run._load import load, steps
+from tierkeep._settings._checks import names
 from tierkeep._settings._retention import keeping
 from tierkeep.errors import CheckpointNotFoundError, InvalidError, TierkeepError
 from tierkeep.lightning import _changes, _host, _markers
 from tierkeep.lightning._compat import load_options, module_from
-from tierkeep.lightning._state import with_configs, without_code
+from tierkeep.lightning._hyperparameters import check_complete, with_configs, without_code
 from tierkeep.torch import _runs
 
 
@@ -73,7 +74,8 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
         options: Other keyword arguments are passed to `tierkeep.Checkpointer`. If a value in
             Lightning's checkpoint needs pickling, list its type in the option `allow_pickle`, or
             else the save fails. If that value is a hyperparameter, the save does not fail, but
-            leaves the value out and logs a message.
+            leaves the value out and logs a message. You must then pass the value to
+            `load_from_checkpoint`.
     """
 
     def __init__(
@@ -88,7 +90,7 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
         self._level: Level | None = level
         self._timeout_s = timeout_s
         self._options = options
-        self._allow_pickle = frozenset(options.get("allow_pickle", ()))
+        self._allow_pickle = frozenset(names(options.get("allow_pickle", ())))
         #: Maps the runs that this plugin has opened to the notes that it has written for them.
         self._used: dict[str, set[str]] = {}
         self._warned: set[str] = set()
@@ -193,7 +195,8 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
                     marker.step,
                     attempt=marker.attempt,
                     threads=self._options.get("threads"),
-                    allow_pickle=() if weights_only else self._allow_pickle,
+                    # An empty list would allow the types in TIERKEEP_ALLOW_PICKLE.
+                    allow_pickle=[dict] if weights_only else self._allow_pickle,
                     **how,
                 )
             except CheckpointNotFoundError as error:
@@ -267,9 +270,15 @@ def load_from_checkpoint(
 
     Returns:
         A new instance of `cls`, on the CPU.
+
+    Raises:
+        InvalidError: The checkpoint omits a hyperparameter that is code or an object, such as the
+            class of an activation, and `kwargs` lacks it. You need not pass a class or a function
+            that is the constructor's default.
     """
     # A job may resume from the checkpoint of another file, but that is not the model asked for.
     checkpoint = (io or CheckpointIO())._load(path, None, None, may_resume=False)
+    check_complete(checkpoint, cls, kwargs)
     key = cls.CHECKPOINT_HYPER_PARAMS_KEY
     checkpoint[key] = {**checkpoint.get(key, {}), **kwargs}
     return module_from(_host.saving, cls, checkpoint, strict=strict, **kwargs)

@@ -7,29 +7,22 @@ the dict as they know it.
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from typing import Any
 
-from tierkeep import _tierkeep
 from tierkeep._job.patches import replaced
-from tierkeep._state import _markers, _missing, _omegaconf, _tree, _types
+from tierkeep._state import _markers, _missing
 from tierkeep._state._paths import Keys
 from tierkeep._torch import _ddp
 from tierkeep.errors import InvalidError
 from tierkeep.lightning import _compat, _finetuning, _host, _own_files, _pruning
 from tierkeep.lightning._edits import Edits
 from tierkeep.lightning._epoch_start import Draws
+from tierkeep.lightning._hyperparameters import with_configs, without_code
 from tierkeep.lightning._loaders import Loaders
 from tierkeep.lightning._metrics import Metrics
 from tierkeep.torch._training import training_state, unwrapped
 from tierkeep.transformers import _overrides
-
-logger = logging.getLogger("tierkeep")
-
-# The entry of a checkpoint that lists which hyperparameters were configs of OmegaConf. None stands
-# for all of them together.
-_CONFIGS = "tierkeep_configs"
 
 # What a `ModelCheckpoint` knows of its newest file, and does not save.
 _WRITTEN = (_compat.LAST_STEP, _compat.LAST_PATH, "tierkeep_step")
@@ -283,65 +276,3 @@ def _dump_live(trainer: Any, model: dict[str, Any], is_seen: bool) -> dict[str, 
 
     with replaced(connector, dump_checkpoint=dump_real), replaced(strategy, **live):
         return dict(dump(False))
-
-
-def without_code(
-    checkpoint: Mapping[str, Any], allow_pickle: Collection[str], warned: set[str]
-) -> dict[str, Any]:
-    """A checkpoint without hyperparameters that are code or objects. Logs each of them once.
-
-    A resume does not need them, and a training must not fail at its first save because of one.
-    """
-    kept = dict(checkpoint)
-    configs: list[tuple[str, str | None]] = []
-    for owner in ("", "datamodule_"):
-        given = kept.pop(f"{owner}hyper_parameters", None)
-        if isinstance(given, dict):
-            kept[f"{owner}hyper_parameters"] = given = _storable(given, owner, allow_pickle, warned)
-            configs += [(owner, name) for name in given if _omegaconf.is_config(given[name])]
-        elif given is not None:  # A tree of omegaconf, and its class.
-            kept.pop(f"{owner}hparams_type", None)
-            if _storable({"hyper_parameters": given}, owner, allow_pickle, warned):
-                kept[f"{owner}hyper_parameters"] = given
-                configs += [(owner, None)] if _omegaconf.is_config(given) else []
-    return {**kept, _CONFIGS: configs} if configs else kept
-
-
-def with_configs(checkpoint: dict[str, Any]) -> dict[str, Any]:
-    """Turns the hyperparameters that were configs of OmegaConf into configs again, in place."""
-    configs = checkpoint.pop(_CONFIGS, ())
-    if (library := _types.library("omegaconf") if configs else None) is None:
-        return checkpoint
-    for owner, name in configs:
-        parent, key = checkpoint, f"{owner}hyper_parameters"
-        if name is not None:
-            parent, key = checkpoint[key], name
-        if not _omegaconf.is_config(parent[key]):
-            parent[key] = library.OmegaConf.create(parent[key], flags={"allow_objects": True})
-        if name is None:
-            checkpoint[f"{owner}hparams_type"] = type(parent[key])
-    return checkpoint
-
-
-def _storable(
-    given: dict[str, Any], owner: str, allow_pickle: Collection[str], warned: set[str]
-) -> dict[str, Any]:
-    kept = {}
-    for name, value in given.items():
-        why = _refusal(value, allow_pickle)
-        if why is None:
-            kept[name] = value
-        elif owner + name not in warned:
-            warned.add(owner + name)
-            logger.warning("the hyperparameter %s is not in the checkpoint: %s", name, why)
-    return kept
-
-
-def _refusal(value: Any, allow_pickle: Collection[str]) -> str | None:
-    if _tree.is_object(value):
-        return "it has a state_dict of its own (save_hyperparameters(ignore=...) leaves it out)"
-    try:
-        _tierkeep.encode_tree({"value": value}, set(allow_pickle))
-    except InvalidError as error:
-        return str(error)
-    return None
