@@ -147,6 +147,9 @@ struct Walk<'a, 'py> {
     hold: Vec<Py<PyAny>>,
     keep: Vec<Py<PyAny>>,
     on_device: Vec<OnDevice>,
+    /// The objects that only a pickle could store, and the path of the first. The walk continues after
+    /// each, so that one error can name all types that `allow_pickle` lacks.
+    unlisted: Option<(String, Vec<Bound<'py, PyAny>>)>,
 }
 
 /// The result of a walk.
@@ -171,12 +174,12 @@ pub(crate) fn walk(
     options: &WalkOptions<'_>,
 ) -> PyResult<Walked> {
     let mut walk = Walk::new(state.py(), cache, options)?;
-    let mut tree = walk.value(state)?;
+    let mut tree = walk.root(state)?;
     if walk.usage.has_skipped() {
         drop(walk);
         walk = Walk::new(state.py(), cache, options)?;
         walk.usage.is_counted = true;
-        tree = walk.value(state)?;
+        tree = walk.root(state)?;
     }
     walk.done(tree)
 }

@@ -241,8 +241,8 @@ class Checkpointer:
             uploads `state["model"]` to this repository, for each step that you `pin` and for the
             last step. `close` waits for the upload of the last step. A failed upload is logged, and
             does not affect training.
-        allow_pickle: The types whose instances tierkeep may pickle and unpickle. Write each type as
-            `"module:Name"`.
+        allow_pickle: The types whose instances tierkeep may pickle and unpickle, each as a class
+            or as `"module:Name"`.
         timeouts_s: Timeouts that replace the defaults, as a mapping from a name to a number of
             seconds. The names are `lock_wait_s`, `attempt_wait_s`, `slot_wait_s`, `peer_wait_s`,
             `disk_wait_s`, `object_wait_s` and `object_grace_s`. The manual's page "Settings"
@@ -337,7 +337,7 @@ class Checkpointer:
         stop_signals: Iterable[str | int] | None = None,
         threads: int | None = None,
         publish: str | None = None,
-        allow_pickle: Iterable[str] = (),
+        allow_pickle: Iterable[str | type] = (),
         timeouts_s: Mapping[str, float] | None = None,
     ) -> None:
         fresh, check_state = flag(fresh), flag(check_state)

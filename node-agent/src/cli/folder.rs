@@ -81,7 +81,8 @@ pub(crate) struct Run {
     /// restarts resume from the newest checkpoint. To repeat a rollback, add any label to the step, as in
     /// `--rollback-to 500:again`.
     ///
-    /// This does not apply with --folder
+    /// With --folder, tierkeep moves the checkpoints and models of later steps to `.tierkeep/aside/` in that
+    /// folder
     #[arg(long, value_name = "STEP", value_parser = rollback)]
     pub(crate) rollback_to: Option<String>,
     /// Apply the script's optimizer and scheduler settings even if tierkeep cannot be sure that you have
@@ -91,6 +92,11 @@ pub(crate) struct Run {
     /// set TIERKEEP_APPLY_CHANGES=0
     #[arg(long, conflicts_with = "folder")]
     pub(crate) apply_changes: bool,
+    /// The types that tierkeep may pickle and unpickle, each as module:Name and separated by commas. You
+    /// cannot use this flag with --folder [default: TIERKEEP_ALLOW_PICKLE]
+    #[arg(long, value_name = "TYPES", conflicts_with = "folder", value_delimiter = ',')]
+    #[arg(value_parser = type_name)]
+    pub(crate) allow_pickle: Vec<String>,
     /// The time on which tierkeep bases its warnings that nothing is being saved.
     ///
     /// With --folder, tierkeep warns if a checkpoint has been in the folder for TIME and is still not stored,
@@ -183,6 +189,13 @@ fn rollback(text: &str) -> Result<String, &'static str> {
         return Err("must be a step, or a step and a label, as in 500:again");
     }
     Ok(text.into())
+}
+
+fn type_name(text: &str) -> Result<String, &'static str> {
+    match text.trim().split_once(':') {
+        Some((module, name)) if !module.is_empty() && !name.is_empty() => Ok(text.trim().into()),
+        _ => Err("must be module:Name, as in fractions:Fraction"),
+    }
 }
 
 fn hang_time(text: &str) -> Result<Duration, String> {

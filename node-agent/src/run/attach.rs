@@ -142,6 +142,9 @@ fn variables(
     if args.apply_changes {
         variables.push(("TIERKEEP_APPLY_CHANGES", "1".into()));
     }
+    if !args.allow_pickle.is_empty() {
+        variables.push(("TIERKEEP_ALLOW_PICKLE", args.allow_pickle.join(",").into()));
+    }
     let own = variables.into_iter().map(|(name, value)| (name.to_owned(), value));
     let of_flags = args.schedule.variables().into_iter();
     own.chain(of_flags.map(|(name, value)| (name, value.into()))).collect()

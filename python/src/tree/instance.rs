@@ -47,8 +47,12 @@ impl<'py> Walk<'_, 'py> {
         if let Some(value) = self.encoded(object)? {
             return Ok(value);
         }
-        let why = self.why_not(object)?;
-        Err(self.refuse(why))
+        if let Some(why) = self.why_not(object)? {
+            return Err(self.refuse(why));
+        }
+        let place = self.place().to_owned();
+        self.unlisted.get_or_insert((place, Vec::new())).1.push(object.clone());
+        Ok(Value::None)
     }
 
     /// Converts a value that `tierkeep._state._encoded` stores as its parts, such as a sparse tensor.
@@ -211,7 +215,8 @@ impl<'py> Walk<'_, 'py> {
         )))
     }
 
-    fn why_not(&self, object: &Bound<'py, PyAny>) -> PyResult<String> {
+    /// Why an object cannot be stored, if there is better advice than to pickle it.
+    fn why_not(&self, object: &Bound<'py, PyAny>) -> PyResult<Option<String>> {
         let py = self.py;
         let ty = object.get_type();
         let name = name_of(&ty)?;
@@ -231,14 +236,9 @@ impl<'py> Walk<'_, 'py> {
             _ if ty.is_subclass(&numpy_array(py)?)? => {
                 "a subclass of numpy.ndarray: store an array"
             }
-            _ => {
-                return Ok(format!(
-                    "a {ty}: give it state_dict and load_state_dict, make it a dataclass, or pass \
-                     allow_pickle=(\"{name}\",)"
-                ));
-            }
+            _ => return Ok(None),
         };
-        Ok(format!("a {ty}: {hint}"))
+        Ok(Some(format!("a {ty}: {hint}")))
     }
 }
 

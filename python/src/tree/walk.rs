@@ -70,7 +70,18 @@ impl<'a, 'py> Walk<'a, 'py> {
             hold: Vec::with_capacity(tensors),
             keep: Vec::new(),
             on_device: Vec::new(),
+            unlisted: None,
         })
+    }
+
+    /// Converts the whole state.
+    pub(super) fn root(&mut self, state: &Bound<'py, PyAny>) -> PyResult<Value> {
+        let tree = self.value(state);
+        let Some((place, objects)) = self.unlisted.take() else { return tree };
+        let allowed = self.options.allow_pickle.cloned().unwrap_or_default();
+        let why = PyModule::import(self.py, "tierkeep._state._pickles")?
+            .call_method1("refusal", (objects, allowed))?;
+        Err(unstorable(self.py, &place, why.extract::<String>()?))
     }
 
     pub(super) fn done(mut self, mut tree: Value) -> PyResult<Walked> {

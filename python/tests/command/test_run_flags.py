@@ -92,7 +92,7 @@ def test_each_flag_sets_its_variable(url: str, tmp_path: Path) -> None:
         "every": 5, "every-minutes": 0.5, "keep-last": 4, "keep-every": 100, "keep-best": 2,
         "metric": "loss", "mode": "min", "disk-every": 10, "object-every": 20,
         "object-every-minutes": 7, "object-keep-last": 6, "object-keep-every": 200,
-        "object-keep-hours": 8,
+        "object-keep-hours": 8, "allow-pickle": "a:B,c.d:E",
     }  # fmt: skip
     flags = [f"--{name}={value}" for name, value in values.items()]
     flags += ["--apply-changes", f"--disk={tmp_path}/disk"]
@@ -110,6 +110,7 @@ def test_each_flag_sets_its_variable(url: str, tmp_path: Path) -> None:
         (False, "--keep-last=0", "at least 1"),
         (False, "--every=5 --folder=out", "trainer decides when to save"),
         (False, "--apply-changes --folder=out", "cannot be used with"),
+        (False, "--allow-pickle=a.B", "module:Name"),
         (False, "--every=auto --every-minutes=5", "--every-minutes"),
         (False, "--every=auto --disk-every=5", "--disk-every"),
         (False, "--keep-best=2 --mode=min", "--metric"),

@@ -123,11 +123,11 @@ def described(value):
 @pytest.fixture
 def advised(run, caplog):
     """`allow_pickle`, extended as the warnings of a save advise."""
-    _pickles._warn_once.cache_clear()
+    _pickles._checked.cache_clear()
     allowed = [f"{__name__}:Pickled", "numpy:ndarray"]
     with tierkeep.Checkpointer(run.with_name("trial"), allow_pickle=allowed) as ckpt:
         ckpt.save(1, [Pickled(np.zeros(2))])
-    return allowed + re.findall(r'add "([^"]+)" to allow_pickle', caplog.text)
+    return allowed + re.findall(r'"([^"]+)"', caplog.text)
 
 
 @pytest.mark.slow

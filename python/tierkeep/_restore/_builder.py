@@ -249,11 +249,23 @@ class Builder:
             if isinstance(saved, _markers.TorchDtype | _markers.TorchSize | _markers.TorchDevice):
                 return _types.make_torch(saved)
             if isinstance(saved, _markers.Pickle):
-                return _pickles.loads(saved.data, self.allow_pickle)
+                return _pickles.loads(saved.data, self.allow_pickle, self._all_pickles())
         except TierkeepError as error:
             add_note(error, f"(at {place(keys)})")
             raise
         return saved
+
+    def _all_pickles(self) -> Iterator[bytes]:
+        """A generator, because only an error needs them."""
+        pending = [getattr(self.found, "tree", None)]
+        while pending:
+            saved = pending.pop()
+            if isinstance(saved, _markers.Pickle):
+                yield saved.data
+            elif isinstance(saved, _markers.Object):
+                pending.append(saved.tree)
+            else:
+                pending += (_markers.children(saved) or {}).values()
 
     def make_tensor(self, saved: _markers.Tensor, keys: Keys) -> Make:
         """Plans a new tensor. A JAX array becomes a numpy array if the script has not

@@ -13,7 +13,7 @@ from tierkeep._restore._builder import Builder, collector_paused
 from tierkeep._restore._saved_shards import SavedShards
 from tierkeep._run._beginning import warn_of_other_tools
 from tierkeep._settings._address import anywhere
-from tierkeep._settings._checks import count
+from tierkeep._settings._checks import count, names
 from tierkeep._state import _encoded, _markers
 from tierkeep._state._paths import Include, Keys
 from tierkeep._state._script import split_record
@@ -35,7 +35,7 @@ def load(
     include: Iterable[str] | None = None,
     rank: int | None = None,
     ram_dir: str | os.PathLike[str] | None = None,
-    allow_pickle: Iterable[str] = (),
+    allow_pickle: Iterable[str | type] = (),
     threads: int | None = None,
     storage_options: Mapping[str, str] | None = None,
 ) -> Any:
@@ -67,7 +67,7 @@ def load(
         rank: Return only the state that the rank with this number would restore, instead of merging
             the states of all ranks.
         ram_dir: The directory of the checkpoints in RAM, as for `Checkpointer`.
-        allow_pickle: The types that tierkeep may unpickle. Write each type as `"module:Name"`.
+        allow_pickle: The types that tierkeep may unpickle, each as a class or as `"module:Name"`.
         threads: The number of threads that copy the data. By default, it depends on the size of the
             data and on the number of cores.
         storage_options: Settings for the connection to the bucket, as in
@@ -87,7 +87,7 @@ def load(
     step, attempt = count("step", step), count("attempt", attempt)
     rank, threads = count("rank", rank), count("threads", threads)
     reader = _reader(destination, ram_dir, storage_options)
-    how = (rank, include, frozenset(allow_pickle), threads)
+    how = (rank, include, frozenset(names(allow_pickle)), threads)
     chosen: list[tuple[int, int]] = []
     for tries_left in reversed(range(_TRIES)):
         try:

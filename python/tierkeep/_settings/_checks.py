@@ -144,13 +144,26 @@ def numbers(metrics: Mapping[str, Any] | None) -> dict[str, float]:
     return found
 
 
-def names(allow_pickle: Iterable[str]) -> set[str]:
-    names = set(words("allow_pickle", allow_pickle))
+def names(allow_pickle: Iterable[str | type]) -> set[str]:
+    """`allow_pickle` as `module:Name` strings. If it is empty, those of its variable."""
+    if isinstance(allow_pickle, str | type) or not isinstance(allow_pickle, Iterable):
+        raise InvalidError(
+            f'allow_pickle = {allow_pickle!r}: must be a list, as in ["module:Name"]'
+        )
+    names = set(map(_pickled_name, allow_pickle))
     names = names or set(str(setting("allow_pickle", None, "")).replace(",", " ").split())
     for name in names:
         if ":" not in name:
             raise InvalidError(f'allow_pickle has {name!r}: must be "module:Name"')
     return names
+
+
+def _pickled_name(given: Any) -> str:
+    if isinstance(given, str):
+        return given
+    if not (callable(given) and hasattr(given, "__qualname__") and hasattr(given, "__module__")):
+        raise InvalidError(f'allow_pickle has {given!r}: must be a class or "module:Name"')
+    return f"{given.__module__}:{given.__qualname__}"
 
 
 def minutes_of(given: float | None) -> float:

@@ -4,15 +4,18 @@ which creates tensors, arrays and built-in containers.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import io
+import itertools
 import logging
+import os
 import pickle
-import types
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
-from tierkeep._state._types import TORCH_DTYPES, library, plain_tensor_types
+from tierkeep._settings._checks import names as pickled_names
+from tierkeep._state._types import TORCH_DTYPES, library, name_of, plain_tensor_types
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
@@ -39,38 +42,108 @@ _HARMLESS = frozenset({"tierkeep._state._pickles:load_tensor", _LOAD_STORAGE}).u
 
 
 class _Pickler(pickle.Pickler):
-    allowed: Collection[str] = ()
-    is_portable = False
+    def __init__(self, file: io.BytesIO, *, is_portable: bool = False) -> None:
+        super().__init__(file)
+        self._is_portable = is_portable
+        #: The ids of the classes and functions so far. They determine the names in the pickle.
+        self.code: set[int] = set()
 
     def reducer_override(self, value: Any) -> Any:
-        if type(value) in plain_tensor_types() and not self.is_portable:
+        self.code.add(id(value if callable(value) else type(value)))
+        if type(value) in plain_tensor_types() and not self._is_portable:
             library("torch").save(value, file := io.BytesIO())
             return load_tensor, (file.getvalue(),)
-        if isinstance(value, type | types.FunctionType | types.BuiltinFunctionType):
-            name = f"{value.__module__}:{value.__qualname__}"
-            if name not in self.allowed and name not in _HARMLESS:
-                _warn_once(name)
         return NotImplemented
 
 
-@functools.cache
-def _warn_once(name: str) -> None:
-    logger.warning(
-        'a pickled value in the state uses %s, so a restore will fail until you add "%s" to '
-        "allow_pickle",
-        name,
-        name,
+class _Trial(pickle.Pickler):
+    """Leaves out the elements of tensors and arrays, which may be large and need no name."""
+
+    def reducer_override(self, value: Any) -> Any:
+        is_array = name_of(type(value)) == "numpy:ndarray" and not value.dtype.hasobject
+        return (tuple, ()) if is_array or type(value) in plain_tensor_types() else NotImplemented
+
+
+class _Inert:
+    """Stands for each class, function and object of a pickle, and does nothing."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        pass
+
+    def __call__(self, *arguments: Any) -> _Inert:
+        return self
+
+    __setstate__ = __setitem__ = append = extend = add = __init__
+
+
+def _names_used(data: bytes) -> set[str]:
+    """The names that unpickling `data` looks up. It imports and calls none of them."""
+    found: set[str] = set()
+
+    class Listing(pickle.Unpickler):
+        def find_class(self, module: str, name: str) -> Any:
+            found.add(f"{module}:{name}")
+            return _Inert
+
+    with contextlib.suppress(Exception):  # A malformed pickle can raise any type.
+        Listing(io.BytesIO(data)).load()
+    return found
+
+
+def _advice(names: Collection[str]) -> str:
+    """How to allow `names`, in the way in which the user has started the job."""
+    text = "add " + ", ".join(f'"{name}"' for name in sorted(names)) + " to allow_pickle"
+    if "_TIERKEEP_ATTACH" not in os.environ:
+        return f"{text} or to the variable TIERKEEP_ALLOW_PICKLE"
+    listed = ",".join(sorted({*names, *pickled_names(())}))
+    return (
+        f"{text}. If the script does not pass that argument, start it with "
+        f"`tierkeep run --allow-pickle {listed}`, or set TIERKEEP_ALLOW_PICKLE to that list"
     )
 
 
+@functools.cache
+def _checked(allowed: frozenset[str]) -> tuple[set[int], set[str]]:
+    """The `_Pickler.code` of earlier pickles, and the names in them that are not `allowed`."""
+    return set(), set()
+
+
 def dumps(value: Any, allowed: Collection[str], *, is_portable: bool = False) -> bytes:
-    """Pickles `value`, and warns of each name that `loads` would refuse. `is_portable`: a program
-    without tierkeep must be able to read the result.
+    """Pickles `value`, and warns once of the names that `loads` would refuse. `is_portable`: a
+    program without tierkeep must be able to read the result.
     """
-    pickler = _Pickler(file := io.BytesIO())
-    pickler.allowed, pickler.is_portable = allowed, is_portable
+    pickler = _Pickler(file := io.BytesIO(), is_portable=is_portable)
     pickler.dump(value)
-    return file.getvalue()
+    data = file.getvalue()
+    code, missing = _checked(frozenset(allowed))
+    if not pickler.code <= code:
+        code |= pickler.code
+        if more := _names_used(data).difference(allowed, _HARMLESS, missing):
+            missing |= more
+            logger.warning(
+                "a pickled value in the state uses names that are not allowed, so a restore will "
+                "fail until you %s",
+                _advice(missing),
+            )
+    return data
+
+
+def refusal(values: Sequence[Any], allowed: Collection[str]) -> str:
+    """Why a save cannot store the first of `values`, whose types `allowed` lacks. The advice covers
+    all of them, and what they contain.
+    """
+    names = set(_checked(frozenset(allowed))[1])
+    why = f"a {type(values[0])}: give it state_dict and load_state_dict, "
+    for value in values:
+        try:
+            _Trial(file := io.BytesIO()).dump(value)
+        except Exception as error:  # Each class chooses its own type of error.
+            if value is values[0]:
+                cause = f"allow_pickle cannot help, because pickling it fails ({error})"
+                return f"{why}or make it a dataclass. {cause}"
+            continue
+        names |= {name_of(type(value)), *(_names_used(file.getvalue()) - _HARMLESS)}
+    return f"{why}make it a dataclass, or {_advice(names.difference(allowed))}"
 
 
 def load_tensor(data: bytes) -> Any:
@@ -103,31 +176,35 @@ def _load_storage(data: bytes) -> Any:
 
 
 class _NamedOnly(pickle.Unpickler):
-    def __init__(self, data: bytes, allowed: Collection[str]) -> None:
+    def __init__(self, data: bytes, allowed: Collection[str], others: Iterable[bytes]) -> None:
         super().__init__(io.BytesIO(data))
-        self.allowed = allowed
+        self._allowed, self._all = allowed, itertools.chain([data], others)
 
     def find_class(self, module: str, name: str) -> Any:
-        if f"{module}:{name}" == _LOAD_STORAGE:
+        used = f"{module}:{name}"
+        if used == _LOAD_STORAGE:
             return _load_storage
-        if f"{module}:{name}" in self.allowed or f"{module}:{name}" in _HARMLESS:
+        if used in self._allowed or used in _HARMLESS:
             return super().find_class(module, name)
+        names = {used}.union(*map(_names_used, self._all)).difference(self._allowed, _HARMLESS)
         raise InvalidError(
-            f"a pickle in the checkpoint uses {module}:{name}: if you trust the checkpoint, add "
-            f'"{module}:{name}" to allow_pickle'
+            f"a pickle in the checkpoint uses {used}: if you trust the checkpoint, {_advice(names)}"
         )
 
 
-def unpickle(data: bytes, allowed: Collection[str]) -> Any:
-    """Raises `InvalidError` if `data` uses a name that is neither harmless nor `allowed`."""
-    return _NamedOnly(data, allowed).load()
+def unpickle(data: bytes, allowed: Collection[str], others: Iterable[bytes] = ()) -> Any:
+    """Raises `InvalidError` if `data` uses a name that is neither harmless nor `allowed`. Its
+    advice also covers `others`, the checkpoint's other pickles.
+    """
+    return _NamedOnly(data, allowed, others).load()
 
 
-def loads(data: bytes, allowed: Collection[str]) -> Any:
+def loads(data: bytes, allowed: Collection[str], others: Iterable[bytes] = ()) -> Any:
     """The same for a value that was pickled because `allow_pickle` named its type."""
     if not allowed:
+        used = _names_used(data).union(*map(_names_used, others))
         raise InvalidError(
             "the checkpoint has a pickle here, which could run code: if you trust the checkpoint, "
-            'name the pickled type, as in allow_pickle=["module:Name"]'
+            + _advice(used - _HARMLESS or used or ["module:Name"])
         )
-    return unpickle(data, allowed)
+    return unpickle(data, allowed, others)

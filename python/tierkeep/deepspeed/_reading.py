@@ -102,7 +102,7 @@ def export(
     *,
     ram_dir: str | os.PathLike[str] | None = None,
     storage_options: Mapping[str, str] | None = None,
-    allow_pickle: Iterable[str] = (),
+    allow_pickle: Iterable[str | type] = (),
 ) -> str:
     """Writes a checkpoint into `directory`, as the torch files that DeepSpeed itself would write.
 

@@ -21,6 +21,7 @@ from tierkeep._job.stop_rules import ATTRIBUTE, StopRules, log_no_step_left
 from tierkeep._rng import Rng
 from tierkeep._run import _rollback
 from tierkeep._settings import _ignored, _versions
+from tierkeep._settings._checks import names
 from tierkeep._torch import _rates
 from tierkeep.errors import InvalidError, MismatchError
 from tierkeep.lightning import (
@@ -138,13 +139,13 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         every: int | Literal["auto"] | None = None,
         stop_on_sigterm: bool = True,
         trainable_only: bool = False,
-        allow_pickle: Iterable[str] = (),
+        allow_pickle: Iterable[str | type] = (),
         **options: Any,
     ) -> None:
         self._destination = destination
         self._pid = os.getpid()
         self._trainable_only = trainable_only
-        self._allow_pickle = frozenset(allow_pickle)
+        self._allow_pickle = frozenset(names(allow_pickle))
         self._how = {name: options.pop(name) for name in _OF_RESTORE if name in options}
         self._options = {"every": every, "allow_pickle": self._allow_pickle, **options}
         if not stop_on_sigterm:

@@ -7,7 +7,7 @@ import io
 import itertools
 import os
 import uuid
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
@@ -23,6 +23,7 @@ from tierkeep._restore import _upload
 from tierkeep._restore._builder import Builder, Key, Part
 from tierkeep._restore._saved_shards import SavedShards
 from tierkeep._settings._address import anywhere
+from tierkeep._settings._checks import names
 from tierkeep._settings._names import is_place, place
 from tierkeep._state import _subclasses
 from tierkeep._tierkeep import Found, Reader, parse_path
@@ -51,9 +52,9 @@ class StorageReader(_StorageReader):
         path: The checkpoint to read, as in `<run>/step-100`. If you pass only the run, the reader
             loads its newest complete checkpoint.
         ram_dir, storage_options: These mean the same as in `tierkeep.load`.
-        allow_pickle: The types that tierkeep may unpickle if a `Checkpointer` saved the run. Write
-            each type as `"module:Name"`. The list does not apply to values that were saved through
-            DCP, because DCP unpickles those itself.
+        allow_pickle: The types that tierkeep may unpickle if a `Checkpointer` saved the run, each
+            as a class or as `"module:Name"`. The list does not apply to values that were saved
+            through DCP, because DCP unpickles those itself.
         threads: The number of threads that copy the data. By default, it depends on the size of the
             data and on the number of cores.
 
@@ -69,7 +70,7 @@ class StorageReader(_StorageReader):
         *,
         ram_dir: str | os.PathLike[str] | None = None,
         storage_options: Mapping[str, str] | None = None,
-        allow_pickle: frozenset[str] = frozenset(),
+        allow_pickle: Iterable[str | type] = (),
         threads: int | None = None,
     ) -> None:
         super().__init__()
@@ -82,7 +83,7 @@ class StorageReader(_StorageReader):
         self.path = path
         self._ram_dir = None if ram_dir is None else os.fspath(ram_dir)
         self._storage_options = storage_options
-        self._allow_pickle = allow_pickle
+        self._allow_pickle = names(allow_pickle)
         self._threads = threads
         self.load_id = uuid.uuid4().hex
         self._shards: list[Found] = []
