@@ -393,8 +393,12 @@ def test_parameter_group_added_during_training_is_named_in_the_error(
         state["optim"].step()
         ckpt.save(1, state)
     with tierkeep.Checkpointer(run, **CLOSED) as ckpt:
+        ckpt.restore(state := frozen())
+        assert len(state["optim"].param_groups) == 2
+        state = frozen()
+        state["lr"] = torch.optim.lr_scheduler.LambdaLR(state["optim"], lambda step: 1)
         with pytest.raises(tierkeep.MismatchError, match="call add_param_group before restore"):
-            ckpt.restore(frozen())
+            ckpt.restore(state)
         # Who asks only for what the state has, needs no group more.
         assert ckpt.restore(frozen(), strict="state", read_only=True) is not None
         state = frozen()

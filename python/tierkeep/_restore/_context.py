@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
@@ -53,6 +54,12 @@ class Context:
     copies: CopyPlan
     loads: Loads
     shards: SavedShards
+    #: The live state.
+    state: Any = None
+    #: Removes what the planning has added to the live state, if the restore fails.
+    undo: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
+    #: The modules that were saved with pruning masks.
+    pruned: list[Any] = field(default_factory=list)
     #: Plans any value (`Containers.match`). Objects and containers can contain each other.
     match: Callable[[Any, Any, Keys, bool], Make] = field(init=False)
     #: Called after the planning, for comparisons that depend on other parts of the state.

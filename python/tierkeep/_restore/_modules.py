@@ -24,7 +24,7 @@ from tierkeep._state._paths import Keys, place
 from tierkeep._state._sharded import Pieces
 from tierkeep._state._tree import is_tensor
 from tierkeep._state._types import MISSING
-from tierkeep._torch import _modules, _tensors, _wrappers
+from tierkeep._torch import _masks, _modules, _tensors, _wrappers
 from tierkeep.errors import MismatchError
 
 _NO_LOADER = (
@@ -49,12 +49,14 @@ class ModulePlan:
 
     def match(self, tree: Any, included: bool) -> list[str]:
         """Plans the module. Returns the saved names, with the wrappers of the live module."""
-        context, keys, current = self._context, self._keys, self._current
+        context, keys = self._context, self._keys
         if not isinstance(tree, _markers.Mapping):
             if included:
                 what = f"saved as {_markers.kind(tree)}, a torch module in the state"
                 context.differences.add(keys, what)
             return []
+        self._add_masks(tree, included)
+        current = self._current
         rows = _wrappers.aligned(context.builder.entries(tree, keys, current), current)
         saved = dict(rows)
         if not included:
@@ -74,6 +76,17 @@ class ModulePlan:
             else:
                 context.differences.only_in_state((*keys, key))
         return list(saved)
+
+    def _add_masks(self, tree: _markers.Mapping, included: bool) -> None:
+        """Training may have begun to prune the module."""
+        context, keys = self._context, self._keys
+        names = [key for key, _ in tree.entries if type(key) is str]
+        if context.exclude or not included:
+            names = [name for name in names if included or context.include((*keys, name))]
+            names = [name for name in names if not context.exclude((*keys, name))]
+        if _masks.add_saved(self._live, dict.fromkeys(names), context.undo):
+            context.pruned.append(self._live)
+            self._current = _modules.module_state(self._live)
 
     def _fill_partitions(self, rows: list[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
         """Plans the parameters of ZeRO 3, which no loader can take. Returns the other rows."""

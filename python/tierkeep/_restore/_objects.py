@@ -14,7 +14,7 @@ import itertools
 from typing import Any
 
 from tierkeep import _advice
-from tierkeep._restore import _arguments
+from tierkeep._restore import _arguments, _reached
 from tierkeep._restore._context import Context
 from tierkeep._restore._differences import some
 from tierkeep._restore._loads import Load, Stage
@@ -81,11 +81,13 @@ class Objects:
         elif included and stage_of(live) is Stage.OPTIMIZER:
             self.optimizers.match(tree, live, keys)
         elif included:
+            tree, parts = _reached.split(tree)
             now = self.optimizers.state_of_holder(live)
             if difference := _stateful.object_differs(saved, live, now):
                 context.differences.add(keys, difference)
             else:
                 self._match_other(tree, live, now, keys)
+                self.optimizers.reached.match(parts, live, keys)
 
     def _is_resharded(self, model: Any, keys: Keys) -> bool:
         """Whether this rank holds other parts of `model` than it has saved. Checkpoints of earlier

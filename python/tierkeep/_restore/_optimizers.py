@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tierkeep import _advice
-from tierkeep._restore import _arguments, _sharded_subclasses
+from tierkeep._restore import _arguments, _reached, _sharded_subclasses
 from tierkeep._restore._context import Context
 from tierkeep._restore._loads import Load, Stage
 from tierkeep._restore._saved_shards import CannotReshardError
@@ -23,8 +23,10 @@ from tierkeep._state._paths import Keys, place
 from tierkeep._state._types import MISSING
 from tierkeep._torch import (
     _fsdp1,
+    _masks,
     _optimizers,
     _rates,
+    _reach,
     _stateful,
     _tensors,
 )
@@ -45,16 +47,24 @@ class Optimizers:
         self._rates: list[_rates.Rate] = []
         #: The optimizers whose parameter groups are not in their saved positions, by id.
         self._regrouped: dict[int, Any] = {}
+        self.reached = _reached.Reached(context, self.match)
+        #: The paths of the optimizers that were saved with inner ones, which have no names.
+        self._ordered: set[Keys] = set()
 
     def match(self, tree: Any, live: Any, keys: Keys) -> None:
         """Plans an optimizer of torch, or one that names its parameters."""
+        tree, parts = _reached.split(tree)
+        if _reach.INNER in parts and not self._context.exclude((*keys, _reach.INNER)):
+            self._ordered.add(keys)
+        self._match_own(tree, live, keys)
+        self.reached.match(parts, live, keys)
+
+    def _match_own(self, tree: Any, live: Any, keys: Keys) -> None:
         job = self._context.job
         if job.is_from_dict and keys[0] == "optim" and place(keys) not in job.saved_params:
             live = _optimizers.unnamed(live)  # Without saved names, only the order is known.
         if isinstance(live, NamedOptimizer):
             tree = with_live_names(self._named_by_record(tree, live, keys), live.known_names())
-            is_mapping = isinstance(tree, _markers.Mapping)
-            live.expect(_optimizers.names_by_group(tree) if is_mapping else [])
         self._optimizers[place(keys)] = _optimizers.unnamed(live)
         if difference := self._pieces_differ(tree, live, keys):
             self._differences.add(keys, difference)
@@ -69,6 +79,7 @@ class Optimizers:
         """`tree` with names for its parameters, if a plain optimizer of the same ones saved it."""
         paths = self._context.job.saved_params.get(place(keys), ())
         names = [path.partition(".")[2] for path in paths]  # Without the model's key.
+        names = _masks.like(names, live.tierkeep_params())
         if not names or sorted(names) != sorted(map(str, live.tierkeep_params())):
             return tree
         return _optimizers.by_name(tree, names) or tree
@@ -108,6 +119,7 @@ class Optimizers:
 
     def finish(self) -> None:
         """Called after all objects have loaded."""
+        self.reached.finish()
         restored = [rate for one in self._regrouped.values() for rate in _rates.current(one)]
         _rates.put(restored + self._rates, self._schedulers)
         casts, replaced = set(self._context.copies.cast.values()), self._context.replaced
@@ -126,6 +138,8 @@ class Optimizers:
     def _match_plain(self, tree: Any, live: Any, keys: Keys) -> None:
         where, job = place(keys), self._context.job
         saved, names = job.saved_params.get(where), job.params.get(where)
+        if saved and names and saved != names:
+            saved = _masks.like(saved, names)
         if saved and names and saved != names and not set(saved).isdisjoint(names):
             # The parameters have another order, or some are others: match them by name.
             tree = _optimizers.by_name(tree, saved) or tree
@@ -175,6 +189,8 @@ class Optimizers:
             for key in _optimizers.positional_keys(tree, optimizer):
                 if not self._context.exclude((*keys, key)):
                     self._refuse_other_order(keys, f"its {key!r}")
+            if keys in self._ordered:
+                self._refuse_other_order(keys, "the state of its inner optimizer")
         self._keep_rates(tree, optimizer, groups, keys)
         like = {**now, "state": dict(now["state"])}
         like["param_groups"] = _optimizers.groups_like(tree, groups)
@@ -235,6 +251,7 @@ class Optimizers:
         is restored must still start from the optimizer's own learning rates.
         """
         tree = getattr(saved, "tree", saved)
+        self.reached.match_weights(tree, live, keys)
         if _types.is_optimizer(live):
             now = _optimizers.optimizer_state(live)
             if now is not MISSING:

@@ -9,6 +9,7 @@ values back. Last, the remaining objects load.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
@@ -23,6 +24,7 @@ from tierkeep._restore._differences import Differences, Strict, some
 from tierkeep._restore._loads import Loads
 from tierkeep._restore._objects import Objects
 from tierkeep._restore._saved_shards import SavedShards
+from tierkeep._restore._trainable import Repeats
 from tierkeep._rng import Rng, imported_states
 from tierkeep._state import _markers, _nnx, _script, _tree
 from tierkeep._state._paths import Exclude, Include, Keys, place
@@ -52,6 +54,10 @@ class RestoreOptions(NamedTuple):
     cast: bool = False
     #: Patterns of tensors that may have more rows than were saved.
     grow: tuple[str, ...] = ()
+    #: See `Context.undo`.
+    undo: contextlib.ExitStack | None = None
+    #: None unless the job continues the checkpoint's training.
+    repeats: Repeats | None = None
 
 
 class Plan:
@@ -86,6 +92,7 @@ class Plan:
         self.context = Context(
             options.include, exclude, job, differences, builder, copies, self.loads, shards
         )
+        self.context.undo = options.undo or self.context.undo
         self._objects = Objects(self.context)
         self.optimizers = self._objects.optimizers
         self.context.match = Containers(self.context, self._objects, lambda k: self.is_new(k)).match
@@ -177,9 +184,6 @@ def planned(found: Found, state: Any, options: RestoreOptions) -> tuple[Plan, Ma
     move = _training_state.find(own_tree, state, options.rename)
     if move is not None and record is not None:
         record = move.record(record)
-    job = _job(found, state, options, record)
-    if move is not None:
-        job = job._replace(is_from_dict=move.is_from_dict, params=_script.param_names(state))
     if isinstance(state, dict) and "optim" in state and "optimizer" not in state:
         # The key in `training_state` differs from the name of its argument.
         saved = [key for key, _ in getattr(own_tree, "entries", ())]
@@ -190,6 +194,12 @@ def planned(found: Found, state: Any, options: RestoreOptions) -> tuple[Plan, Ma
     for patterns in (options.include, options.exclude):
         if move is not None and patterns is not None:
             patterns.alias(move.old, move.new)
+    if options.repeats is not None:
+        changes = (record.trainable if record else None) or {}
+        options.repeats.prepare(own_tree, state, changes, options.exclude or Exclude())
+    job = _job(found, state, options, record)
+    if move is not None:
+        job = job._replace(is_from_dict=move.is_from_dict, params=_script.param_names(state))
     of_loop = None
     keys = (_training_state.RNG,)
     is_excluded = options.exclude is not None and options.exclude.covers(keys)
@@ -198,7 +208,7 @@ def planned(found: Found, state: Any, options: RestoreOptions) -> tuple[Plan, Ma
 
     def plan_of(tree: Any, others: dict[int, _merge.Table] | None) -> tuple[Plan, Make]:
         plan = Plan(found, options, job, others)
-        plan.loads.numbers, plan.record = numbers, record
+        plan.loads.numbers, plan.record, plan.context.state = numbers, record, state
         if record is not None:
             builder = plan.context.builder
             builder.strides, builder.requires_grad = record.strides, set(record.requires_grad)

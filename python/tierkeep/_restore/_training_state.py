@@ -48,7 +48,11 @@ class Move(NamedTuple):
 
     def record(self, record: Record) -> Record:
         """`record` with the optimizer's paths under its new key."""
-        return record._replace(values=self._moved(record.values), params=self._moved(record.params))
+        changes = dict(record.trainable or {})
+        if "groups" in changes:
+            changes["groups"] = self._moved(changes["groups"])
+        values, params = self._moved(record.values), self._moved(record.params)
+        return record._replace(values=values, params=params, trainable=changes)
 
     def _moved(self, by_path: dict[str, Any]) -> dict[str, Any]:
         moved = {}

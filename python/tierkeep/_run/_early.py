@@ -31,7 +31,8 @@ def examine(session: Session, state: Any) -> None:
         InvalidError: something in `state` cannot be stored; the message has its path.
     """
     try:
-        session.state_bytes = session.taken_apart.call(session.handle.examine, state)
+        complete = _complete(session, state)
+        session.state_bytes = session.taken_apart.call(session.handle.examine, complete)
     except InvalidError:
         # A script may restore into shapes alone, and later save the arrays that `restore` returned.
         if not is_abstract(state):
@@ -65,6 +66,11 @@ def prepare(session: Session, state: Any) -> None:
             _after_first_step(optimizer, session, state)
 
 
+def _complete(session: Session, state: Any) -> Any:
+    session.reach.follow(state)
+    return session.reach.added_to(state)
+
+
 def _is_memory_tight(session: Session) -> bool:
     if session.settings["agent"] is not None and not session.nodes.has_own_agents:
         return False  # The slots are charged to the agent.
@@ -73,6 +79,7 @@ def _is_memory_tight(session: Session) -> bool:
 
 def _prepare(session: Session, state: Any, *, allocates: bool = True) -> None:
     try:
+        state = _complete(session, state)
         session.move_to_disk_if_needed(state)
         handle = session.handle
         state = session.store_once.expected(state)

@@ -14,6 +14,7 @@ not own how a state is filled (`_restore`), nor saves (`_saver`).
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import numbers
@@ -27,8 +28,9 @@ from tierkeep._notes import add_note
 from tierkeep._restore import _direct
 from tierkeep._restore._plan import RestoreOptions, planned
 from tierkeep._restore._request import Request
+from tierkeep._restore._trainable import Repeats
 from tierkeep._restore._upload import Row
-from tierkeep._run import _abort, _early, _rollback
+from tierkeep._run import _abort, _early, _rollback, _status
 from tierkeep._run._after_stop import AfterStop, stopped_at
 from tierkeep._run._beginning import begins_new, warn_of_newer, warn_of_other_tools
 from tierkeep._run._new_settings import NewSettings
@@ -45,6 +47,7 @@ from tierkeep._state._paths import Exclude, Include
 from tierkeep._state._script import Script, Values, split_record
 from tierkeep._tierkeep import Found
 from tierkeep._torch import _fsdp1, _loader_start
+from tierkeep._torch._trainable import Trainable
 from tierkeep.errors import InvalidError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
@@ -174,6 +177,7 @@ class Restorer:
         self.left_out = LeftOut(session.changes)
         self.after_stop = AfterStop(self.left_out.updates)
         self.missing = MissingState()
+        self.trainable = Trainable(session.reach)
         self.rank_check = RankCheck(session, self.script)
 
     @property
@@ -226,6 +230,9 @@ class Restorer:
         session = self._session
         tuned = tuned or Tuned(state)
         self.new_settings.look(tuned.state)
+        if request.is_training_state:
+            session.reach.follow(state)
+            self.trainable.look(state, is_new_run=found is None and self.resume_from is None)
         if request.read_only or session.world_size == 1 or session.opened is None:
             return self._restore(found, state, request, shared, tuned)
         handle = session.opened
@@ -258,7 +265,10 @@ class Restorer:
             if (source := self.init_from or self.resume_from) and not request.read_only:
                 self.sources.begin_with(source)
         else:
-            options = self.restore_options(request)
+            undo = contextlib.ExitStack()
+            is_resume = request.is_training_state
+            repeats = Repeats(self.trainable, request.rename, undo) if is_resume else None
+            options = self.restore_options(request)._replace(undo=undo, repeats=repeats)
             if not request.read_only:
                 self.failed_step = found.step
                 self._skip_source(found)
@@ -284,7 +294,14 @@ class Restorer:
             send = functools.partial(_send_directly, weakref.proxy(session), found)
             parts.append(Part(found, state, options, list if request.read_only else send))
             finish = functools.partial(self._finish, tuned, request)
-            restored = fill(parts, session.run, session.settings["threads"], self.script, finish)
+            with undo:
+                threads = session.settings["threads"]
+                restored = fill(parts, session.run, threads, self.script, finish)
+                undo.pop_all()
+            # A script that goes back during its training keeps what it has frozen by then.
+            line = repeats.finish(sets_switches=not self.script.has_saved) if repeats else None
+            if line and session.rank == 0:
+                _status.report(line)
         _loader_start.defer(state)
         if not request.read_only:
             self.failed_step, self._lacks_source = None, False
@@ -327,6 +344,12 @@ class Restorer:
         self.left_out.look(state, strict, self.missing.beside)
         self.missing.begin(self.newest_step, state)
         _abort.watch(self._session)
+
+    def to_save(self, state: Any) -> Any:
+        """`state` with all that a restore needs beside it."""
+        self._session.reach.follow(state)
+        self.script.record_trainable(self.trainable.changes(state))
+        return self._session.reach.added_to(self.script.beside(state))
 
     def _start_new(self, state: Any, request: Request) -> Restored | None:
         session, filled = self._session, state

@@ -278,7 +278,7 @@ class Saver:
         is_scheduled, self._is_asked = self._is_asked, False
         guarded = self.guarded.live() if self._policy.capture == "overlap" else None
         self._restorer.left_out.report(number, state)
-        beside = self._restorer.script.beside(state)
+        beside = self._restorer.to_save(state)
         if handle.is_newest_saved(number):
             save = self._save_again(number, beside, metadata, is_scheduled=is_scheduled)
         else:
@@ -646,6 +646,7 @@ class Saver:
         number = self._checked(step)
         if number > self._restorer.newest_step:
             self._restorer.newest_step = number
+            self._restorer.trainable.end_setup()
             self._restorer.after_stop.note_trained()
             if (handle := self._session.opened) is not None and number < 2**64:
                 handle.note_step(number)

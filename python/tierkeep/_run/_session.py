@@ -43,6 +43,7 @@ from tierkeep._settings._address import is_url
 from tierkeep._settings._job_name import derived
 from tierkeep._state._size import bytes_at_least
 from tierkeep._tierkeep import Found, Handle, Reader, no_counters, reader_for, settings_for
+from tierkeep._torch._reach import Reach
 from tierkeep._torch._taken_apart import TakenApart
 from tierkeep.errors import DeadlineError, FencedError, InvalidError, UnavailableError
 
@@ -101,6 +102,7 @@ class Session:
         self.opened: Handle | None = None
         #: The size of the state that `restore` was given.
         self.state_bytes = 0
+        self.reach = Reach(self.allow_pickle)
         self.taken_apart = TakenApart(self.allow_pickle)
         self.is_saving = False
         self.is_closing = False

@@ -97,6 +97,8 @@ class Record(NamedTuple):
     #: The requests that the run has carried out (`_run/_rollback.py`).
     rollbacks: list[str] | None = None
     named: Named | None = None
+    #: What training has frozen or unfrozen (`_torch/_trainable.py`).
+    trainable: dict[str, Any] | None = None
 
     def settings(self) -> Values:
         """`values`, with the number of ranks that they were chosen for."""
@@ -199,6 +201,7 @@ def _decoded(fields: dict[str, Any]) -> Record | None:
         )._replace(
             loop=fields.get("progress", fields.get("loop")),
             rollbacks=members.get("rollbacks"),
+            trainable=members.get("trainable"),
             named=Named(*members["named"][:3]) if "named" in members else None,
         )
     except (TypeError, ValueError, AttributeError):
@@ -223,6 +226,7 @@ class Script:
         self._stored: _Stored | _WithModels | None = None
         self._has_begun = self.has_saved = False
         self._inputs: Inputs = {}
+        self._trainable: dict[str, Any] = {}
         #: The requests to go back that the run has carried out. It is changed in place.
         self.rollbacks: set[str] = set()
         self.named = Named([], [], time.time_ns() // 10**6)
@@ -237,6 +241,11 @@ class Script:
     def record_inputs(self, inputs: Inputs) -> None:
         """Adds `inputs` to all later saves."""
         self._inputs, self._stored = inputs, None
+
+    def record_trainable(self, changes: dict[str, Any]) -> None:
+        """Adds `changes` to all later saves."""
+        if changes != self._trainable:
+            self._trainable, self._stored = changes, None
 
     def record_named(self, named: Named) -> None:
         """Adds `named` to all later saves."""
@@ -290,6 +299,7 @@ class Script:
         if self._models.update(state):
             self._stored = None
         has_content = self.loop or self._inputs or self._params.names or self._models.records()
+        has_content = has_content or self._trainable
         if self._before is None and not (has_content or self.rollbacks or self._settings):
             return state
         if self._stored is None:
@@ -304,6 +314,7 @@ class Script:
                 "sources": self._models.sources(),
                 "named": self.named,
                 **({"inputs": self._inputs} if self._inputs else {}),
+                **({"trainable": self._trainable} if self._trainable else {}),
                 **({"rollbacks": sorted(self.rollbacks)} if self.rollbacks else {}),
             }
             text, models = json.dumps(members), self._models.records()

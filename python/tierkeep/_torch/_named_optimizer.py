@@ -6,7 +6,7 @@ from collections.abc import Collection
 from typing import Any
 
 from tierkeep._state import _markers
-from tierkeep._torch import _optimizers, _wrappers
+from tierkeep._torch import _masks, _optimizers, _wrappers
 
 
 class NamedOptimizer:
@@ -37,9 +37,6 @@ class NamedOptimizer:
     def known_names(self) -> Collection[str]:
         """All names that a saved parameter may have here."""
         return self.tierkeep_params()
-
-    def expect(self, groups: list[list[Any]]) -> None:
-        """Called with the names in the saved groups, before a restore compares them with these."""
 
     def tierkeep_params(self) -> dict[str, Any]:
         """The parameters by name. Moments go to the device of their parameter,
@@ -97,17 +94,19 @@ class NamedOptimizer:
 
 def with_live_names(tree: Any, live: Collection[str]) -> Any:
     """The saved state of a named optimizer, with the names that its parameters have in `live`.
-    The two may differ in their wrappers.
+    The two may differ in their wrappers, and in the names that pruning gives.
     """
     if not isinstance(tree, _markers.Mapping):
         return tree
-    in_groups = _wrappers.renames(_optimizers.in_groups(tree), live)
+    names = _optimizers.in_groups(tree)
+    pruned = _masks.renames(names, live)
+    in_groups = _wrappers.renames(names, live) | pruned
 
     def renamed(saved: Any, path: tuple[str, ...]) -> Any:
         if isinstance(saved, _markers.Foreign):
             return _markers.Foreign(renamed(saved.tree, path), saved.others, saved.inner)
         if isinstance(saved, _markers.Mapping) and path == ("state",):
-            rows = _wrappers.aligned(saved.entries, live)
+            rows = _wrappers.aligned([(pruned.get(k, k), v) for k, v in saved.entries], live)
             return _markers.Mapping(saved.kind, rows, saved.factory)
         if isinstance(saved, _markers.Mapping) and path in ((), ("param_groups",)):
             rows = [(key, renamed(value, (*path, key))) for key, value in saved.entries]

@@ -72,7 +72,7 @@ class _Copy:
             new = self.of(value, (*keys, key))
             if new is not value:
                 changed[key] = new
-        return _with_children(live, changed) if changed else live
+        return with_children(live, changed) if changed else live
 
     def _object(self, live: Any, keys: Keys) -> Any:
         is_module = isinstance(live, sys.modules["torch"].nn.Module)
@@ -84,7 +84,8 @@ class _Copy:
         return _expanded.stand_in(self.of(state, keys), is_module=is_module)
 
 
-def _with_children(live: Any, changed: dict[Any, Any]) -> Any:
+def with_children(live: Any, changed: dict[Any, Any]) -> Any:
+    """A copy of the container `live`, with other values at these keys."""
     if isinstance(live, tuple):
         rows = _tree.items(_tree.children(live))
         return tuple.__new__(type(live), [changed.get(key, value) for key, value in rows])

@@ -17,7 +17,7 @@ from tierkeep._restore._loads import copied
 from tierkeep._state import _tree, _types
 from tierkeep._state._paths import place
 from tierkeep._state._types import MISSING
-from tierkeep._torch import _optimizers, _rates, _schedules
+from tierkeep._torch import _optimizers, _rates, _reach, _schedules
 from tierkeep._torch._schedules import Schedule
 
 #: The options of a parameter group that define its schedule. Training does not change them.
@@ -304,6 +304,11 @@ def _objects(state: Any) -> tuple[dict[str, Any], dict[str, Any]]:
             if _types.is_optimizer(live) or _rates.is_scheduler(live):
                 found.setdefault(id(live), (place(at), live))
     optimizers = {path: live for path, live in found.values() if _types.is_optimizer(live)}
+    for path, outer in list(optimizers.items()):
+        shared = set(map(id, outer.param_groups))
+        for name, inner in _reach.inner_optimizers(outer).items():
+            if id(inner) not in found and shared.isdisjoint(map(id, inner.param_groups)):
+                optimizers[f"{path}/{_reach.INNER}/{name}"] = inner
     schedulers = {
         path: live
         for path, live in found.values()

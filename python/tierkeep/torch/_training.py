@@ -163,8 +163,11 @@ class OptimizerState(NamedOptimizer):
         return self._names
 
     def known_names(self) -> Collection[str]:
-        """The names of all parameters of the model."""
-        return self.model_params()
+        """The names of all parameters of the model. Those of the optimizer have kept theirs from
+        before a pruning.
+        """
+        own = {id(param): name for name, param in self.tierkeep_params().items()}
+        return {own.get(id(param), name): None for name, param in self.model_params().items()}
 
     def model_params(self) -> dict[str, Any]:
         """The model's parameters by name. A tied parameter has its first name."""
