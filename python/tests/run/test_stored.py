@@ -153,15 +153,17 @@ def test_exit_code_reports_a_lost_step_without_close(run, owner, lives, blocked,
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("lives", ["global", "local"])
 @pytest.mark.parametrize(("blocked", "expected"), [(0, 0), (5, 1)])
-def test_forked_child_reports_a_lost_step_without_close(run, blocked, expected):
+def test_forked_child_reports_a_lost_step_without_close(run, lives, blocked, expected):
     script = NO_CLOSE.partition("kept = ")[0] + (
         "import multiprocessing\n"
-        "(child := multiprocessing.get_context('fork').Process(target=train)).start()\n"
+        "task = lambda: globals().update(kept=train())\n"
+        "(child := multiprocessing.get_context('fork').Process(target=task)).start()\n"
         "child.join()\n"
         "sys.exit(child.exitcode)"
     )
-    command = [sys.executable, "-c", script, run, "local", str(blocked), "0"]
+    command = [sys.executable, "-c", script, run, lives, str(blocked), "0"]
     assert subprocess.run(command, check=False, timeout=100).returncode == expected
 
 

@@ -13,7 +13,6 @@ import atexit
 import contextlib
 import logging
 import os
-import sys
 import threading
 import weakref
 from collections.abc import Iterator
@@ -45,7 +44,7 @@ def remember(handle: _Open, session: Session, saver: Saver) -> None:
     """
     _open.add(handle)
     weakref.finalize(handle, _see_to_disk, session, saver).atexit = False
-    if _pool.is_worker():
+    if _pool.is_child():
         _pool.wait_before_end(session.changes, lambda: _finish(saver))
 
 
@@ -58,10 +57,7 @@ def failing_the_process() -> Iterator[None]:
         notes = "".join(f". {note}" for note in getattr(error, "__notes__", ()))
         logger.error("this job has failed to store its checkpoints: %s%s", error, notes)
         fail_at_exit()
-        multiprocessing = sys.modules.get("multiprocessing")
-        if (
-            multiprocessing and multiprocessing.parent_process()
-        ):  # A forked child runs no exit handler.
+        if _pool.is_child():  # A forked child runs no exit handler.
             leave = os._exit
             vars(os)["_exit"] = lambda status: leave(status or 1)
 

@@ -25,6 +25,12 @@ _GRACE_SECONDS = 30.0
 _waits: list[Callable[[], None]] = []
 
 
+def is_child() -> bool:
+    """Whether `multiprocessing` has started this process."""
+    multiprocessing = sys.modules.get("multiprocessing")
+    return multiprocessing is not None and multiprocessing.parent_process() is not None
+
+
 def is_worker() -> bool:
     """Whether this process is a worker of a pool."""
     worker = getattr(sys.modules.get("multiprocessing.pool"), "worker", None)
@@ -34,7 +40,7 @@ def is_worker() -> bool:
 
 
 def wait_before_end(changes: Changes, wait: Callable[[], None]) -> None:
-    """Makes this worker call `wait` before it ends. A forked one runs no `atexit` function."""
+    """Makes this child call `wait` before it ends. A forked one runs no `atexit` function."""
 
     def register() -> Undo:
         _waits.append(wait)
