@@ -31,8 +31,7 @@ pub(crate) use self::{
     refusal::Refusal,
     request::{Named, Request, Target, Waited},
     rules::{Plan, Verdict},
-    sources::{NodeLiveness, OtherNodes, Sources, Starter},
-    storage::ReadRun,
+    sources::{NodeLiveness, OtherNodes, ReadRun, Sources, Starter},
 };
 use crate::{
     catalog::attempt::Attempts,

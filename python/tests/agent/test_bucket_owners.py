@@ -37,7 +37,8 @@ REFUSED = "belongs to another user"
 TRAIN = """
 import os, sys, numpy, tierkeep
 state = {"x": numpy.zeros(2)}
-with tierkeep.Checkpointer(sys.argv[1], disk=sys.argv[2] or None) as ckpt:
+rare = {"object_every": 100} if sys.argv[3] == "peer crash" else {}
+with tierkeep.Checkpointer(sys.argv[1], disk=sys.argv[2] or None, **rare) as ckpt:
     found = ckpt.restore(state)
     step = found.step if found else 0
     save = ckpt.save(step + 1, state)

@@ -43,6 +43,9 @@ impl AgentServer {
             self.node.users.act_as(&old.who)?;
             let is_done = || {
                 old.check_trainer(&self.clock);
+                if old.trainer().is_none() {
+                    old.flush_now(); // The last step may not have been due for disk.
+                }
                 old.is_done(&self.clock, Duration::ZERO)
             };
             while !is_done() && !self.is_ending() && deadline.left(&self.clock).is_some() {

@@ -1,18 +1,27 @@
 //! The tiers and nodes that a resume decision reads, and those that do not answer.
 
-use std::{collections::BTreeSet, path::PathBuf};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+};
 
-use super::{request::Target, storage::ReadRun};
+use super::request::Target;
 use crate::{
     catalog::{
         attempt::{self, AttemptRecord, Attempts},
         commit::TierListing,
         nodes::{Roster, names},
     },
-    config::{Config, job::JobNames},
+    config::{self, Config, job::JobNames},
     error::Result,
     format::paths::CheckpointKey,
-    tier::{Tier, TierKind},
+    tier::{
+        Tier, TierKind,
+        object::{
+            address::{Options, is_url},
+            identity::store_of,
+        },
+    },
 };
 
 /// All tiers here have just answered.
@@ -36,6 +45,27 @@ pub(crate) struct Sources<'a> {
     pub(crate) read_run: Option<&'a ReadRun>,
     /// What such a reader has in place of [`Starter::deleted_after`].
     pub(crate) seen_deletion: Option<String>,
+}
+
+/// Where a reader looks for a run. This gives it the facts about a deletion that a start has.
+#[derive(Clone, Debug)]
+pub(crate) struct ReadRun {
+    pub(crate) destination: PathBuf,
+    pub(crate) ram_dir: PathBuf,
+    /// For a URL: see [`store_of`].
+    pub(super) store: Option<String>,
+}
+
+impl ReadRun {
+    pub(crate) fn new(destination: &Path, ram_root: &Path, options: &Options) -> Self {
+        let ram_dir = config::ram_dir(ram_root, destination);
+        let run = Self { destination: destination.into(), ram_dir, store: None };
+        Self { store: run.url().and_then(|url| store_of(url, options)), ..run }
+    }
+
+    pub(crate) fn url(&self) -> Option<&str> {
+        self.destination.to_str().filter(|text| is_url(text))
+    }
 }
 
 /// What connected agents have answered.

@@ -1,46 +1,23 @@
 //! Facts that show whether a job was given the storage that its run is in.
 
-use std::path::{Path, PathBuf};
-
 use super::sources::{Sources, Starter};
 use crate::{
     catalog::{
         attempt::{Attempts, has_records},
         survey::{CheckpointListing, survey},
     },
-    config::{self, Config},
+    config::Config,
     error::Result,
     tier::{
         Tier,
         disk::DiskTier,
         object::{
             self,
-            address::{Options, is_same_run, is_url, normalized},
+            address::{is_same_run, normalized},
             identity::store_of,
         },
     },
 };
-
-/// Where a reader looks for a run. This gives it the facts about a deletion that a start has.
-#[derive(Clone, Debug)]
-pub(crate) struct ReadRun {
-    pub(crate) destination: PathBuf,
-    pub(crate) ram_dir: PathBuf,
-    /// For a URL: see [`store_of`].
-    store: Option<String>,
-}
-
-impl ReadRun {
-    pub(crate) fn new(destination: &Path, ram_root: &Path, options: &Options) -> Self {
-        let ram_dir = config::ram_dir(ram_root, destination);
-        let run = Self { destination: destination.into(), ram_dir, store: None };
-        Self { store: run.url().and_then(|url| store_of(url, options)), ..run }
-    }
-
-    pub(crate) fn url(&self) -> Option<&str> {
-        self.destination.to_str().filter(|text| is_url(text))
-    }
-}
 
 /// The bucket has had the run, and now has neither its records nor a checkpoint.
 pub(super) struct EmptyBucket {
