@@ -12,6 +12,6 @@
 
 A reader that cannot show that it has found the row has a `doubt`, which becomes the one warning.
 
-In Accelerate and Lightning the framework iterates, so their adapters use the parts: `libraries` and
-`of_accelerate` for what is special about a library's loaders, `generators`, and `skipping`.
+In Accelerate and Lightning the framework iterates, and `followed.Followed` gives it the batches of
+the same readers. `libraries` and `of_accelerate` have what is special about a library's loaders.
 """

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from tierkeep._state._variables import attributes
@@ -55,6 +55,15 @@ def rest_of_epoch(data: Any) -> Iterator[Any]:
     finally:
         if is_restarting:
             data.restart_on_stop_iteration = True
+
+
+def forget_loaded_state(parts: Iterable[Any]) -> None:
+    """A stream of `datasets` would begin every pass at the state that it has once loaded, until
+    it gets another epoch.
+    """
+    for part in parts:
+        if _inherits_from(part, "datasets") and attributes(part).get("_starting_state_dict"):
+            part.load_state_dict(None)
 
 
 def create_generator(collate_fn: Any) -> None:

@@ -92,11 +92,11 @@ class Counters:
 
     def __init__(self, parts: Callable[[], dict[str, Any]]) -> None:
         self._parts = parts
-        self._first = self._now()
+        self._first = self.now()
 
     def changed(self) -> dict[str, int]:
         """Those that have changed since the job began."""
-        return {key: value for key, value in self._now().items() if value != self._first.get(key)}
+        return {key: value for key, value in self.now().items() if value != self._first.get(key)}
 
     def of_epochs(self, epoch: int) -> dict[str, int]:
         """Those that have grown by one in each epoch before this one."""
@@ -113,7 +113,7 @@ class Counters:
             path, _, name = key.rpartition(".")
             attributes(parts.get(path))[name] = value
 
-    def _now(self) -> dict[str, int]:
+    def now(self) -> dict[str, int]:
         found = {}
         for path, part in self._parts().items():
             for name, value in attributes(part).items():

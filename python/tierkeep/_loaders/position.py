@@ -28,6 +28,11 @@ class Position:
     #: The number of batches in an epoch.
     length: int | None = None
 
+    @classmethod
+    def of(cls, saved: dict[str, Any]) -> Position:
+        """A later release may have stored more."""
+        return cls(**{name: saved[name] for name in vars(cls()).keys() & saved.keys()})
+
     @property
     def is_at_end(self) -> bool:
         return self.length is not None and self.batches >= self.length
@@ -63,6 +68,19 @@ class Change(NamedTuple):
         if self.worlds:
             return "the number of ranks has changed from {} to {}".format(*self.worlds)
         return "the batch size has changed"
+
+
+def change_of(
+    saved: tuple[int, int], now: tuple[int, int], origins: dict[str, int], own: dict[str, int]
+) -> Change:
+    """`saved` and `now` are a rank and the number of ranks. A rank takes over another rank's
+    generator only if it has the same checksum in the saved `origins` and in its `own`.
+    """
+    worlds = None if saved[1] == now[1] else (saved[1], now[1])
+    if saved[0] == now[0]:
+        return Change(worlds=worlds)
+    shared = {name for name, origin in origins.items() if origin == own.get(name)}
+    return Change(is_other_rank=True, worlds=worlds, shared=shared)
 
 
 def strides(saved: Position, now: Position) -> tuple[int, int]:

@@ -36,6 +36,7 @@ from tierkeep.lightning import (
     _tuner,
 )
 from tierkeep.lightning._edits import Edits
+from tierkeep.lightning._loaders import Loaders
 from tierkeep.lightning._state import LightningState, framework_of, state_of, writers_of
 
 _OF_RESTORE = (
@@ -93,14 +94,11 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     that hook runs, so the hook cannot fix a mismatch. If names or shapes have changed, pass
     `rename` or `exclude` to this callback.
 
-    If your data is a stream, or uses a sampler of your own, a resume starts the epoch's data again
-    at its first row. To continue at the right position, load the data with torchdata's
-    `StatefulDataLoader`.
+    The training loaders return to their positions as they do under `Checkpointer.loop`. A stream
+    without a state reads the earlier batches of the interrupted epoch again to get there. To save
+    that time, give the stream a state, and load it with torchdata's `StatefulDataLoader`.
 
-    If that loader has no length, Lightning fetches each batch one step early, so the saved position
-    is one batch too far. A resume then skips that batch, and logs a warning.
-
-    Gradients are not saved, and neither is the RNG state of the data loader's worker processes.
+    Gradients are not saved.
 
     After SIGTERM or Ctrl-C, all ranks save the same step and stop, and `fit` returns. tierkeep then
     exits before the script can write the partly trained model: with the code 143, or 130 after
@@ -155,6 +153,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self.restored: Restored | None = None
         self._state: dict[str, Any] = {}
         self._rest: LightningState | None = None
+        self._loaders = Loaders()
         self._rng: dict[str, Any] | None = None
         self._job: job.Job | None = None
         self._stopped = False
@@ -214,6 +213,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             others = [c for c in trainer.callbacks if c is not self and not self._is_first(c)]
             # Make a new list, because Lightning is iterating over the old one.
             trainer.callbacks = [_First(self), *others, self]
+            if not trainer.fast_dev_run:
+                self._loaders.follow(trainer)
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         """Restores the newest checkpoint, because Lightning has now created everything."""
@@ -222,10 +223,13 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         _versions.require(_host.PACKAGE, "2.5", "tierkeep.lightning.CheckpointCallback")
         if self._options.get("resume_from") is not None:
             raise InvalidError("with Lightning, pass fit(ckpt_path=...) instead of resume_from")
-        self._state, self._rest = state_of(trainer, self._allow_pickle, self._trainable_only)
+        self._state, self._rest = state_of(
+            trainer, self._allow_pickle, self._trainable_only, self._loaders
+        )
         _compat.check_trainer(_host.PACKAGE, trainer, writers_of(trainer))
         self._is_tuned |= _tuner.has_found_rate
         self._ckpt = ckpt = self._open(trainer)
+        self._loaders.check = driver(ckpt).check_beside
         if self._stopped:
             job.train_again()
             self._stopped = self._is_cut_short = False
@@ -441,13 +445,11 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             with replaced(rest, step_of_script=rest.step_of_script):
                 write(*args, **kwargs)
 
-        self._wrapped.callback(rest.loaders.close)
         self._wrap(fit_loop, "run", functools.partial(self._run, trainer))
         self._wrap(loop, "on_advance_end", end_batch)
         self._wrap(fit_loop, "on_advance_end", end_epoch)
         self._wrap(loop, "on_run_start", rest.loaders.around_epoch_start)
         self._wrap(loop, "on_run_start", rest.draws.after_hooks)
-        self._wrap(fit_loop, "setup_data", rest.loaders.around_setup_data)
         for writer in writers_of(trainer):
             self._wrap(writer, _compat.WRITE_FILE, functools.partial(_best.write, writer))
             self._wrap(writer, _compat.WRITE_FILE, write_file)
@@ -590,6 +592,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         ckpt, self._ckpt, self._validations = self._ckpt, None, None
         self._state, self._rest, self._rng = {}, None, None
         self._wrapped.close()
+        self._loaders.close()
+        self._loaders = Loaders()
         return ckpt
 
     def _is_first(self, callback: Any) -> bool:

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import inspect
+from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
 
+from tierkeep._job.patches import replaced
 from tierkeep._settings._versions import is_before, require, require_names
 
 #: Names of objects that exist only later, or only in some jobs: loaders and their iterators,
 #: metrics, callbacks, and the optimizer's wrapper.
 _UNCHECKED = (
-    *("_iterator", "_load_state_dicts", "_sampler", "_defaults"),
+    *("_iterator", "_consumed", "_flattened", "_sampler", "_defaults"),
     *("_early_exit", "_internal_optimizer_metadata", "_scheduler_state", "_BatchNorm"),
     *("_optimizer", "_load_state"),
 )
@@ -23,8 +25,6 @@ CHECK_EARLY_STOPPING = "_run_early_stopping_check"
 #: The fields in which a `ModelCheckpoint` remembers its last save. Its own state lacks them.
 LAST_STEP = "_last_global_step_saved"
 LAST_PATH = "_last_checkpoint_saved"
-#: The entry in the state of a `StatefulDataLoader` that marks the end of an epoch.
-LOADER_HAS_ENDED = "_iterator_finished"
 
 
 def check_trainer(package: str, trainer: Any, writers: list[Any]) -> None:
@@ -123,6 +123,8 @@ def resume_between_epochs(trainer: Any) -> None:
     """All counts are at the end of an epoch, so this is no restart, whatever `max_steps` says."""
     loop = trainer.fit_loop
     loop._restarting = loop._resuming_from_checkpoint = False
+    for count in (loop.epoch_progress.total, loop.epoch_progress.current):
+        count.ready = count.started  # The save was after Lightning had counted the next epoch.
     loop.epoch_loop.restarting = False
     loop.epoch_loop.val_loop.restarting = True  # No sanity check in a resumed run.
 
@@ -150,12 +152,19 @@ class TrainingData:
         return self._loop._combined_loader
 
     @property
-    def fetcher(self) -> Any:
-        return self._loop._data_fetcher
+    def reads_ahead(self) -> bool:
+        """Without a length, Lightning reads one batch ahead, to know which one is the last."""
+        fetcher = self._loop._data_fetcher
+        return fetcher.length is None and hasattr(fetcher, "batches")
 
     @property
-    def iterators(self) -> Any:
-        return self.combined._iterator.iterators
+    def has_read_ahead(self) -> bool:
+        return bool(getattr(self._loop._data_fetcher, "batches", None))
+
+    @property
+    def cycled(self) -> list[bool]:
+        """In the mode `max_size_cycle`: whether each loader has ended once in this epoch."""
+        return getattr(getattr(self.combined, "_iterator", None), "_consumed", [])
 
     @property
     def created_in_epoch(self) -> Any:
@@ -171,13 +180,27 @@ class TrainingData:
         self._loop._combined_loader_states_to_load = []
         return states
 
-    def load_states(self, states: list[dict[str, Any]]) -> None:
-        self.combined._load_state_dicts(states)
+
+def iterating_over(combined: Any, sources: list[Any]) -> AbstractContextManager[None]:
+    """An iterator that `combined` creates in this block reads `sources` in place of its loaders."""
+    return replaced(combined, _flattened=sources)
 
 
-def is_sampler_wrapper(dataset: Any) -> bool:
+def has_state(loader: Any) -> bool:
+    """Whether Lightning's own checkpoint has the state of this loader."""
+    return hasattr(type(loader), "state_dict") and hasattr(type(loader), "load_state_dict")
+
+
+def samplers_of(loader: Any) -> tuple[Any, Any]:
+    of_batches = getattr(loader, "batch_sampler", None)
+    return getattr(loader, "sampler", None), getattr(of_batches, "sampler", None)
+
+
+def sampler_wrappers(loader: Any) -> list[Any]:
     """Lightning wraps a sampler in such a data set to divide its rows among the ranks."""
-    return type(dataset).__name__ == "_DatasetSamplerWrapper"
+    datasets = (getattr(sampler, "dataset", None) for sampler in samplers_of(loader))
+    wrappers = (one for one in datasets if type(one).__name__ == "_DatasetSamplerWrapper")
+    return list(dict.fromkeys(wrappers))
 
 
 def wrapped_sampler(dataset: Any) -> Any:

@@ -30,6 +30,7 @@ with _versions.importing("tierkeep.lightning", "torch", PACKAGE):
     EarlyStopping: Any = importlib.import_module(f"{_trainer}.callbacks").EarlyStopping
     LearningRateFinder: Any = importlib.import_module(f"{_trainer}.callbacks").LearningRateFinder
     Timer: Any = importlib.import_module(f"{_trainer}.callbacks").Timer
+    CombinedLoader: Any = importlib.import_module(f"{_trainer}.utilities").CombinedLoader
     CheckpointIO: Any = importlib.import_module(f"{_fabric}.plugins.io.checkpoint_io").CheckpointIO
     TorchCheckpointIO: Any = importlib.import_module(
         f"{_fabric}.plugins.io.torch_io"

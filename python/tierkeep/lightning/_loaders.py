@@ -1,180 +1,246 @@
-"""Puts data loaders back to the position from which a resumed job continues.
+"""Lets Lightning read its training loaders through `_loaders/followed.py`.
 
-Most samplers have no state: they draw an epoch's order from a generator. So a checkpoint has the
-generators as they were when the loaders were created and when the epoch began, and a resume repeats
-both. Then a loader with a state loads it, and a plain `DataLoader` skips the finished batches.
+A `CombinedLoader` iterates over a `_Source` in place of each loader. Lightning begins the first
+pass while it creates the loaders, which may be before the restore. If it is after the restore, that
+pass is empty, and the real one begins when the hooks and `set_epoch` have run.
 """
 
 from __future__ import annotations
 
-import logging
+import contextlib
+import types
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 
-from tierkeep._loaders import libraries, skipping
-from tierkeep._loaders.generators import Augmentation
-from tierkeep.lightning import _compat
+from tierkeep._job.patches import replaced, wrapped
+from tierkeep._loaders.followed import Followed, Job, Pass, State
+from tierkeep._loaders.generators import States, plain
+from tierkeep._loaders.stateful import ByLoaderState
+from tierkeep._run._changes import Changes
+from tierkeep.lightning import _compat, _host, _old_loaders
 
-logger = logging.getLogger("tierkeep")
+
+class _Source:
+    """Stands for one loader, and for its iterator."""
+
+    def __init__(self, followed: Followed, data: _compat.TrainingData) -> None:
+        self.followed = followed
+        self.current: Pass | None = None
+        #: While this is set, a pass is empty.
+        self.is_held = False
+        self._data = data
+        #: The place before the newest read, if Lightning reads ahead.
+        self._before: Callable[[], State] | None = None
+        loader = followed.loader
+        #: Whether `iter` cannot rewind the loader, as with a generator.
+        self._has_one_pass = isinstance(loader, Iterator) and not isinstance(
+            type(loader).__iter__, types.FunctionType
+        )
+        #: The generators with which Lightning's wrapper has listed the rows of a sampler.
+        self._listed: dict[str, Any] = {}
+        self._saved_listed: States = {}
+
+    def __len__(self) -> int:
+        return len(self.followed.loader)
+
+    def __iter__(self) -> _Source:
+        followed, position = self.followed, self.followed.position
+        if self.is_held or (self._has_one_pass and self.current is not None and position is None):
+            return self
+        with contextlib.ExitStack() as patches:
+            for wrapper in _compat.sampler_wrappers(followed.loader):
+                patches.enter_context(wrapped(wrapper, "reset", self._list_rows))
+            self.current = followed.begin() if position is None else followed.resume(position)
+        followed.forget()
+        self._saved_listed = {}
+        return self
+
+    def __next__(self) -> Any:
+        if self.is_held or self.current is None:
+            raise StopIteration
+        if self.current.has_read and self._data.reads_ahead:
+            self._before = self.current.place_for_later()
+        return next(self.current)
+
+    def _list_rows(self, reset: Callable[[], None]) -> None:
+        """torchdata asks the sampler several times for one position, and needs the same order."""
+        self.followed.generators.load(self._saved_listed)
+        self._listed = self.followed.generators.watcher()()
+        reset()
+
+    def state_dict(self, at_epoch_start: bool) -> State:
+        if self.current is None or (at_epoch_start and not self._has_one_pass):
+            return self.followed.state_dict(None)
+        is_ahead = self._data.has_read_ahead and not at_epoch_start
+        place = self._before() if self._before and is_ahead else self.current.place()
+        return self.followed.state_dict(place | {"listed": plain(self._listed)})
+
+    def load(self, saved: State) -> None:
+        self.followed.load(saved)
+        if self.followed.reader.kind == ByLoaderState.kind:
+            self._saved_listed = saved.get("listed", {})
 
 
 class Loaders:
-    """The position of the training loaders of a `fit_loop`."""
+    """The training loaders of one `fit`."""
 
-    def __init__(self, fit_loop: Any) -> None:
-        self._loop = fit_loop
-        self._data = _compat.TrainingData(fit_loop)
-        self._noted: dict[str, Any] = {}
-        self._augmentations: list[Augmentation] = []
-        #: These three are from a checkpoint, until `put_back`.
-        self._saved: dict[str, Any] = {}
-        self._states: list[dict[str, Any]] = []
+    def __init__(self) -> None:
+        #: Raises for values that a checkpoint cannot store. Set it before the first save.
+        self.check: Callable[[State], None] = lambda _: None
+        self._sources: list[_Source] = []
+        self._undo = contextlib.ExitStack()
+        #: The global generator before the loaders were created, which may split their rows.
+        self._created: list[torch.Tensor] = []
+        #: From a checkpoint, until the loaders are back at its position.
+        self._saved: State = {}
+        self._states: list[State] = []
         self._is_own = True
-        #: Our entries in `warnings.filters`.
-        self._filters: list[Any] = []
+        #: Whether the loaders wait for `put_back`.
+        self._is_held = False
+
+    def follow(self, trainer: Any) -> None:
+        """Call it before `configure_optimizers`, which may make Lightning create the loaders."""
+        self._loop = loop = trainer.fit_loop
+        self._data = _compat.TrainingData(loop)
+        ranks = trainer.global_rank, trainer.world_size
+        self._job = Job(*ranks, Changes(), self._check, may_be_moved=True)
+        self._undo.callback(self._job.changes.undo)
+        original = _host.CombinedLoader.__iter__
+
+        def begin(combined: Any) -> Any:
+            is_ours = combined is self._data.combined
+            return self._begin(original, combined) if is_ours else original(combined)
+
+        self._undo.enter_context(replaced(_host.CombinedLoader, __iter__=begin))
+        self._undo.enter_context(wrapped(loop, "setup_data", self._around_setup_data))
 
     def close(self) -> None:
         """Called at the end of `fit`."""
-        filters: Any = warnings.filters
-        filters[:] = [one for one in filters if one not in self._filters]
+        for source in self._sources:
+            source.current = None
+            source.followed.reader.drop_pass()
+        self._undo.close()
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self, at_epoch_start: bool) -> State:
         """What Lightning's own checkpoint lacks."""
-        return self._noted | {
-            "now": [generator.get_state() for generator in self._generators()],
-            "augmentations": [one.state_dict() for one in self._augmentations],
-            "lengths": list(map(_skippable_length, self._all())),
+        return {
+            "created": self._created,
             "created_in_epoch": self._data.created_in_epoch,
+            "positions": [source.state_dict(at_epoch_start) for source in self._sources],
+            "cycled": [] if at_epoch_start else list(self._data.cycled),
         }
 
-    def load(self, saved: dict[str, Any], is_own: bool) -> None:
+    def load(self, saved: State, is_own: bool) -> None:
         """Call it after the loop has loaded its state. `is_own`: this rank has saved it."""
-        self._saved, self._is_own = saved, is_own
+        self._saved, self._is_own, self._is_held = saved, is_own, True
         self._states = self._data.take_pending_states()
 
-    def around_setup_data(self, setup_data: Callable[[], None]) -> None:
+    def put_back(self, at_epoch_start: bool) -> None:
+        """Call it before Lightning gives the samplers the epoch."""
+        saved, epoch = self._saved, self._loop.epoch_progress.current.processed
+        self._data.created_in_epoch = saved.get("created_in_epoch", epoch)
+        if "positions" in saved:
+            for source, position in zip(self._sources, saved["positions"], strict=False):
+                source.load(position)
+        else:
+            followed = [source.followed for source in self._sources]
+            _old_loaders.load(followed, saved, self._states, self._is_own, at_epoch_start)
+        self._is_held = False
+        if at_epoch_start:
+            self._saved, self._states = {}, []
+        else:
+            self._count_todays_batches()
+            self._hide_lightnings_warning()
+
+    def around_epoch_start(self, start: Callable[[Any], None], fetcher: Any) -> None:
+        """`start` begins a pass, except in the first epoch and in a resumed one."""
+        if self._saved:
+            with contextlib.ExitStack() as draws:  # The earlier start has made them.
+                for source in self._sources:
+                    draws.enter_context(source.followed.generators.kept())
+                if "positions" in self._saved:
+                    iter(fetcher)
+                else:
+                    self._enter_old_epoch(fetcher)
+            self._saved, self._states = {}, []
+        start(fetcher)
+
+    def _enter_old_epoch(self, fetcher: Any) -> None:
+        """Up to 0.3.0, a checkpoint had only the generators from the start of the epoch. A pass
+        that begins with those shows what else its position needs.
+        """
+        loaders = [source.followed.loader for source in self._sources]
+        _old_loaders.rewind(loaders, self._saved, self._is_own)
+        if self._loop.epoch_progress.current.processed > 0 or "orders" in self._saved:
+            iter(fetcher)
+        if self._data.reads_ahead:
+            _old_loaders.warn_of_stream(bool(self._states))
+        lengths = self._saved.get("lengths", [None] * len(loaders))
+        if not self._states and not any(lengths):
+            return
+        next(fetcher, None)
+        done = self._loop.epoch_loop.batch_progress.current.completed
+        states = _old_loaders.with_loaders(loaders, self._states)
+        for source, state, length in zip(self._sources, states, lengths, strict=False):
+            begun = source.state_dict(at_epoch_start=False)
+            source.load(_old_loaders.converted(source.followed, begun, done, state, length))
+        iter(fetcher)
+
+    def _check(self, values: State) -> None:
+        self.check(values)
+
+    def _around_setup_data(self, setup_data: Callable[[], None]) -> None:
         """Lightning calls `setup_data` before each epoch, and it may create the loaders."""
-        self._set([torch.default_generator], "created")
+        created = self._saved.get("created", ()) if self._is_held else ()
+        _old_loaders.set_states([torch.default_generator], created, self._is_own)
         before, numbers = self._data.combined, torch.get_rng_state()
         setup_data()
         if self._data.combined is not before:
-            self._noted["created"] = [numbers]
-            self._augmentations = list(map(Augmentation, self._all()))
+            self._created = [numbers]
 
-    def around_epoch_start(self, start: Callable[[Any], None], fetcher: Any) -> None:
-        """From the second epoch on, `start` creates the iterators."""
-        if not self._loop.epoch_loop.batch_progress.current.ready:
-            self._noted["begun"] = [generator.get_state() for generator in self._generators()]
-        start(fetcher)
+    def _begin(self, original: Callable[[Any], Any], combined: Any) -> Any:
+        loaders = combined.flattened
+        known = {(index, id(one.followed.loader)): one for index, one in enumerate(self._sources)}
+        self._sources = []
+        for index, loader in enumerate(loaders):
+            source = known.get((index, id(loader)))
+            if source is None:
+                source = self._source(loader, index, len(loaders))
+            source.is_held = self._is_held and "positions" in self._saved
+            self._sources.append(source)
+        with _compat.iterating_over(combined, self._sources):
+            iterator = original(combined)
+        cycled = self._saved.get("cycled", ())
+        if len(cycled) == len(self._data.cycled):
+            self._data.cycled[:] = cycled
+        return iterator
 
-    def put_back(self, at_epoch_start: bool) -> None:
-        """Lightning would load the states before it gives the samplers the epoch, so a
-        DistributedSampler would use the order of the first epoch.
-        """
-        loop, saved = self._loop, self._saved
-        epoch = loop.epoch_progress.current.processed
-        for sampler in self._samplers():
-            if callable(set_epoch := getattr(sampler, "set_epoch", None)):
-                set_epoch(epoch - at_epoch_start)
-        if at_epoch_start:
-            # The states are from the end of the last epoch, perhaps before a loader was asked for
-            # one batch more than it has. Lightning itself begins the next epoch.
-            self._load_states([_unfinished(state) for state in self._states])
-        self._set(self._generators(), "begun")
-        # Earlier releases saved only these generators.
-        self._set([getattr(one, "generator", None) for one in self._wrapped()], "orders")
-        if not at_epoch_start:
-            self._enter_epoch(epoch)
-        for one, state in zip(self._augmentations, saved.get("augmentations", ()), strict=False):
-            one.load_state_dict(state)
-        self._set(self._generators(), "now")
-        self._data.created_in_epoch = saved.get("created_in_epoch", epoch)
-        self._noted["begun"], self._saved, self._states = saved.get("begun", []), {}, []
+    def _source(self, loader: Any, index: int, count: int) -> _Source:
+        name = "the training data" if count == 1 else f"training loader {index}"
+        return _Source(Followed(loader, name, self._job), self._data)
 
-    def _enter_epoch(self, epoch: int) -> None:
-        loop = self._loop
-        if "orders" in self._saved:
-            for wrapper in self._wrappers():
-                wrapper.reset()
-        if epoch > 0 and not ("orders" in self._saved and self._states):
-            iter(self._data.fetcher)
-        self._load_states(self._states)
-        for loader in self._all() if self._states else ():
-            if why := libraries.lost_buffer(loader):
-                logger.warning("the loader cannot resume exactly: %s", why)
-        done = loop.epoch_loop.batch_progress.current.completed
-        lengths = self._saved.get("lengths", ())
-        for loader, iterator, length in zip(
-            self._all(), self._data.iterators, lengths, strict=False
-        ):
-            if length and length == _skippable_length(loader):
-                skipping.skip_batches(iterator, done % length)
-                before = list(warnings.filters)
-                warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended")
-                self._filters += [one for one in warnings.filters if one not in before]
-        if getattr(self._data.fetcher, "batches", None):
-            logger.warning(
-                "the loader has no length, so Lightning had read one batch ahead when this "
-                "checkpoint was saved: the resumed training skips that batch"
-                if self._states
-                else "the loader has neither a length nor a state, so it starts again at its first "
-                "row: use torchdata's StatefulDataLoader"
-            )
+    def _count_todays_batches(self) -> None:
+        """Lightning ends the epoch by its count, which other ranks or batches have outdated."""
+        count = self._loop.epoch_loop.batch_progress.current
+        for source in self._sources:
+            position, done = source.followed.position, source.followed.batches_done()
+            if position and position.batches == count.completed and done is not None:
+                if done != count.completed:
+                    done = min(done, self._loop.max_batches - 1)
+                    count.ready = count.started = count.processed = count.completed = done
+                return
 
-    def _load_states(self, states: list[dict[str, Any]]) -> None:
-        if not states:
-            return
-        for wrapper in self._wrappers():
-            wrapper.reset = lambda: None  # Or torchdata's search for the position draws new orders.
-        self._data.load_states(states)
-        iter(self._data.fetcher)
-        for wrapper in self._wrappers():
-            vars(wrapper).pop("reset", None)
+    def _hide_lightnings_warning(self) -> None:
+        filters: Any = warnings.filters
+        before = list(filters)
+        warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended")
+        ours = [one for one in filters if one not in before]
 
-    def _set(self, generators: list[Any], moment: str) -> None:
-        """A rank takes another rank's state only for a generator with the same seed."""
-        states = self._saved.get(moment, ())
-        for generator, state in zip(filter(None, generators), states, strict=False):
-            seed = torch.Generator(generator.device).set_state(state).initial_seed()
-            if self._is_own or seed == generator.initial_seed():
-                generator.set_state(state)
+        def undo() -> None:
+            now: Any = warnings.filters
+            now[:] = [one for one in now if one not in ours]
 
-    def _all(self) -> list[Any]:
-        combined = self._data.combined
-        # The truth value of the loader is its length, and a stream has none.
-        return [] if combined is None else list(combined.flattened)
-
-    def _samplers(self) -> list[Any]:
-        return [sampler for loader in self._all() for sampler in _samplers_of(loader)]
-
-    def _wrappers(self) -> list[Any]:
-        datasets = (getattr(sampler, "dataset", None) for sampler in self._samplers())
-        return list(filter(_compat.is_sampler_wrapper, datasets))
-
-    def _wrapped(self) -> list[Any]:
-        return list(map(_compat.wrapped_sampler, self._wrappers()))
-
-    def _generators(self) -> list[torch.Generator]:
-        owners = [*self._all(), *self._samplers(), *self._wrapped()]
-        found = [torch.default_generator, *(getattr(one, "generator", None) for one in owners)]
-        return list(dict.fromkeys(one for one in found if isinstance(one, torch.Generator)))
-
-
-def _samplers_of(loader: Any) -> tuple[Any, Any]:
-    of_batches = getattr(loader, "batch_sampler", None)
-    return getattr(loader, "sampler", None), getattr(of_batches, "sampler", None)
-
-
-def _skippable_length(loader: Any) -> int | None:
-    samplers = [getattr(loader, "batch_sampler", None), *_samplers_of(loader)]
-    samplers += [_compat.wrapped_sampler(getattr(one, "dataset", None)) for one in samplers]
-    return skipping.skippable_length(loader, samplers)
-
-
-def _unfinished(state: dict[str, Any]) -> dict[str, Any]:
-    return (
-        {**state, _compat.LOADER_HAS_ENDED: False} if _compat.LOADER_HAS_ENDED in state else state
-    )
+        self._undo.callback(undo)

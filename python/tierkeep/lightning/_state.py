@@ -38,7 +38,7 @@ _REFUSED = {
 
 
 def state_of(
-    trainer: Any, allow_pickle: Collection[str], trainable_only: bool
+    trainer: Any, allow_pickle: Collection[str], trainable_only: bool, loaders: Loaders
 ) -> tuple[dict[str, Any], LightningState]:
     """The whole state of a training, and the part of it that belongs to Lightning.
 
@@ -59,7 +59,7 @@ def state_of(
                 "ZeroRedundancyOptimizer is not supported: it gathers its state on one rank. Use "
                 "ModelParallelStrategy (FSDP2), which keeps the state sharded"
             )
-    rest = LightningState(trainer, allow_pickle)
+    rest = LightningState(trainer, allow_pickle, loaders)
     # `configure_optimizers` may return None. Then Lightning has a mock without state.
     optimizers = [one for one in trainer.optimizers if type(one).__name__ != "_MockOptimizer"]
     model = trainer.lightning_module
@@ -93,14 +93,14 @@ class LightningState:
     datamodule, and what hooks add.
     """
 
-    def __init__(self, trainer: Any, allow_pickle: Collection[str]) -> None:
+    def __init__(self, trainer: Any, allow_pickle: Collection[str], loaders: Loaders) -> None:
         self._trainer = trainer
         self._allow_pickle = allow_pickle
         #: Whether there is something to save. Hooks are called only after that.
         self.begun = False
         #: Whether the state is between two epochs, before any work of the next one.
         self.at_epoch_start = False
-        self.loaders, self.metrics = Loaders(trainer.fit_loop), Metrics(trainer)
+        self.loaders, self.metrics = loaders, Metrics(trainer)
         self.draws = Draws()
         #: Set during a restore.
         self.edits: Edits | None = None
@@ -148,7 +148,7 @@ class LightningState:
         dump[_markers.PER_RANK] = {
             **self._for_the_end(),
             "rank": self._trainer.global_rank,
-            "loaders": self.loaders.state_dict(),
+            "loaders": self.loaders.state_dict(self.at_epoch_start),
             "metrics": self.metrics.state_dict(),
         }
         if self.step_of_script:
