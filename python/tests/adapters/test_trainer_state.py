@@ -9,8 +9,10 @@ from typing import Any
 import peft
 import pytest
 import torch
+from inner_optimizer import Wrapper
 from processes import ended, start
 from test_transformers import RANKS, parse_report
+from torch.nn.utils import prune
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 import tierkeep
@@ -311,11 +313,23 @@ def test_hash_of_earlier_releases_with_that_original_is_accepted(run):
         assert ckpt.restore(_trained.split("model", model)).step == 1
 
 
-@pytest.mark.parametrize("form", ["absent", "module", "copy"])
-def test_plain_loop_warns_of_trained_parameters_outside_the_state(run, caplog, form):
-    model, loss = net(), torch.nn.Linear(2, 3)
-    optimizer = torch.optim.Adam([*model.parameters(), *loss.parameters()])
-    entry = {"absent": None, "module": loss, "copy": loss.state_dict()}[form]
-    with tierkeep.Checkpointer(run) as ckpt:
-        ckpt.save(1, {"model": model, "optimizer": optimizer, "loss": entry})
-    assert ("2 parameters that optimizer trains" in caplog.text) == (form == "absent")
+class Unfreezing(Penalised):
+    """Trains through an inner optimizer, and unfreezes and prunes the first layer at step 2."""
+
+    def create_optimizer(self, *_: Any) -> Any:
+        self.model[0].requires_grad_(False)
+        self.optimizer = Wrapper(self.model.parameters())
+        return self.optimizer
+
+    def compute_loss(self, model: Any, inputs: Any, **_: Any) -> Any:
+        if self.state.global_step == 2:
+            prune.l1_unstructured(model[0].requires_grad_(), "weight", 0.5)
+        return model(inputs["input"]).square().mean()
+
+
+@pytest.mark.slow
+def test_inner_optimizer_unfrozen_layer_and_mask_resume(tmp_path):
+    plain = train(tmp_path / "plain", net(), 7, Unfreezing, keeps=False).model
+    train(tmp_path, net(), 4, Unfreezing)
+    resumed = train(tmp_path, net(1), 7, Unfreezing).model
+    torch.testing.assert_close(resumed.state_dict(), plain.state_dict(), rtol=0, atol=0)

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import torch
+from inner_optimizer import Wrapper
 from torch import nn
 from torch.nn.utils import prune
 
@@ -22,22 +23,6 @@ from tierkeep.torch import training_state
 STEPS = 8
 SHARING = ("nothing", "groups", "list", "state")
 FORMS = ("dict", "list", "dataclass", "training_state", "training_state at each step")
-
-
-class Wrapper(torch.optim.Optimizer):
-    """Leaves its updates to an inner optimizer, and inherits torch's `state_dict`."""
-
-    def __init__(self, params: Any, shares: str = "groups", lr: float = 0.05) -> None:
-        super().__init__(params := list(params), {"lr": lr})
-        self.inner = torch.optim.Adam(params if shares == "nothing" else self.param_groups, lr)
-        self.inner.outer, self.everyone = self, [self, {"inner": self.inner}]
-        if shares in ("list", "state"):
-            self.param_groups = self.inner.param_groups
-        if shares == "state":
-            self.state = self.inner.state
-
-    def step(self, closure: Any = None) -> None:
-        self.inner.step()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -277,6 +262,15 @@ def test_nothing_is_added_that_the_state_has_or_that_is_frozen(run):
             state["optimizer"].step()
             ckpt.save(step, state).wait("disk")
             assert list(tierkeep.load(run, step)["optimizer"]) == ["state", "param_groups"], step
+
+
+def test_parameters_outside_the_state_cause_no_warning(run, caplog):
+    model, loss = nn.Linear(4, 4), nn.Linear(2, 3)
+    optimizer = torch.optim.Adam([*model.parameters(), *loss.parameters()])
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, {"model": model, "optimizer": optimizer})
+    assert "lacks" not in caplog.text
+    assert torch.equal(tierkeep.load(run)["optimizer"]["tierkeep_params"][2], loss.weight)
 
 
 def test_object_that_only_resembles_an_optimizer_gets_its_master_weights(run):

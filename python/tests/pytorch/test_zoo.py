@@ -14,6 +14,7 @@ SAMPLE = [
     "optim/LBFGS", "scheduler/SequentialLR", "module/prune", "module/LazyLinear",
     "quantization/qat", "ema/EMA", "pytorch_optimizer/SOAP", "pytorch_optimizer/Lookahead",
     "schedulefree/AdamWScheduleFree", "muon/SingleDeviceMuon", "torchao/AdamW8bit",
+    "reached/inner", "reached/pruned",
 ]  # fmt: skip
 FAULTS = {
     "fault/flip_bit": Verdict.DIFFERENT,

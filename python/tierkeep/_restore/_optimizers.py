@@ -119,7 +119,6 @@ class Optimizers:
 
     def finish(self) -> None:
         """Called after all objects have loaded."""
-        self.reached.finish()
         restored = [rate for one in self._regrouped.values() for rate in _rates.current(one)]
         _rates.put(restored + self._rates, self._schedulers)
         casts, replaced = set(self._context.copies.cast.values()), self._context.replaced

@@ -15,6 +15,7 @@ from typing import Any
 from tierkeep._restore import _merge
 from tierkeep._restore._context import Context
 from tierkeep._restore._differences import some
+from tierkeep._restore._loads import Load, Stage
 from tierkeep._state import _markers
 from tierkeep._state._paths import Keys, place
 from tierkeep._torch import _masks, _optimizers, _reach
@@ -45,6 +46,8 @@ class Reached:
         self._links: list[_Link] = []
         #: Functions that return the saved weights of pruned layers, by path.
         self._last_used: dict[str, Callable[[], Any]] = {}
+        # This is the first load after those of modules and optimizers, so other objects see it.
+        context.loads.add(Load("", self, Stage.HOLDER, self._finish))
 
     def match(self, parts: Parts, live: Any, keys: Keys) -> None:
         """Call it after the optimizer itself is planned, so that the inner ones load later."""
@@ -107,8 +110,7 @@ class Reached:
                 "parameters or inner optimizers. Create them as before, and then call restore"
             )
 
-    def finish(self) -> None:
-        """Called after all objects have loaded."""
+    def _finish(self) -> None:
         for link in self._links:
             link.renew()
         self._set_pruned_weights()

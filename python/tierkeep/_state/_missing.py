@@ -23,7 +23,6 @@ from typing import Any, NamedTuple
 from tierkeep._rng import Rng
 from tierkeep._settings._versions import module_if_has
 from tierkeep._state import _encoded, _tree, _types, _variables
-from tierkeep._state._paths import place
 from tierkeep._state._variables import attributes, kind_of
 from tierkeep._torch import _data_position
 
@@ -160,9 +159,6 @@ class MissingState:
                 self._is_due, self._again_at = True, 2 * step - self._first_step
         if framework is not None:  # It saves all trained parameters, and the global generators.
             return missing
-        if is_first and len(states) == 1:
-            for name, count in _unsaved_parameters(state):
-                missing[f"{count} parameters that {name} trains"] = "the module that has them"
         if is_first and not any(saved.has_global_generators for saved in states):
             now, seeds = _global_generators(), _worker_seeds(found, step - self._first_step)
             used = [key for key, old in self._globals.items() if _has_drawn(old, now[key], seeds)]
@@ -196,29 +192,6 @@ def unsaved(state: Any) -> list[tuple[str, str, bool]]:
     lacks = {name: kind for name, kind, value in found if not saved.has(_key(name), kind, value)}
     kinds = {kind for name, kind, _ in found if name not in lacks}
     return [(name, kind, kind in kinds) for name, kind in lacks.items()]
-
-
-def _unsaved_parameters(state: Any) -> Iterable[tuple[str, int]]:
-    """Each optimizer that trains the state's modules, and so many parameters outside them.
-    Nothing if the state may have those in another form.
-    """
-    leaves = _tree.leaves(state)
-    modules = [live for _, live in leaves if kind_of(live) == "module"]
-    optimizers = [(keys, live) for keys, live in leaves if _types.is_optimizer(live)]
-    objects = (v for _, v in leaves if kind_of(v) in ("object", "module") and type(v) is not Rng)
-    if not optimizers or any(map(_may_save_attributes, objects)):
-        return
-    params = [param for module in modules for param in module.parameters()]
-    saved = set(map(id, params))
-    for keys, optimizer in optimizers:
-        trained = {id(p): p for group in optimizer.param_groups for p in group["params"]}
-        # The state may have a copy: a `state_dict()`, or the 16-bit form of a master weight.
-        copies = [live for _, live in leaves if _tree.is_tensor(live)]
-        copies += [param for param in params if id(param) not in trained]
-        shapes = {tuple(tensor.shape) for tensor in copies}
-        outside = (p for key, p in trained.items() if key not in saved and p.requires_grad)
-        if saved & trained.keys() and (count := sum(tuple(p.shape) not in shapes for p in outside)):
-            yield place(keys), count
 
 
 def _key(name: str) -> str:

@@ -41,7 +41,7 @@ def is_on(switch: Param) -> bool:
 
 
 class Trainable:
-    """The record of one Checkpointer. `reach` must have followed the state before each call."""
+    """The record of one Checkpointer."""
 
     def __init__(self, reach: Reach) -> None:
         self._reach = reach
@@ -59,6 +59,7 @@ class Trainable:
 
     def look(self, state: Any, *, is_new_run: bool = False) -> None:
         """Notes how the script has set up the objects that are new."""
+        self._reach.follow(state)
         self._in_setup |= is_new_run and self._outline is None
         self._first = self._now() | self._first
         for keys, optimizer in self._reach.optimizers(state).items():
@@ -82,6 +83,7 @@ class Trainable:
 
     def changes(self, state: Any) -> Changes:
         """The record for a save."""
+        self._reach.follow(state)
         layers, optimizers = self._reach.layers(), self._reach.optimizers(state)
         params = [p for one in layers for _, p in one._parameters.items()]  # noqa: SLF001
         trains = [param.requires_grad for param in params if param is not None]

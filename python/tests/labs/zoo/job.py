@@ -42,6 +42,8 @@ class Job:
     needs_closure: bool = False
     needs_graph: bool = False
     allow_pickle: tuple[str, ...] = ()
+    #: False if `torch.load` is no reference, because `state_dict()` omits a part of the job.
+    fits_torch: bool = True
     #: Runs after tierkeep's restore only, to imitate a bug in it.
     fault: Callable[[], object] = lambda: None
 

@@ -4,6 +4,7 @@ adds its own. A library is imported only if a pattern can match its group.
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 import runpy
 import sys
@@ -178,6 +179,62 @@ def torch_modules() -> Objects:
     yield "LazyBatchNorm1d", partial(layer_job, nn.LazyBatchNorm1d)
     yield "LazyLinear", partial(layer_job, partial(nn.LazyLinear, INPUTS))
     yield "tied", partial(layer_job, lambda: nn.Sequential(*[nn.Linear(INPUTS, INPUTS)] * 2))
+
+
+class Delegating(Optimizer):
+    """Leaves its updates to an inner optimizer, and inherits torch's `state_dict`."""
+
+    def __init__(self, params: Any) -> None:
+        super().__init__(params, {})
+        self.inner = torch.optim.Adam(self.param_groups, 0.01)
+
+    def step(self, closure: Any = None) -> None:
+        self.inner.step()
+
+
+def reached() -> Objects:
+    """Jobs that `torch.load` cannot resume, so they must equal the uninterrupted one."""
+    from torch.nn.utils import prune
+
+    def masters(cls: Any) -> Job:
+        model = network()
+        pairs = [(param, param.detach().double()) for param in model.parameters()]
+        job = Job(model, cls([master for _, master in pairs]))
+
+        def update(loss: torch.Tensor) -> None:
+            loss.backward()
+            for param, master in pairs:
+                master.grad = param.grad.double()
+            job.optimizer.step()
+            for param, master in pairs:
+                param.data.copy_(master)
+
+        job.update = update
+        return job
+
+    def changed(change: Callable[[Job], object], *steps: int) -> Job:
+        model = network()
+        model[0].requires_grad_(False)
+        job = Job(model, torch.optim.AdamW([*model[2].parameters(), model[0].weight], 0.01))
+        job.after_step = lambda step: step in steps and change(job)
+        return job
+
+    def add_group(job: Job) -> None:
+        job.optimizer.add_param_group({"params": job.model[0].bias.requires_grad_(), "lr": 0.1})
+
+    changes = {
+        "unfrozen": (lambda job: job.model[0].weight.requires_grad_(), 3),
+        "frozen": (lambda job: job.model[2].weight.requires_grad_(False), 3),
+        "added-group": (add_group, 3),
+        "pruned": (lambda job: prune.l1_unstructured(job.model[2], "weight", 0.2), 3, 9),
+    }
+    builds = {name: partial(changed, *how) for name, how in changes.items()} | {
+        "masters": partial(masters, torch.optim.Adam),
+        "inner": partial(optimizer_job, Delegating),
+        "inner-masters": partial(masters, Delegating),
+    }
+    for name, build in builds.items():
+        yield name, lambda build=build: dataclasses.replace(build(), fits_torch=False)
 
 
 def torch_quantization() -> Objects:
@@ -410,6 +467,7 @@ GROUPS = {
     "optim": torch_optimizers,
     "scheduler": torch_schedulers,
     "module": torch_modules,
+    "reached": reached,
     "quantization": torch_quantization,
     "ema": ema_helpers,
     "timm": timm_objects,

@@ -44,7 +44,7 @@ def compare(
         return Verdict.CANNOT_TRAIN, plain["error"]
     saved = saves[container]
     resumed = resumes.get(container, saved)  # A failed save is not resumed.
-    reference = resumes.get("torch", saves["torch"])
+    reference = resumes.get("torch", saves["torch"]) if plain["fits_torch"] else plain
     if "error" in resumed:
         return _error_verdict(resumed, reference)
     if changed := _difference(saved["end"], plain["end"]):

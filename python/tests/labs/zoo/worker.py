@@ -145,7 +145,9 @@ def main(phase: str, folder: Path, patterns: list[str]) -> None:
             record = records[name][method] = {"stage": "start" if saving else "resume"}
             seed(100 if saving else 200)
             try:
-                (save if saving else resume)(build(), method, path, record)
+                job = build()
+                record["fits_torch"] = job.fits_torch
+                (save if saving else resume)(job, method, path, record)
             except Exception as error:
                 record.update(describe(error, path))
             if torch.distributed.is_initialized():  # Some optimizers need a process group.
