@@ -102,6 +102,11 @@ def separate(box):
     return box.best, box.last
 
 
+def with_method():
+    rows = []
+    return Box(rows=rows, push=rows.append)
+
+
 def toggle(box):
     if not vars(box).pop("cached", None):
         box.cached = True
@@ -124,6 +129,7 @@ VALUES = [
     (lambda: np.random.RandomState(1), lambda x: x.normal()),
     (lambda: Box(ids=itertools.count()), lambda x: next(x.ids)),
     (shuffled, reshuffle),
+    (with_method, lambda x: x.push(1) or x.rows),
     (lambda: rows_of(np.arange(20).reshape(10, 2)), next_row),
     (lambda: rows_of(torch.arange(20).reshape(10, 2)), next_row),
     (lambda: Box(**dict.fromkeys(("best", "last"), [])), separate),  # noqa: RUF024

@@ -27,16 +27,16 @@ from typing import Any
 
 from tierkeep._notes import add_note
 from tierkeep._restore import _replaced
+from tierkeep._restore._builder import collector_paused
 from tierkeep._restore._context import Context
 from tierkeep._state import _encoded, _tree, _types, _variables
 from tierkeep._state._paths import Keys, place
 from tierkeep._torch import _rates, _tensors
 
 _PROTOCOL = 4
-_CODE = (type, types.ModuleType, types.FunctionType, types.BuiltinFunctionType)
+_CODE = (type, types.ModuleType, types.FunctionType)
 _SEQUENCES = (list, collections.deque, bytearray, array.array)
 _CONTAINERS = (dict, set, *_SEQUENCES)
-_PLAIN = frozenset({dict, list, tuple, set, frozenset})
 #: Unpickled copies whose `__del__` would release what the live object uses now, such as a file.
 _kept_alive: list[Any] = []
 
@@ -73,6 +73,7 @@ class Pickled:
         self._taken.add(live, new)
         return live
 
+    @collector_paused()
     def _fill(self) -> None:
         for keys, leaf in _tree.leaves(self.state):
             is_excluded = self._context.exclude.covers(keys)
@@ -120,7 +121,6 @@ class _Transfer:
         self._pairs: dict[int, tuple[Any, Any]] = {}
         self._used: set[int] = set()
         self._views: list[tuple[Any, Any]] = []
-        self._shared: list[Any] = []
 
     def run(self, new: Any, live: Any) -> None:
         # A stack instead of recursion, because a linked structure may be deep.
@@ -138,13 +138,12 @@ class _Transfer:
             if id(one) not in self._pairs and _are_equal(one, view):
                 self._pairs[id(one)] = one, view
         # Pickling each part once more redirects all its references to the live values.
-        pickler = _Redirecting(file := io.BytesIO(), _PROTOCOL)
-        pickler.index_of = self._index_of
+        pickler = _Redirecting(file := io.BytesIO(), self._pairs)
         for items, state, _ in fills:
             pickler.dump((items, state))
         file.seek(0)
         unpickler = _Resolving(file)
-        unpickler.shared = self._shared
+        unpickler.shared = pickler.shared
         for _, _, fill in fills:
             fill(*unpickler.load())
 
@@ -197,21 +196,29 @@ class _Transfer:
         self._used.add(id(live))
         self._taken.add(live, new)
 
-    def _index_of(self, value: Any) -> int | None:
-        """The index in `_shared` of what stands for `value`; None if it has to be copied."""
-        if id(value) in self._pairs:
-            value = self._pairs[id(value)][1]
-        elif type(value) in _PLAIN or not _is_opaque(value):
-            return None
-        self._shared.append(value)
-        return len(self._shared) - 1
-
 
 class _Redirecting(pickle.Pickler):
-    index_of: Callable[[Any], int | None]
+    """Writes an index into `shared` for each value that has a live one, or must not be copied."""
+
+    def __init__(self, file: io.BytesIO, pairs: dict[int, tuple[Any, Any]]) -> None:
+        super().__init__(file, _PROTOCOL)
+        self._pairs = pairs
+        self.shared: list[Any] = []
+        #: The types of which each instance can be copied. A buffer may have millions of them.
+        self._copied = {*_tree.SCALARS, dict, list, tuple, set, frozenset}
 
     def persistent_id(self, value: Any) -> int | None:
-        return None if type(value) in _tree.SCALARS else self.index_of(value)
+        cls = type(value)
+        if id(value) in self._pairs:
+            value = self._pairs[id(value)][1]
+        elif cls in self._copied:
+            return None
+        elif not _is_opaque(value):
+            if _has_default_pickle(cls):
+                self._copied.add(cls)
+            return None
+        self.shared.append(value)
+        return len(self.shared) - 1
 
 
 class _Resolving(pickle.Unpickler):
@@ -272,12 +279,8 @@ def _parts(new: Any, live: Any) -> _Parts | None:
 
 def _refill(live: Any, items: Any, attributes: dict[str, Any]) -> None:
     cls = type(live)
-    is_complete = all(
-        getattr(cls, name, None) is getattr(object, name, None)
-        for name in ("__getstate__", "__reduce__")
-    )
-    # Otherwise the class may leave attributes out of its pickle, such as a lock. Those stay.
-    for name in _attributes(live).keys() - attributes.keys() if is_complete else ():
+    # A class may leave attributes out of its pickle, such as a lock. Those stay.
+    for name in _attributes(live).keys() - attributes.keys() if _has_default_pickle(cls) else ():
         object.__delattr__(live, name)
     slots = _slots(cls)
     for name, value in attributes.items():
@@ -300,6 +303,11 @@ def _refill(live: Any, items: Any, attributes: dict[str, Any]) -> None:
             base.__setitem__(live, key, value)
     else:
         (base.update if base is set else base.extend)(live, items)
+
+
+def _has_default_pickle(cls: type) -> bool:
+    names = ("__getstate__", "__reduce__", "__reduce_ex__")
+    return all(getattr(cls, name, None) is getattr(object, name, None) for name in names)
 
 
 def _slots(cls: type) -> dict[str, Any]:
@@ -329,7 +337,9 @@ def _reduced(value: Any) -> tuple[Any, ...] | None:
 
 def _is_opaque(value: Any) -> bool:
     """Whether to pass `value` on as it is, without a look at what it refers to."""
-    return _is_array(value) or hasattr(type(value), "__del__") or _reduced(value) is None
+    if isinstance(value, _CODE) or hasattr(type(value), "__del__"):
+        return True
+    return _is_array(value) or _reduced(value) is None
 
 
 def _hash(value: Any) -> int | None:
