@@ -131,6 +131,21 @@ def test_all_best_files_are_those_of_an_undisturbed_run(run, tmp_path, caplog, s
     )
 
 
+class Activated(Counter):
+    def __init__(self, kind=torch.nn.ReLU):
+        super().__init__([abs(step - 4) for step in range(13)])
+        self.save_hyperparameters(logger=False)
+
+
+def test_file_that_is_put_back_has_the_hyperparameters_that_are_code(run, tmp_path):
+    for _ in range(2):
+        shutil.rmtree(tmp_path / "out", ignore_errors=True)
+        monitor = ModelCheckpoint(tmp_path / "out", monitor="val")
+        fit(Activated(torch.nn.Tanh), tmp_path, CheckpointCallback(run, every=1), monitor)
+    saved = torch.load(monitor.best_model_path, weights_only=False)
+    assert saved["hyper_parameters"] == {"kind": torch.nn.Tanh}
+
+
 def test_validations_that_keep_best_cannot_use_are_reported_once(run, tmp_path, caplog):
     keeper = CheckpointCallback(run, every=100, **BEST | {"metric": "vall"})
     fit(Counter(range(13)), tmp_path, keeper, val_check_interval=1, accumulate_grad_batches=2)

@@ -272,7 +272,8 @@ def _parts(new: Any, live: Any) -> _Parts | None:
         state = copy.copy(state) if type(state) is dict else state
         return None, state, lambda _, state: live.__setstate__(state)
     is_created = make is cls or getattr(make, "__module__", None) == copyreg.__name__
-    if is_created and (is_same_call or cls.__new__ is object.__new__):
+    has_only_attributes = cls.__new__ is vars(object)["__new__"]
+    if is_created and (is_same_call or has_only_attributes):
         return None, _attributes(new), functools.partial(_refill, live)
     return None
 
