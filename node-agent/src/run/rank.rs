@@ -52,7 +52,7 @@ const CLOSE_ALONE: Duration = Duration::from_secs(10);
 const ROLLBACK_TAG: &str = "rollback-to=";
 /// Settings of a `Checkpointer` in the training process, after `TIERKEEP_`.
 const IGNORED: &str = "EVERY EVERY_MINUTES DISK_BYTES_PER_DAY_MAX OBJECT_BYTES_PER_DAY_MAX CAPTURE \
-    BUSY MAX_FAILURES CHECK_STATE";
+    BUSY MAX_FAILURES CHECK_STATE ALLOW_PICKLE REPLICATED";
 
 pub(crate) fn configure(cli: &Cli, job: &FolderJob) -> Result<Config> {
     let config = unchecked_config(cli, job, &Schedule::default())?;
