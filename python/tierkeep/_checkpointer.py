@@ -478,7 +478,8 @@ class Checkpointer:
             accumulate: The number of batches in each step, for gradient accumulation. The loop then
                 yields a list of this many batches. If you pass `total`, a list may have the last
                 batches of one epoch and the first of the next. If you pass `epochs`, a list never
-                spans two epochs, so the last list of an epoch may be shorter.
+                spans two epochs, so the last list of an epoch may be shorter. If your data might
+                overwrite a batch with the next one, the list has a copy of that batch.
             restore: All other keyword arguments, such as `strict=False`, are passed to the method
                 `restore`. If you pass `read_only=True`, the loop also saves nothing.
 
@@ -703,10 +704,13 @@ class Checkpointer:
         In a single-process job with `keep_best`, a step can also be due because its `metrics` are
         among the best so far.
 
+        A checkpoint contains no gradients. So if you accumulate them over several steps, a save
+        that is due waits for the step in which the optimizer uses them.
+
         The arguments mean the same as in the method `save`.
 
         Returns:
-            A `Save` if a save was due. Otherwise, the method returns None at once.
+            A `Save` if this step is saved. Otherwise, the method returns None at once.
 
         Raises:
             InvalidError: The state cannot be saved, for one of the reasons listed under `save`. The
@@ -714,8 +718,9 @@ class Checkpointer:
                 mistake early. You also get this error if the step is saved already with other
                 weights, because only `save` replaces a checkpoint.
         """
-        if self._saver.wants(step, metrics):
+        if self._saver.wants(step, metrics, may_accumulate=True, has_tags=bool(tags)):
             return self.save(step, state, metrics=metrics, tags=tags)
+        self._saver.keep_for_close(lambda: state, metrics)
         self._saver.skip(state)
         return None
 
@@ -890,13 +895,14 @@ class Checkpointer:
         Call `stop_requested` after each call of `ckpt.step`, as in the example.
 
         In a single-process job, the first `ckpt.step` after the signal saves, even if no save is
-        due, and `stop_requested` then returns True. In the middle of gradient accumulation, both
-        the save and the stop are put off until the optimizer has stepped, because a checkpoint
-        contains no gradients.
+        due, and `stop_requested` then returns True.
 
         In a job with several ranks, all ranks stop after the same step, at most `3 * every` steps
         after the signal. That step is a multiple of `every`, so the method `step` saves it. This
         last save is never skipped, and goes to disk regardless of `disk_every`.
+
+        In the middle of gradient accumulation, both the save and the stop are put off until the
+        optimizer has stepped.
 
         That delay lets the ranks agree on the last step without waiting for each other. A rank that
         has received the signal trains on to the next multiple of `every`, and there proposes to

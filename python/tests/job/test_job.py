@@ -11,26 +11,7 @@ import pytest
 import tierkeep
 from tierkeep._checkpointer import driver
 from tierkeep._job import decisions, job
-from tierkeep._job.decisions import Action, Origin
-
-
-@pytest.mark.parametrize(
-    ("is_due", "is_asked", "has_gradients", "ranks", "action"),
-    [
-        (False, False, False, 1, Action.CONTINUE),
-        (True, False, True, 2, Action.SAVE),
-        (False, True, False, 1, Action.SAVE_AND_STOP),
-        (False, True, True, 1, Action.CONTINUE),
-        (True, True, True, 1, Action.SAVE),
-        (False, True, True, 2, Action.SAVE_AND_STOP),
-    ],
-)
-def test_only_a_single_rank_puts_a_stop_off_for_its_gradients(
-    is_due, is_asked, has_gradients, ranks, action
-):
-    assert action is decisions.after_step(
-        is_due=is_due, is_asked_to_stop=is_asked, has_gradients=has_gradients, ranks=ranks
-    )
+from tierkeep._job.decisions import Origin
 
 
 @pytest.mark.parametrize(

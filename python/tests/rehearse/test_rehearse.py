@@ -411,8 +411,9 @@ def test_omission_is_the_only_cause_named(omitted: str, tmp_path: Path, ram: Pat
     [
         ((), "exact", "from step 40"),
         (('"optimizer": optimizer', ""), "incomplete", "optimizer `optimizer`"),
-        (("every=1000", "every=1"), "incomplete", "gradients"),
-        (("every=1000", "every=100"), "incomplete", "gradients"),
+        (("every=1000", "every=100"), "exact", "from step"),
+        (("every=1000", "every=1", "ckpt.step", "ckpt.save"), "incomplete", "gradients"),
+        (("every=1000", "every=100", "ckpt.step", "ckpt.save"), "incomplete", "gradients"),
         (
             ('"optimizer": optimizer', "", "every=1000", "every=1", "step % 8 == 0", "step > 5"),
             "incomplete",
@@ -439,7 +440,7 @@ def test_steps_without_an_update_hide_nothing(
 def test_step_at_an_update_names_a_save_between_updates(
     every: int, advice: list[str], tmp_path: Path, ram: Path
 ) -> None:
-    script = changed(rehearsals.ACCUMULATING, "every=1000", f"every={every}")
+    script = changed(rehearsals.ACCUMULATING, "1000", str(every), "ckpt.step", "ckpt.save")
     result = rehearse(tmp_path, ram, "--at=16", *python(script))
     assert result["verdict"] == "exact"
     assert re.findall(r"--at \d+", str(result["notes"])) == advice

@@ -316,7 +316,7 @@ def test_save_between_backward_and_optimizer_step_warns_about_gradients(
     assert trained("after", late=False) == []
     assert trained("after-with-zeros", late=False, to_none=False) == []
     (logged,) = trained("before", late=True)
-    assert "step 3 was saved between a backward pass and optimizer.step()" in logged
+    assert "step 1 was saved between a backward pass and optimizer.step()" in logged
 
 
 def test_stale_optimizer_state_copy_warns_at_the_first_save(

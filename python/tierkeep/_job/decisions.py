@@ -1,4 +1,4 @@
-"""Where a job begins, what it does after a step, and how it exits. Pure functions."""
+"""Where a job begins, what it can do after a step, and how it exits. Pure functions."""
 
 from __future__ import annotations
 
@@ -47,16 +47,6 @@ class Action(enum.Enum):
     CONTINUE = enum.auto()
     SAVE = enum.auto()
     SAVE_AND_STOP = enum.auto()
-
-
-def after_step(*, is_due: bool, is_asked_to_stop: bool, has_gradients: bool, ranks: int) -> Action:
-    """No checkpoint has gradients, so a single rank stops only after the optimizer has used them.
-    Several ranks have agreed on this step already, and one of them cannot put the stop off.
-    """
-    must_wait = has_gradients and ranks == 1
-    if is_asked_to_stop and not must_wait:
-        return Action.SAVE_AND_STOP
-    return Action.SAVE if is_due else Action.CONTINUE
 
 
 def exit_code(received: int | None) -> int:

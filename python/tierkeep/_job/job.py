@@ -26,7 +26,6 @@ An adapter translates its framework's hooks into these calls, and saves if the a
 from __future__ import annotations
 
 import contextlib
-import logging
 import signal
 import sys
 import threading
@@ -40,8 +39,6 @@ from tierkeep._ranks import group
 from tierkeep._run import _stop
 from tierkeep._run._driver import Driver
 from tierkeep._run._rollback import Rollback
-
-logger = logging.getLogger("tierkeep")
 
 #: The exit code of a job that SIGTERM has stopped.
 TERMINATED = decisions.exit_code(signal.SIGTERM)
@@ -196,7 +193,7 @@ class Job:
         before: int | None = None,
         may_stop: bool = True,
         is_preempted: Callable[[], bool] | None = None,
-        has_gradients: Callable[[], bool] | None = None,
+        may_accumulate: bool = False,
     ) -> Action:
         """Decides about a step that has been trained. All ranks call this once for each step.
 
@@ -206,29 +203,16 @@ class Job:
                 then call `Driver.allow_skip` itself.
             may_stop: False if a signal is the framework's business.
             is_preempted: whether the framework's ranks have agreed to stop.
-            has_gradients: for a script that may accumulate gradients over several steps.
+            may_accumulate: the script may accumulate gradients over several steps, so a save or a
+                stop waits for the update.
         """
         if before is None:
-            is_due = self._driver.wants(step, metrics)
+            is_due = self._driver.wants(step, metrics, may_accumulate=may_accumulate)
         else:
             is_due = self._driver.is_scheduled(self._driver.note_step(step), before)
-        is_asked = may_stop and self._is_asked_to_stop(step, is_preempted)
-        if not is_due and not is_asked:  # Most steps end here.
-            return Action.CONTINUE
-        loses_gradients = is_asked and has_gradients is not None and has_gradients()
-        action = decisions.after_step(
-            is_due=is_due,
-            is_asked_to_stop=is_asked,
-            has_gradients=loses_gradients,
-            ranks=self._ckpt.world_size,
-        )
-        if action is Action.SAVE_AND_STOP and loses_gradients:
-            logger.warning(
-                "the job stops at step %d with gradients that the optimizer has not used, and no "
-                "checkpoint has them: accumulate within a step, with loop(..., accumulate=)",
-                step,
-            )
-        return action
+        if may_stop and self._is_asked_to_stop(step, is_preempted):
+            return Action.SAVE_AND_STOP
+        return Action.SAVE if is_due else Action.CONTINUE
 
     def _is_asked_to_stop(self, step: int, is_preempted: Callable[[], bool] | None) -> bool:
         if self._driver.stops_soon():

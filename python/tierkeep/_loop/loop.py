@@ -369,7 +369,7 @@ class Loop:
             self._save_last()
             self._report_finish()
             return
-        action = self._job.after_step(step, has_gradients=self._driver.has_gradients)
+        action = self._job.after_step(step, may_accumulate=True)
         if action is Action.SAVE_AND_STOP:
             self._save_last()
             self._job.stop(step)

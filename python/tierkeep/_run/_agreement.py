@@ -9,14 +9,17 @@ for a stop, which a save follows.
 
 - The first answer in the store counts, so no rank waits for another.
 - A rank uses the store only if its own answer is yes, or may differ from that of the others. So a
-  step without a save costs no request while the schedule can be read.
+  step without a save or a plan costs no request while the schedule can be read.
 - Without a store, each rank keeps its own answer. Such ranks have no collective to wait in.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from tierkeep._ranks.entries import SharedEntries
 from tierkeep._run._session import Session
+from tierkeep._state._types import torch_if_imported
 
 
 class Agreement:
@@ -55,15 +58,30 @@ class Agreement:
                 handle.end_with(step)
         return True
 
+    def waits(self, name: str, own: Callable[[], bool]) -> bool:
+        """Whether all ranks put off what is due at the step `name`. Their gradients may differ, so
+        without a store none does.
+        """
+        session = self._session
+        if session.world_size == 1:
+            return own()
+        if not torch_if_imported() or not self._entries.exists():
+            return False
+        if session.opened is None or session.opened.attempt_name() is None:
+            return False
+        return self._post(f"waits-{name}", own())
+
     def _first_answer(self, question: str, own: bool) -> bool:
         session = self._session
         if session.world_size == 1 or not self._entries.exists():
             return own
-        attempt = session.handle.attempt_name()
-        if attempt is None:
+        if session.handle.attempt_name() is None:
             return own
-        proposal = f"{'yes' if own else 'no'} from {session.rank}"
-        answer = self._entries.post(f"tierkeep/{attempt}/{question}", proposal)
-        is_yes = answer.startswith("yes")
+        is_yes = self._post(question, own)
         self.has_declined |= not is_yes
         return is_yes
+
+    def _post(self, question: str, own: bool) -> bool:
+        key = f"tierkeep/{self._session.handle.attempt_name()}/{question}"
+        proposal = f"{'yes' if own else 'no'} from {self._session.rank}"
+        return self._entries.post(key, proposal).startswith("yes")

@@ -75,8 +75,8 @@ class Driver:
         self.missing = restorer.missing
         #: Whether a start fails if it is another experiment than that of the run.
         self.checks_experiment = saver.checks_state
-        #: How often the state's only optimizer has stepped.
-        self.updates = restorer.left_out.updates
+        #: How often the state's optimizers have stepped.
+        self.updates = restorer.left_out.gradients.updates
         self.rank, self.world_size = session.rank, session.world_size
         #: Closes after an exception.
         self.abort = saver.abort
@@ -94,8 +94,8 @@ class Driver:
         self.expect_ctrl_c = saver.listener.expect_ctrl_c
         #: In place of a save that `wants` has not asked for.
         self.skip = saver.skip
-        #: Whether a save now would lose gradients.
-        self.has_gradients = restorer.left_out.has_gradients
+        #: After `wants`, for an adapter that does not know the script's last step.
+        self.keep_for_close = saver.keep_for_close
 
     def find(self, step: int | None = None, attempt: int | None = None, **how: Any) -> Found | None:
         """Chooses a checkpoint with all ranks, and begins an attempt that resumes from it."""

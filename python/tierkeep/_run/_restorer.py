@@ -175,7 +175,7 @@ class Restorer:
         self.sources = Sources(session, self.script)
         session.advisor.used = self.script.rollbacks
         self.left_out = LeftOut(session.changes)
-        self.after_stop = AfterStop(self.left_out.updates)
+        self.after_stop = AfterStop(self.left_out.gradients.updates)
         self.missing = MissingState()
         self.trainable = Trainable(session.reach)
         self.rank_check = RankCheck(session, self.script)
@@ -497,7 +497,7 @@ class Restorer:
     def _resume_from(self, found: Found | None) -> None:
         self.has_begun, self._fresh = True, False
         self.newest_step = found.step if found else 0
-        self.after_stop = AfterStop(self.left_out.updates)
+        self.after_stop = AfterStop(self.left_out.gradients.updates)
         self._saves.resume_from(self.newest_step)
         self._saves.resumed_metrics = {} if found is None else found.meta["metrics"]
 

@@ -18,7 +18,7 @@ from tierkeep._run._agreement import Agreement
 from tierkeep._run._best import BestSteps
 from tierkeep._run._capacity import CapacityCheck
 from tierkeep._run._cost import DefaultCost
-from tierkeep._run._left_step import LeftStep
+from tierkeep._run._left_step import Left, LeftStep
 from tierkeep._run._optimizer_guard import Guarded
 from tierkeep._run._restorer import Restorer
 from tierkeep._run._saves import (
@@ -31,6 +31,7 @@ from tierkeep._run._saves import (
 from tierkeep._run._second_save import Change, SecondSaves
 from tierkeep._run._session import IDLE_SECONDS, Session
 from tierkeep._run._skips import Skips
+from tierkeep._run._update_wait import UpdateWait
 from tierkeep._settings import _auto
 from tierkeep._settings._checks import (
     at_least_one,
@@ -63,6 +64,7 @@ _STORE_IDLE_SECONDS, _STORE_SECONDS = 20.0, 120.0
 _BEST_SECONDS, _BEST_SHARE = 60.0, 0.05
 # Calls of `step` that are so far apart follow evaluations, and do not only accumulate gradients.
 _EPOCH_STEPS_MIN = 10
+_KEPT = ("keep_every", "object_keep_every")
 
 
 @dataclass(slots=True)
@@ -106,8 +108,18 @@ class Policy:
 
     def kept_multiples(self, settings: Mapping[str, Any]) -> set[int]:
         """The multiples of these numbers stay for ever, so they are saved whatever `every` is."""
-        intervals = (settings.get(name) or 0 for name in ("keep_every", "object_keep_every"))
+        intervals = (settings.get(name) or 0 for name in _KEPT)
         return {steps for steps in intervals if steps > self.every}
+
+
+@dataclass(slots=True)
+class _Owed:
+    """A scheduled save that waits for an update."""
+
+    #: Whether one of the steps in its place would have gone to a tier that leaves out others.
+    is_promoted: bool = False
+    #: Returns what to save if the script ends before the update.
+    at_close: Callable[[], Left] | None = None
 
 
 class Saver:
@@ -127,6 +139,10 @@ class Saver:
             _auto.check_tiers(session.settings)
         self.guarded = Guarded(session)
         self._agreement = Agreement(session)
+        self._gradients = restorer.left_out.gradients
+        self._update = UpdateWait(self._gradients, self._agreement)
+        self._owed: _Owed | None = None
+        self._updates_at_save = 0
         self._skips = Skips(session)
         self.second_saves = SecondSaves(session, restorer, saves)
         self.left_step = LeftStep(session)
@@ -161,8 +177,17 @@ class Saver:
         if policy.check_state:
             restorer.missing.enable(warns=session.rank == min(session.settings["savers"]))
 
-    def wants(self, step: int, metrics: Mapping[str, float | None] | None = None) -> bool:
-        """Whether `step` has to be saved. Called once for each step."""
+    def wants(
+        self,
+        step: int,
+        metrics: Mapping[str, float | None] | None = None,
+        *,
+        may_accumulate: bool = False,
+        has_tags: bool = False,
+    ) -> bool:
+        """Whether `step` has to be saved. Called once for each step. With `may_accumulate`, a save
+        waits while gradients do, unless the step's tags or evaluation would get lost.
+        """
         before, number = self._restorer.newest_step, self.note_step(step)
         self._steps += 1
         if number < before and not self._went_back:
@@ -173,28 +198,63 @@ class Saver:
                 number,
                 before,
             )
-        if self._session.world_size == 1 and self._last_step.is_now(
-            self._restorer.left_out.has_gradients
-        ):
+        self._follow_run()
+        is_evaluation = self.best.is_evaluation(number, metrics)
+        is_urgent = has_tags or (is_evaluation and self._steps > 1)
+        self._update.begin_step(number, may_accumulate=may_accumulate, is_urgent=is_urgent)
+        if self._session.world_size == 1 and self._last_step.is_now(self._update.waits):
             if self._session.opened is not None:
                 # No tier skips this step.
                 self._session.handle.stop_requested(number, self._policy.every, True)
             return True
-        self._follow_run()
-        is_evaluation = self.best.is_evaluation(number, metrics)
-        # A script that accumulates gradients may skip the numbers that `every` divides.
-        self._is_asked = self.is_scheduled(number, min(before, number - 1))
+        self._is_asked = self._is_scheduled_at_update(number, before)
         is_rare = number - before >= _EPOCH_STEPS_MIN
         may_count = metrics is not None and (is_evaluation or is_rare or self._policy.auto)
         if may_count and not self._is_asked and self.best.is_among_best(metrics):
             # Only a single process can be sure that all ranks have this value.
-            self._is_asked = self._session.world_size == 1 and (is_evaluation or self._has_time())
+            may_save = self._session.world_size == 1 and (is_evaluation or self._has_time())
+            self._is_asked = may_save and not self._update.waits()
             # A first call cannot tell an evaluation from a metric that every step has.
-            if not self._is_asked and self._steps > 1:
+            if not may_save and self._steps > 1:
                 self.best.was_not_saved(number)
         if not self._is_asked:
             self._restorer.check_begun()
         return self._is_asked
+
+    def _is_scheduled_at_update(self, step: int, before: int) -> bool:
+        """`is_scheduled`, with each save moved to the next step in which no gradients wait. A step
+        that is to stay for ever is saved too.
+        """
+        if self._policy.auto:
+            self._restorer.begin_if_new()
+            # A plan names the tiers of its own step only, so the plan waits in place of the save.
+            waits = self._session.handle.plans_at(step) and self._update.waits()
+            if waits and not self._is_multiple(step, _KEPT, before):
+                return False
+        # A script that accumulates gradients may skip the numbers that `every` divides.
+        if not self.is_scheduled(step, min(before, step - 1)) and self._owed is None:
+            return False
+        if not self._update.waits():
+            return True
+        if step > before:
+            self._owed = _Owed(self._owed is not None and self._owed.is_promoted)
+            self._owed.is_promoted |= self._is_multiple(
+                step, ("disk_every", "object_every"), before
+            )
+        return self._is_multiple(step, _KEPT, before)
+
+    def _is_multiple(self, step: int, names: Iterable[str], before: int) -> bool:
+        """Whether `step` is new, and one of these settings singles it out."""
+        intervals = (self._session.settings.get(name) or 0 for name in names)
+        return step > before and any(steps > 1 and step % steps == 0 for steps in intervals)
+
+    def keep_for_close(
+        self, state: Callable[[], Any], metrics: Mapping[str, float | None] | None
+    ) -> None:
+        """After a step without a save, which may be the script's last although a save is owed."""
+        if self._owed is not None:
+            step = self._restorer.newest_step
+            self._owed.at_close = lambda: Left(step, state(), numbers(metrics))
 
     def _follow_run(self) -> None:
         """Takes over the retention settings that a restore has read from the run."""
@@ -284,6 +344,7 @@ class Saver:
         else:
             save = self._copy(number, beside, metadata, may_skip, guarded)
         self._session.note_progress()
+        self._settle_owed(number)
         if is_scheduled:
             self._check_cost()
         self.saves.add(save, self._skips.after_save(save, may_skip=may_skip))
@@ -293,6 +354,15 @@ class Saver:
         if self._publisher is not None:
             self._publisher.look_at(state)
         return save
+
+    def _settle_owed(self, step: int) -> None:
+        """After a save. One in the middle of an accumulation does not replace the owed one."""
+        self._updates_at_save = self._gradients.updates()
+        if self._owed is None or self._update.is_waiting:
+            return
+        owed, self._owed = self._owed, None
+        if owed.is_promoted and self._session.rank in self._session.settings["savers"]:
+            self._promote(step)
 
     def _copy(
         self, step: int, state: Any, metadata: _Metadata, may_skip: bool, guarded: list[Any] | None
@@ -328,7 +398,7 @@ class Saver:
         if not is_scheduled:
             kept = self.second_saves.make_room(step, change, is_asked_for=is_asked_for)
         # While gradients accumulate, the number may stay the same, and statistics of layers change.
-        elif change.weights is not None and not self._restorer.left_out.has_gradients():
+        elif change.weights is not None and not self._gradients.waiting():
             raise InvalidError(
                 f"step() was called again with step {step}, although {change.weights} has changed: "
                 "count steps over all epochs. To replace the checkpoint of a step, call save()"
@@ -345,9 +415,11 @@ class Saver:
         return save
 
     def save_left_step(self) -> None:
-        """Before a clean close: saves the state of a loop that the script has left in a step."""
+        """Before a clean close: saves the state of a loop that the script has left in a step, or
+        while a save was waiting for an update.
+        """
         session, saved = self._session, self.saves.saved_step()
-        left = self.left_step.take(self._restorer.newest_step, saved)
+        left = self.left_step.take(self._restorer.newest_step, saved) or self._take_owed(saved)
         if left is None:
             return
         try:
@@ -365,6 +437,20 @@ class Saver:
             logger.warning(
                 "step %d, in which the loop was left, is not saved: %s", left.step, error
             )
+
+    def _take_owed(self, saved: int) -> Left | None:
+        owed, self._owed = self._owed, None
+        if owed is None or owed.at_close is None or self._restorer.newest_step <= saved:
+            return None
+        is_first = self._session.rank == min(self._session.settings["savers"])
+        if is_first and self._gradients.updates() > self._updates_at_save:
+            logger.warning(
+                "training has ended at step %d with gradients that no optimizer has used. That "
+                "step is saved for load and export, but the next start resumes from step %d. To "
+                "resume from the last step, call save(step, state) after the loop",
+                *(self._restorer.newest_step, saved),
+            )
+        return owed.at_close()
 
     def _check_cost(self) -> None:
         cost = self._default_cost
@@ -417,6 +503,10 @@ class Saver:
             return False
         handle = self._session.handle
         step = self._restorer.newest_step
+        # Several ranks stop at a step with a plan.
+        may_stop = self._session.world_size == 1 or handle.plans_at(step)
+        if self._update.waits() if may_stop else self._update.is_waiting:
+            return False
         if self._policy.auto:
             own = handle.auto_stop_requested(step, asked)
         else:
@@ -433,9 +523,10 @@ class Saver:
         asked = _stop.requested(self.listener)
         if self._session.world_size == 1:
             newest = self.saves.newest
-            asked = self._last_step.ends(
-                asked, newest is not None and newest.step >= self._restorer.newest_step
-            )
+            is_saved = newest is not None and newest.step >= self._restorer.newest_step
+            asked = self._last_step.ends(asked, is_saved and not self._update.is_waiting)
+        elif self._update.is_waiting:
+            return False
         if self._session.opened is None:
             return asked and self._session.world_size == 1
         handle = self._session.handle
@@ -545,7 +636,7 @@ class Saver:
         except FencedError:
             pass  # The newer start stores its own steps.
         except TierkeepError as error:
-            logger.warning("step %d, the last one, may stay in memory: %s", step, error)
+            logger.warning("step %d may stay in memory: %s", step, error)
 
     def warn_of_unsaved_steps(self) -> None:
         """Logs a warning, on one rank, if training has got further than the newest checkpoint."""

@@ -366,14 +366,14 @@ class LastStep:
         self._is_asked_for = False
         self._has_stepped = self._has_come = False
 
-    def is_now(self, has_gradients: Callable[[], bool]) -> bool:
+    def is_now(self, waits: Callable[[], bool]) -> bool:
         """Called after each step. Whether to save it as the last one: true once. Never true while
-        `has_gradients`, because a checkpoint has no gradients.
+        the step `waits` for an update.
         """
         self._has_stepped = True
         if self._has_come or not self._is_asked_for or not requested(self._listener):
             return False
-        self._has_come = not has_gradients()
+        self._has_come = not waits()
         return self._has_come
 
     def ends(self, asked: bool, is_saved: bool) -> bool:

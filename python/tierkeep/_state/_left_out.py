@@ -1,21 +1,17 @@
 """Warns once about progress that a script's saves leave out.
 
-Two habits lose progress without an error. A script may save between a backward pass and the step of
-its optimizer, as while it accumulates gradients: a checkpoint has no gradients. And a script may
-put a copy into its state, the dict that `state_dict()` returned before the training, which does not
-follow the optimizer.
+A script may put a copy into its state, the dict that `state_dict()` returned before the training,
+which does not follow the optimizer. Or it may save while gradients wait (`_torch/_gradients.py`).
 
 # Invariants
 
-- A save looks at one parameter, whatever the size of the state. It waits for a device, or walks a
-  pytree, at most a few times in a run.
+- A save walks a pytree at most a few times in a run.
 - Nothing here keeps a tensor alive.
 """
 
 from __future__ import annotations
 
 import logging
-import weakref
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -23,16 +19,11 @@ from tierkeep import _jax
 from tierkeep._run._changes import Changes
 from tierkeep._state import _encoded, _nnx, _tree, _types
 from tierkeep._state._paths import Keys, place
-from tierkeep._torch import _data_position, _tensors
-from tierkeep._torch._hooks import add_hook, uncompiled
+from tierkeep._torch import _data_position
+from tierkeep._torch._gradients import Gradients
 
 logger = logging.getLogger("tierkeep")
 
-#: How often gradients are read to find out whether they are only zeros.
-_READS_MAX = 3
-#: An AMP scaler skips steps now and then, and the gradients of a skipped step are no loss. So one
-#: save with gradients is no sign yet.
-_SAVES_BEFORE_WARNING = 2
 #: The saves at which the static numbers of pytree nodes are compared with those at the start.
 _COMPARED_SAVES = (1, 32, 1024)
 
@@ -69,10 +60,9 @@ class LeftOut:
     """What the saves of one Checkpointer leave out."""
 
     def __init__(self, changes: Changes) -> None:
-        self._changes = changes
         #: Copies that the state had at the restore, with a part that each new copy makes anew.
         self._copies: list[tuple[Keys, Any]] = []
-        self._gradients: _Gradients | None = None
+        self.gradients = Gradients(changes)
         #: The names at the top of the state that the restore got.
         self._names: set[Any] = set()
         #: The static numbers of pytree nodes at the start, and how many saves have followed.
@@ -101,21 +91,7 @@ class LeftOut:
             is_loader = _data_position.is_loader(live)
             if is_loader and (why := _data_position.inexact(live, others)):
                 logger.warning("%s cannot resume exactly: %s", place(keys), why)
-        # `training_state` wraps the optimizer.
-        inner = [getattr(live, "optimizer", live) for _, live in found if not is_copy(live)]
-        optimizers = {id(live): live for live in inner if _types.is_optimizer(live)}
-        # With several optimizers, the backward pass for one leaves gradients at the parameters of
-        # the others, and nobody needs them.
-        if len(optimizers) == 1 and self._gradients is None:
-            self._gradients = _Gradients(self._changes, *optimizers.values())
-
-    def has_gradients(self) -> bool:
-        """Whether a save now would be between a backward pass and the optimizer's step."""
-        return self._gradients is not None and self._gradients.are_waiting()
-
-    def updates(self) -> int:
-        """How often the state's optimizer has stepped. It stays 0 unless there is exactly one."""
-        return 0 if self._gradients is None else self._gradients.updates
+        self.gradients.watch(live for _, live in found if not is_copy(live))
 
     def report(self, step: int, state: Any) -> None:
         """Called with each state that is saved."""
@@ -146,69 +122,7 @@ class LeftOut:
                 ", ".join(sorted(map(repr, missing))),
             )
             self._names = set()
-        if self._gradients is not None and self._gradients.are_left_out():
-            self._gradients = None
-            logger.warning(
-                "step %d was saved between a backward pass and optimizer.step(): a checkpoint has "
-                "no gradients, so a job that resumes from it loses those. Save right after "
-                "optimizer.step()",
-                step,
-            )
-
-
-class _Gradients:
-    """Finds out whether a backward pass has run since the last step of an optimizer."""
-
-    def __init__(self, changes: Changes, optimizer: Any) -> None:
-        #: A parameter that gets gradients. It stands for all.
-        self._param: weakref.ref[Any] | None = None
-        #: Its gradient that the last step used, and the version.
-        self._used: tuple[weakref.ref[Any], int] | None = None
-        self._reads = self._saves = 0
-        self.updates = 0
-        known = weakref.ref(self)
-
-        def note(optimizer: Any, *_: object) -> None:
-            if (watch := known()) is not None:
-                watch.note(optimizer)
-
-        if hasattr(optimizer, "_optimizer_step_post_hooks"):
-            add_hook(changes, optimizer.register_step_post_hook, uncompiled(note))
-
-    def note(self, optimizer: Any) -> None:
-        self.updates += 1
-        gradient = self._gradient()
-        if gradient is None:
-            params = (param for group in optimizer.param_groups for param in group["params"])
-            param = next((param for param in params if param.grad is not None), None)
-            if param is None:
-                return
-            self._param, gradient = weakref.ref(param), param.grad
-        self._used = (weakref.ref(gradient), gradient._version)
-
-    def _gradient(self) -> Any:
-        param = None if self._param is None else self._param()
-        return None if param is None or _tensors.lacks_storage(param.grad) else param.grad
-
-    def are_waiting(self) -> bool:
-        """Whether the optimizer has not used the gradients yet. May wait for the device."""
-        gradient = self._gradient()
-        if gradient is None or self._used is None or self._reads >= _READS_MAX:
-            return False
-        used, version = self._used
-        is_used = used() is gradient
-        if is_used and version == gradient._version:
-            return False
-        # `zero_grad(set_to_none=False)` writes zeros into the same gradient.
-        if not bool(gradient.any()):
-            self._reads += 1
-            return False
-        return True
-
-    def are_left_out(self) -> bool:
-        """Called at each save. True when it is certain enough that gradients get lost."""
-        self._saves += self.are_waiting()
-        return self._saves >= _SAVES_BEFORE_WARNING
+        self.gradients.note_save(step)
 
 
 def _identity(copy: dict[str, Any]) -> Any:

@@ -181,15 +181,16 @@ class Keeper:
         then closes the `Keeper`, and exits the process with the code 143, or 130 after Ctrl-C. If
         your script calls `stop_requested`, the method only saves, and leaves the stop to you.
 
-        tierkeep does not save gradients. So with gradient accumulation, call this method only after
-        the optimizer has stepped, which is when `accelerator.sync_gradients` is true.
+        In the middle of gradient accumulation, a save or a stop waits for the optimizer's step, as
+        in `Checkpointer.step`.
         """
         run = driver(self.ckpt)
         self._job.take_ctrl_c()
         action = self._job.after_step(
-            step, metrics=metrics, may_stop=not run.is_stop_checked, has_gradients=run.has_gradients
+            step, metrics=metrics, may_stop=not run.is_stop_checked, may_accumulate=True
         )
         if action is Action.CONTINUE:
+            run.keep_for_close(lambda: self._to_save(step), metrics)
             return None
         save = self.save(step, metrics=metrics, tags=tags)
         if action is Action.SAVE_AND_STOP:
@@ -200,11 +201,14 @@ class Keeper:
         self, step: int, *, metrics: Mapping[str, float] | None = None, tags: Iterable[str] = ()
     ) -> Save:
         """Saves now, regardless of `every`. See `Checkpointer.save` for the details."""
+        return self.ckpt.save(step, self._to_save(step), metrics=metrics, tags=tags)
+
+    def _to_save(self, step: int) -> Any:
         held = self._all()
         if self._hooks.savers and driver(self.ckpt).has_begun:
             driver(self.ckpt).begin_stall()
         self._hooks.call(step)
-        return self.ckpt.save(step, held.saved, metrics=metrics, tags=tags)
+        return held.saved
 
     def stop_requested(self) -> bool:
         """Returns True if the training loop must end now, because the job has received a stop
