@@ -3,6 +3,8 @@
 The independent answer is the loss of each step in a job that ran without tierkeep.
 """
 
+import functools
+import os
 import re
 import shutil
 import signal
@@ -92,6 +94,47 @@ ft_integration._maybe_update_timeouts = lambda *_, **__: print("LIMIT UPDATED")
     result = start("--exit-interval 12", patch=patch)
     expected = start("--exit-interval 12 --save plain --load plain", patch=patch, launcher=None)
     assert result.log.count("LIMIT UPDATED") == expected.log.count("LIMIT UPDATED") >= 2
+
+
+#: As in Megatron's multimodal examples, the script reads the file that Megatron has written.
+EXTERNAL_LOADER = """
+import torch
+from megatron.training import checkpointing, get_args, get_train_state
+
+class Loader:
+    position = 0
+    def __iter__(self): return self
+    def save_state(self): return {"position": self.position}
+    def __next__(self):
+        self.position += 1 + rank
+        return torch.stack([megatron_job.Tokens()[2 * self.position + row] for row in (0, 1)])
+
+def data(*_, **__):
+    args, loader = get_args(), Loader()
+    args.dataloader_save = "loader"
+    name = f"train_dataloader_dprank{rank:03d}.pt"
+    path = checkpointing.get_checkpoint_name("loader", get_train_state().iteration, basename=name)
+    if args.load is not None and os.path.exists(path):
+        loader.position = torch.load(path)["dataloader_state_dict"]["position"]
+    return loader, None, None
+
+rank, megatron_job.data = int(os.environ["RANK"]), data
+"""
+
+
+@pytest.mark.parametrize(("flags", "ranks"), [("", 2), ("--without=--load", 1)])
+def test_external_loader_resumes_from_the_run_and_leaves_only_native_files(start, flags, ranks):
+    flags += " --train-iters 8 --save-interval 4 --dataloader-type external"
+    job = functools.partial(start, patch=EXTERNAL_LOADER, ranks=ranks)
+    expected = job(f"{flags} --save plain", launcher=None).losses
+    shutil.rmtree(start.folder / "loader")
+    killed = job(flags, at=2)
+    assert not (start.folder / "loader").exists(), killed.log
+    native = job(f"{flags} --exit-interval 4")
+    resumed = job(flags)
+    assert (min(native.losses), min(resumed.losses)) == (3, 5), resumed.log
+    assert killed.losses | native.losses | resumed.losses == expected, resumed.log
+    assert sorted(os.listdir(start.folder / "loader")) == ["iter_0000004", "iter_0000008"]
 
 
 def test_requested_step_wins_and_the_run_continues_from_it(start, assert_continues, monkeypatch):

@@ -10,5 +10,6 @@ belongs to the state, and loads it.
 | `choice` | which checkpoint the flags ask for |
 | `native` | the folder of Megatron's own checkpoints |
 | `state` | turns a sharded state dict into a state for a Checkpointer, and back |
+| `loader_files` | the state of an external data loader |
 | `_compat` | the releases that fit, and Megatron's private names |
 """

@@ -27,6 +27,8 @@ _PARAMETERS: dict[str, dict[str, tuple[str, ...]]] = {
         "_load_base_checkpoint": ("rank0", "sharded_state_dict"),
         "_get_non_persistent_iteration": ("checkpoint", "checkpointing_context"),
         "checkpoint_exists": (),
+        "maybe_save_dataloader_state": (),
+        "get_checkpoint_name": (),
         "set_loaded_iteration": (),
     },
     "ft_integration": {"on_checkpointing_end": ("is_async_finalization",)},

@@ -2,6 +2,7 @@
 
     tensors   each `ShardedTensor`, by its key and its place in the whole tensor
     objects   each `ShardedObject`, and all values that are not sharded, as one `torch.save`
+    loader    the file of an external data loader, if this rank has one
 
 # Invariants
 
@@ -27,6 +28,7 @@ from tierkeep.errors import InvalidError
 
 TENSORS = "tensors"
 OBJECTS = "objects"
+LOADER = "loader"
 
 #: Each rank stores its own copy of a smaller tensor. Such a one may be a statistic that differs
 #: between the ranks, although Megatron calls them replicas.

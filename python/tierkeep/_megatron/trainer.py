@@ -23,6 +23,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tierkeep._checkpointer import driver
+from tierkeep._job import carried_files
 from tierkeep._job.managers import plan, run
 from tierkeep._job.patches import replaced, wrapped
 from tierkeep._megatron import _compat, choice
@@ -87,6 +88,8 @@ def _arguments(function: Callable[..., Any], args: Any, kwargs: Any) -> dict[str
 
 def _set_up(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     global _trainer
+    if _trainer is not None:
+        _trainer.until_trained.close()
     _trainer = None
     if plan.current() is None:
         return original(*args, **kwargs)
@@ -124,7 +127,7 @@ class _Trainer:
 
     def __init__(self, training: Any, checkpointing: Any, context: Any) -> None:
         # These import more of Megatron, which is complete only now.
-        from tierkeep._megatron import native, state
+        from tierkeep._megatron import loader_files, native, state
 
         self._training = training
         self._checkpointing = checkpointing
@@ -143,7 +146,9 @@ class _Trainer:
         non_persistent = _compat.newest_non_persistent(checkpointing, settings, context)
         self.manager = native.Manager(training, self._folder, non_persistent)
         self.manager.reload()
-        self._state = state
+        self._state, self._loader_files = state, loader_files
+        #: What a resume provides for the script until the first step has ended.
+        self.until_trained = contextlib.ExitStack()
         self._holders: state.Holders | None = None
         self._native_step: int | None = None
         self._is_capturing = False
@@ -160,9 +165,12 @@ class _Trainer:
         stack.enter_context(wrapped(self._training, "load_checkpoint", self._load))
         settings = self._config.checkpoint
         opened = run.of(self.manager)
-        has_steps = opened is not None and opened.found(self.manager) is not None
-        if has_steps and settings.load is None:
-            stack.enter_context(replaced(settings, load=self._folder))
+        found = None if opened is None else opened.found(self.manager)
+        if found is not None and settings.load is None:
+            # A script restores its external loader later, and only if it has that flag.
+            until = self.until_trained if _loader_folder_of(found) else stack
+            for owner in (settings, self._training.get_args()):
+                until.enter_context(replaced(owner, load=self._folder))
         return stack
 
     def _load(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -248,7 +256,21 @@ class _Trainer:
 
         settings = replaced(self._config.checkpoint, **_SETTINGS, override_ckpt_iteration=None)
         with settings, _compat.reading_with(self._checkpointing, read):
-            return load(**_RESUME)
+            loaded = load(**_RESUME)
+        self._provide_loader_files(found)
+        return loaded
+
+    def _provide_loader_files(self, found: Found) -> None:
+        """Checkpoints of release 0.3 have none, because Megatron wrote them to their folder."""
+        if (recorded := _loader_folder_of(found)) is None:
+            return
+        manager = self.manager
+        folder = self._loader_files.folder(self._training.get_args()) or recorded
+        files = carried_files.saved(found, self._state.LOADER)
+        self._loader_files.put_back(folder, manager.name_of(found.step), files)
+        if found.step not in (*manager.native_steps(), manager.newest_native()):
+            names = [name for name, _ in files]
+            self.until_trained.callback(self._loader_files.remove, folder, names)
 
     def _data_parallel_group(self) -> Any:
         return self._training.mpu.get_data_parallel_group(with_context_parallel=True)
@@ -257,6 +279,7 @@ class _Trainer:
 
     def after_step(self, decide_exit: Callable[..., bool], arguments: dict[str, Any]) -> bool:
         """Returns whether Megatron ends the job here, as it does after `--exit-interval`."""
+        self.until_trained.close()
         opened = run.of(self.manager)
         if opened is None:
             return decide_exit(**arguments)
@@ -312,6 +335,7 @@ class _Trainer:
             replaced(self._training.get_timers(), log=_print_nothing),
             replaced(self, _is_capturing=True),
             _compat.without_timing(self._checkpointing),
+            self._loader_files.taken(self._checkpointing) as files,
         ):
             self._training.save_checkpoint_and_time(**theirs | ours)
         if len(taken) != 1:
@@ -321,10 +345,14 @@ class _Trainer:
         if self._holders is None:
             state.decode(objects)  # The first save raises what a restore would raise.
             self._holders = state.holders_of(shards, self._data_parallel_group())
+        record = {"layout": self._layout(), "source": self._source}
+        if folder := self._loader_files.folder(self._training.get_args()):
+            record["loader_folder"] = folder
         return {
             state.TENSORS: state.marked(shards.tensors, self._holders),
             state.OBJECTS: objects,
-            _markers.MEGATRON: {"layout": self._layout(), "source": self._source},
+            **({state.LOADER: {carried_files.FILES: files}} if files else {}),
+            _markers.MEGATRON: record,
         }
 
 
@@ -363,6 +391,10 @@ def _other_shards(found: Found, step_flag: str = "") -> str:
 
 def _layout_of(found: Found) -> Any:
     return _markers.at(found.tree, _markers.MEGATRON, "layout")
+
+
+def _loader_folder_of(found: Found) -> Any:
+    return _markers.at(found.tree, _markers.MEGATRON, "loader_folder")
 
 
 def _names_in(found: Found, entry: str) -> set[str]:
