@@ -10,6 +10,7 @@ import shutil
 import signal
 import subprocess
 
+import ports
 import pytest
 from agents import COMMAND
 from megatron_starts import Starts
@@ -135,6 +136,40 @@ def test_external_loader_resumes_from_the_run_and_leaves_only_native_files(start
     assert (min(native.losses), min(resumed.losses)) == (3, 5), resumed.log
     assert killed.losses | native.losses | resumed.losses == expected, resumed.log
     assert sorted(os.listdir(start.folder / "loader")) == ["iter_0000004", "iter_0000008"]
+
+
+#: Does what Megatron's in-process restart does after a failure, and gives the ranks new numbers.
+RESTART = """
+import megatron_on_cpus, torch
+from megatron.training import inprocess_restart, training
+
+def fail(*args, **kwargs):
+    if megatron_job.get_train_state().iteration == 5:
+        raise ZeroDivisionError
+    return forward(*args, **kwargs)
+
+forward, initialize, flags = megatron_job.forward, training.initialize_megatron, sys.argv[1:]
+megatron_job.forward = fail
+sys.stdout = open(os.devnull, "w")  # The second process would fill its pipe once it is rank 0.
+try:
+    megatron_job.main(list(flags))
+except ZeroDivisionError:
+    torch.distributed.destroy_process_group()
+    inprocess_restart.destroy_state()
+os.environ.update(RANK=str(int(os.environ["RANK"]) ^ {swaps}), MASTER_PORT="{port}")
+megatron_job.forward, training.initialize_megatron, sys.argv[1:] = forward, initialize, flags
+megatron_on_cpus._replace_devices = megatron_on_cpus._repair_adam = lambda: None
+"""
+
+
+@pytest.mark.parametrize("swaps", [0, 1])
+def test_restart_within_the_processes_keeps_its_steps_under_new_rank_numbers(start, swaps):
+    flags = "--train-iters 8 --save-interval 4"
+    expected = start(f"{flags} --save plain", launcher=None, ranks=2).losses
+    result = start(flags, ranks=2, patch=RESTART.format(swaps=swaps, port=ports.reserve()))
+    assert (result.code, result.losses) == (0, expected), result.log
+    assert "Megatron-LM: resuming from step 5" in result.log, result.log
+    assert "WARNING:tierkeep" not in result.log and tierkeep.latest_step(start.run) == 8, result.log
 
 
 def test_requested_step_wins_and_the_run_continues_from_it(start, assert_continues, monkeypatch):

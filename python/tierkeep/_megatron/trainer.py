@@ -96,6 +96,7 @@ def _set_up(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     training = sys.modules[MODULE]
     checkpointing = sys.modules["megatron.training.checkpointing"]
     _compat.check(training, checkpointing)
+    _leave_old_ranks()
     context = _arguments(original, args, kwargs).get("checkpointing_context")
     trainer = _Trainer(training, checkpointing, context)
     run.join(trainer.manager)
@@ -104,6 +105,21 @@ def _set_up(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     _trainer = trainer
     with trainer.loading():
         return original(*args, **kwargs)
+
+
+def _leave_old_ranks() -> None:
+    """A restart within the processes may renumber the ranks, or bring in spare ones. All ranks then
+    open the run anew, because they can only open it together.
+    """
+    import torch
+
+    ranks = torch.distributed
+    device = "cpu" if ranks.get_backend() == "gloo" else "cuda"
+    is_open = run.is_open_as(ranks.get_rank(), ranks.get_world_size())
+    is_same = torch.tensor([int(is_open)], device=device)
+    ranks.all_reduce(is_same, ranks.ReduceOp.MIN)
+    if not is_same:
+        run.give_up_rank()
 
 
 def _after_step(original: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:

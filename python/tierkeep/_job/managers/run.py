@@ -474,6 +474,17 @@ def join(manager: Manager) -> None:
     _run.meet(manager)
 
 
+def is_open_as(rank: int, world_size: int) -> bool:
+    """Whether this process has the run open with these numbers."""
+    return _run is not None and (_run.ckpt.rank, _run.ckpt.world_size) == (rank, world_size)
+
+
+def give_up_rank() -> None:
+    """Closes the run as a failed job does, so that another process can take this rank."""
+    if _run is not None:
+        _run.close(InvalidError("the ranks have new numbers"))
+
+
 def of(manager: Manager) -> Run | None:
     """The open run, if `manager` has joined it."""
     return _run if manager in _managers else None
