@@ -303,12 +303,30 @@ def test_jax_script_that_bypasses_loop_state_is_noticed(run, caplog):
 
     state = Frozen(jax.numpy.ones(2))
     with tierkeep.Checkpointer(run) as ckpt:
-        list(ckpt.loop(state, 2))
+        for step in ckpt.loop(state, 3):
+            state = Frozen(state.weights + 1) if step > 1 else state
         (text,) = warnings(caplog)
-        assert "JAX arrays from before the loop" in text
+        assert "step 2 is saved with the JAX arrays from before the loop" in text
         loop = ckpt.loop(state, 4)
         with pytest.raises(tierkeep.InvalidError, match="without reading it"):
             loop.state = Frozen(state.weights + 1)
+
+
+@pytest.mark.parametrize("assigns", [True, False])
+def test_jax_agent_that_only_collects_experience_at_first_gets_no_warning(run, caplog, assigns):
+    import jax
+
+    state = {"w": jax.numpy.ones((3, 2)), "b": jax.numpy.ones(2), "key": jax.random.key(0)}
+    state["buffer"] = torch.zeros(7)
+    with tierkeep.Checkpointer(run) as ckpt:
+        for step in (loop := ckpt.loop(state, 6)):
+            action = jax.numpy.ones(3) @ state["w"] + state["b"]
+            state["buffer"][step] = float(action[0])
+            if step > 4:
+                state["b"] += action
+            if assigns:
+                loop.state = dict(state)
+    assert not warnings(caplog)
 
 
 @pytest.mark.parametrize(("read_only", "newest"), [("false", 2), ("0", 2), ("true", None)])

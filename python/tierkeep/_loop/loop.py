@@ -12,19 +12,18 @@ from __future__ import annotations
 
 import enum
 import logging
-import weakref
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple, Protocol
 
-from tierkeep import _jax
 from tierkeep._facts import Restored
 from tierkeep._job import edits, launcher
 from tierkeep._job.decisions import Action
 from tierkeep._job.job import Job
+from tierkeep._loop.old_arrays import OldArrays
 from tierkeep._run import _status
 from tierkeep._run._driver import Driver
 from tierkeep._settings._checks import flag, numbers
-from tierkeep._state import _script, _tree
+from tierkeep._state import _script
 from tierkeep._state._types import MISSING
 from tierkeep._tierkeep import Save
 from tierkeep.errors import InvalidError
@@ -121,8 +120,7 @@ class Loop:
         self.restored: Restored | None = ckpt.restore(state, **restore)
         self.start: int = self.restored.step if self.restored else 0
         self._state = self.restored.state if self.restored else state
-        #: The JAX arrays before the first step, until a save has compared them.
-        self._arrays = [weakref.ref(array) for array in _jax_arrays(self._state)]
+        self._arrays = OldArrays(self._state)
         self._must_be_read = self._state is not state and bool(self._arrays)
         record = driver.script.saved_record if self.restored else None
         self._progress.load(record, self.start, driver.script.seeds)
@@ -151,6 +149,8 @@ class Loop:
                 f"step {self.start} was restored into loop.state, but the script has trained on "
                 "without reading it: write loop.state = train(loop.state)"
             )
+        if state is not self._state and self._progress.step > self.start:
+            self._arrays.forget()
         self._state = state
 
     @property
@@ -388,7 +388,7 @@ class Loop:
         if not self._saves:
             return
         if self._arrays and self._progress.step > self.start:
-            self._warn_of_old_arrays()
+            self._arrays.check(self._progress.step, self._state)
         step = self._progress.step
         save = self._ckpt.save(step, self._state, metrics=self._metrics, tags=tags or ())
         if self._reported is not None and self._metrics is not None:
@@ -412,24 +412,8 @@ class Loop:
             *(lost.step, lost.error),
         )
 
-    def _warn_of_old_arrays(self) -> None:
-        before = [id(array()) for array in self._arrays]
-        self._arrays = []
-        if before == list(map(id, _jax_arrays(self._state))):
-            logger.warning(
-                "step %d is saved with the JAX arrays from before the loop, so it lacks the "
-                "training: write loop.state = train(loop.state)",
-                self._progress.step,
-            )
-
 
 def _with_rollback_of_launcher(restore: Mapping[str, Any]) -> Mapping[str, Any]:
     """`tierkeep run --rollback-to` replaces a request that the script may have from earlier."""
     request = launcher.rollback_to()
     return restore if request is None else {**restore, "rollback_to": request}
-
-
-def _jax_arrays(state: Any) -> list[Any]:
-    if _jax.if_imported() is None:
-        return []
-    return [leaf for _, leaf in _tree.leaves(state, tensors=False) if _jax.is_array(leaf)]
