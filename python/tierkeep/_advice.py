@@ -107,9 +107,9 @@ def offer(sentence: str, arguments: str, *, otherwise: str = "") -> str:
     return sentence.replace("{}", call.format(arguments))
 
 
-def offer_exclusion(sentence: str, path: str | None, *, otherwise: str = "") -> str:
+def offer_exclusion(sentence: str, *paths: str | None, otherwise: str = "") -> str:
     """`offer` for leaving out something that training changes, which each restart would reset."""
-    arguments = "exclude=..." if path is None else f"exclude={[path]}"
+    arguments = "exclude=..." if None in paths else f"exclude={[*paths]}"
     return offer(sentence.replace("{}", "{}" + _FOR_ONE_START), arguments, otherwise=otherwise)
 
 

@@ -1,6 +1,8 @@
 """After a change of the world size, no per-rank value is lost or duplicated in silence."""
 
+import ast
 import contextlib
+import re
 import uuid
 
 import pytest
@@ -91,6 +93,29 @@ def test_resume_on_another_rank_count_fails_if_weights_differed_between_ranks(ru
     job(run, experts[2:], strict="state")
     assert torch.equal(experts[2]["model"].weight, experts[0]["model"].weight)
     assert "differed between the ranks: model/weight" in caplog.text
+
+
+@pytest.mark.parametrize("build", [plain, training_state])
+@pytest.mark.parametrize("is_sliced", [True, False])
+def test_advice_for_moments_that_differed_between_ranks_lets_the_job_train(run, build, is_sliced):
+    def trained(rank=None):
+        model = nn.ParameterDict({"large": torch.zeros(4, 2), "small": torch.zeros(2, 2)})
+        optimizer = torch.optim.SGD(model.parameters(), momentum=0.9)
+        if rank is not None:
+            moments = torch.full((2 if is_sliced else 4, 2), float(rank)), torch.ones(2, 2)
+            for param, moment in zip(model.values(), moments, strict=True):
+                optimizer.state[param]["momentum_buffer"] = moment
+        return build(model, optimizer), model, optimizer
+
+    job(run, [trained(rank)[0] for rank in (0, 1)], save=1)
+    state, model, optimizer = trained()
+    with pytest.raises(tierkeep.MismatchError) as refusal:
+        job(run, [state])
+    ((name, value),) = re.findall(r"restore\(state, (\w+)=(.*?)\)", str(refusal.value))
+    assert name == ("exclude" if is_sliced else "strict")
+    job(run, [state], **{name: ast.literal_eval(value)})
+    sum(param.sum() for param in model.values()).backward()
+    optimizer.step()
 
 
 def test_resume_on_more_ranks_warns_of_a_generator_that_was_saved_per_rank(run, caplog):

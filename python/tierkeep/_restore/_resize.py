@@ -12,6 +12,7 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import Any
 
@@ -112,6 +113,7 @@ def compare_ranks(
         return
     ours, roles = _named_tree(found, context.job), _Roles(state)
     paths: dict[str, dict[str, None]] = {"weight": {}, "value": {}, "mapped": {}}
+    weights: set[Keys] = set()
     for other in others:
         for keys, is_extra in _differing(ours, _named_tree(other, context.job), (), tensors):
             if not context.include.covers(keys) or context.exclude.covers(keys):
@@ -121,23 +123,52 @@ def compare_ranks(
             role = roles.of(keys)
             if not is_extra:
                 paths[role][place(keys)] = None
+                weights.update([keys] if role == "weight" else [])
             elif other.rank not in savers and keys not in context.builder.borrowed:
                 # A layer may belong to another rank now, which takes it from this shard.
                 is_layer = len(savers) > 1 and roles.is_in_model(keys)
                 paths["mapped" if is_layer or role == "mapped" else "value"][place(keys)] = None
-    for path in paths["weight"] if is_strict else ():
-        nearest = ", or use {} to give each rank the values of the nearest rank"
+    if is_strict and weights:
         hint = (
             f"{change}, and tierkeep cannot divide per-rank weights or moments among other ranks. "
-            "Resume with the same ranks"
-        ) + _advice.offer(nearest, 'strict="state"')
-        differences.add(path, "the ranks saved different values", hint)
+            f"Resume with the same ranks{_other_way(weights, roles, ours, found)}"
+        )
+        for path in paths["weight"]:
+            differences.add(path, "the ranks saved different values", hint)
     if named := [*paths["weight"], *paths["value"]]:
         differences.warnings.append(
             f"{change}, and these values differed between the ranks: {some(named, 8)}. Each rank "
             "has the values of the nearest rank now, so some are lost or duplicated. To divide "
             "them yourself, read them with tierkeep.load(rank=...)"
         )
+
+
+def _other_way(weights: set[Keys], roles: _Roles, tree: Any, found: Found) -> str:
+    """Advice for `weights` that differ. One rank's moments serve another only if they are complete,
+    and some optimizers keep only a slice of each on a rank.
+    """
+    optimizers = roles.optimizers_of(weights)
+    sliced = [
+        keys for keys, live in optimizers if _has_slices(live, _markers.at(tree, *keys), found)
+    ]
+    if not sliced:
+        nearest = ", or use {} to give each rank the values of the nearest rank"
+        return _advice.offer(nearest, 'strict="state"')
+    if not all(any(keys[: len(one)] == one for one in sliced) for keys in weights):
+        return ""
+    return _advice.offer_exclusion(", or begin with a new optimizer by {}", *map(place, sliced))
+
+
+def _has_slices(optimizer: Any, saved: Any, found: Found) -> bool:
+    """Whether the saved moments cannot each have the shape of a parameter of their own."""
+    groups = _optimizers.unnamed(optimizer).param_groups
+    shapes = Counter(tuple(param.shape) for group in groups for param in group["params"])
+    table, moments = found.tensors, defaultdict[Any, Counter[tuple[int, ...]]](Counter)
+    for entry in (_markers.children(_markers.at(saved, "state")) or {}).values():
+        for name, value in (_markers.children(entry) or {}).items():
+            if isinstance(value, _markers.Tensor) and (shape := table.get(value.name, ("", ()))[1]):
+                moments[name][tuple(shape)] += 1
+    return not all(some <= shapes for some in moments.values())
 
 
 def _differing(
@@ -192,6 +223,11 @@ class _Roles:
 
     def _owner(self, keys: Keys) -> Keys:
         return next((keys[:end] for end in range(len(keys)) if keys[:end] in self._objects), keys)
+
+    def optimizers_of(self, paths: set[Keys]) -> list[tuple[Keys, Any]]:
+        """The optimizers that these paths are in, in the order of the state."""
+        owners = self._optimizers.intersection(map(self._owner, paths))
+        return [(keys, live) for keys, live in self._objects.items() if keys in owners]
 
     def is_in_model(self, keys: Keys) -> bool:
         """Whether the path is inside a module or an optimizer."""
