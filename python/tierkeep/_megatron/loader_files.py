@@ -42,8 +42,9 @@ def taken(checkpointing: Any) -> Iterator[Files]:
         silent = dict.fromkeys(("ensure_directory_exists", "print"), lambda *_, **__: None)
         with replaced(checkpointing, get_checkpoint_name=buffer_for, **silent):
             original(*args, **kwargs)
-        written = ((name, file.getbuffer()) for name, file in buffers.items() if file.tell())
-        files.extend((name, np.frombuffer(data, np.uint8)) for name, data in written)
+        for name, file in buffers.items():
+            if data := file.getbuffer():  # Ranks may share the file of the first one.
+                files.append((name, np.frombuffer(data, np.uint8)))
 
     with wrapped(checkpointing, "maybe_save_dataloader_state", save):
         yield files
