@@ -8,6 +8,7 @@
 | `sampled.BySampler` | a plain `DataLoader` | It drops the used indices of the sampler. |
 | `stateful` | data with a state | It loads the state. |
 | `wrapped.ByInnerLoaders` | an object around loaders | It moves those, with their own readers. |
+| `endless.ByGenerator` | a generator | It runs it again, and moves the loaders that it reads. |
 | `replayed.ByIterator` | anything else | It reads the epoch again. |
 
 A reader that cannot show that it has found the row has a `doubt`, which becomes the one warning.

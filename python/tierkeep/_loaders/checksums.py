@@ -15,6 +15,7 @@ _DEPTH = 8
 #: A `Sample` has so many values, and so many items of each list.
 _VALUES_MAX = 128
 _ITEMS_MAX = 16
+_LEADING_ROWS = 64
 
 
 def checksum(value: Any, depth: int = _DEPTH) -> int:
@@ -93,11 +94,27 @@ def _first_row(value: Any, depth: int) -> Any:
     return value
 
 
-def rows_in(batch: Any, depth: int = _DEPTH) -> int | None:
-    """The length of the first tensor, or list of plain values, in a batch."""
+def rows_in(batch: Any) -> int | None:
+    column = _first_column(batch, _DEPTH)
+    return None if column is None else len(column)
+
+
+def of_leading_rows(batch: Any) -> list[int]:
+    """One for each of the first rows, because many sequences begin with the same token."""
+    column = _first_column(batch, _DEPTH)
+    return [] if column is None else list(map(checksum, _rows_of(column)))
+
+
+def _rows_of(column: Any) -> Any:
+    head = column[:_LEADING_ROWS]
+    return head.tolist() if len(getattr(head, "shape", ())) == 1 else head
+
+
+def _first_column(batch: Any, depth: int) -> Any:
+    """The first tensor, or list of plain values, in a batch."""
     if is_dense_tensor(batch) or is_plain_array(batch):
-        return int(batch.shape[0]) if batch.shape else None
+        return batch if batch.shape else None
     items = list(itertools.islice(batch.values(), 1)) if isinstance(batch, Mapping) else batch
     if not depth or not isinstance(items, list | tuple) or not items:
         return None
-    return len(items) if type(items[0]) in _tree.SCALARS else rows_in(items[0], depth - 1)
+    return items if type(items[0]) in _tree.SCALARS else _first_column(items[0], depth - 1)

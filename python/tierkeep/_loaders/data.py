@@ -16,7 +16,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
-from tierkeep._loaders import libraries, position, sampled, stateful
+from tierkeep._loaders import endless, libraries, position, sampled, stateful
 from tierkeep._loaders.generators import differing
 from tierkeep._loaders.parts import is_loader, length_of, parts_of, samplers_of
 from tierkeep._loaders.position import Change, Position
@@ -40,6 +40,8 @@ def reader_of(data: Any, context: Context) -> Reader:
         raise InvalidError(
             f"data is a {type(data).__name__}: must be an iterable of batches, such as a DataLoader"
         )
+    if endless.is_generator(data) and not context.is_inner:
+        return endless.ByGenerator(data, context, reader_of)
     if _has_own_state(data, context) or sampled.inherits(data, "__iter__"):
         return _reader_without_replay(data, context) or ByIterator(data, context)
     iterates_by_index = type(data).__iter__ in (Sequence.__iter__, list.__iter__, tuple.__iter__)
@@ -230,10 +232,12 @@ class Data:
             at.batches = saved.batches
             at.start |= saved.start
             with self.reader.generators.kept(self._change.unsaved):
-                self.reader.doubt = None
+                self.reader.doubt = self.reader.batches = None
                 iterator = self.reader.resume(saved, self._change)
             if self.reader.doubt is NOT_SKIPPED:
                 at.batches = 0
+            elif self.reader.batches is not None:
+                at.batches = self.reader.batches
         else:
             iterator = self.reader.begin(saved.epoch)
         self._at = at

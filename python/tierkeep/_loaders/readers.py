@@ -32,6 +32,8 @@ class Context(NamedTuple):
     is_inner: bool = False
     #: Whether the script may have moved its sampler or its stream to the position already.
     may_be_moved: bool = False
+    #: Is called with each loader that turns out to be a part of the data only when it is read.
+    on_loader: Callable[[Any], None] = lambda loader: None
 
 
 class Doubt(NamedTuple):
@@ -81,6 +83,8 @@ class Reader(abc.ABC):
         self.generators = context.generators
         #: `resume` sets this.
         self.doubt: Doubt | None = None
+        #: `resume` sets this if the position now follows another number of batches.
+        self.batches: int | None = None
         #: The number of batches in an epoch. Some samplers shuffle in order to count them.
         self.length: int | None = None
         counters = Counters(lambda: samplers_of(data))
@@ -108,6 +112,10 @@ class Reader(abc.ABC):
     def weakness(self) -> str | None:
         """Why any resume may miss the position, and what helps. Known once an epoch has begun."""
         return None
+
+    def inner(self) -> list[Reader]:
+        """The readers of the loaders that `parts_of` does not find."""
+        return []
 
     def can_replay(self) -> bool:
         """Whether `begin` repeats an epoch of an earlier start, given its generators."""

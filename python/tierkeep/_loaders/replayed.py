@@ -4,6 +4,9 @@ A checkpoint has checksums of the epoch's first batch and of the last one that w
 data may augment with the generators that training uses too, which a replay does not advance in the
 same way. So the checkpoint also has the generators from before each of the last few batches. With
 those, the last batch differs only if the rows do.
+
+An iterator has no batch size to ask for. If it begins with the same rows in a batch of another
+size, a resume counts rows. If it begins with other rows, it may be a queue, so nothing is skipped.
 """
 
 from __future__ import annotations
@@ -40,10 +43,17 @@ AHEAD_MAX = 2
 FIRST_BATCH = ("first", "row", "size")
 
 _NOT_REWOUND = Doubt(
-    "it is an iterator that does not begin as it did before the restart, so loop has skipped "
-    "nothing, which is right only if its source keeps the position",
-    "If it wraps a loader, pass that instead. Otherwise give it state_dict and load_state_dict",
+    "it is an iterator that does not begin as it did before the restart. So it starts over, unless "
+    "its source keeps the position, as a queue does",
+    "Seed the generators that it uses, or pass an object with state_dict and load_state_dict",
 )
+
+
+def other_last_batch(at: Position) -> Doubt:
+    return Doubt(
+        f"its batch {at.batches} is not the one that the job had read before the restart",
+        "Give the data a seeded generator of its own, which training does not use",
+    )
 
 
 def _counting_parts(data: Any) -> dict[str, Any]:
@@ -51,6 +61,11 @@ def _counting_parts(data: Any) -> dict[str, Any]:
     parts = parts_of(data, until=is_loader).items()
     around_loaders = {path: part for path, part in parts if not is_loader(part)}
     return around_loaders | libraries.stages(data)
+
+
+def _rows_before(at: Position) -> int:
+    """Earlier releases have not counted them."""
+    return int(at.details.get("rows") or at.batches * at.details["size"])
 
 
 class ByIterator(Reader):
@@ -68,6 +83,9 @@ class ByIterator(Reader):
         #: The batches of this epoch so far, and a sample of the newest.
         self._count = 0
         self._last = checksums.Sample(None)
+        #: Whether the data can be read only once. If so, the rows of those batches are counted.
+        self._is_once = isinstance(data, Iterator) and self.length is None
+        self._rows = 0
         self._watch = self.generators.watcher()
         self._recent: collections.deque[Any] = collections.deque(maxlen=AHEAD_MAX + 1)
 
@@ -79,7 +97,8 @@ class ByIterator(Reader):
             return {"state": accessors_of(self._stateful).state_dict()}
         now = self.generators.states()
         recent = [differing(plain(states), now) for states in self._recent]
-        return self._details | {"last": self._last.checksum(), "recent": recent}
+        details = self._details | {"last": self._last.checksum(), "recent": recent}
+        return details | {"rows": self._rows} if self._rows else details
 
     def details_for_later(self, batches: int) -> Callable[[], dict[str, Any]]:
         if self._stateful is not None:
@@ -96,11 +115,10 @@ class ByIterator(Reader):
             accessors_of(iterator).load_state_dict(at.details["state"])
             return iterator
         first = self._advance(iterator, min(at.batches, 1), recent, at.batches - 1)
-        is_once = isinstance(self.data, Iterator) and self.length is None
-        if is_once and change.is_none and self._differs(at, "first"):
-            self._details["first"] = at.details["first"]
-            self.doubt = _NOT_REWOUND
-            return itertools.chain(first, iterator)
+        if self._is_once and self._is_resized(at, change):
+            return self._after_rows(at, first, iterator)
+        if self._is_once and change.is_none and self._differs(at, "first"):
+            return self._from_start(first, iterator)
         if self.context.may_be_moved and self._begins_otherwise(at, change):
             self.doubt = NOT_SKIPPED
             return itertools.chain(first, iterator)
@@ -109,9 +127,39 @@ class ByIterator(Reader):
         self.doubt = self._doubt(at, change)
         return iterator
 
+    def _is_resized(self, at: Position, change: Change) -> bool:
+        """After the first batch: whether the same rows now come in batches of another size."""
+        if change.worlds or not self._details.get("size") or not self._differs(at, "size"):
+            return False
+        if change.is_other_rank:  # It has other rows anyway, and perhaps batches of any size.
+            return bool(_rows_before(at) == at.batches * at.details["size"])
+        return self._has_same_rows(at)
+
+    def _has_same_rows(self, at: Position) -> bool:
+        """Whether the first batch begins as it did, although it has another size."""
+        pairs = zip(at.details.get("leading", ()), self._details.get("leading", ()), strict=False)
+        is_same = not self._differs(at, "row") and all(saved == now for saved, now in pairs)
+        return is_same and self._differs(at, "size")
+
+    def _after_rows(self, at: Position, last: list[Any], iterator: Iterator[Any]) -> Iterator[Any]:
+        """Begins with the batch that has the first unused row. `last` is the batch just read."""
+        rows = _rows_before(at)
+        logger.info("reading %d rows again, to reach the position in the data", rows)
+        while last and self._rows < rows:
+            last = list(itertools.islice(iterator, 1))
+        unused = last if self._rows > rows else []
+        self.batches = self._count - len(unused)
+        return itertools.chain(unused, iterator)
+
+    def _from_start(self, first: list[Any], iterator: Iterator[Any]) -> Iterator[Any]:
+        """Skips nothing. Later checkpoints count from this first batch."""
+        self.doubt = _NOT_REWOUND
+        self.batches = 0
+        return itertools.chain(first, iterator)
+
     def _begin(self, epoch: int, *, is_deep: bool) -> Iterator[Any]:
         self._details = {"counters": self._counters.of_epochs(epoch)}
-        self._count = 0
+        self._count = self._rows = 0
         self._recent.clear()
         if not self.context.is_inner:
             set_epoch(self.data, epoch, is_deep=is_deep)
@@ -131,12 +179,19 @@ class ByIterator(Reader):
         batch = next(iterator)
         self._recent.append(before)
         if "first" not in self._details:
-            self._details["first"] = checksums.checksum([batch])
-            self._details["row"] = checksums.of_first_row(batch)
-            self._details["size"] = checksums.rows_in(batch)
+            self._note_first(batch)
         self._count += 1
+        if self._is_once:
+            self._rows += checksums.rows_in(batch) or 1
         self._last = checksums.Sample(batch)
         return batch
+
+    def _note_first(self, batch: Any) -> None:
+        self._details["first"] = checksums.checksum([batch])
+        self._details["row"] = checksums.of_first_row(batch)
+        self._details["size"] = checksums.rows_in(batch)
+        if self._is_once:
+            self._details["leading"] = checksums.of_leading_rows(batch)
 
     def _recent_states(self, at: Position, change: Change) -> list[States]:
         """Call it while the generators are as the restore has set them."""
@@ -197,7 +252,4 @@ class ByIterator(Reader):
             return cannot_follow(Change(has_other_batches=True))
         if self._differs(at, "first"):
             return OTHER_ORDER
-        return Doubt(
-            f"its batch {at.batches} is not the one that the job had read before the restart",
-            "Give the data a seeded generator of its own, which training does not use",
-        )
+        return other_last_batch(at)

@@ -52,6 +52,7 @@ class Progress:
         if data is not None:
             self._first_numbers = self._generators.watcher()()
             context = Context(self._generators, self._in_state, driver.changes, driver.check_beside)
+            context = context._replace(on_loader=self._others.ignore)
             self.data = Data(reader_of(data, context), is_first_rank=self._rank == 0)
         first = self._first_numbers.items()
         self._origins = {name: origin_of(state) for name, state in first}

@@ -58,9 +58,11 @@ class Changes:
             self._process.changes[key] = made
             self._keys.append(key)
 
-    def patch(self, owner: object, name: str, wrap: Callable[[Any], Any]) -> None:
-        """Replaces an attribute of a class, a module or an object with `wrap` of its value."""
-        self.make((id(owner), name), lambda: _patch(owner, name, wrap))
+    def patch(self, owner: object, name: str, wrap: Callable[[Any], Any], layer: str = "") -> None:
+        """Replaces an attribute of a class, a module or an object with `wrap` of its value. Two
+        patches of one attribute need a `layer` each.
+        """
+        self.make((id(owner), name, layer), lambda: _patch(owner, name, wrap))
 
     def undo(self) -> None:
         """Undoes the changes that no other Checkpointer needs, the newest first."""

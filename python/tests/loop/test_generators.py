@@ -1,0 +1,220 @@
+"""A generator as the data of a loop resumes like the plain script that is never interrupted."""
+
+import itertools
+import logging
+import queue
+import random
+import weakref
+
+import numpy as np
+import pytest
+import torch
+from comparison.loop.endless import forever, generator_of, moving, with_epochs
+from comparison.loop.sources import seed_all
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+import tierkeep
+
+TOTAL = 24
+SEEDS = [
+    pytest.param(seed, marks=pytest.mark.slow if seed < 15 else pytest.mark.long)
+    for seed in range(150)
+]
+
+
+def warnings(caplog):
+    return [one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING]
+
+
+def trained(batches):
+    """Training draws from the global generators too."""
+    return [(np.asarray(one).tolist(), torch.rand(()).item(), random.random()) for one in batches]
+
+
+def start(run, total, data, state=None):
+    with tierkeep.Checkpointer(run, every=10**6) as ckpt:
+        return trained(batch for _, batch in ckpt.loop(state or {}, total, data=data))
+
+
+def rows(run, total, data, state=None):
+    return [int(row) for batch, *_ in start(run, total, data, state) for row in batch]
+
+
+class Noisy(Dataset):
+    """It augments without a seed, and notes what it loads."""
+
+    def __init__(self, count):
+        self.count = count
+        self.loaded = []
+
+    def __len__(self):
+        return self.count
+
+    def __getitem__(self, index):
+        self.loaded.append(index)
+        return index + np.random.default_rng().random() / 2
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_each_start_gets_the_batches_and_numbers_of_the_plain_script(seed, run, caplog):
+    seed_all(seed)
+    expected = trained(itertools.islice(generator_of(seed), TOTAL))
+    found = []
+    for total in [*sorted(random.Random(seed).sample(range(1, TOTAL), 4)), TOTAL]:
+        seed_all(seed)
+        found += start(run, total, generator_of(seed))
+    assert found == expected
+    assert not warnings(caplog)
+
+
+def test_generator_that_passes_batches_on_loads_one_skipped_batch(run, caplog):
+    rows(run, 1003, forever(DataLoader(Noisy(10))))
+    for total in (1004, 1005):
+        data = Noisy(10)
+        assert rows(run, total, forever(DataLoader(data))) == [total - 1001]
+        assert data.loaded == [0, total - 1001]
+    assert not warnings(caplog)
+
+
+def test_script_without_a_seed_finishes_its_pass(run, caplog):
+    found = []
+    for total in (3, 27, 31, 40):
+        torch.seed()
+        found += rows(run, total, forever(DataLoader(range(20), shuffle=True)))
+    assert sorted(found[:20]) == sorted(found[20:]) == list(range(20))
+    assert not warnings(caplog)
+
+
+@pytest.mark.parametrize("shape", [forever, moving, itertools.cycle])
+@pytest.mark.parametrize(("size", "first"), [(2, 20), (8, 16), (24, 0)])
+def test_other_batch_size_continues_at_the_row_in_the_loader(run, caplog, shape, size, first):
+    def data(size):
+        return shape(DataLoader(range(48), size))
+
+    rows(run, 17, data(4))
+    found = rows(run, 18, data(size)) + rows(run, 19, data(size))
+    assert found == list(range(first, first + 2 * size))
+    assert not warnings(caplog)
+
+
+def test_other_ranks_continue_after_the_used_rows(run):
+    def data(replicas, size):
+        sampler = DistributedSampler(range(40), replicas, 0)
+        return with_epochs(DataLoader(range(40), size, sampler=sampler))
+
+    rows(run, 13, data(2, 2))
+    assert rows(run, 14, data(1, 4)) == next(itertools.islice(data(1, 4), 13, None)).tolist()
+
+
+@pytest.mark.parametrize(("size", "first"), [(2, 20), (8, 16), (32, 0)])
+def test_other_batch_size_continues_at_the_row_without_a_loader(run, caplog, size, first):
+    def data(size):
+        return (np.arange(row, row + size) for row in itertools.count(0, size))
+
+    rows(run, 5, data(4))
+    found = rows(run, 6, data(size)) + rows(run, 7, data(size))
+    assert found == list(range(first, first + 2 * size))
+    assert not warnings(caplog)
+
+
+@pytest.mark.parametrize("shape", [forever, moving])
+def test_loader_with_other_rows_begins_its_pass_anew_and_warns(run, caplog, shape):
+    rows(run, 14, shape(DataLoader(range(10))))
+    assert rows(run, 16, shape(DataLoader(range(12)))) == [0, 1]
+    (text,) = warnings(caplog)
+    assert "had 10 rows and has 12 now" in text
+
+
+class Queued(IterableDataset):
+    def __init__(self, items):
+        self.items = items
+
+    def __iter__(self):
+        return iter(self.items.get_nowait, None)
+
+
+QUEUES = {
+    "bare": lambda items: (item for item in Queued(items)),
+    "in a loader": lambda items: forever(DataLoader(Queued(items), batch_size=None)),
+    "of files": lambda items: (
+        batch for item in Queued(items) for batch in DataLoader([item], batch_size=None)
+    ),
+}
+
+
+@pytest.mark.parametrize("name", QUEUES)
+def test_queue_loses_no_item_and_each_resume_warns(run, caplog, name):
+    items = queue.SimpleQueue()
+    sequences = [[0] * 3 + [number] * number for number in range(1, 16)]
+    for sequence in sequences:
+        items.put(torch.tensor(sequence))
+    found = [one for total in (5, 10, 15) for one, *_ in start(run, total, QUEUES[name](items))]
+    assert found == sequences
+    assert ["So it starts over, unless" in text for text in warnings(caplog)] == [True, True]
+
+
+def test_generator_that_begins_with_other_rows_warns_that_it_starts_over(run, caplog):
+    rows(run, 5, ([row, row + 1] for row in itertools.count(0, 2)))
+    assert rows(run, 6, ([row] for row in itertools.count(100))) == [100]
+    (text,) = warnings(caplog)
+    assert "So it starts over" in text
+
+
+def test_loader_that_the_state_has_is_not_moved_twice(run):
+    found = []
+    for total in (7, 13, 15):
+        loader = StatefulDataLoader(range(5))
+        found += rows(run, total, forever(loader), {"loader": loader})
+    assert found == [0, 1, 2, 3, 4] * 3
+
+
+def test_epoch_that_the_state_has_is_not_counted_twice(run, caplog):
+    def data(epoch):
+        loader = DataLoader(range(5), sampler=DistributedSampler(range(5), 1, 0))
+        while True:
+            loader.sampler.set_epoch(int(epoch))
+            yield from loader
+            epoch += 1
+
+    for total in (12, 13):
+        epoch = torch.zeros(())
+        rows(run, total, data(epoch), {"epoch": epoch})
+    assert epoch == 2
+    assert len(warnings(caplog)) == 1
+
+
+def test_loaders_that_training_picks_at_random_each_keep_their_row(run):
+    def data():
+        both = [forever(DataLoader(range(first, first + 7))) for first in (0, 10)]
+        yield from map(next, both)
+        while True:
+            yield next(random.choice(both))
+
+    random.seed(0)
+    expected = trained(itertools.islice(data(), 40))
+    random.seed(0)
+    found = [one for total in (9, 30, 40) for one in start(run, total, data())]
+    assert [one[0] for one in found] == [one[0] for one in expected]
+
+
+def test_loader_that_the_generator_has_dropped_is_released(run):
+    files = []
+
+    def load():
+        assert not any(file() for file in files)
+        data = Noisy(2)
+        files.append(weakref.ref(data))
+        return data
+
+    def data():
+        while True:
+            yield from DataLoader(load())
+
+    assert rows(run, 7, data()) == [0, 1, 0, 1, 0, 1, 0]
+
+
+def test_generator_that_has_ended_does_not_start_over(run):
+    for _ in range(2):
+        with pytest.raises(tierkeep.InvalidError, match="no batch for step 7"):
+            rows(run, 9, itertools.chain(DataLoader(range(3)), DataLoader(range(3))))
