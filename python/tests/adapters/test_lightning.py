@@ -36,6 +36,7 @@ from versions import has
 import tierkeep
 import tierkeep.lightning
 from tierkeep._run import _stop
+from tierkeep._torch._trainable import Trainable
 from tierkeep.lightning import (
     CheckpointCallback,
 )
@@ -576,9 +577,50 @@ class Finetuned(Net):
 
 
 @pytest.mark.slow
-def test_finetuning_resumes_before_and_after_the_backbone_is_unfrozen(run: Path) -> None:
+@pytest.mark.parametrize("has_record", [True, False])
+def test_finetuning_resumes_before_and_after_the_backbone_is_unfrozen(
+    run: Path, monkeypatch: pytest.MonkeyPatch, has_record: bool
+) -> None:
+    if not has_record:  # As in the checkpoints of release 0.3.0.
+        monkeypatch.setattr(Trainable, "changes", lambda self, state: {})
+
     def finetuning() -> Any:
         return BackboneFinetuning(unfreeze_backbone_at_epoch=1, train_bn=False)
 
-    stops = (2, STEPS, STEPS + 2, 2 * STEPS + 1)
+    stops = (2, STEPS, STEPS + 2, 2 * STEPS + 1) if has_record else (STEPS + 2,)
     ends_the_same(run, stops, net=Finetuned, callbacks=[finetuning], validates=None)
+
+
+class Unfreezes(Finetuned):
+    """Its own hooks freeze a layer in the first epoch, and add a group in the second."""
+
+    def configure_optimizers(self) -> Any:
+        return torch.optim.AdamW(self.net[1:].parameters(), lr=0.1)
+
+    def on_train_epoch_start(self) -> None:
+        if self.current_epoch == 0:
+            self.net[1].requires_grad_(False)
+        if self.current_epoch == 1:
+            self.trainer.optimizers[0].add_param_group({"params": self.net[0].parameters()})
+
+
+class Masters(Net):
+    """Its optimizer trains copies of the weights."""
+
+    def configure_optimizers(self) -> Any:
+        self.masters = [param.detach().double() for param in self.parameters()]
+        return torch.optim.AdamW(self.masters, lr=0.1)
+
+    def on_after_backward(self) -> None:
+        for master, param in zip(self.masters, self.parameters(), strict=True):
+            master.grad, param.grad = param.grad.double(), None
+
+    def on_train_batch_end(self, *_: Any) -> None:
+        for master, param in zip(self.masters, self.parameters(), strict=True):
+            param.data.copy_(master)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("net", [Unfreezes, Masters])
+def test_parts_that_state_dict_omits_resume(run: Path, net: Any) -> None:
+    ends_the_same(run, (STEPS + 2,), net=net, validates=None)

@@ -23,11 +23,14 @@ def job(
     kill: int = 0,
     lr: float = 0.05,
     fresh: bool = False,
+    more: Any = None,
     **how: Any,
 ) -> int:
     """The run saves even steps, and the Trainer step 5. Returns the step that it resumed from."""
     options = {"save_strategy": "steps", "save_steps": 5, "logging_steps": 2, "max_steps": 5}
     trainer = make(root / "out", 0, Kill(kill), learning_rate=lr, **options)
+    if more:
+        trainer.add_callback(more)
     keeper = CheckpointCallback(root / str(run), every=2, fresh=fresh)
     path = run and keeper.newest(trainer, **how)
     with contextlib.suppress(Killed):
@@ -57,6 +60,19 @@ def test_only_a_checkpoint_that_continues_the_run_is_used(tmp_path: Path, name: 
         job(tmp_path, **start)
     assert job(tmp_path) == step
     assert tierkeep.latest_step(tmp_path / "run") == 5
+
+
+class Freeze(TrainerCallback):
+    def on_step_end(self, args: Any, state: Any, control: Any, **more: Any) -> None:
+        if state.global_step == 1:
+            next(more["model"].parameters()).requires_grad_(False)
+
+
+@pytest.mark.slow
+def test_newer_checkpoint_is_skipped_if_it_lacks_parts_of_the_run(tmp_path: Path) -> None:
+    job(tmp_path, kill=3, more=Freeze())
+    job(tmp_path, run=None, more=Freeze())
+    assert job(tmp_path, more=Freeze()) == 2
 
 
 class Diverge(TrainerCallback):

@@ -148,6 +148,15 @@ def test_script_that_freezes_other_layers_keeps_its_edit(run):
     assert Script(Plan()).run(run, 5).trains() == [True, False, True]
 
 
+def test_layer_that_the_first_step_of_a_loop_freezes_stays_frozen(run):
+    for total in (1, 2):
+        script = Script(Plan(freezes=1))
+        with tierkeep.Checkpointer(run, check_state=False) as ckpt:
+            for step in ckpt.loop(script.state(), total):
+                script.train(step)
+    assert script.trains() == [True, False, True]
+
+
 def test_script_that_freezes_after_its_restore_keeps_its_edit(run):
     for step, frozen in enumerate([0, 0, 1], start=1):
         script = Script(Plan())

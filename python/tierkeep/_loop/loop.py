@@ -118,6 +118,7 @@ class Loop:
             driver.save_beside(self._progress.values, self._progress.objects(), _ADVICE)
 
         self.restored: Restored | None = ckpt.restore(state, **restore)
+        driver.script.trainable.end_setup()
         self.start: int = self.restored.step if self.restored else 0
         self._state = self.restored.state if self.restored else state
         self._arrays = OldArrays(self._state)

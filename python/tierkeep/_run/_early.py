@@ -62,7 +62,7 @@ def prepare(session: Session, state: Any) -> None:
     is_deferred = bool(optimizers) and _is_memory_tight(session)
     _prepare(session, state, allocates=not is_deferred)
     for optimizer in optimizers:
-        if is_deferred or not getattr(optimizer, "state", None):
+        if is_deferred or session.trainable.in_setup or not getattr(optimizer, "state", None):
             _after_first_step(optimizer, session, state)
 
 
@@ -95,7 +95,9 @@ def _prepare(session: Session, state: Any, *, allocates: bool = True) -> None:
 
 
 def _after_first_step(optimizer: Any, session: Session, state: Any) -> None:
-    """Calls `_prepare` again after the optimizer's first step, when it has its moments."""
+    """Calls `_prepare` again after the optimizer's first step, when it has its moments. The
+    script's setup is over by then.
+    """
     if not hasattr(optimizer, "_optimizer_step_post_hooks"):
         return  # This object wraps an optimizer, and the inner one has the hooks.
     known, left = weakref.ref(session), [state]
@@ -104,6 +106,7 @@ def _after_first_step(optimizer: Any, session: Session, state: Any) -> None:
         # This does not remove the hook, because torch iterates over the hooks right now.
         there = known()
         if left and there is not None and there.is_ours and not there.closed:
+            there.trainable.end_setup()
             _prepare(there, left.pop())
 
     add_hook(session.changes, optimizer.register_step_post_hook, uncompiled(look))

@@ -47,7 +47,6 @@ from tierkeep._state._paths import Exclude, Include
 from tierkeep._state._script import Script, Values, split_record
 from tierkeep._tierkeep import Found
 from tierkeep._torch import _fsdp1, _loader_start
-from tierkeep._torch._trainable import Trainable
 from tierkeep.errors import InvalidError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
@@ -170,14 +169,14 @@ class Restorer:
         self.newest_step = 0
         #: The step of a restore that has begun and not succeeded. `save` refuses while it is set.
         self.failed_step: int | None = None
-        self.script = Script(session.rank, session.world_size)
+        self.script = Script(session.rank, session.world_size, session.trainable)
         self.new_settings = NewSettings(self.script, session.rank, session.world_size)
         self.sources = Sources(session, self.script)
         session.advisor.used = self.script.rollbacks
         self.left_out = LeftOut(session.changes)
         self.after_stop = AfterStop(self.left_out.gradients.updates)
         self.missing = MissingState()
-        self.trainable = Trainable(session.reach)
+        self.trainable = session.trainable
         self.rank_check = RankCheck(session, self.script)
 
     @property
@@ -231,7 +230,6 @@ class Restorer:
         tuned = tuned or Tuned(state)
         self.new_settings.look(tuned.state)
         if request.is_training_state:
-            session.reach.follow(state)
             self.trainable.look(state, is_new_run=found is None and self.resume_from is None)
         if request.read_only or session.world_size == 1 or session.opened is None:
             return self._restore(found, state, request, shared, tuned)
@@ -339,6 +337,7 @@ class Restorer:
     def prepare(self, state: Any, strict: bool = True) -> None:
         """Reserves memory for the first save of `state`, and raises what that save would raise."""
         self.script.follow(state)
+        self.trainable.look(state)
         with _loader_start.skipping_unstarted(state):
             _early.prepare(self._session, state)
         self.left_out.look(state, strict, self.missing.beside)
@@ -347,8 +346,6 @@ class Restorer:
 
     def to_save(self, state: Any) -> Any:
         """`state` with all that a restore needs beside it."""
-        self._session.reach.follow(state)
-        self.script.record_trainable(self.trainable.changes(state))
         return self._session.reach.added_to(self.script.beside(state))
 
     def _start_new(self, state: Any, request: Request) -> Restored | None:

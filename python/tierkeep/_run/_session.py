@@ -45,6 +45,7 @@ from tierkeep._state._size import bytes_at_least
 from tierkeep._tierkeep import Found, Handle, Reader, no_counters, reader_for, settings_for
 from tierkeep._torch._reach import Reach
 from tierkeep._torch._taken_apart import TakenApart
+from tierkeep._torch._trainable import Trainable
 from tierkeep.errors import DeadlineError, FencedError, InvalidError, UnavailableError
 
 logger = logging.getLogger("tierkeep")
@@ -103,6 +104,7 @@ class Session:
         #: The size of the state that `restore` was given.
         self.state_bytes = 0
         self.reach = Reach(self.allow_pickle)
+        self.trainable = Trainable(self.reach)
         self.taken_apart = TakenApart(self.allow_pickle)
         self.is_saving = False
         self.is_closing = False

@@ -37,6 +37,7 @@ from tierkeep._state import _markers, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._tierkeep import join_path
 from tierkeep._torch import _data_position, _tensors, _wrappers
+from tierkeep._torch._trainable import Trainable
 from tierkeep._torch._trained import Base, Trained
 
 logger = logging.getLogger("tierkeep")
@@ -211,8 +212,10 @@ def _decoded(fields: dict[str, Any]) -> Record | None:
 class Script:
     """The settings of the script that this process runs."""
 
-    def __init__(self, rank: int, world_size: int) -> None:
+    def __init__(self, rank: int, world_size: int, trainable: Trainable) -> None:
         self._rank, self._world_size = rank, world_size
+        #: An adapter calls its `end_setup` when training begins.
+        self.trainable = trainable
         self._before: Values | None = None
         self._values: Values = {}
         # Those of optimizers and schedulers, which replace the same paths in `_values`.
@@ -226,7 +229,7 @@ class Script:
         self._stored: _Stored | _WithModels | None = None
         self._has_begun = self.has_saved = False
         self._inputs: Inputs = {}
-        self._trainable: dict[str, Any] = {}
+        self._changes: dict[str, Any] = {}
         #: The requests to go back that the run has carried out. It is changed in place.
         self.rollbacks: set[str] = set()
         self.named = Named([], [], time.time_ns() // 10**6)
@@ -241,11 +244,6 @@ class Script:
     def record_inputs(self, inputs: Inputs) -> None:
         """Adds `inputs` to all later saves."""
         self._inputs, self._stored = inputs, None
-
-    def record_trainable(self, changes: dict[str, Any]) -> None:
-        """Adds `changes` to all later saves."""
-        if changes != self._trainable:
-            self._trainable, self._stored = changes, None
 
     def record_named(self, named: Named) -> None:
         """Adds `named` to all later saves."""
@@ -296,11 +294,13 @@ class Script:
             self._models.find(state)
             outdated = dict.fromkeys(self.outdated_settings(state), _types.MISSING)
             self.record_settings(outdated, replaces=True)
+        if (changes := self.trainable.changes(state)) != self._changes:
+            self._changes, self._stored = changes, None
         if self._models.update(state):
             self._stored = None
         has_content = self.loop or self._inputs or self._params.names or self._models.records()
-        has_content = has_content or self._trainable
-        if self._before is None and not (has_content or self.rollbacks or self._settings):
+        has_history = self.rollbacks or self._settings or self._changes
+        if self._before is None and not (has_content or has_history):
             return state
         if self._stored is None:
             values = (self._values | self._settings).items()
@@ -314,7 +314,7 @@ class Script:
                 "sources": self._models.sources(),
                 "named": self.named,
                 **({"inputs": self._inputs} if self._inputs else {}),
-                **({"trainable": self._trainable} if self._trainable else {}),
+                **({"trainable": self._changes} if self._changes else {}),
                 **({"rollbacks": sorted(self.rollbacks)} if self.rollbacks else {}),
             }
             text, models = json.dumps(members), self._models.records()

@@ -114,7 +114,7 @@ class Param(NamedTuple):
 
 def named_params(modules: dict[Keys, Any]) -> dict[str, Param]:
     """The parameters by a path that neither wrappers nor pruning change."""
-    found = {}
+    found: dict[str, Param] = {}
     for keys, module in modules.items():
         own = {}
         for path, layer in module.named_modules():

@@ -50,7 +50,7 @@ class Trainable:
         self._groups: dict[str, int] = {}
         #: What the setup has switched after the call of `restore`.
         self._late: dict[str, bool] = {}
-        self._in_setup = False
+        self.in_setup = False
         self._outline: Any = None
         self._changes: Changes = {}
         #: Whether the framework unfreezes each group that it adds. Its checkpoints then resume
@@ -60,15 +60,15 @@ class Trainable:
     def look(self, state: Any, *, is_new_run: bool = False) -> None:
         """Notes how the script has set up the objects that are new."""
         self._reach.follow(state)
-        self._in_setup |= is_new_run and self._outline is None
+        self.in_setup |= is_new_run and self._outline is None
         self._first = self._now() | self._first
         for keys, optimizer in self._reach.optimizers(state).items():
             self._groups.setdefault(place(keys), len(optimizer.param_groups))
 
     def end_setup(self) -> None:
-        """Call it when training begins, or else after its first step."""
-        if self._in_setup:
-            self._in_setup, now = False, self._now()
+        """Call it when training begins, or else after its first update or step."""
+        if self.in_setup:
+            self.in_setup, now = False, self._now()
             self._late = {path: on for path, on in now.items() if self._first.get(path, on) != on}
             self._first |= now
 
@@ -76,7 +76,7 @@ class Trainable:
         self, late: dict[str, bool], switched: dict[str, bool], groups: dict[str, int]
     ) -> None:
         """Continues the record of a checkpoint. `groups` has the numbers from its setup."""
-        self._late, self._outline, self._in_setup = late, None, False
+        self._late, self._outline, self.in_setup = late, None, False
         self._first |= late | {path: not on for path, on in switched.items()}
         self._groups |= groups
         self._changes = {"switched": switched}

@@ -26,8 +26,9 @@ from tierkeep._run import _new_settings
 from tierkeep._settings._checks import flag
 from tierkeep._state import _markers
 from tierkeep._state._paths import Exclude
+from tierkeep._state._script import split_record
 from tierkeep._tierkeep import Found
-from tierkeep._torch import _trained
+from tierkeep._torch import _reach, _trained
 from tierkeep._torch._modules import is_partitioned
 from tierkeep.accelerate._compat import is_fsdp2
 from tierkeep.errors import InvalidError, TierkeepError
@@ -229,6 +230,14 @@ def first_shard(ckpt: Checkpointer, found: Found) -> Found:
     with contextlib.suppress(TierkeepError):
         return driver(ckpt).reader().choose_for(first, found.step, found.attempt)
     return next(shard for shard in found.others() if shard.rank == first)
+
+
+def has_more_than_native(found: Found) -> bool:
+    """Whether `found` has parts of the training that the framework's own checkpoints lack."""
+    tree, record = split_record(found.tree)
+    changes = (record.trainable if record else None) or {}
+    parts = [_markers.at(tree, _LOOSE), *(_markers.at(tree, "optimizer", k) for k in _reach.KEYS)]
+    return any(parts) or "switched" in changes or "groups" in changes
 
 
 def share_of_files(folder: Path, is_wanted: Callable[[str], bool]) -> Files:

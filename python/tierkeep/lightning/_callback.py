@@ -23,7 +23,7 @@ from tierkeep._run import _rollback
 from tierkeep._settings import _ignored, _versions
 from tierkeep._settings._checks import names
 from tierkeep._torch import _rates
-from tierkeep.errors import InvalidError, MismatchError
+from tierkeep.errors import InvalidError
 from tierkeep.lightning import (
     _best,
     _compat,
@@ -31,7 +31,6 @@ from tierkeep.lightning import (
     _experiment,
     _host,
     _own_files,
-    _pruning,
     _repeats,
     _tuner,
 )
@@ -242,6 +241,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if not was_ahead and self._continues_in_memory(ckpt):
             driver(ckpt).find(rollback_to=_rollback.parse(self._how.get("rollback_to")))
             driver(ckpt).new_settings.look(self._state)
+            driver(ckpt).script.trainable.look(self._state, is_new_run=True)
         else:
             old, new = dict(vars(pl_module)), vars(pl_module)
             self.restored = self._restore(trainer, ckpt)
@@ -314,14 +314,11 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     def _restore(self, trainer: Any, ckpt: Checkpointer) -> Restored | None:
         assert self._rest is not None
         rest, module = self._rest, trainer.lightning_module
-        how = {"strict": module.strict_loading or bool(_pruning.callbacks(trainer)), **self._how}
+        how = {"strict": module.strict_loading, **self._how}
+        driver(ckpt).script.trainable.adds_groups = bool(_compat.finetuning_callbacks(trainer))
         numbers, rest.edits = Rng().state_dict(), Edits(trainer)
         try:
             restored = ckpt.restore(self._state, **how)
-        except MismatchError as error:
-            if _pruning.add_masks(module, error.differences):
-                return self._restore(trainer, ckpt)
-            raise
         finally:
             rest.edits = None
         if restored is not None:
@@ -437,7 +434,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
                 # An undisturbed run calls no hook here, and one could replace the best model.
                 _count_epoch(fit_loop)
                 return
-            if self._validations is not None and _pruning.callbacks(trainer):
+            if self._validations is not None and _compat.pruning_callbacks(trainer):
                 self._is_due |= self._validations.will_change_weights()
             finish()
 
@@ -506,7 +503,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     def save_epoch(self, trainer: Any) -> None:
         """Saves the end of the previous epoch, if a save was left to it."""
-        if self._rest is not None:
+        if self._rest is not None and self._ckpt is not None:
+            driver(self._ckpt).script.trainable.end_setup()
             self._rest.at_epoch_start = True
             self._save(trainer)
             self._rest.at_epoch_start = False
@@ -543,7 +541,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             loop.on_run_start()
         if is_within_epoch:
             # Most other hooks at the end of an epoch need the outputs of its steps.
-            for callback in _pruning.callbacks(trainer):
+            for callback in _compat.pruning_callbacks(trainer):
                 callback.on_train_epoch_end(trainer, module)
             for writer in writers_of(trainer):
                 with replaced(writer, save_top_k=0 if writer.monitor else writer.save_top_k):

@@ -6,8 +6,6 @@ import inspect
 from contextlib import AbstractContextManager
 from typing import Any
 
-import torch
-
 from tierkeep._job.patches import replaced
 from tierkeep._settings._versions import is_before, require, require_names
 
@@ -220,8 +218,12 @@ def only_tunes(callback: Any) -> bool:
     return bool(getattr(callback, "_early_exit", False))
 
 
-def is_finetuning(callback: Any) -> bool:
-    return hasattr(callback, "_internal_optimizer_metadata")
+def finetuning_callbacks(trainer: Any) -> list[Any]:
+    return [one for one in trainer.callbacks if hasattr(one, "_internal_optimizer_metadata")]
+
+
+def pruning_callbacks(trainer: Any) -> list[Any]:
+    return [one for one in trainer.callbacks if hasattr(one, "apply_pruning")]
 
 
 def keep_parameter_groups(finetuning: Any) -> None:
@@ -245,10 +247,6 @@ def inner_optimizer(optimizer: Any) -> Any:
 def metric_states(owner: Any) -> Any:
     """The names of the states of a metric of torchmetrics, or None for another object."""
     return getattr(owner, "_defaults", None)
-
-
-def is_batch_norm(module: Any) -> bool:
-    return isinstance(module, torch.nn.modules.batchnorm._BatchNorm)
 
 
 def module_from(saving: Any, cls: type, checkpoint: dict[str, Any], **options: Any) -> Any:

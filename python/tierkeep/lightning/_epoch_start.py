@@ -76,6 +76,7 @@ def repeat(trainer: Any, restored: Collection[str], base: Collection[str]) -> No
     if not owners:
         return
     with (
+        _groups_unchanged(trainer),
         _unchanged(trainer, base),
         _files_unchanged(trainer),
         _attributes_unchanged(module, restored),
@@ -83,6 +84,14 @@ def repeat(trainer: Any, restored: Collection[str], base: Collection[str]) -> No
     ):
         for owner in owners:
             _repeats.call(trainer, owner, "on_train_epoch_start")
+
+
+@contextlib.contextmanager
+def _groups_unchanged(trainer: Any) -> Iterator[None]:
+    with contextlib.ExitStack() as patches:
+        for optimizer in trainer.optimizers:
+            patches.enter_context(replaced(optimizer, add_param_group=lambda *_, **__: None))
+        yield
 
 
 @contextlib.contextmanager

@@ -15,7 +15,7 @@ from tierkeep._state import _markers, _missing
 from tierkeep._state._paths import Keys
 from tierkeep._torch import _ddp
 from tierkeep.errors import InvalidError
-from tierkeep.lightning import _compat, _finetuning, _host, _own_files, _pruning
+from tierkeep.lightning import _compat, _host, _own_files
 from tierkeep.lightning._edits import Edits
 from tierkeep.lightning._epoch_start import Draws
 from tierkeep.lightning._hyperparameters import with_configs, without_code
@@ -64,9 +64,15 @@ def state_of(
     optimizers = [one for one in trainer.optimizers if type(one).__name__ != "_MockOptimizer"]
     model = trainer.lightning_module
     _ddp.note(trainer.strategy.model, unwrapped(model))
-    state = training_state(model, optimizers, trainable_only=trainable_only, lightning=rest)
-    if optimizers and _finetuning.callbacks(trainer):
-        state["optim"] = [_finetuning.Unfreezing(unwrapped(model), one) for one in optimizers]
+    own = set(map(id, model.parameters()))
+    trained = (
+        param for one in optimizers for group in one.param_groups for param in group["params"]
+    )
+    # Parameters outside the model, such as master weights, have no names.
+    named = optimizers if own.issuperset(map(id, trained)) else []
+    state = training_state(model, named, trainable_only=trainable_only, lightning=rest)
+    if optimizers and not named:
+        state["optim"] = optimizers
     return state, rest
 
 
@@ -158,20 +164,18 @@ class LightningState:
         return {**dump, "at_epoch_start": self.at_epoch_start, "orders": []}
 
     def _for_the_end(self) -> dict[str, Any]:
-        """The hooks that follow the last save, which `export` names, and what pruning needs."""
+        """The hooks that follow the last save, which `export` names."""
         trainer, module = self._trainer, self._trainer.lightning_module
         owners, pruning = [*trainer.callbacks, module], []
         hooks = _overrides.names(owners, "on_train_end", "on_fit_end")
         is_last = trainer.should_stop or trainer.global_step == trainer.max_steps
         if is_last and not self.at_epoch_start:
             pruning = [
-                f"{type(one).__name__}.on_train_epoch_end" for one in _pruning.callbacks(trainer)
+                f"{type(one).__name__}.on_train_epoch_end"
+                for one in _compat.pruning_callbacks(trainer)
             ]
             hooks = pruning + _overrides.names(owners, "on_train_epoch_end") + hooks
-        return {
-            "end_hooks": ", ".join(hooks),
-            "pruned": _pruning.last_used(module) if pruning else {},
-        }
+        return {"end_hooks": ", ".join(hooks)}
 
     def load_state_dict(self, tree: dict[str, Any]) -> None:
         """Lets Lightning load the dict. Model and optimizers are already restored."""
@@ -194,7 +198,10 @@ class LightningState:
             # Earlier releases of tierkeep saved only this path.
             setattr(callback, _compat.LAST_PATH, state.get("last_model_path", ""))
             vars(callback).update({name: state.pop(name) for name in _WRITTEN if name in state})
-        _pruning.put_back(trainer.lightning_module, ours.get("pruned", {}))
+        # Earlier releases of tierkeep saved the pruned weights of the last forward pass here.
+        for path, layer in trainer.lightning_module.named_modules() if ours.get("pruned") else ():
+            for name in ours["pruned"].get(path, {}).keys() & vars(layer).keys():
+                getattr(layer, name).detach().copy_(ours["pruned"][path][name])
         model = {"state_dict": trainer.lightning_module.state_dict()}
         optimizers = [optimizer.state_dict() for optimizer in trainer.optimizers]
         checkpoint = {**model, **with_configs(tree), "optimizer_states": optimizers}
@@ -206,7 +213,7 @@ class LightningState:
                     trainer.lightning_module.on_load_checkpoint(checkpoint)
                 connector.restore_datamodule()
                 connector.restore_callbacks()
-            for callback in _finetuning.callbacks(trainer):
+            for callback in _compat.finetuning_callbacks(trainer):
                 _compat.keep_parameter_groups(callback)  # The optimizers have their groups already.
             connector.restore_precision_plugin_state()
             # Lightning would refuse the checkpoint of a later `fit` with more epochs.

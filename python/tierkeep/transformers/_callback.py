@@ -336,6 +336,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         assert self._subclass is not None
         if self._found is None:
             return True
+        if not self._subclass.are_needed and _common.has_more_than_native(self._found):
+            return False
         return self._subclass.loads_model or _own_weights.fills_model(self._trainer, folder)
 
     def _resume_from(self, path: str) -> str:
@@ -467,6 +469,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         """Notes the random numbers, or puts them back, because the Trainer is about to
         draw the order of the rows.
         """
+        assert self.ckpt is not None
+        driver(self.ckpt).script.trainable.end_setup()
         self._unsaved = False
         if self._resumes:
             self._epoch_rng.put_back()
