@@ -15,6 +15,7 @@ import torch._dynamo  # So that the fork server has it.
 import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.nn.utils import prune
 
 from comparison.loop.sources import plain_steps, seed_all, source_of, steps_of
 
@@ -23,38 +24,76 @@ def record(*row):
     os.write(1, f"{json.dumps(row)}\n".encode())
 
 
+class Outer(torch.optim.Optimizer):
+    """Its moments are those of an inner optimizer, which its `state_dict` leaves out."""
+
+    def __init__(self, params, lr):
+        super().__init__(params, {"lr": lr})
+        self.inner = torch.optim.AdamW(self.param_groups, lr)
+
+    def step(self):
+        self.inner.param_groups[0]["lr"] = self.param_groups[0]["lr"]
+        self.inner.step()
+
+
 class TorchJob:
     def __init__(self, plan, world):
         nn = torch.nn
         self.plan = plan
         layers = [nn.Linear(1, 8), nn.BatchNorm1d(8), nn.Dropout(0.2), nn.Linear(8, 2)]
-        self.model = nn.Sequential(*layers)
+        self.model, self.layers = nn.Sequential(*layers), layers
+        layers[0].requires_grad_(plan.change != "unfreeze")
         if plan.trainer == "DDP":
             self.model = nn.parallel.DistributedDataParallel(self.model)
         if plan.trainer == "FSDP2":
             fully_shard(self.model, mesh=init_device_mesh("cpu", (world,)))
-        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.05)
+        trained = self.params = list(self.model.parameters())
+        self.masters = []
+        if plan.optimizer == "masters":
+            trained = [one.detach().double() for one in trained]
+            self.masters = list(zip(trained, self.params, strict=True))
+        create = Outer if plan.optimizer == "inner" else torch.optim.AdamW
+        self.optimizer = create(trained, lr=0.05)
         self.scheduler = torch.optim.lr_scheduler.StepLR(self.optimizer, 2, 0.9)
 
     def state(self, data, is_plain):
-        if self.plan.training_state and not is_plain:
+        # `training_state` takes only an optimizer whose parameters are those of the model.
+        if self.plan.training_state and not is_plain and not self.masters:
             from tierkeep.torch import training_state
 
             return training_state(self.model, self.optimizer, scheduler=self.scheduler, data=data)
         return {"model": self.model, "optim": self.optimizer, "sched": self.scheduler, "data": data}
 
-    def train(self, state, batches):
+    def train(self, state, batches, step):
+        plan = self.plan
+        if plan.clears_first and (step - 1) % plan.period == 0:
+            self.model.zero_grad()
+        if plan.trainer == "FSDP2":
+            self.model.set_requires_gradient_sync(step % plan.period == 0)
         for batch in batches:
             x = torch.cat([batch, -batch - 1]).float()[:, None]
             loss = (self.model(x) - x.sin()).square().mean()
             loss.backward()
-        self.optimizer.step()
-        self.optimizer.zero_grad()
-        self.scheduler.step()
+        if step % plan.period == 0:
+            self.update()
+        if (step, plan.change) == (plan.change_step, "unfreeze"):
+            self.layers[0].requires_grad_(True)
+        if (step, plan.change) == (plan.change_step, "prune"):
+            prune.l1_unstructured(self.layers[-1], "weight", 0.5)
         return state, loss.item()
 
+    def update(self):
+        for master, param in self.masters:
+            master.grad = None if param.grad is None else param.grad.double()
+        self.optimizer.step()
+        for master, param in self.masters:
+            param.data.copy_(master)
+        if not self.plan.clears_first:
+            self.model.zero_grad()
+        self.scheduler.step()
+
     def weights(self, state):
-        tensors = self.model.state_dict().values()
+        tensors = [tensor for _, tensor in sorted(self.model.state_dict().items())]
         return [getattr(one, "to_local", one.detach)().tolist() for one in tensors]
 
 
@@ -79,7 +118,7 @@ class JaxJob:
     def state(self, data, is_plain):
         return TrainState(*self.first, data)
 
-    def train(self, state, batches):
+    def train(self, state, batches, step):
         weights, key, loss = self.update(*state[:2], torch.cat(batches).mean().item())
         return TrainState(weights, key, state.data), float(loss)
 
@@ -107,11 +146,11 @@ def train(job, plan, rank, loop, steps):
     for step, epoch, batches in steps:
         if interrupts(plan.interruption, rank, step, "before"):
             return
-        loop.state, loss = job.train(loop.state, batches)
+        loop.state, loss = job.train(loop.state, batches, step)
         record("step", step, epoch, loss, [batch.tolist() for batch in batches])
         if interrupts(plan.interruption, rank, step, "after"):
             return
-        if plan.evaluates and step % 3 == 0 and not plan.is_plain:
+        if plan.evaluates and step % 3 == step % plan.period == 0 and not plan.is_plain:
             loop.report(loss=loss)
         if step == plan.finish and not plan.is_plain:
             loop.finish()

@@ -121,6 +121,15 @@ class Summing(Wrapper):
         return itertools.accumulate(self.loader, lambda before, batch: batch + before.sum() % 3)
 
 
+class Refilling(Wrapper):
+    """It copies each batch into one buffer."""
+
+    def __iter__(self):
+        buffer = torch.empty(2)
+        for batch in self.loader:
+            yield buffer[: len(batch)].copy_(batch)
+
+
 class Paired(Wrapper):
     """It has a second, shorter loader, which it begins again within the epoch."""
 
@@ -180,7 +189,7 @@ class Cursor(Epochs):
 
 def wrapped_source_of(seed, rank=0, world=1):
     choose = random.Random(f"{seed} wrapper").choice
-    wrap = choose((Wrapper, Numbered, Ahead, Summing, Paired, Subclass))
+    wrap = choose((Wrapper, Numbered, Ahead, Summing, Paired, Subclass, Refilling, Refilling))
     workers = choose((0, 0, 0, 2))
     is_stateful = wrap in (Wrapper, Numbered) and choose((False, True))
     noises = [None, "own", "transform"]
@@ -258,7 +267,7 @@ def plain_steps(source, total, accumulate):
     for epoch in itertools.count():
         source.set_epoch(epoch)
         for batch in source.data:
-            batches.append(batch)
+            batches.append(batch.clone())  # A plain loop has used it before it reads the next.
             if len(batches) == (accumulate or 1):
                 step += 1
                 yield step, epoch, batches

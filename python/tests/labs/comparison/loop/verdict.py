@@ -61,7 +61,20 @@ def plan_of(seed):
             "ranks": [world - 1] if is_one else list(range(world)),
             "wipes": how in STOPS and choose.choice((False, True)),
         })  # fmt: skip
-    return plan
+    return plan | _training_of(choose, trainer)
+
+
+def _training_of(choose, trainer):
+    """`period` is the number of steps over which the script itself accumulates gradients."""
+    optimizers = {"JAX": [], "FSDP2": ["inner"]}.get(trainer, ["inner", "masters"])
+    changes = {"one process": ["prune", "unfreeze"], "DDP": ["prune"]}.get(trainer, [])
+    return {
+        "period": 1 if trainer == "JAX" else choose.choice((1, 1, 3, 4)),
+        "clears_first": choose.choice((False, True)),
+        "optimizer": choose.choice(["plain", *optimizers]),
+        "change": choose.choice([None, *changes]),
+        "change_step": choose.randint(1, 4),
+    }
 
 
 def _start(plan, root, ram, interruption=None, is_plain=False):
@@ -101,16 +114,18 @@ def check(plan):
                 is_hit = how is not None and number in interruption["ranks"]
                 _check_end(rank, plain, how, is_hit)
                 _check_steps(rank, plain, safe)
-                _check_warnings(rank, how)
+                _check_warnings(plan, rank, how)
             if how in STOPS and len(ranks) == 1:
-                assert ranks[0].all("step")[-1][0] == interruption["step"], "it has trained on"
+                last = min(_update_at(plan, interruption["step"]), plan["finish"] or plan["total"])
+                assert ranks[0].all("step")[-1][0] == last, f"it has not stopped at step {last}"
             safe = _saved(plan, ranks[0], how, interruption)
             if how in STOPS and interruption["wipes"]:
                 shutil.rmtree(Path(ram, "ram"), ignore_errors=True)
             if not ranks[0].all("step") and how is None:
                 break
-        if plan["evaluates"]:
-            evaluated = [row for row in expected[0].all("step") if row[0] % 3 == 0]
+        rows = expected[0].all("step")
+        evaluated = [row for row in rows if row[0] % 3 == row[0] % plan["period"] == 0]
+        if plan["evaluates"] and evaluated:
             best = min(evaluated, key=lambda row: row[2])[0]
             kept = [info.step for info in tierkeep.steps(f"{root}/run") if info.complete]
             assert best in kept, f"the best step {best} is not among {kept}"
@@ -136,12 +151,14 @@ def _check_steps(rank, plain, safe):
     assert steps == wanted, f"after step {start}: {steps[:2]}, not {wanted[:2]}"
 
 
-def _check_warnings(rank, how):
+def _check_warnings(plan, rank, how):
     texts = [text for (text,) in rank.all("warning")]
     true = ["has ended this run", "in a row resumed from step"]
     true += WHEN_SLOW
     if how == "break":
-        true += [r"call loop\.finish", "keep_best has had no effect"]
+        true += [r"call loop\.finish"]
+    if how == "break" or plan["period"] == 4:  # The first evaluation is then at step 12.
+        true += ["keep_best has had no effect"]
     assert all(re.search("|".join(true), text) for text in texts), texts
 
 
@@ -153,5 +170,10 @@ def _saved(plan, rank, how, interruption):
         return max([start, *trained])
     if plan["every"] == "auto":
         return start
-    completed = (step for step in trained if step < interruption["step"])
-    return max([start, *(step for step in completed if step % plan["every"] == 0)])
+    due = (_update_at(plan, step) for step in trained if step % plan["every"] == 0)
+    return max([start, *(step for step in due if step < interruption["step"])])
+
+
+def _update_at(plan, step):
+    """The first step from `step` on in which the optimizer steps."""
+    return step + -step % plan["period"]
