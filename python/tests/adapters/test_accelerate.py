@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import json
 import logging
 import os
@@ -350,7 +352,37 @@ def test_only_a_loader_that_resumes_with_other_rows_is_reported(
             next(batches)
             keeper.save(step)
     [warning] = [text for text in caplog.messages if "dataloader" in text]
-    assert warning.startswith("dataloader_1 is shuffled without a seed")
+    assert warning.startswith("dataloader_1 has no exact position: it is shuffled without a seed")
+
+
+def test_advice_for_a_folder_of_save_state_works(run: Path, tmp_path: Path) -> None:
+    def job(stop: int, keeps: bool = True, **options: Any) -> list[float]:
+        acc, losses, old = accelerator(), [], tmp_path / "old"
+        torch.manual_seed(0)
+        net = nn.Sequential(nn.Linear(6, 6), nn.Dropout())
+        loader = torch.utils.data.DataLoader(rows(), BATCH, shuffle=True)
+        net, optimizer, loader = acc.prepare(net, torch.optim.AdamW(net.parameters()), loader)
+        with Keeper(acc, run, **options) if keeps else contextlib.nullcontext() as keeper:
+            found = keeper.restore() if keeper else None
+            step = found.step if found else 0
+            if found is None and old.exists():
+                acc.load_state(old)
+                step = 3
+            for (batch,) in itertools.islice(loader, stop - step):
+                acc.backward(loss := net(batch).square().mean())
+                optimizer.step()
+                optimizer.zero_grad()
+                losses.append(loss.item())
+            if keeper:
+                keeper.save(stop)
+            elif not old.exists():
+                acc.save_state(old)
+        return losses
+
+    job(3, keeps=False)
+    with pytest.raises(tierkeep.InvalidError, match=r"load_state\(path\) if keeper.restore"):
+        job(6, resume_from=tmp_path / "old")
+    assert job(6) + job(9) == job(9, keeps=False)
 
 
 def unreachable(rank: int, *_: Any) -> None:

@@ -12,11 +12,16 @@ from typing import Any
 import lightning.pytorch as pl
 import pytest
 import torch
+from accelerate import Accelerator, DataLoaderConfiguration
+from accelerate.state import AcceleratorState, GradientState, PartialState
 from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
 from torch.utils.data import DataLoader, Dataset, IterableDataset, RandomSampler, Sampler
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import tierkeep.lightning
+from tierkeep._loaders.of_accelerate import Place
+from tierkeep.accelerate import Keeper
+from tierkeep.accelerate._passes import FollowedPlace
 from tierkeep.lightning._loaders import Loaders
 
 pytestmark = [
@@ -256,3 +261,81 @@ def test_lightning_resumes_a_position_of_release_0_3(
         steps = fit(run, make, 8)
     assert steps + fit(run, make, 10) + fit(run, make) == fit(None, make)
     assert not warnings_in(caplog)
+
+
+# -- Accelerate ------------------------------------------------------------------------------
+
+STATEFUL = {"use_stateful_dataloader": True, "use_seedable_sampler": True}
+
+
+@pytest.fixture(autouse=True)
+def new_accelerator() -> Iterator[None]:
+    yield
+    for state in (AcceleratorState, PartialState, GradientState):
+        state._reset_state()
+
+
+def loop(
+    run: Path | None,
+    make: Callable[[], Any],
+    stop: int | None = None,
+    *,
+    looks: bool = False,
+    **options: Any,
+) -> list[Any]:
+    """`looks`: some steps take the first batch of another pass over the loader."""
+    GradientState._reset_state()
+    torch.manual_seed(0)
+    accelerator = Accelerator(cpu=True, dataloader_config=DataLoaderConfiguration(**options))
+    model, loader = accelerator.prepare(torch.nn.Linear(1, 1), make())
+    seen = []
+    with contextlib.ExitStack() as stack:
+        keeper = stack.enter_context(Keeper(accelerator, run)) if run else None
+        found = keeper.restore() if keeper else None
+        step = found.step if found else 0
+        for _ in range(loader.iteration, EPOCHS):
+            for batch in loader:
+                step += 1
+                torch.nn.init.constant_(model.weight, step)
+                seen.append(numbers_of(batch))
+                if looks and step in (4, 9):
+                    seen.append(numbers_of(next(iter(loader))))
+                if keeper and step == stop:
+                    keeper.save(step)
+                    return seen
+    return seen
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("shuffled", STATEFUL),
+        *((name, {}) for name in LOADERS),
+        ("stream", {"dispatch_batches": False}),
+        ("shuffled", {"dispatch_batches": True}),
+        ("shuffled", {"use_seedable_sampler": True}),
+        ("shuffled", {"looks": True}),
+    ],
+    ids=lambda value: value if isinstance(value, str) else " ".join(value),
+)
+def test_accelerate_resumes_with_the_batches_of_a_plain_job(
+    run: Path, caplog: pytest.LogCaptureFixture, name: str, options: dict[str, Any]
+) -> None:
+    make = LOADERS[name]
+    resumed = [step for stop in (*STOPS, None) for step in loop(run, make, stop, **options)]
+    assert resumed == loop(None, make, **options)
+    assert not warnings_in(caplog)
+
+
+def test_accelerate_resumes_a_position_of_release_0_3(
+    run: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def make() -> Any:
+        return DataLoader(Rows(is_noisy=False), BATCH, shuffle=True)
+
+    with monkeypatch.context() as released:
+        released.setattr(FollowedPlace, "state_dict", Place.state_dict)
+        steps = loop(run, make, 8, **STATEFUL)
+    steps += loop(run, make, 10, **STATEFUL) + loop(run, make, **STATEFUL)
+    assert steps == loop(None, make, **STATEFUL)

@@ -20,7 +20,15 @@ from tierkeep._loaders import endless, libraries, position, sampled, stateful
 from tierkeep._loaders.generators import differing
 from tierkeep._loaders.parts import is_loader, length_of, parts_of, samplers_of
 from tierkeep._loaders.position import Change, Position
-from tierkeep._loaders.readers import NOT_SKIPPED, ByIndex, Context, Doubt, Reader, accessors_of
+from tierkeep._loaders.readers import (
+    NOT_SKIPPED,
+    ByIndex,
+    Context,
+    Doubt,
+    Reader,
+    accessors_of,
+    cannot_follow,
+)
 from tierkeep._loaders.replayed import ByIterator
 from tierkeep._loaders.wrapped import ByInnerLoaders
 from tierkeep._state import _tree
@@ -251,6 +259,8 @@ class Data:
         is_common = self._change.worlds or self._change.has_other_batches
         if doubt is None or (is_common and not self._is_first_rank):
             return None
+        if doubt is NOT_SKIPPED and self._change.worlds:
+            doubt = cannot_follow(self._change)
         if self._saved.is_at_end and not doubt.outlasts_epoch:
             return None
         if doubt.outlasts_epoch:

@@ -16,6 +16,7 @@ import dataclasses
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from tierkeep import _tierkeep
 from tierkeep._loaders import libraries
 from tierkeep._loaders.data import Data, reader_of
 from tierkeep._loaders.generators import Generators, States, differing, origin_of, plain
@@ -37,8 +38,12 @@ class Job:
     ranks: int
     changes: Changes
     #: As in `Context`.
-    check: Callable[[State], None]
     may_be_moved: bool = False
+
+
+def _check(values: State) -> None:
+    """`Context.check`. It runs within a save, when the Checkpointer takes no other call."""
+    _tierkeep.encode_tree(values, set())
 
 
 class Pass:
@@ -230,7 +235,7 @@ class Followed:
 
     def _new_reader(self) -> Reader:
         job = self._job
-        context = Context(self.generators, (), job.changes, job.check, True, job.may_be_moved)
+        context = Context(self.generators, (), job.changes, _check, True, job.may_be_moved)
         if not isinstance(self.loader, Iterable) and not hasattr(self.loader, "__len__"):
             return ByIterator(self.loader, context)  # It has only `__getitem__`.
         return reader_of(self.loader, context)

@@ -99,32 +99,6 @@ class Generators:
         return found | {name: _encoded.accessors(one) for name, one in self.own().items()}
 
 
-class Augmentation:
-    """The generators in the data set of a loader, for an adapter that saves the others itself.
-    Create it before the training. Only a generator that has begun with the same numbers is loaded,
-    so ranks with seeds of their own never get each other's.
-    """
-
-    def __init__(self, loader: Any) -> None:
-        self._generators = Generators(getattr(loader, "dataset", None))
-        self._origins = {name: origin_of(state) for name, state in self._states().items()}
-
-    def state_dict(self) -> dict[str, Any]:
-        return {name: (self._origins.get(name), state) for name, state in self._states().items()}
-
-    def load_state_dict(self, saved: dict[str, Any]) -> None:
-        states = {}
-        for name, (origin, state) in saved.items():
-            if origin == self._origins.get(name):
-                states[name] = state
-        self._generators.load(states)
-
-    def _states(self) -> States:
-        names = self._generators.own()
-        states = self._generators.states() if names else {}
-        return {name: states[name] for name in names}
-
-
 def plain(state: Any) -> Any:
     """States of generators without tensors and arrays, so that `==` compares them."""
     if _encoded.is_dense_tensor(state):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from tierkeep._loaders.generators import Augmentation
+from tierkeep._loaders.generators import Generators, origin_of
 from tierkeep._run._changes import Changes
 from tierkeep._settings import _versions
 from tierkeep._torch import _loader_start
@@ -47,8 +47,8 @@ class Order:
 
 
 class Place:
-    """The epoch of a prepared loader, the seed of its order, the generators of its data set, and
-    its place in the epoch if the loader can tell.
+    """The epoch of a prepared loader, the seed of its order, and its place in the epoch if the
+    loader can tell.
     """
 
     def __init__(self, loader: Any) -> None:
@@ -56,7 +56,6 @@ class Place:
             _versions.require_names("accelerate", loader, "dl_state_dict")
         self._loader = loader
         self._order = Order(loader)
-        self._augmentation = Augmentation(loader)
 
     def state_dict(self) -> State:
         loader = self._loader
@@ -64,15 +63,13 @@ class Place:
         inside = any(loop is loader for loop in loader.gradient_state.dataloader_references)
         epoch = loader.iteration + (inside and loader.end_of_dataloader)
         place = loader.state_dict() if loader.use_stateful_dataloader else None
-        state = {"epoch": epoch, "order": self._order.state_dict(), "place": place}
-        if numbers := self._augmentation.state_dict():
-            state["augmentation"] = numbers
-        return state
+        return {"epoch": epoch, "order": self._order.state_dict(), "place": place}
 
     def load_state_dict(self, state: State) -> None:
         loader = self._loader
         self._order.load_state_dict(state["order"])
-        self._augmentation.load_state_dict(state.get("augmentation", {}))
+        if "augmentation" in state:
+            _load_old_augmentation(loader, state["augmentation"])
         # Set the epoch before the place, because the loader draws the order of the rows when
         # it looks for its place.
         loader.set_epoch(state["epoch"])
@@ -80,6 +77,14 @@ class Place:
             loader.load_state_dict(state["place"])
             _loader_start.defer(loader.base_dataloader)
             loader.dl_state_dict = state["place"]
+
+
+def _load_old_augmentation(loader: Any, saved: State) -> None:
+    """Up to 0.3.0, each generator of the data set was stored with a checksum of its first state."""
+    generators = Generators(loader.dataset)
+    origins = {name: origin_of(state) for name, state in generators.states().items()}
+    pairs = saved.items()
+    generators.load({name: state for name, (origin, state) in pairs if origin == origins.get(name)})
 
 
 def drop_unseeded_order(loader: Any) -> None:

@@ -11,6 +11,7 @@ import weakref
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
+from tierkeep._advice import WayIn
 from tierkeep._facts import Restored
 from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._request import Request
@@ -100,9 +101,16 @@ class Driver:
     def find(self, step: int | None = None, attempt: int | None = None, **how: Any) -> Found | None:
         """Chooses a checkpoint with all ranks, and begins an attempt that resumes from it."""
         if self._restorer.resume_from is not None:
+            advice = (
+                "let Accelerate load it: call accelerator.load_state(path) if keeper.restore() "
+                "returns None, and count the steps on from that checkpoint's step"
+                if self.advisor.way_in is WayIn.ACCELERATE
+                else "let the trainer load it, as in "
+                "trainer.train(resume_from_checkpoint=keeper.newest(trainer) or path)"
+            )
             raise InvalidError(
-                "resume_from is for Checkpointer.restore. Let the trainer load its old checkpoint, "
-                "as in trainer.train(resume_from_checkpoint=keeper.newest(trainer) or path)"
+                "resume_from is for Checkpointer.restore. To continue from an old checkpoint, "
+                f"leave it out, and {advice}"
             )
         found = self._restorer.find(step, attempt, **how)
         if found is not None:

@@ -164,11 +164,9 @@ def _workers(saved: dict[str, Any]) -> int:
     return int(saved["_snapshot"]["_main_snapshot"]["_num_workers"])
 
 
-def is_within_epoch(loader: Any, saved: dict[str, Any]) -> bool:
-    """Whether the loader's state `saved` is between two batches of one epoch."""
-    return (
-        bool(saved) and not saved["_iterator_finished"] and _sampler_position(loader, saved)[1] > 0
-    )
+def batches_in_epoch(loader: Any, saved: dict[str, Any]) -> int:
+    """How many batches the loader's state `saved` has used of an epoch that has not ended."""
+    return 0 if saved["_iterator_finished"] else _sampler_position(loader, saved)[1]
 
 
 def is_stored_in_workers(loader: Any, saved: dict[str, Any]) -> bool:

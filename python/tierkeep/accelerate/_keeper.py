@@ -27,8 +27,7 @@ from tierkeep._job import edits, launcher
 from tierkeep._job.carried_files import FILES
 from tierkeep._job.decisions import Action
 from tierkeep._job.job import Job, is_success
-from tierkeep._loaders import libraries, of_accelerate
-from tierkeep._loaders.of_accelerate import Place
+from tierkeep._loaders import followed, of_accelerate
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
 from tierkeep._rng import Rng
@@ -38,12 +37,11 @@ from tierkeep._settings._checks import flag, setting
 from tierkeep._settings._retention import keeping
 from tierkeep._state._missing import Framework
 from tierkeep._tierkeep import Save, fail_at_exit
-from tierkeep._torch import _data_position
 from tierkeep.accelerate import _common
 from tierkeep.accelerate._common import RankState, State, numbered
 from tierkeep.accelerate._compat import check_accelerator, prepared, save_hooks
 from tierkeep.accelerate._hooks import Hooks
-from tierkeep.accelerate._passes import CountedPlace
+from tierkeep.accelerate._passes import FollowedPlace
 from tierkeep.errors import InvalidError, MismatchError
 
 if TYPE_CHECKING:
@@ -56,9 +54,9 @@ class Keeper:
     """Saves and restores everything that an `Accelerator` has prepared.
 
     After a restore, each prepared loader continues with the batch that follows the checkpoint. A
-    default loader reads the earlier batches of that epoch again to get there, unless your script
-    calls `accelerator.skip_first_batches` itself. To save that time, create the `Accelerator` with
-    `DataLoaderConfiguration(use_stateful_dataloader=True, use_seedable_sampler=True)`.
+    script that calls `accelerator.skip_first_batches` gets the same batches. A stream reads the
+    earlier batches of that epoch again to get there, unless it has a state and you have created the
+    `Accelerator` with `DataLoaderConfiguration(use_stateful_dataloader=True)`.
 
     If all ranks have the same model (DistributedDataParallel), only the first rank saves it, as
     Accelerate itself does. If the model is sharded (FSDP2, ZeRO, tensor parallelism), every rank
@@ -115,7 +113,7 @@ class Keeper:
         self._held: RankState | None = None
         self._parts: list[int] = []
         #: By the ids of the prepared loaders.
-        self._places: dict[int, Place] = {}
+        self._places: dict[int, FollowedPlace] = {}
         self._resumed_step: int | None = None
 
     def restore(
@@ -140,8 +138,6 @@ class Keeper:
         """
         if not prepared(self.accelerator).models and self.ckpt.latest_step() is None:
             raise InvalidError("nothing is prepared: call accelerator.prepare(...) first")
-        for loader in prepared(self.accelerator).loaders:
-            of_accelerate.drop_unseeded_order(loader)
         if launcher.is_launched() and launcher.is_run(driver(self.ckpt).name):
             launcher.begin()
             rollback_to = launcher.rollback_to() or rollback_to
@@ -153,6 +149,8 @@ class Keeper:
             accept_older=flag(accept_older),
             rollback_to=_rollback.parse(rollback_to),
         )
+        for place in self._places.values():
+            place.saved_ranks = len(found.other_ranks) + 1 if found else self.ckpt.world_size
         restored = held.fill(
             found,
             exclude,
@@ -167,8 +165,6 @@ class Keeper:
             if driver(self.ckpt).new_settings.edits:
                 atexit.register(self._at_exit)
             self._hooks.load(found, lambda: held.first(found))
-            if self.ckpt.rank == 0:
-                self._warn_of_other_rows(len(found.other_ranks) + 1)
         return restored
 
     def step(
@@ -285,44 +281,20 @@ class Keeper:
                 rest.update((numbered(name, index), part) for index, part in enumerate(some))
             if acc.scaler is not None:
                 rest["scaler"] = acc.scaler
-            internal = [key for key, part in rest.items() if isinstance(part, _Count | Place)]
+            internal = [
+                key for key, part in rest.items() if isinstance(part, _Count | FollowedPlace)
+            ]
             self._held = _common.of_prepared(
                 self.ckpt, lists.models, lists.optimizers, self._trained, rest, internal
             )
             self._parts = parts
         return self._held
 
-    def _place(self, index: int, loader: Any) -> Place:
+    def _place(self, index: int, loader: Any) -> FollowedPlace:
         if id(loader) not in self._places:
-            name, changes = numbered("dataloader", index), driver(self.ckpt).changes
-            self._places[id(loader)] = (
-                Place(loader)
-                if loader.use_stateful_dataloader
-                else CountedPlace(loader, name, self.ckpt.world_size, changes)
-            )
+            job = followed.Job(self.ckpt.rank, self.ckpt.world_size, driver(self.ckpt).changes)
+            self._places[id(loader)] = FollowedPlace(loader, numbered("dataloader", index), job)
         return self._places[id(loader)]
-
-    def _warn_of_other_rows(self, ranks_before: int) -> None:
-        """Warns of each loader that was restored within an epoch, and will not find its row."""
-        ranks = len(self.ckpt.settings["savers"])
-        for index, loader in enumerate(prepared(self.accelerator).loaders):
-            place, why = self._place(index, loader), None
-            if isinstance(place, CountedPlace):
-                if not place.is_within_epoch:
-                    continue
-            elif not _data_position.is_within_epoch(loader.base_dataloader, loader.dl_state_dict):
-                continue
-            elif reason := of_accelerate.lacks_seed(loader):
-                why = reason
-            elif reason := libraries.lost_buffer(loader.base_dataloader):
-                why = f"cannot resume exactly: {reason}"
-            if ranks != ranks_before:
-                why = (
-                    f"was saved by {ranks_before} ranks, and the job has {ranks} now. Accelerate's "
-                    "loaders count batches per rank, so this epoch may repeat or skip rows"
-                )
-            if why:
-                logger.warning("%s %s", numbered("dataloader", index), why)
 
 
 def _framework(accelerator: Accelerator) -> Framework:

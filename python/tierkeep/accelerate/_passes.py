@@ -1,15 +1,13 @@
-"""`CountedPlace`: returns a prepared loader without a state to its batch within the epoch.
+"""`FollowedPlace`: lets the script read a prepared loader through `_loaders/followed.py`.
 
-Such a loader draws its order when a pass over it begins. A checkpoint therefore has the generators
-from before the pass, and the number of batches since. A resume repeats the pass up to there. If the
-script iterates over the result of `skip_first_batches` instead, it gets only the order back.
+A loader is within a pass while the script has an iterator that has not reached the last batch. A
+stateful loader stays there after the script has left the loop, as it does in `save_state`.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import functools
-import itertools
 import logging
 import weakref
 from collections.abc import Callable, Iterator
@@ -17,131 +15,127 @@ from typing import Any
 
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 
-from tierkeep._loaders import checksums
-from tierkeep._loaders.generators import Generators, States
+from tierkeep._loaders.followed import Followed, Job, Pass
 from tierkeep._loaders.of_accelerate import Place, State
-from tierkeep._loaders.readers import OTHER_ORDER
-from tierkeep._run._changes import Changes
+from tierkeep._state._markers import PER_RANK
+from tierkeep._state._types import MISSING
+from tierkeep._torch import _data_position
 
 logger = logging.getLogger("tierkeep")
 
-
-@dataclasses.dataclass
-class _Pass:
-    #: The generators before the pass.
-    start: States
-    #: Whether an earlier pass had started persistent workers, which draws a number only once.
-    had_workers: bool
-    batches: int = 0
-    #: The checksum of the first batch.
-    first: Any = None
-
-
 #: Maps the ids of prepared loaders to their places.
-_places: weakref.WeakValueDictionary[int, CountedPlace] = weakref.WeakValueDictionary()
+_places: weakref.WeakValueDictionary[int, FollowedPlace] = weakref.WeakValueDictionary()
 
 
-class CountedPlace(Place):
-    """`name` is for messages, and `ranks` is the size of the job."""
+class FollowedPlace(Place):
+    """`name` is for messages."""
 
-    def __init__(self, loader: Any, name: str, ranks: int, changes: Changes) -> None:
+    def __init__(self, loader: Any, name: str, job: Job) -> None:
         super().__init__(loader)
-        self._name, self._ranks = name, ranks
-        self._generators = Generators(loader)
-        self._has_workers = False
-        #: The passes under way, each with the loader that the script iterates over.
-        self._open: list[tuple[_Pass, Any]] = []
-        #: The restored pass and its epoch, until the script has trained on from there.
-        self._restored: _Pass | None = None
-        self._epoch = 0
-        #: Whether the restored loader had persistent workers, which this one has yet to start.
-        self._lacks_workers = False
+        self._name, self._job = name, job
+        self._followed = Followed(loader, name, job)
+        #: The passes under way, oldest first, and the newest pass of a stateful loader.
+        self._open: list[Pass] = []
+        self._newest: Pass | None = None
+        #: Whether a reader is calling the loader, and so must get Accelerate's own iterator.
+        self.is_reading = False
+        self._restored_epoch = 0
+        #: Set it before a restore. Checkpoints up to 0.3.0 lack it in the state of a loader.
+        self.saved_ranks = job.ranks
         _places[id(loader)] = self
         for kind in (DataLoaderShard, DataLoaderDispatcher):
-            changes.patch(kind, "__iter__", _counting)
+            job.changes.patch(kind, "__iter__", _following)
 
     def state_dict(self) -> State:
-        now = self._restored
-        if self._open:
-            now, source = self._open[-1]
-            now = None if source.end_of_dataloader else now
-        own = self._generators.own()
-        states = self._generators.states() if own else {}
-        return super().state_dict() | {
-            "pass": now and dict(vars(now)),
-            "generators": {name: states[name] for name in own},
-            "has_workers": self._has_workers or self._lacks_workers,
-            "ranks": self._ranks,
-        }
+        current = self._newest or next(reversed(self._open), None)
+        place = current.place() if current and not self._loader.end_of_dataloader else None
+        own = self._followed.state_dict(place)
+        return super().state_dict() | {PER_RANK: _with_state(own, None)}
 
     def load_state_dict(self, state: State) -> None:
         super().load_state_dict(state)
-        saved = state.get("pass")
-        self._restored = _Pass(**saved) if saved else None
-        self._epoch = state["epoch"]
-        if state.get("ranks") == self._ranks:
-            self._generators.load(state["generators"])
-            self._lacks_workers = saved["had_workers"] if saved else state["has_workers"]
-        elif saved:  # The generators may be those of another rank.
-            self._restored = _Pass({}, False, saved["batches"])
+        self._open, self._newest = [], None
+        if own := state.get(PER_RANK) or self._of_earlier_release(state):
+            self._followed.load(_with_state(own, state["place"]))
+        self._loader.iteration = self._restored_epoch = state["epoch"]
 
-    @property
-    def is_within_epoch(self) -> bool:
-        """Whether a restore has moved the loader into an epoch."""
-        return self._restored is not None
+    def _of_earlier_release(self, state: State) -> State | None:
+        """Only a stateful loader had a position, and that has no numbers of rows or ranks."""
+        if not self._loader.use_stateful_dataloader or not state["place"]:
+            return None
+        batches = _data_position.batches_in_epoch(self._loader.base_dataloader, state["place"])
+        if not batches:
+            return None
+        if self.saved_ranks != self._job.ranks and self._job.rank == 0:
+            logger.warning(
+                "%s was saved by %d ranks and an earlier release, and the job has %d ranks now. "
+                "This epoch may repeat or skip rows",
+                *(self._name, self.saved_ranks, self._job.ranks),
+            )
+        position = self._followed.reader.new_epoch(state["epoch"])
+        position.batches = batches
+        return self._followed.state_dict({"passes": 1, "counters": {}, "position": vars(position)})
 
     def is_skipped_by(self, other: Any) -> bool:
         """Whether `other`, which is not prepared, is this loader after `skip_first_batches`."""
-        return self.is_within_epoch and other.dataset is self._loader.dataset
+        return self._followed.position is not None and other.dataset is self._loader.dataset
 
-    def follow(self, source: Any, batches: Iterator[Any]) -> Iterator[Any]:
-        """`batches` is a new pass over `source`, and has read nothing yet."""
-        saved, is_own = self._restored, source is self._loader
-        if self._lacks_workers and is_own:
-            with self._generators.kept():
-                iter(source.base_dataloader)
-            self._has_workers, self._lacks_workers = True, False
-        if saved is None or (is_own and source.iteration != self._epoch):
-            now = _Pass(self._generators.states(), self._has_workers)
-        else:
-            now = dataclasses.replace(saved)
-            # The other loader's first batch includes reading ahead, which may end the sampler.
-            with self._generators.kept(except_for=() if is_own else self._generators.own()):
-                self._generators.load(saved.start)
-                head = list(itertools.islice(batches, 1))
-                if is_own:
-                    self._skip(saved, head, batches)
-                else:
-                    batches = itertools.chain(head, batches)
-        self._has_workers |= is_own and bool(getattr(source, "persistent_workers", False))
-        self._open.append(entry := (now, source))
+    def follow(self, source: Any) -> Iterator[Any]:
+        """A pass over `source`, which is the loader or the result of `skip_first_batches`."""
+        current = self._reading(functools.partial(self._begin, source))
         try:
-            for batch in batches:
-                if not now.batches:
-                    now.first = checksums.checksum([batch])
-                now.batches += 1
+            while (batch := self._reading(lambda: next(current, MISSING))) is not MISSING:
+                if current not in self._open:
+                    self._open.append(current)
+                    self._newest = current if self._loader.use_stateful_dataloader else None
+                source.end_of_dataloader = self._loader.end_of_dataloader
                 yield batch
-                self._restored = None  # Not before, because a script may only look at one batch.
-            self._restored = None
+                self._followed.forget()  # Not before, because a script may only look at one batch.
+            self._followed.forget()
         finally:
-            self._open = [other for other in self._open if other is not entry]
+            self._open = [other for other in self._open if other is not current]
+            if not any(other.data.reader is current.data.reader for other in self._open):
+                current.data.reader.drop_pass()
 
-    def _skip(self, saved: _Pass, head: list[Any], rest: Iterator[Any]) -> None:
-        if saved.first not in (None, checksums.checksum(head)):
-            logger.warning(
-                "%s cannot continue at the exact row, because %s. %s",
-                *(self._name, OTHER_ORDER.reason, OTHER_ORDER.advice),
-            )
-        logger.info("reading %d batches again, to reach the position in the data", saved.batches)
-        for _ in itertools.islice(rest, saved.batches - 1):
-            pass
+    def _begin(self, source: Any) -> Pass:
+        followed, position, is_nested = self._followed, self._followed.position, bool(self._open)
+        if position is not None and source is not self._loader:
+            skipped = _skipped_batches(source)
+            if skipped not in (position.batches, followed.batches_done()):
+                today = followed.reader.new_epoch(position.epoch)
+                position = dataclasses.replace(today, batches=skipped, start=position.start)
+        elif position is None or self._loader.iteration != self._restored_epoch:
+            return followed.begin(self._loader.iteration, is_nested=is_nested)
+        return followed.resume(position, is_nested=is_nested)
+
+    def _reading(self, read: Callable[[], Any]) -> Any:
+        self.is_reading = True
+        try:
+            return read()
+        finally:
+            self.is_reading = False
 
 
-def _counting(original: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[Any]]:
+def _with_state(own: State, state: State | None) -> State:
+    """A checkpoint has the state of a stateful loader only once, outside its position."""
+    position = own.get("position")
+    if position is None or position["kind"] != "state":
+        return own
+    return own | {"position": position | {"details": position["details"] | {"state": state}}}
+
+
+def _skipped_batches(loader: Any) -> int:
+    """The argument of the `skip_first_batches` that has returned `loader`."""
+    parts = (loader, loader.batch_sampler, loader.sampler)
+    return max(int(getattr(part, "skip_batches", 0)) for part in parts)
+
+
+def _following(original: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[Any]]:
     @functools.wraps(original)
     def iterate(loader: Any) -> Iterator[Any]:
-        skipped = (place for place in list(_places.values()) if place.is_skipped_by(loader))
-        place = _places.get(id(loader)) or next(skipped, None)
-        return original(loader) if place is None else place.follow(loader, original(loader))
+        place = _places.get(id(loader))
+        if place is None:
+            place = next((one for one in list(_places.values()) if one.is_skipped_by(loader)), None)
+        return original(loader) if place is None or place.is_reading else place.follow(loader)
 
     return iterate

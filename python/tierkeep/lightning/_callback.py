@@ -228,7 +228,6 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         _compat.check_trainer(_host.PACKAGE, trainer, writers_of(trainer))
         self._is_tuned |= _tuner.has_found_rate
         self._ckpt = ckpt = self._open(trainer)
-        self._loaders.check = driver(ckpt).check_beside
         if self._stopped:
             job.train_again()
             self._stopped = self._is_cut_short = False

@@ -88,8 +88,6 @@ class Loaders:
     """The training loaders of one `fit`."""
 
     def __init__(self) -> None:
-        #: Raises for values that a checkpoint cannot store. Set it before the first save.
-        self.check: Callable[[State], None] = lambda _: None
         self._sources: list[_Source] = []
         self._undo = contextlib.ExitStack()
         #: The global generator before the loaders were created, which may split their rows.
@@ -106,7 +104,7 @@ class Loaders:
         self._loop = loop = trainer.fit_loop
         self._data = _compat.TrainingData(loop)
         ranks = trainer.global_rank, trainer.world_size
-        self._job = Job(*ranks, Changes(), self._check, may_be_moved=True)
+        self._job = Job(*ranks, Changes(), may_be_moved=True)
         self._undo.callback(self._job.changes.undo)
         original = _host.CombinedLoader.__iter__
 
@@ -188,9 +186,6 @@ class Loaders:
             begun = source.state_dict(at_epoch_start=False)
             source.load(_old_loaders.converted(source.followed, begun, done, state, length))
         iter(fetcher)
-
-    def _check(self, values: State) -> None:
-        self.check(values)
 
     def _around_setup_data(self, setup_data: Callable[[], None]) -> None:
         """Lightning calls `setup_data` before each epoch, and it may create the loaders."""
