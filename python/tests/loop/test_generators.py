@@ -218,3 +218,12 @@ def test_generator_that_has_ended_does_not_start_over(run):
     for _ in range(2):
         with pytest.raises(tierkeep.InvalidError, match="no batch for step 7"):
             rows(run, 9, itertools.chain(DataLoader(range(3)), DataLoader(range(3))))
+
+
+def test_saved_generator_of_a_loader_is_not_reported_as_missing(run, caplog):
+    numbers = torch.Generator().manual_seed(1)
+    loader = StatefulDataLoader(range(9), shuffle=True, generator=numbers)
+    with tierkeep.Checkpointer(run, every=2) as ckpt:
+        for _ in ckpt.loop({"w": torch.ones(1)}, 4, data=forever(loader)):
+            pass
+    assert not warnings(caplog)

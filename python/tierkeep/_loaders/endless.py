@@ -56,17 +56,18 @@ class ByGenerator(ByIterator):
             return not any(id(one) in inner.in_state and accessors_of(one) for one in parts)
 
         def reader_within(loader: Any) -> Reader:
-            inner.on_loader(loader)
-            return reader_of(loader, inner._replace(generators=Generators(loader)))
+            reader = reader_of(loader, inner._replace(generators=Generators(loader)))
+            inner.on_loader(reader)
+            return reader
 
         self._loaders = Watch(context.changes, follows, reader_within)
         self._has_begun = False
 
-    def inner(self) -> list[Reader]:
+    def _readers(self) -> list[Reader]:
         return [follower.reader for follower in self._loaders.followers().values()]
 
     def weakness(self) -> str | None:
-        return next(filter(None, (reader.weakness() for reader in self.inner())), None)
+        return next(filter(None, (reader.weakness() for reader in self._readers())), None)
 
     def begin(self, epoch: int) -> Iterator[Any]:
         return iter(()) if self._has_begun else super().begin(epoch)
@@ -125,7 +126,7 @@ class ByGenerator(ByIterator):
 
     def _note_first(self, batch: Any) -> None:
         super()._note_first(batch)
-        if readers := self.inner():
+        if readers := self._readers():
             samplers = samplers_of(readers[0].data).values()
             epochs = [attributes(sampler).get("epoch") for sampler in samplers]
             self._details["epochs"] = [epoch for epoch in epochs if type(epoch) is int]

@@ -32,8 +32,8 @@ class Context(NamedTuple):
     is_inner: bool = False
     #: Whether the script may have moved its sampler or its stream to the position already.
     may_be_moved: bool = False
-    #: Is called with each loader that turns out to be a part of the data only when it is read.
-    on_loader: Callable[[Any], None] = lambda loader: None
+    #: Is called with the reader of each loader that is found only when the data reads it.
+    on_loader: Callable[[Reader], None] = lambda reader: None
 
 
 class Doubt(NamedTuple):
@@ -112,10 +112,6 @@ class Reader(abc.ABC):
     def weakness(self) -> str | None:
         """Why any resume may miss the position, and what helps. Known once an epoch has begun."""
         return None
-
-    def inner(self) -> list[Reader]:
-        """The readers of the loaders that `parts_of` does not find."""
-        return []
 
     def can_replay(self) -> bool:
         """Whether `begin` repeats an epoch of an earlier start, given its generators."""

@@ -34,10 +34,6 @@ class OtherLoaders:
             changes.patch(module.DataLoader, "__init__", _noting_creation)
             changes.patch(module.DataLoader, "_get_iterator", _drawing_once)
 
-    def ignore(self, loader: Any) -> None:
-        """For one of the loop's own loaders."""
-        self.ignored.add(id(loader))
-
     def started(self) -> list[str]:
         return self.earlier + self._now
 

@@ -10,14 +10,16 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import logging
+import weakref
 from typing import Any
 
 from tierkeep._loaders.data import Data, reader_of
 from tierkeep._loaders.generators import Generators, origin_of
 from tierkeep._loaders.parts import parts_of
 from tierkeep._loaders.position import Change, Position, strides
-from tierkeep._loaders.readers import Context
+from tierkeep._loaders.readers import Context, Reader
 from tierkeep._loop import old_record
 from tierkeep._loop.epochs import Epochs, Report, agreed, steps_for
 from tierkeep._loop.other_loaders import OtherLoaders
@@ -30,6 +32,12 @@ from tierkeep._torch import _rates
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
+
+
+def _note_loader(others: OtherLoaders, objects: list[Any], reader: Reader) -> None:
+    """A generator may drop its loader, so nothing here keeps that alive."""
+    others.ignored.add(id(reader.data))
+    objects += [weakref.ref(reader.data), *reader.generators.own().values()]
 
 
 class Progress:
@@ -47,12 +55,14 @@ class Progress:
         self._rng = None if any(isinstance(live, Rng) for live in objects) else Rng()
         self._generators = Generators(data)
         self._others = OtherLoaders(driver.changes, parts_of(data).values())
+        self._objects: list[Any] = []
         self._first_numbers: dict[str, Any] = {}
         self.data: Data | None = None
         if data is not None:
             self._first_numbers = self._generators.watcher()()
             context = Context(self._generators, self._in_state, driver.changes, driver.check_beside)
-            context = context._replace(on_loader=self._others.ignore)
+            on_loader = functools.partial(_note_loader, self._others, self._objects)
+            context = context._replace(on_loader=on_loader)
             self.data = Data(reader_of(data, context), is_first_rank=self._rank == 0)
         first = self._first_numbers.items()
         self._origins = {name: origin_of(state) for name, state in first}
@@ -67,10 +77,11 @@ class Progress:
         self.epochs: Epochs | None = None
 
     def objects(self) -> list[Any]:
-        """Those whose states `values` has."""
+        """Those whose states `values` has. The list grows when a generator reads a new loader."""
         parts = parts_of(self.data.reader.data).values() if self.data else ()
         iterables = [part for part in parts if _tree.children(part) is None]
-        return [self._rng, *iterables, *self._generators.own().values()]
+        self._objects[:] = [self._rng, *iterables, *self._generators.own().values()]
+        return self._objects
 
     def values(self) -> dict[str, Any]:
         """What a save stores. The first call checks that it can."""

@@ -74,7 +74,7 @@ class MissingState:
         self._globals: dict[str, tuple[Any, Any]] = {}
         self._positions: dict[tuple[str, int], Any] = {}
         self.saved: _Saved | None = None
-        #: Objects that a loop saves beside the state.
+        #: Objects that a loop saves beside the state, or weak references to them.
         self.beside: list[Any] = []
         #: An integration sets this before its first save.
         self.framework: Framework | None = None
@@ -139,7 +139,8 @@ class MissingState:
         if (of_framework := [] if framework is None else framework.saves()) is None:
             return {}
         before, own = self.saved, _Saved(state)
-        own.add([*self.beside, *of_framework])
+        beside = [one() if type(one) is weakref.ref else one for one in self.beside]
+        own.add([*beside, *of_framework])
         self.saved = own
         if before is not None and before.modules != own.modules:
             self._globals = {}  # A new model has drawn its weights.
