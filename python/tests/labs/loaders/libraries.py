@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import itertools
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -112,6 +113,15 @@ class NoisyRows(Rows):
         return {"row": self.rows[index], "noise": torch.rand(())}
 
 
+class NumberedRows(NoisyRows):
+    """For endless data, in which only a row can show its epoch."""
+
+    epoch = 0
+
+    def __getitem__(self, index: int) -> dict[str, Any]:
+        return {**super().__getitem__(index), "epoch": self.epoch}
+
+
 class Images(Rows):
     def __init__(self, transform: albumentations.Compose) -> None:
         super().__init__()
@@ -150,6 +160,20 @@ def bare(setup: Setup) -> Made:
 def wrapped(setup: Setup) -> Made:
     loader, samplers = bare(setup)
     return OnDevice(loader), samplers
+
+
+def endless(setup: Setup, *, changes_batches: bool) -> Made:
+    rows = NumberedRows()
+    loader, samplers = shuffled(setup, rows)
+
+    def batches() -> Iterator[Any]:
+        for epoch in itertools.count():
+            rows.epoch = epoch
+            for sampler in samplers:
+                sampler.set_epoch(epoch)
+            yield from OnDevice(loader) if changes_batches else loader
+
+    return batches(), []
 
 
 def of_torchdata(setup: Setup) -> Made:
@@ -242,6 +266,14 @@ def _columns_of_combined(item: Any) -> dict[str, Any]:
 LIBRARIES = [
     Library("bare", "`DataLoader`", bare),
     Library("wrapper", "`DataLoader` in a thin wrapper", wrapped),
+    Library(
+        "endless", "`DataLoader` in an endless generator", partial(endless, changes_batches=False)
+    ),
+    Library(
+        "endless-changed",
+        "Endless generator that changes the batches",
+        partial(endless, changes_batches=True),
+    ),
     Library("torchdata", "torchdata's `StatefulDataLoader`", of_torchdata, OwnResume.LOADER),
     Library(
         "datasets-plain",
