@@ -119,7 +119,7 @@ def test_other_batch_size_continues_at_the_row_without_a_loader(run, caplog, siz
 
 
 @pytest.mark.parametrize("shape", [forever, moving])
-def test_loader_with_other_rows_begins_its_pass_anew_and_warns(run, caplog, shape):
+def test_loader_with_other_rows_begins_its_pass_again_and_warns(run, caplog, shape):
     rows(run, 14, shape(DataLoader(range(10))))
     assert rows(run, 16, shape(DataLoader(range(12)))) == [0, 1]
     (text,) = warnings(caplog)

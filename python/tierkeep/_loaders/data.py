@@ -239,9 +239,7 @@ class Data:
         if saved.batches:
             at.batches = saved.batches
             at.start |= saved.start
-            with self.reader.generators.kept(self._change.unsaved):
-                self.reader.doubt = self.reader.batches = None
-                iterator = self.reader.resume(saved, self._change)
+            iterator = self._resume(saved)
             if self.reader.doubt is NOT_SKIPPED:
                 at.batches = 0
             elif self.reader.batches is not None:
@@ -254,6 +252,11 @@ class Data:
         if warning:
             logger.warning("%s", warning)
         return iterator
+
+    def _resume(self, saved: Position) -> Iterator[Any]:
+        self.reader.doubt = self.reader.batches = None
+        with self.reader.generators.kept(self._change.unsaved):
+            return self.reader.resume(saved, self._change)
 
     def _of_doubt(self, doubt: Doubt | None) -> str | None:
         is_common = self._change.worlds or self._change.has_other_batches

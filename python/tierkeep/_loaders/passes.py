@@ -265,7 +265,7 @@ class Plan:
         if None not in (self.at.rows, now.rows) and self.at.rows != now.rows and not change.worlds:
             self.batches = 0
             self.doubt = Doubt(
-                f"a loader in it had {self.at.rows} rows and has {now.rows} now, so it begins anew",
+                f"a loader in it had {self.at.rows} rows and has {now.rows} now, so it starts over",
                 "A change at the end of a pass over that loader affects no row",
             )
 

@@ -72,7 +72,7 @@ def zipped(*loaders):
     return map(torch.cat, zip(*map(forever, loaders), strict=True))
 
 
-def anew(create):
+def recreated(create):
     while True:
         yield from create()
 
@@ -81,7 +81,7 @@ OF_ONE = (forever, with_epochs, restarting, shortened, moving, summing, peeked)
 #: They keep the batches of their first pass.
 CACHES = (itertools.cycle, caching)
 OF_TWO = (chained, in_turns, zipped)
-SHAPES = (*OF_ONE, *CACHES, *OF_TWO, anew, forever, with_epochs)
+SHAPES = (*OF_ONE, *CACHES, *OF_TWO, recreated, forever, with_epochs)
 LOADERS = ("shuffle", "generator", "distributed", "counting", "torchdata", "stream", "accelerate")
 
 
@@ -116,7 +116,7 @@ def loader_of(seed, shape):
 
 def generator_of(seed):
     shape = SHAPES[seed % len(SHAPES)]
-    if shape is anew:
-        return anew(lambda: loader_of(seed, shape))
+    if shape is recreated:
+        return recreated(lambda: loader_of(seed, shape))
     count = 2 if shape in OF_TWO else 1
     return shape(*(loader_of(f"{seed} {index}", shape) for index in range(count)))
