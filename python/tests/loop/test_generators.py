@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 from comparison.loop.endless import forever, generator_of, moving, with_epochs
-from comparison.loop.sources import seed_all
+from comparison.loop.sources import Rows, seed_all
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
@@ -159,6 +159,14 @@ def test_generator_that_begins_with_other_rows_warns_that_it_starts_over(run, ca
     assert rows(run, 6, ([row] for row in itertools.count(100))) == [100]
     (text,) = warnings(caplog)
     assert "So it starts over" in text
+
+
+def test_cycle_that_augments_with_the_numbers_of_training_warns(run, caplog):
+    for total in (8, 9, 10):
+        rows(run, total, itertools.cycle(DataLoader(Rows(5, "torch"))))
+    # Only the first resume ends at a batch whose checksum shows the other numbers.
+    _, text = warnings(caplog)
+    assert "augmented with other numbers" in text
 
 
 def test_loader_that_the_state_has_is_not_moved_twice(run):

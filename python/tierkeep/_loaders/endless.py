@@ -15,12 +15,12 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from tierkeep._loaders import checksums
-from tierkeep._loaders.generators import Generators
+from tierkeep._loaders.generators import Generators, States, differing
 from tierkeep._loaders.parts import parts_of, samplers_of
 from tierkeep._loaders.passes import Follower, Passes, Plan
 from tierkeep._loaders.position import Change, Position
 from tierkeep._loaders.readers import Context, Doubt, Reader, accessors_of, cannot_follow
-from tierkeep._loaders.replayed import ByIterator, other_last_batch
+from tierkeep._loaders.replayed import AHEAD_MAX, ByIterator, other_last_batch
 from tierkeep._loaders.watched import Watch
 from tierkeep._state._variables import attributes
 
@@ -30,6 +30,12 @@ _OTHER_PASSES = Doubt(
     "the generator does not read its loaders as it did before the restart",
     "Let it choose between loaders with a seeded generator of its own, which training does not use",
 )
+_OTHER_CYCLE = Doubt(
+    "itertools.cycle has loaded its batches again, and they are now augmented with other numbers",
+    "Write `while True: yield from loader` instead",
+)
+#: So many batches of `itertools.cycle` are checked for numbers that they share with training.
+_CYCLE_CHECKED = 64
 
 
 def is_generator(data: Any) -> bool:
@@ -62,6 +68,8 @@ class ByGenerator(ByIterator):
 
         self._loaders = Watch(context.changes, follows, reader_within)
         self._has_begun = False
+        #: Only for `itertools.cycle`: the generators after its newest batch.
+        self._after: States = {}
 
     def _readers(self) -> list[Reader]:
         return [follower.reader for follower in self._loaders.followers().values()]
@@ -81,8 +89,14 @@ class ByGenerator(ByIterator):
         return details
 
     def resume(self, at: Position, change: Change) -> Iterator[Any]:
-        if "loaders" not in at.details:
-            return super().resume(at, change)
+        resume = self._resume_loaders if "loaders" in at.details else super().resume
+        iterator = resume(at, change)
+        self._details["shares_draws"] = at.details.get("shares_draws", False)
+        if self._details["shares_draws"] and at.batches > AHEAD_MAX + 1:
+            self.doubt = self.doubt or _OTHER_CYCLE
+        return iterator
+
+    def _resume_loaders(self, at: Position, change: Change) -> Iterator[Any]:
         replay = _Replay(at, change, self._loaders)
         recent = self._recent_states(at, change)
         iterator = self._begin_again(at)
@@ -123,6 +137,17 @@ class ByGenerator(ByIterator):
     def _iter(self, epoch: int) -> Iterator[Any]:
         self._has_begun = True
         return map(self._loaders.next, itertools.repeat(self.data))
+
+    def _next(self, iterator: Iterator[Any]) -> Any:
+        if type(self.data) is not itertools.cycle or self._count >= _CYCLE_CHECKED:
+            return super()._next(iterator)
+        before = self.generators.states()
+        of_training = differing(self._after, before)
+        batch = super()._next(iterator)
+        self._after = self.generators.states()
+        if of_training.keys() & differing(self._after, before).keys():
+            self._details["shares_draws"] = True
+        return batch
 
     def _note_first(self, batch: Any) -> None:
         super()._note_first(batch)
