@@ -409,7 +409,7 @@ def test_omission_is_the_only_cause_named(omitted: str, tmp_path: Path, ram: Pat
 @pytest.mark.parametrize(
     ("changes", "verdict", "words"),
     [
-        ((), "exact", "from step 40"),
+        ((), "exact", "from step 24"),
         (('"optimizer": optimizer', ""), "incomplete", "optimizer `optimizer`"),
         (("every=1000", "every=100"), "exact", "from step"),
         (("every=1000", "every=1", "ckpt.step", "ckpt.save"), "incomplete", "gradients"),
