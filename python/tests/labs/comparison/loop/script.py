@@ -17,7 +17,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.utils import prune
 
-from comparison.loop.sources import plain_steps, seed_all, source_of, steps_of
+from comparison.loop.endless import generator_of
+from comparison.loop.sources import Source, plain_steps, seed_all, source_of, steps_of
 
 
 def record(*row):
@@ -168,7 +169,10 @@ def main():
     seed_all(plan.seed)
     job = (JaxJob if plan.trainer == "JAX" else TorchJob)(plan, world)
     seed_all(plan.seed + rank)
-    source = source_of(plan.seed, rank, world)
+    if plan.generator is None:
+        source = source_of(plan.seed, rank, world)
+    else:
+        source = Source(generator_of(plan.generator))
     state = job.state(source.state, plan.is_plain)
     if plan.is_plain:
         steps = plain_steps(source, plan.finish or plan.total, plan.accumulate)

@@ -61,7 +61,10 @@ def plan_of(seed):
             "ranks": [world - 1] if is_one else list(range(world)),
             "wipes": how in STOPS and choose.choice((False, True)),
         })  # fmt: skip
-    return plan | _training_of(choose, trainer)
+    plan |= _training_of(choose, trainer)
+    # The seed of a generator such as `while True: yield from loader`, which is then the data.
+    plan["generator"] = choose.choice((None, None, None, choose.randrange(1000)))
+    return plan
 
 
 def _training_of(choose, trainer):
