@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import copy
+import shutil
 from pathlib import Path
 from typing import Any
 
+import peft
 import pytest
 import torch
 import transformers
@@ -14,6 +17,7 @@ from test_transformers import Kill, Killed
 from transformers import Trainer
 from versions import needs
 
+import tierkeep
 from tierkeep.transformers import CheckpointCallback
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("run")]
@@ -94,3 +98,57 @@ def test_best_model_is_complete_before_a_subclass_changes_it(tmp_path: Path) -> 
     best = type(trainer.model).from_pretrained(tmp_path / "out/checkpoint-3")
     halved = {name: tensor / 2 for name, tensor in best.state_dict().items()}
     torch.testing.assert_close(trainer.model.state_dict(), halved, rtol=0, atol=0)
+
+
+def with_omitted_part(out: Path, part: str) -> Any:
+    trainer, lora = make(out), peft.LoraConfig(r=1, target_modules=["q_proj"])
+    model = trainer.model
+    if part == "base":
+        trainer.model = trainer.model_wrapped = peft.get_peft_model(model, lora)
+        model.model.norm.requires_grad_(True)
+    elif part == "injected adapter":
+        model.add_adapter(lora)
+    elif part == "loose":
+        scale = torch.nn.Parameter(torch.ones(()))
+        model.model.norm.register_forward_hook(lambda _, __, output: output * scale)
+        trainer.optimizer = torch.optim.AdamW([*model.parameters(), scale], 0.05)
+        trainer.optimizer.register_step_post_hook(lambda optimizer, *_: optimizer.zero_grad())
+    return trainer
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("part", ["base", "injected adapter", "loose"])
+@pytest.mark.parametrize(
+    ("every", "kill", "step"),
+    [(100, 4, 3), (2, "in the save", 2), (100, "in the save", 0)],
+    ids=["same step", "older step", "no step"],
+)
+def test_own_checkpoint_that_omits_a_part_is_skipped(
+    tmp_path: Path, part: str, every: int, kill: Any, step: int
+) -> None:
+    (plain := with_omitted_part(tmp_path / "plain", part)).train()
+    first, resumed = (with_omitted_part(tmp_path / "out", part) for _ in range(2))
+    if kill == "in the save":
+        first.callback_handler.on_save = Kill(3).on_step_end
+    job(first, tmp_path, kill, every)
+    assert job(resumed, tmp_path) == step
+    assert fingerprint(resumed.model) == fingerprint(plain.model)
+
+
+@pytest.mark.parametrize("is_copy", [True, False])
+def test_only_a_copy_of_the_model_follows_init_from_and_needs_no_source_to_resume(
+    tmp_path: Path, is_copy: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    source = make(tmp_path / "source", logging_steps=4)
+    job(source, tmp_path / "source")
+    for kill in (4, 0):
+        trainer = make(tmp_path / "out", logging_steps=1)
+        trainer.ref_model = copy.deepcopy(trainer.model) if is_copy else mixture()
+        expected = fingerprint(source.model if is_copy else trainer.ref_model)
+        job(trainer, tmp_path, kill, init_from=tmp_path / "source/run")
+        assert fingerprint(trainer.ref_model) == expected
+        shutil.rmtree(tmp_path / "source", ignore_errors=True)
+    assert ("ref_model" in tierkeep.load(tmp_path / "run")) == is_copy
+    # The source has two losses that it has not logged.
+    assert trainer.state.log_history[0]["loss"] < 3
+    assert "keep their initial values" not in caplog.text

@@ -1,4 +1,4 @@
-"""The trainers that `_files._STATELESS` lists resume without a checkpoint of their own."""
+"""The trainers of TRL and sentence-transformers end as they do without tierkeep."""
 
 import sys
 from pathlib import Path
@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from processes import ended, python
 
-SCRIPT = """
+MODEL = """
     import sys
     import datasets, sentence_transformers as st, torch, transformers, trl
     from tierkeep.transformers import _overrides
@@ -24,7 +24,8 @@ SCRIPT = """
 
     def rows(**row):
         return datasets.Dataset.from_list([row] * 8)
-
+"""
+STATELESS = """
     def sft(**args):
         return trl.SFTTrainer(base, trl.SFTConfig(**args), train_dataset=rows(text="a cat sat"))
 
@@ -68,15 +69,79 @@ SCRIPT = """
         torch.testing.assert_close(job(make, 4, run), job(make, 4), rtol=0, atol=0, msg=run)
     assert modules == set(_files._STATELESS), modules
 """
+REFERENCES = """
+    import contextlib, logging, peft, pytest, tierkeep
+
+    transformers.LlamaForCausalLM(config).save_pretrained(tuned := f"{root}/tuned")
+    tokenizer.save_pretrained(tuned)
+    load, warnings = transformers.LlamaForCausalLM.from_pretrained, []
+    logging.getLogger("tierkeep").addHandler(handler := logging.Handler(logging.WARNING))
+    handler.emit = lambda record: warnings.append(record.getMessage())
+
+    def with_adapter(seed):
+        torch.manual_seed(seed)
+        return peft.get_peft_model(load(base), peft.LoraConfig(r=2, init_lora_weights=False))
+
+    with_adapter(1).save_pretrained(adapter := f"{root}/lora")
+
+    class Kill(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            if state.global_step == 4:
+                raise InterruptedError
+
+    def job(name, model, reference, args, kills=False, **options):
+        args = trl.DPOConfig(
+            f"{root}/{name}-out", max_steps=6, per_device_train_batch_size=2, bf16=False,
+            learning_rate=0.01, save_steps=3, use_cpu=True, report_to="none", **args)
+        trainer = trl.DPOTrainer(
+            model, reference and load(reference), args, processing_class=tokenizer,
+            train_dataset=rows(prompt="a", chosen=" cat", rejected=" sat"),
+            callbacks=[Kill()] if kills else [])
+        keeper = options and CheckpointCallback(f"{root}/{name}", **options)
+        with contextlib.suppress(InterruptedError):
+            trainer.train(keeper.newest(trainer) if keeper else None)
+        assert not warnings, (name, warnings)
+        if keeper and keeper.ckpt:
+            keeper.ckpt.close()
+            warnings.clear()
+        return trainer.model.state_dict()
+
+    def from_config():
+        return transformers.LlamaForCausalLM(transformers.AutoConfig.from_pretrained(base))
+
+    transformers.LlamaForCausalLM(config).save_pretrained(other := f"{root}/other")
+    sync = {"sync_ref_model": True, "ref_model_sync_steps": 2}
+    initialized, of_adapter = {"init_from": tuned}, {"init_from": adapter}
+    # The plain script's model, ours, the reference, the trainer's options, and ours.
+    jobs = {
+        "synced": (base, lambda: base, None, sync, {}),
+        "initialized": (tuned, lambda: base, None, {}, initialized),
+        "both": (tuned, lambda: base, None, sync, initialized),
+        "from config": (tuned, from_config, None, {}, initialized),
+        "other reference": (tuned, lambda: base, other, {}, initialized),
+        "adapter": (with_adapter(1), lambda: with_adapter(2), None, {}, of_adapter),
+        "only adapter": (
+            with_adapter(1), lambda: with_adapter(2), None, {},
+            {**of_adapter, "trainable_only": True}),
+    }
+    for name, (model, make, reference, args, options) in jobs.items():
+        expected = job("plain", model, reference, args)
+        for kills in (True, False):
+            found = job(name, make(), reference, args, kills, every=2, **options)
+        torch.testing.assert_close(found, expected, rtol=0, atol=0, msg=name)
+    with pytest.raises(tierkeep.InvalidError, match="turn precompute_ref_log_probs off"):
+        job("early", base, None, {"precompute_ref_log_probs": True}, **initialized)
+"""
 
 
 @pytest.mark.long
-def test_listed_trainers_resume_exactly(ram, tmp_path):
+@pytest.mark.parametrize("jobs", [STATELESS, REFERENCES], ids=["stateless", "references"])
+def test_trainers_resume_exactly(ram, tmp_path, jobs):
     variables = {
         "PYTHONPATH": str(Path(sys.prefix, "zoo")),
         "HF_HOME": str(tmp_path / "cache"),
         "HF_HUB_OFFLINE": "1",
         "HF_HUB_DISABLE_TELEMETRY": "1",
     }
-    code, _, errors = ended(python(SCRIPT, tmp_path, fresh=True, **variables), 600)
+    code, _, errors = ended(python(MODEL + jobs, tmp_path, fresh=True, **variables), 600)
     assert code == 0, errors[-3000:]

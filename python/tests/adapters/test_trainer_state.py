@@ -176,7 +176,7 @@ def with_backup(root: Path, crash: int = 0, keeps: bool = True, fails: bool = Fa
     files = {}
     for path in root.rglob("*"):
         is_reproducible = path.name in ("model.safetensors", "penalty")
-        if path.name != ".tierkeep-run":
+        if path.name not in (".tierkeep-run", ".tierkeep-omitted"):
             files[str(path.relative_to(root))] = is_reproducible and path.read_bytes()
     return files
 

@@ -162,6 +162,12 @@ class RankState:
         self.saved = rest if apart else {**big, **rest}
         self._apart, self._internal = apart, internal
 
+    def add(self, key: str, model: Any) -> None:
+        """Adds a model that is replicated or sharded as the others are."""
+        self.big[key] = model
+        if not self._apart:
+            self.saved[key] = model
+
     def fill(
         self,
         found: Found | None,
@@ -177,11 +183,12 @@ class RankState:
         """Restores `found`, the checkpoint that all ranks have agreed on. The adapter itself reads
         the `skipped` paths. The other arguments are those of `Checkpointer.restore`.
         """
+        exclude = (*_patterns(exclude), *(() if found else skipped))
         skipped = [*skipped, *(engine.key for engine in self._engines)]
         if found and _LOOSE in self.big and _markers.at(self.first(found).tree, _LOOSE) is None:
             skipped.append(_LOOSE)  # Earlier releases did not save them.
         schedulers = [getattr(part, "scheduler", part) for part in self.saved.values()]
-        exclude = (*_patterns(exclude), *(skipped if found else ()))
+        exclude = (*exclude, *(skipped if found else ()))
         loads = [one.plan(self.ckpt, found, Exclude(exclude), schedulers) for one in self._engines]
         request = Request(False, flag(strict), None, exclude, rename, flag(cast), _patterns(grow))
         request = request._replace(apply_changes=_new_settings.requested(apply_changes))

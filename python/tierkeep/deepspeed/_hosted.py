@@ -12,7 +12,6 @@ mainly the rank's partition of the optimizer and of the float32 weights.
 
 from __future__ import annotations
 
-import functools
 import os
 import tempfile
 import types
@@ -27,7 +26,7 @@ from tierkeep._tierkeep import Found
 from tierkeep._torch import _rates
 from tierkeep.deepspeed import _files, _values
 from tierkeep.deepspeed._compat import check_hosted_engine, param_shapes, write_without_model
-from tierkeep.deepspeed._partition import Partition
+from tierkeep.deepspeed._partition import mark
 from tierkeep.deepspeed._reading import HOSTED, CheckpointShards
 from tierkeep.deepspeed._repartition import repartition
 from tierkeep.errors import MismatchError
@@ -57,9 +56,7 @@ class HostedEngine:
         self.key = HOSTED + suffix
         self._model_key, self._optimizer_key = f"model{suffix}", f"optimizer{suffix}"
         self._groups = [_settings(group) for group in getattr(self.optimizer, "param_groups", ())]
-        for param in engine.module.parameters():
-            if hasattr(param, "ds_tensor"):
-                param.tierkeep_partition = functools.partial(Partition, self.refresh)
+        mark(engine.module, self.refresh)
 
     def entries(self) -> dict[str, Any]:
         """Its entries in the state. The optimizer's settings have the same paths as without

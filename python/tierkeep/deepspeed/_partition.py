@@ -4,6 +4,7 @@ restored and exported by name, like one under FSDP2, and nothing is gathered.
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -53,6 +54,13 @@ class Partition(torch.Tensor, Pieces):  # type: ignore[misc]
     @classmethod
     def __torch_dispatch__(cls, func: Any, *_: Any, **__: Any) -> Any:  # type: ignore[override]
         raise NotImplementedError(f"{func} needs all of a parameter that ZeRO 3 has partitioned")
+
+
+def mark(module: Any, refresh: Callable[[], None]) -> None:
+    """Makes saves and restores use a `Partition` for each parameter that ZeRO 3 has divided."""
+    for param in module.parameters():
+        if hasattr(param, "ds_tensor"):
+            param.tierkeep_partition = functools.partial(Partition, refresh)
 
 
 def boxes(shape: Index, start: int, stop: int) -> Iterator[tuple[Index, Index]]:

@@ -69,7 +69,9 @@ from tierkeep.transformers._compat import (
     put_sums_back,
 )
 from tierkeep.transformers._ending import Ending
-from tierkeep.transformers._own_checkpoints import OwnCheckpoints
+from tierkeep.transformers._omitted import Omitted
+from tierkeep.transformers._own_checkpoints import Omission, OwnCheckpoints, omission_of
+from tierkeep.transformers._reference import Reference
 
 logger = logging.getLogger("tierkeep")
 
@@ -260,6 +262,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._subclass = _files.SubclassFiles(trainer, self._train_gets_path)
         converting = functools.partial(_own_weights.converting, trainer)
         self._cleanup.enter_context(wrapped(trainer, LOAD_MODEL, converting))
+        self._cleanup.enter_context(wrapped(trainer, SAVE, self._around_own_save))
         if self._subclass.are_needed:
             around = self._subclass.around_own_save
             self._cleanup.enter_context(wrapped(trainer, SAVE, around))
@@ -316,6 +319,12 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._rollback_to = native.label
         if start.origin is Origin.NATIVE:
             assert native.path is not None
+            if ckpt.rank == 0 and (omission := omission_of(native.path)):
+                logger.warning(
+                    "the job resumes from %s, because the run does not have that step. The "
+                    "Trainer does not save %s, so training may differ from an uninterrupted one",
+                    *(native.path, " or ".join(omission.parts)),
+                )
             # A rollback gives up the saved state anyway. A run without checkpoints has no record of
             # the settings, so only the loaded ones can show an edit.
             if applies is None and (native.is_requested or found is None):
@@ -334,11 +343,28 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     def _is_usable(self, folder: str) -> bool:
         """Whether a checkpoint of the Trainer may take the place of an older step of the run."""
         assert self._subclass is not None
-        if self._found is None:
-            return True
+        omission = omission_of(folder)
+        if self._found is None:  # Step 0 is the only alternative.
+            return omission is None or not omission.is_first
+        if omission is not None:
+            return False
+        # A job without tierkeep may have written the folder, and has not marked it.
         if not self._subclass.are_needed and _common.has_more_than_native(self._found):
             return False
         return self._subclass.loads_model or _own_weights.fills_model(self._trainer, folder)
+
+    def _around_own_save(self, save: Callable[..., Any], *args: Any, **more: Any) -> Any:
+        """If the Trainer's checkpoint will be incomplete, marks it, and saves the same step."""
+        if self._held is not None and self._trainer is not None:
+            state = self._trainer.state
+            if parts := self._omitted.parts():
+                self._scheduled = state.global_step
+            if state.is_world_process_zero:
+                is_first = not (self._begun_at or driver(self._held.ckpt).script.has_saved)
+                omission = Omission(parts, is_first) if parts else None
+                own = OwnCheckpoints(self._trainer.args.output_dir, self._open["destination"])
+                own.will_write(state.global_step, omission)
+        return save(*args, **more)
 
     def _resume_from(self, path: str) -> str:
         assert self.ckpt is not None and self._trainer is not None
@@ -418,6 +444,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._held = _common.of_prepared(ckpt, [model], [optimizer], trained, rest, internal)
         has_own_files = self._subclass is not None and self._subclass.are_needed
         driver(ckpt).missing.framework = _framework(trainer, has_own_files)
+        reference = Reference(trainer, self._held, found)
+        self._omitted = Omitted(trainer, self._held.big)
         if self._lost and state.global_step and state.best_model_checkpoint is None:
             state.best_model_checkpoint = self._lost  # Newer releases forget a path that is gone.
         self._best = best_model.BestModels(
@@ -433,6 +461,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         keep_epoch_when_skipping(driver(ckpt).changes, transformers.trainer)
         if state.global_step > _step_of(found):
             # The run goes on from the Trainer's checkpoint.
+            reference.after_own_checkpoint()
             driver(ckpt).prepare(self._held.saved)
             self._evaluations.resume(state)
             # Only a save shows whether this step has NaN or infinity. After a rollback, it also
@@ -448,7 +477,11 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         if found is not None:
             rest["trainer"]["sums"] = {}  # Takes those that the checkpoint has.
         has_files = found is not None and _markers.at(found.tree, "trainer", FILES)
-        self._held.fill(found, skipped=[f"trainer/{FILES}"] if has_files else [], **self._how)
+        skipped = [f"trainer/{FILES}"] if has_files else []
+        # The sums of another run must not come with its weights.
+        skipped += [*reference.skipped, *(internal if found is None else ())]
+        self._held.fill(found, skipped=skipped, **self._how)
+        reference.after_restore()
         self._resumes = found is not None
         if found is not None:
             put_sums_back(trainer, rest["trainer"]["sums"], self._loss)

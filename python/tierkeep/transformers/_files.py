@@ -50,7 +50,7 @@ _PARTS = {
 
 #: The Trainer's other files, and those of DeepSpeed and FSDP.
 _NEVER_STORED = (
-    r"trainer_state\.json|training_args\.bin|\.tierkeep-(run|rollback)",
+    r"trainer_state\.json|training_args\.bin|\.tierkeep-(run|rollback|omitted)",
     r"global_step\d+/.*|latest|zero_to_fp32\.py",
     r"(pytorch_model_fsdp|optimizer)(_\d+/.*|(_rank\d+)?\.bin)",
 )

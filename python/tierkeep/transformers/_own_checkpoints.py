@@ -15,7 +15,7 @@ import os
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from transformers.trainer import SCHEDULER_NAME, TRAINER_STATE_NAME
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
@@ -28,8 +28,18 @@ logger = logging.getLogger("tierkeep")
 _MARK, _ABANDONED = ".tierkeep-run", "abandoned"
 #: A second mark, for the `rollback_to` that was in effect. The run may lose its own record of that.
 _ROLLBACK_MARK = ".tierkeep-rollback"
+#: An `Omission`. It is written first, so that no kill leaves the checkpoint without it.
+_OMISSION = ".tierkeep-omitted"
 
 Log = list[dict[str, Any]]
+
+
+class Omission(NamedTuple):
+    """The parts of the training that a checkpoint lacks (`_omitted.py`)."""
+
+    parts: list[str]
+    #: Whether the job had saved nothing before, so that starting over costs only one interval.
+    is_first: bool
 
 
 class OwnCheckpoints:
@@ -71,6 +81,16 @@ class OwnCheckpoints:
         is_ours = _owner(path) in (self._run, _ABANDONED)
         is_last = not self._after(step)
         return (is_ours and step >= resumed) or (is_last and (is_ours or is_in_output_dir))
+
+    def will_write(self, step: int, omission: Omission | None) -> None:
+        """Called before the Trainer saves `step`."""
+        file = _extra_checkpoint.folder_of(self._output_dir, step) / _OMISSION
+        with contextlib.suppress(OSError):  # The Trainer reports that it cannot write there.
+            if omission is None:
+                file.unlink(missing_ok=True)
+            else:
+                file.parent.mkdir(parents=True, exist_ok=True)
+                file.write_text(json.dumps(omission))
 
     def was_written(self, step: int) -> None:
         """Called after the Trainer has saved `step`."""
@@ -134,6 +154,13 @@ def step_of(path: str) -> int | None:
     """The step of the Trainer's checkpoint at `path`, if it can be read."""
     with contextlib.suppress(OSError, ValueError, KeyError):
         return int(json.loads(Path(path, TRAINER_STATE_NAME).read_bytes())["global_step"])
+    return None
+
+
+def omission_of(path: str) -> Omission | None:
+    """None if the checkpoint at `path` is not known to lack anything."""
+    with contextlib.suppress(OSError, ValueError, TypeError):
+        return Omission(*json.loads(Path(path, _OMISSION).read_bytes()))
     return None
 
 
