@@ -4,8 +4,8 @@
 the `*_script` modules, and `probe` observes and interrupts them.
 
 A seed picks the trainer, its way to use tierkeep, the options and the interruptions. Seeds above
-300 add plain loops, callbacks that pause training, and saving code with side effects. Each job is a
-single forked CPU process.
+300 add plain loops, callbacks that pause training, saving code with side effects, and state that a
+framework's own resume loses. Each job is a single forked CPU process.
 """
 
 #: Warnings that are right if a rank, an agent or the disk is a few seconds late.

@@ -13,7 +13,7 @@ import torch
 from accelerate import Accelerator, DataLoaderConfiguration
 from torch.optim import lr_scheduler, swa_utils
 
-from comparison.probe import BATCH, EPOCHS, Probe, Rows, network
+from comparison.probe import BATCH, EPOCHS, Probe, Rows
 
 
 @dataclasses.dataclass
@@ -37,8 +37,8 @@ class Job:
         self.accelerator = accelerator = Accelerator(
             cpu=True, dataloader_config=config, gradient_accumulation_steps=options.accumulation
         )
-        model, self.held_out = network(options), Rows(BATCH).rows
-        optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
+        model, self.held_out = probe.network(), Rows(BATCH).rows
+        optimizer = probe.optimizer(model.parameters())
         loader = torch.utils.data.DataLoader(
             Rows(options.rows), BATCH, shuffle=options.shuffle, num_workers=options.workers
         )

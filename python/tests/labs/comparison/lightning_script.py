@@ -14,14 +14,14 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, random_split
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from comparison.probe import BATCH, EPOCHS, STEPS_PER_PAUSE, Probe, Rows, network
+from comparison.probe import BATCH, EPOCHS, STEPS_PER_PAUSE, Probe, Rows
 
 
 class Module(pl.LightningModule):
     def __init__(self, probe: Probe) -> None:
         super().__init__()
         self.probe, self.options = probe, probe.options
-        self.net, self.scale = network(self.options), 1.0
+        self.net, self.scale = probe.network(), 1.0
         self.rows, self.held_out = Rows(self.options.rows, self.options.noisy_rows), Rows(BATCH)
         self.mean = torchmetrics.MeanMetric()
 
@@ -60,7 +60,8 @@ class Module(pl.LightningModule):
         self.log("val", self.loss(batch))
 
     def configure_optimizers(self) -> Any:
-        optimizer = torch.optim.AdamW([p for p in self.parameters() if p.requires_grad], lr=0.1)
+        params = [p for p in self.parameters() if p.requires_grad or not self.options.frozen]
+        optimizer = self.probe.optimizer(params)
         if (kind := self.options.scheduler) is None:
             return optimizer
         if kind == "plateau":

@@ -86,6 +86,9 @@ EXTRAS: dict[str, tuple[Any, ...]] = {
     "pause_name": ("minutes_left", "time_left", "quota", "early_stopping", "sentiment_goal"),
     # What writes files of the script's own: a saver's subclass, or hooks.
     "side_effects": (None, "subclass", "hooks"),
+    # What a framework's own resume loses: the experts of a mixture, the moments of an optimizer
+    # inside another one, or that a layer was unfrozen.
+    "hidden": (None, None, "experts", "experts", "inner", "unfreezing"),
 }
 
 
@@ -134,6 +137,10 @@ def plan_of(seed: int) -> Plan:
         options |= dict.fromkeys(EXTRAS)
     if way == "folder" or trainer not in ("transformers", "lightning"):
         options["pause"] = None
+    if way == "folder" or (options["hidden"] == "experts" and trainer != "transformers"):
+        options["hidden"] = None
+    if options["hidden"]:
+        options |= _with_hidden_state(trainer, options)
     if options["pause"]:
         options |= _unaffected_by_pauses(trainer, options)
     if not options["evaluation"]:
@@ -149,6 +156,18 @@ def plan_of(seed: int) -> Plan:
     if way == "run" and options["every"] == 5:
         options["every"] = None
     return Plan(seed, trainer, way, options)
+
+
+def _with_hidden_state(trainer: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Options with which the job has that state, and the framework's resume excuses no result."""
+    changes: dict[str, Any] = {"noisy_rows": False}
+    if options["hidden"] != "inner":
+        changes |= {"lora": False, "frozen": False, "pruning": False}
+    if options["hidden"] == "experts":  # The Trainer's checkpoint is often the newest.
+        changes |= {"saving": "steps", "every": max(options["every"], 3)}
+    if options["hidden"] == "unfreezing" and trainer == "accelerate" and options["best"]:
+        changes["trainable_only"] = False  # The script takes its best model from one checkpoint.
+    return changes
 
 
 def _unaffected_by_pauses(trainer: str, options: Mapping[str, Any]) -> dict[str, Any]:

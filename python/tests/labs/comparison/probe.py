@@ -17,7 +17,7 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -29,6 +29,7 @@ from comparison.plan import Interruption
 
 BATCH, EPOCHS = 4, 3
 STEPS_PER_PAUSE = 4
+_FROZEN_STEPS = 2
 #: The trainers import these if they are installed, which would triple the cost of a start.
 _UNUSED_PACKAGES = ("deepspeed", "gcsfs", "s3fs", "adlfs")
 _FILE_EVENTS = {"open", "os.mkdir", "os.rename", "os.remove", "os.rmdir", "shutil.rmtree"}
@@ -46,6 +47,18 @@ class Probe:
         self._thread = os.getpid(), threading.get_ident()
         self._step, self._point = -1, 0
         self._is_copying = False
+        self._unfrozen_later: torch.nn.Module | None = None
+
+    def network(self) -> torch.nn.Sequential:
+        nn, options = torch.nn, self.options
+        first = nn.Linear(4, 8).requires_grad_(not options.frozen)
+        if options.hidden == "unfreezing":
+            self._unfrozen_later = first.requires_grad_(False)
+        return nn.Sequential(first, nn.Tanh(), nn.Dropout(options.dropout), nn.Linear(8, 1))
+
+    def optimizer(self, params: Iterable[torch.Tensor]) -> torch.optim.Optimizer:
+        kind = Wrapper if self.options.hidden == "inner" else torch.optim.AdamW
+        return kind(params, lr=0.1)
 
     def record(self, kind: str, value: Any) -> None:
         os.write(self._records, f"{json.dumps([kind, value])}\n".encode())
@@ -101,6 +114,8 @@ class Probe:
         if completed_steps != self._step:
             self._step, self._point = completed_steps, 0
             self.record("step", completed_steps)
+        if completed_steps == _FROZEN_STEPS and self._unfrozen_later is not None:
+            self._unfrozen_later.requires_grad_(True)
         self.point("forward")
 
     def point(self, name: str) -> None:
@@ -173,10 +188,16 @@ class Rows(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
         return {"x": row[:4], "labels": row[4:] + row[:1]}
 
 
-def network(options: SimpleNamespace) -> torch.nn.Sequential:
-    nn = torch.nn
-    first = nn.Linear(4, 8).requires_grad_(not options.frozen)
-    return nn.Sequential(first, nn.Tanh(), nn.Dropout(options.dropout), nn.Linear(8, 1))
+class Wrapper(torch.optim.Optimizer):
+    """Its `state_dict` lacks the moments, which are those of an inner optimizer."""
+
+    def __init__(self, params: Iterable[torch.Tensor], lr: float) -> None:
+        super().__init__(params, {"lr": lr})
+        self.inner = torch.optim.AdamW(list(self.param_groups[0]["params"]))
+
+    def step(self, closure: Any = None) -> Any:
+        self.inner.param_groups[0]["lr"] = self.param_groups[0]["lr"]
+        return self.inner.step(closure)
 
 
 def _enter_environment(variables: dict[str, str]) -> None:
@@ -203,5 +224,6 @@ def main() -> None:
     sys.addaudithook(probe.on_audit_event)
     torch.manual_seed(probe.seed)
     script.train(probe)
+    assert probe.way != "plain" or "tierkeep" not in sys.modules, "this is no independent reference"
     probe.record_own_files()
     probe.record("finished", True)

@@ -11,7 +11,7 @@ from torch.utils.data import DistributedSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
 from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 
-from comparison.probe import BATCH, EPOCHS, Probe, Rows, network
+from comparison.probe import BATCH, EPOCHS, Probe, Rows
 
 _SAMPLERS = {"distributed": DistributedSampler, "stateful": StatefulDistributedSampler}
 
@@ -30,8 +30,8 @@ class Job:
     def __init__(self, probe: Probe) -> None:
         self.probe = probe
         options = probe.options
-        self.model = network(options)
-        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.1)
+        self.model = probe.network()
+        self.optimizer = probe.optimizer(self.model.parameters())
         self.scheduler = torch.optim.lr_scheduler.StepLR(self.optimizer, 1, 0.9)
         self.generator = torch.Generator().manual_seed(1)
         self.held_out = StatefulDataLoader(Rows(2 * BATCH), BATCH, shuffle=True)

@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import get_last_checkpoint
 
-from comparison.probe import BATCH, EPOCHS, STEPS_PER_PAUSE, Probe, Rows, network
+from comparison.probe import BATCH, EPOCHS, STEPS_PER_PAUSE, Probe, Rows
 
 _TIMES = ("_runtime", "_per_second", "_time")
 
@@ -27,6 +27,30 @@ class Model(torch.nn.Module):
 
     def forward(self, x: torch.Tensor, labels: torch.Tensor) -> dict[str, torch.Tensor]:
         return {"loss": (self.net(x) - labels).square().mean()}
+
+
+def _mixture(probe: Probe) -> Any:
+    """The Trainer writes each of its experts under a name that only `from_pretrained` can read."""
+    sizes = {"vocab_size": 2, "hidden_size": 4, "intermediate_size": 4, "num_local_experts": 2}
+    counts = {"num_hidden_layers": 1, "num_attention_heads": 1, "num_key_value_heads": 1}
+    config = transformers.MixtralConfig(
+        **sizes, **counts, num_labels=1, pad_token_id=0, use_cache=False
+    )
+    model = transformers.MixtralForSequenceClassification(config)
+    load = model.load_state_dict
+
+    def load_converted(state: dict[str, torch.Tensor], strict: bool) -> Any:
+        converted = type(model).from_pretrained(None, config=config, state_dict=state)
+        return load(converted.state_dict())
+
+    if probe.way == "plain":  # Or the reference would end with the last experts, not the best.
+        model.load_state_dict = load_converted
+    return model
+
+
+def _as_embeddings(rows: list[dict[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
+    batch = torch.utils.data.default_collate(rows)
+    return {"inputs_embeds": batch["x"][:, None], "labels": batch["labels"]}
 
 
 class Stream(torch.utils.data.IterableDataset[Any]):
@@ -208,6 +232,7 @@ def _arguments(probe: Probe) -> transformers.TrainingArguments:
         restore_callback_states_from_checkpoint=options.hooks,
         logging_steps=options.logging_steps,
         label_names=["labels"],
+        remove_unused_columns=options.hidden != "experts",
         report_to="none",
         disable_tqdm=True,
         use_cpu=True,
@@ -216,7 +241,10 @@ def _arguments(probe: Probe) -> transformers.TrainingArguments:
 
 def train(probe: Probe) -> None:
     options = probe.options
-    model = Model(net := network(options))
+    if options.hidden == "experts":
+        model = net = _mixture(probe)
+    else:
+        model = Model(net := probe.network())
     if options.lora:
         model = peft.get_peft_model(model, peft.LoraConfig(r=2, target_modules=["0", "3"]))
     callbacks = [Tracker(probe), probe.callback(transformers.TrainerCallback)]
@@ -237,12 +265,15 @@ def train(probe: Probe) -> None:
     elif options.side_effects == "hooks":
         callbacks.append(Backup(probe))
     rows = Rows(options.rows, options.noisy_rows)
+    has_optimizer = options.hidden in ("inner", "unfreezing")
     trainer = kind(
         model,
         _arguments(probe),
         train_dataset=Stream(rows) if options.stream else rows,
         eval_dataset=Rows(BATCH),
         callbacks=callbacks,
+        data_collator=_as_embeddings if options.hidden == "experts" else None,
+        optimizers=(probe.optimizer(model.parameters()) if has_optimizer else None, None),
     )
     if options.overrides in ("object", "class"):
         _patch(trainer, trainer if options.overrides == "object" else transformers.Trainer)
