@@ -58,12 +58,15 @@ def rest_of_epoch(data: Any) -> Iterator[Any]:
 
 
 def forget_loaded_state(parts: Iterable[Any]) -> None:
-    """A stream of `datasets` would begin every pass at the state that it has once loaded, until
-    it gets another epoch.
+    """Before a new pass, which must not begin at a state that was loaded for an earlier one. A
+    stream of `datasets` keeps that state until it gets another epoch. litdata's loader keeps it
+    until it is asked for one batch more than it has, which Lightning never does.
     """
     for part in parts:
         if _inherits_from(part, "datasets") and attributes(part).get("_starting_state_dict"):
             part.load_state_dict(None)
+        elif counts_epochs(part) and attributes(part).get("restore") is True:
+            part.restore = False
 
 
 def create_generator(collate_fn: Any) -> None:
