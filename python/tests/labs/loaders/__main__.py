@@ -1,4 +1,4 @@
-"""Resumes the loaders of real libraries under ckpt.loop, and prints a table of the results."""
+"""Resumes the loaders of real libraries under tierkeep, and prints a table of the results."""
 
 import argparse
 import os

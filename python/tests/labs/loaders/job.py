@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import pickle
 import random
@@ -34,8 +35,8 @@ class Task:
     epochs: int
 
 
-class Trainer:
-    """Trains on batches, and records them."""
+class Recorder:
+    """Creates the loader, and records its batches."""
 
     def __init__(self, task: Task, log: Log) -> None:
         self.task = task
@@ -44,14 +45,9 @@ class Trainer:
         numpy.random.seed(0)
         torch.manual_seed(0)
         self.loader, self.with_epoch = task.library.make(task.setup)
-        # The dropout draws from the global generator between batches.
-        self.model = torch.nn.Sequential(torch.nn.Linear(1, 4), torch.nn.Dropout())
-        if task.setup.ranks > 1:
-            self.model = torch.nn.parallel.DistributedDataParallel(self.model)
-        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.01)
 
-    def train(self, epoch: int, batch: Any) -> bool:
-        """Returns False once all ranks are past the epochs that are checked."""
+    def record(self, epoch: int, batch: Any) -> torch.Tensor:
+        """Returns the model's input."""
         columns = {
             name: numpy.asarray(values).ravel().tolist()
             for name, values in self.task.library.columns(batch).items()
@@ -61,12 +57,32 @@ class Trainer:
         # The dropout gets the same numbers only if the loader has drawn as many.
         noise = [*columns.get("noise", []), torch.rand(()).item()]
         self.log.batches.append(Batch(epochs, rows, noise))
+        return torch.tensor(rows).float().unsqueeze(1)
 
-        self.model(torch.tensor(rows).float().unsqueeze(1)).tanh().mean().backward()
+    def use_seed_in_first_epoch(self) -> None:
+        """Accelerate has started the workers before it put in the seeded sampler."""
+        if getattr(self.loader, "use_stateful_dataloader", False) and self.task.setup.workers:
+            self.loader.load_state_dict({})
+
+
+class Trainer(Recorder):
+    """Trains on the batches."""
+
+    def __init__(self, task: Task, log: Log) -> None:
+        super().__init__(task, log)
+        # The dropout draws from the global generator between batches.
+        self.model = torch.nn.Sequential(torch.nn.Linear(1, 4), torch.nn.Dropout())
+        if task.setup.ranks > 1:
+            self.model = torch.nn.parallel.DistributedDataParallel(self.model)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.01)
+
+    def train(self, epoch: int, batch: Any) -> bool:
+        """Returns False once all ranks are past the epochs that are checked."""
+        self.model(self.record(epoch, batch)).tanh().mean().backward()
         self.optimizer.step()
         self.optimizer.zero_grad()
 
-        slowest = torch.tensor(min(epochs))
+        slowest = torch.tensor(min(self.log.batches[-1].epochs))
         if self.task.setup.ranks > 1:
             dist.all_reduce(slowest, dist.ReduceOp.MIN)
         return slowest.item() < self.task.epochs
@@ -81,12 +97,21 @@ class _Warnings(logging.Handler):
         self.messages.append(record.getMessage())
 
 
+@contextlib.contextmanager
+def noting_warnings(log: Log) -> Iterator[None]:
+    logger, handler = logging.getLogger("tierkeep"), _Warnings(log.warnings)
+    logger.addHandler(handler)
+    yield
+    logger.removeHandler(handler)
+
+
 def with_tierkeep(task: Task, log: Log) -> None:
     trainer = Trainer(task, log)
     state = {"model": trainer.model, "optimizer": trainer.optimizer}
-    logger, handler = logging.getLogger("tierkeep"), _Warnings(log.warnings)
-    logger.addHandler(handler)
-    with tierkeep.Checkpointer(task.folder / "run", ram_dir=task.ram, every=TOTAL) as ckpt:
+    with (
+        tierkeep.Checkpointer(task.folder / "run", ram_dir=task.ram, every=TOTAL) as ckpt,
+        noting_warnings(log),
+    ):
         loop = ckpt.loop(state, TOTAL, data=trainer.loader)
         for step, batch in loop:
             # As in a crash, the step after the checkpoint has begun, and is lost.
@@ -94,7 +119,6 @@ def with_tierkeep(task: Task, log: Log) -> None:
                 break
             if step == task.stop:
                 loop.report(saved=1)
-        logger.removeHandler(handler)
 
 
 def without_tierkeep(task: Task, log: Log) -> None:
@@ -103,10 +127,8 @@ def without_tierkeep(task: Task, log: Log) -> None:
     files = sorted(task.folder.glob("saved-*"))
     saved = pickle.loads(files[task.setup.rank % len(files)].read_bytes()) if files else {}
     step = saved.get("step", 0)
-    is_prepared = getattr(trainer.loader, "use_stateful_dataloader", False)
-    if is_prepared and not saved and task.setup.workers:
-        # Accelerate has started the workers before it put in the seeded sampler that was asked for.
-        trainer.loader.load_state_dict({})
+    if not saved:
+        trainer.use_seed_in_first_epoch()
     for epoch, iterator in _epochs(trainer, saved):
         # A `for` loop would call `__iter__` again, which rewinds some iterators.
         while (batch := next(iterator, None)) is not None:

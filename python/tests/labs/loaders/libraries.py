@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 import itertools
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -69,6 +69,8 @@ class Library:
     is_reproducible: bool = True
     #: Turns a batch into a dict with "row", and perhaps "noise" and (if it is endless) "epoch".
     columns: Callable[[Any], dict[str, Any]] = dict
+    #: "lightning" or "accelerate", if that iterates over the loader in place of `ckpt.loop`.
+    framework: str | None = None
 
 
 def write_files(folder: Path) -> None:
@@ -198,6 +200,27 @@ def of_accelerate(setup: Setup, **options: bool) -> Made:
     return accelerator.prepare(loader), []
 
 
+def for_keeper(setup: Setup, *, is_stream: bool = False, **options: bool) -> Made:
+    configuration = accelerate.DataLoaderConfiguration(**options)
+    accelerator = accelerate.Accelerator(cpu=True, dataloader_config=configuration)
+    # Accelerate divides the rows among the ranks, and calls `set_epoch`.
+    undivided = replace(setup, is_distributed=False)
+    if is_stream:
+        loader, _ = of_datasets(undivided, kind=DataLoader, shuffle=True)
+    else:
+        # A stateful loader does not save the random numbers of its workers.
+        is_quiet = setup.workers and configuration.use_stateful_dataloader
+        loader, _ = shuffled(undivided, Rows() if is_quiet else NoisyRows())
+    loader = accelerator.prepare(loader)
+    loader.accelerator = accelerator
+    return loader, []
+
+
+def for_trainer(setup: Setup, *, kind: type[DataLoader], rows: type[Rows]) -> Made:
+    """Lightning adds a sampler that divides the rows among the ranks."""
+    return shuffled(replace(setup, is_distributed=False), rows(), kind)
+
+
 def of_litdata(setup: Setup, *, drop_last: bool | None = None) -> Made:
     folder = f"{setup.files}/litdata"
     rows = litdata.StreamingDataset(folder, shuffle=True, seed=SEED, drop_last=drop_last)
@@ -259,7 +282,7 @@ def _columns_of_tuple(batch: Any) -> dict[str, Any]:
 
 
 def _columns_of_combined(item: Any) -> dict[str, Any]:
-    batches, _, _ = item
+    batches = item[0] if isinstance(item, tuple) else item  # The Trainer unpacks the tuple.
     return {"row": torch.cat([batch["row"] for batch in batches.values()])}
 
 
@@ -335,4 +358,41 @@ LIBRARIES = [
         columns=_columns_of_combined,
     ),
     Library("albumentations", "Albumentations", of_albumentations),
+]
+
+
+def _under_lightning(name: str, title: str, **changes: Any) -> Library:
+    [library] = [one for one in LIBRARIES if one.name == name]
+    names = {"name": f"lightning-{name}", "title": f"Lightning: {title}"}
+    return replace(library, **names, framework="lightning", own_resume=None, **changes)
+
+
+def _under_keeper(name: str, title: str, **options: bool) -> Library:
+    make = partial(for_keeper, **options)
+    return Library(f"keeper-{name}", f"`Keeper`: {title}", make, framework="accelerate")
+
+
+LIBRARIES += [
+    _under_lightning(
+        "bare", "`DataLoader`", make=partial(for_trainer, kind=DataLoader, rows=NoisyRows)
+    ),
+    _under_lightning(
+        "torchdata",
+        "`StatefulDataLoader`",
+        make=partial(for_trainer, kind=StatefulDataLoader, rows=Rows),
+    ),
+    _under_lightning("datasets-plain", "shuffled stream, `DataLoader`"),
+    _under_lightning("datasets-ordered", "unshuffled stream, `StatefulDataLoader`"),
+    _under_lightning("litdata", "litdata"),
+    _under_lightning("webdataset-seeded", "seeded WebDataset"),
+    _under_lightning("mosaic", "Mosaic's streaming"),
+    _under_lightning("combined-cycle", "two loaders, `max_size_cycle`"),
+    _under_keeper("default", "default loader"),
+    _under_keeper(
+        "stateful",
+        "stateful, seedable sampler",
+        use_stateful_dataloader=True,
+        use_seedable_sampler=True,
+    ),
+    _under_keeper("stream", "shuffled stream", is_stream=True),
 ]

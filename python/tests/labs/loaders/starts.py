@@ -24,7 +24,7 @@ import torch.distributed as dist
 from streaming.base.shared import prefix as mosaic_prefix
 
 import tierkeep
-from loaders import job
+from loaders import frameworks, job
 from loaders.libraries import LIBRARIES, Library, Setup, write_files
 from loaders.scenarios import Scenario, Start
 from loaders.verdicts import Cell, Error, History, Log, Verdict, compare, judge
@@ -63,10 +63,12 @@ def _row(files: Path, scenarios: list[Scenario], always_own: bool, name: str) ->
     library = next(one for one in LIBRARIES if one.name == name)
     epochs = max(scenario.epochs for scenario in scenarios)
 
+    with_tierkeep, without_tierkeep = _scripts(library)
+
     @functools.cache
     def undisturbed(workers: int) -> History:
         plain = Scenario("plain", "", (Start(),), epochs, workers)
-        return _job(job.without_tierkeep, files, library, plain)
+        return _job(without_tierkeep, files, library, plain)
 
     cells = []
     for scenario in scenarios:
@@ -74,13 +76,23 @@ def _row(files: Path, scenarios: list[Scenario], always_own: bool, name: str) ->
         expected = undisturbed(scenario.workers)
         same_order = library.is_reproducible and not scenario.changes_batches
         check = functools.partial(compare, expected, epochs=scenario.epochs, same_order=same_order)
-        found = _job(job.with_tierkeep, files, library, scenario)
+        found = _job(with_tierkeep, files, library, scenario)
         cell = judge(library.name, scenario.name, found, check(found))
         # The library's own resume cannot be better than one that is exact.
         if library.own_resume and (always_own or cell.verdict is not Verdict.EXACT):
-            cell = cell.beside(check(_job(job.without_tierkeep, files, library, scenario)))
+            cell = cell.beside(check(_job(without_tierkeep, files, library, scenario)))
         cells.append(replace(cell, seconds=time.monotonic() - began))
     return cells
+
+
+def _scripts(library: Library) -> tuple[Script, Script]:
+    """With tierkeep, and without it."""
+    if library.framework is None:
+        return job.with_tierkeep, job.without_tierkeep
+    script = getattr(frameworks, f"under_{library.framework}")
+    return functools.partial(script, has_tierkeep=True), functools.partial(
+        script, has_tierkeep=False
+    )
 
 
 def _job(script: Script, files: Path, library: Library, scenario: Scenario) -> History:
