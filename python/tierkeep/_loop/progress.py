@@ -18,7 +18,7 @@ from typing import Any
 from tierkeep._loaders.data import Data, reader_of
 from tierkeep._loaders.generators import Generators, origin_of
 from tierkeep._loaders.parts import parts_of
-from tierkeep._loaders.position import Change, Position, strides
+from tierkeep._loaders.position import Change, Position, change_of, strides
 from tierkeep._loaders.readers import Context, Reader
 from tierkeep._loop import old_record
 from tierkeep._loop.epochs import Epochs, Report, agreed, steps_for
@@ -222,17 +222,12 @@ class Progress:
     def _position(self) -> Position | None:
         if "position" not in self._saved or self._saved["step"] != self.step:
             return None
-        known = vars(Position()).keys() & self._saved["position"].keys()
-        return Position(**{name: self._saved["position"][name] for name in known})
+        return Position.of(self._saved["position"])
 
     def _change(self, record: Record) -> Change:
-        saved_size = record.world_size or self._world_size
-        worlds = None if saved_size == self._world_size else (saved_size, self._world_size)
-        if record.rank == self._rank:
-            return Change(worlds=worlds)
-        origins = self._saved["origins"]
-        shared = {name for name, origin in origins.items() if origin == self._origins.get(name)}
-        return Change(is_other_rank=True, worlds=worlds, shared=shared)
+        saved = record.rank, record.world_size or self._world_size
+        origins = self._saved.get("origins", {})
+        return change_of(saved, (self._rank, self._world_size), origins, self._origins)
 
     def _members(self, record: Record | None) -> dict[str, Any]:
         if record is None or not record.loop:
