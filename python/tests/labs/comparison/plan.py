@@ -165,8 +165,9 @@ def _with_hidden_state(trainer: str, options: Mapping[str, Any]) -> dict[str, An
         changes |= {"lora": False, "frozen": False, "pruning": False}
     if options["hidden"] == "experts":  # The Trainer's checkpoint is often the newest.
         changes |= {"saving": "steps", "every": max(options["every"], 3)}
-    if options["hidden"] == "unfreezing" and trainer == "accelerate" and options["best"]:
-        changes["trainable_only"] = False  # The script takes its best model from one checkpoint.
+    if options["hidden"] == "unfreezing" and trainer != "lightning" and options["best"]:
+        # A best step from before the unfreezing would lack that layer (docs/reference/limits.md).
+        changes["trainable_only"] = False
     return changes
 
 
