@@ -209,6 +209,23 @@ def test_excluded_optimizer_still_gets_its_master_weights(run):
     assert all(map(torch.equal, script.masters, Script(plan, seed=1).masters))
 
 
+@pytest.mark.parametrize("copies", [False, True])
+def test_old_masters_do_not_replace_the_weights_of_init_from(run, tmp_path, copies):
+    plain, script = (Script(Plan(has_masters=True), seed) for seed in range(2))
+    torch.save(plain.model.state_dict(), base := tmp_path / "base.pt")
+    with tierkeep.Checkpointer(run, init_from=base, check_state=False) as ckpt:
+        ckpt.restore(script.state())
+        if not copies:
+            with pytest.raises(tierkeep.InvalidError, match="copy the model's parameters"):
+                script.optimizer.step()
+        for master, param in zip(script.masters, script.params, strict=True):
+            master.copy_(param.detach())
+        for step in (1, 2):
+            script.train(step)
+            plain.train(step)
+    assert script.result() == plain.result()
+
+
 def test_new_learning_rate_applies_to_an_inner_optimizer(run):
     Script(Plan(shares="nothing")).run(run, 2)
     inner = Script(Plan(shares="nothing", lr=0.5)).run(run, 2).optimizer.inner

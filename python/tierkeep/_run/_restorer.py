@@ -362,14 +362,18 @@ class Restorer:
         return None if filled is state else Restored(0, 0, "disk", filled, _no_meta())
 
     def _initialise(self, source: str, state: Any, request: Request) -> Any:
-        from tierkeep._weights._init_from import Origin  # Only here: a restart does not need it.
+        # Only here: a restart does not need them.
+        from tierkeep._weights._init_from import Origin
+        from tierkeep._weights._masters import Masters
 
         session = self._session
         agree = (lambda proposal: proposal) if request.read_only else session.handle.agree_on_init
         savers, threads = session.settings["savers"], session.settings["threads"]
         options = session.storage_options
         origin = Origin(source, session.ram_dir, savers, session.shard_rank, agree, options)
+        masters = Masters(state)
         filled, text = origin.fill(state, request, session.allow_pickle, threads)
+        masters.guard(session.changes)
         self._report(text, request)
         return filled
 
