@@ -77,14 +77,15 @@ def test_wait_all_accepts_the_skip_of_another_rank_with_busy_skip(run):
 def test_skipped_step_can_be_saved_again(run, store):
     with two_ranks(run) as (first, second):
         saves = [first.step(2, STATE)]
+        others = store.num_keys()  # The ranks have agreed that no gradients wait.
         with skipping():
             second.step(2, STATE)
-        until(store.num_keys, "the report of the skip")
+        until(lambda: store.num_keys() > others, "the report of the skip")
         saves.append(first.save(2, STATE))
         for save in saves:  # Rank 1 is about to repeat the save too.
             with pytest.raises(tierkeep.DeadlineError):
                 save.wait("ram", 1.1)
         saves.append(second.save(2, STATE))
-        until(lambda: store.num_keys() == 0, "the withdrawal of the report")
+        until(lambda: store.num_keys() == others, "the withdrawal of the report")
         for save in saves:
             save.wait("disk", SECONDS)

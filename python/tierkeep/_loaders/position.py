@@ -71,7 +71,10 @@ class Change(NamedTuple):
 
 
 def change_of(
-    saved: tuple[int, int], now: tuple[int, int], origins: dict[str, int], own: dict[str, int]
+    saved: tuple[int | None, int],
+    now: tuple[int, int],
+    origins: dict[str, int],
+    own: dict[str, int],
 ) -> Change:
     """`saved` and `now` are a rank and the number of ranks. A rank takes over another rank's
     generator only if it has the same checksum in the saved `origins` and in its `own`.
