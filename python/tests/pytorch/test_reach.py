@@ -1,5 +1,5 @@
 """A resume continues what `state_dict()` omits: master weights, inner optimizers, which parameters
-train, and pruning masks. The reference is the same script without tierkeep.
+train, modes, and pruning masks. The reference is the same script without tierkeep.
 """
 
 from __future__ import annotations
@@ -38,6 +38,13 @@ class Plan:
     freezes: int = 0
     prunes: tuple[int, ...] = ()
     lr: float = 0.05
+    #: The layer that the setup prunes, and the step that makes this permanent.
+    pruned: int | None = None
+    removes_mask: int = 0
+    #: The model is created in eval mode, and switched after the restore.
+    is_pretrained: bool = False
+    #: The last save of each start is made in eval mode, and each step sets the modes.
+    evaluates: bool = False
 
 
 def plan_of(draw: random.Random) -> Plan:
@@ -46,13 +53,29 @@ def plan_of(draw: random.Random) -> Plan:
     unfreezes, freezes = (draw.choice([0, draw.randint(2, STEPS)]) for _ in range(2))
     adds_group = not has_masters and shares is None and draw.random() < 0.7
     prunes = () if has_masters else tuple(draw.sample(range(1, STEPS + 1), draw.choice([0, 1, 3])))
-    return Plan(form, has_masters, shares, 0, unfreezes, adds_group, freezes, prunes)
+    plan = Plan(form, has_masters, shares, 0, unfreezes, adds_group, freezes, prunes)
+    if not has_masters and draw.random() < 0.6:
+        plan = dataclasses.replace(plan, pruned=1, removes_mask=draw.randint(0, STEPS))
+    is_pretrained, evaluates = (draw.random() < 0.25 for _ in range(2))
+    return dataclasses.replace(plan, is_pretrained=is_pretrained, evaluates=evaluates)
+
+
+class Layer(nn.Linear):
+    def __init__(self) -> None:
+        super().__init__(4, 4)
+        self.after = nn.Sequential(nn.BatchNorm1d(4, affine=False), nn.Dropout(0.1))
+
+    def forward(self, rows: Any) -> Any:
+        return self.after(super().forward(rows))
 
 
 class Script:
     def __init__(self, plan: Plan, seed: int = 0) -> None:
         torch.manual_seed(seed)
-        self.plan, self.model = plan, nn.Sequential(*(nn.Linear(4, 4) for _ in range(3)))
+        self.plan, self.model = plan, nn.Sequential(*(Layer() for _ in range(3)))
+        self.model.train(not plan.is_pretrained)
+        if plan.pruned is not None:
+            prune.l1_unstructured(self.model[plan.pruned], "weight", 0.2)
         if plan.frozen is not None:
             self.model[plan.frozen].requires_grad_(False)
         self.params = [p for p in self.model.parameters() if p.requires_grad or not plan.adds_group]
@@ -84,7 +107,11 @@ class Script:
             if plan.adds_group:
                 self.optimizer.add_param_group({"params": model[0].parameters(), "lr": 0.02})
         if step == plan.freezes:
-            model[1].requires_grad_(False)
+            model[1].requires_grad_(False).eval()
+        if plan.is_pretrained or plan.evaluates:
+            model.train()[1].train(model[1].bias.requires_grad)
+        if step == plan.removes_mask:
+            prune.remove(model[1], "weight")
         if step in plan.prunes:
             prune.l1_unstructured(model[0], "weight", 0.2)
             prune.l1_unstructured(model[2], "weight", 0.2)
@@ -105,6 +132,8 @@ class Script:
             for step in range(restored.step + 1 if restored else 1, last + 1):
                 self.train(step)
                 if step == last:
+                    if self.plan.evaluates:
+                        self.model.eval()
                     ckpt.save(step, self.state())
                 else:
                     ckpt.step(step, self.state())
@@ -146,6 +175,59 @@ def test_script_that_freezes_other_layers_keeps_its_edit(run):
     Script(Plan(frozen=0, freezes=2)).run(run, 3)
     assert Script(Plan(frozen=2)).run(run, 4).trains() == [True, False, False]
     assert Script(Plan()).run(run, 5).trains() == [True, False, True]
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+@pytest.mark.parametrize(
+    ("setup", "training", "in_eval_mode"),
+    [
+        ("", "0.after.0", "0.after.0"),
+        ("", "freeze:0 0", "0 0.after 0.after.0 0.after.1"),
+        ("freeze:0 0", "train:0", ""),
+        ("freeze:0", "0", ""),
+        ("", "0", ""),
+        ("", "freeze:0 all", ""),
+        ("", "freeze:0 0 1 2", ""),
+        ("all", "train:all 0.after.0", "0.after.0"),
+        ("all", "train:all all", ""),
+    ],
+)
+def test_resume_repeats_modes_but_no_evaluation(run, setup, training, in_eval_mode, is_wrapped):
+    def do(actions: str) -> None:
+        for verb, _, name in (action.rpartition(":") for action in actions.split()):
+            layer = model.get_submodule(name.replace("all", ""))
+            layer.requires_grad_(False) if verb == "freeze" else layer.train(verb == "train")
+
+    for step in (1, 2, 3):
+        model = Script(Plan()).model
+        do(setup)
+        if setup == "all" and step > 1:
+            model.train()
+        state = {"model": nn.ModuleDict({"module": model}) if is_wrapped else model}
+        with tierkeep.Checkpointer(run, check_state=False) as ckpt:
+            for _ in ckpt.loop(state, step):
+                do(training if step == 1 else "")
+    assert [name for name, one in model.named_modules() if not one.training] == in_eval_mode.split()
+
+
+def test_layer_without_a_mode_resumes(run):
+    for last in (2, 3):
+        script = Script(Plan(freezes=2))
+        script.state()["teacher"] = teacher = nn.Identity()
+        del teacher.training  # As `torch.jit.freeze` does.
+        script.run(run, last)
+    assert not script.model[1].training
+
+
+def test_script_that_adds_pruning_keeps_its_edit(run):
+    Script(Plan(pruned=1, removes_mask=2)).run(run, 3)
+    script = Script(Plan(pruned=1))
+    prune.l1_unstructured(script.model[2], "weight", 0.5)
+    with pytest.raises(tierkeep.MismatchError, match=r"2\.weight_mask"):
+        script.run(run, 4)
+    assert [prune.is_pruned(layer) for layer in script.model] == [False, True, True]
+    script.run(run, 3, strict=False)
+    assert [prune.is_pruned(layer) for layer in script.model] == [False, False, True]
 
 
 def test_layer_that_the_first_step_of_a_loop_freezes_stays_frozen(run):

@@ -12,13 +12,13 @@ from tierkeep._restore import _rename
 from tierkeep._restore._differences import some
 from tierkeep._state import _markers, _tree
 from tierkeep._state._paths import Exclude, Keys, place
-from tierkeep._torch import _optimizers, _reach, _trainable
+from tierkeep._torch import _masks, _optimizers, _reach, _trainable
 from tierkeep._torch._reach import Param
-from tierkeep._torch._trainable import STATISTICS, Changes, Trainable
+from tierkeep._torch._trainable import FLAGS, STATISTICS, Changes, Trainable
 
 
 class Repeats:
-    """The changes of one restore. `undo` removes the new groups if that restore fails."""
+    """The changes of one restore. `undo` puts back the groups and masks if that restore fails."""
 
     def __init__(
         self, trainable: Trainable, rename: _rename.Rename | None, undo: contextlib.ExitStack
@@ -30,10 +30,15 @@ class Repeats:
         self._groups: dict[str, int] = {}
 
     def prepare(self, tree: Any, state: Any, changes: Changes, exclude: Exclude) -> None:
-        """Adds the parameter groups, which must exist before the restore is planned."""
+        """Adds parameter groups and removes masks, which must precede the restore's plan."""
         if not changes and not self._trainable.adds_groups:
             return
         modules, optimizers = _reach.objects(state)
+        if unpruned := changes.get("unpruned"):
+            paths = {*unpruned, *map(self._renamed, unpruned)}
+            for path, one in _reach.pruned_params(modules).items():
+                if path in paths and not exclude.covers(one.keys):
+                    _masks.remove(one.layer, one.name, self._undo)
         self._switches.update(_trainable.switches(modules))
         changes = changes or self._of_lacking_groups(tree, optimizers)
         for name, kept in (("late", self._late), ("switched", self._switched)):
@@ -56,8 +61,8 @@ class Repeats:
         for path, on in self._switched.items() if sets_switches else ():
             if _trainable.is_on(switch := self._switches[path]) == on:
                 continue
-            if switch.name == STATISTICS:
-                setattr(switch.layer, STATISTICS, on)
+            if switch.name in FLAGS:
+                setattr(switch.layer, switch.name, on)
             elif not on or switch.value.is_floating_point() or switch.value.is_complex():
                 switch.value.requires_grad = on
                 paths[on].append(path)

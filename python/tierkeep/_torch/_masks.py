@@ -46,12 +46,26 @@ def add_saved(module: Any, saved: Collection[str], undo: contextlib.ExitStack) -
         found = name if name in params else live.get(plain[name + _MASK].removesuffix(_MASK))
         if found is not None:
             layer, own_name = params[found]
-            members = vars(layer)
-            tables = (members[key] for key in ("_parameters", "_buffers", "_forward_pre_hooks"))
-            for table in (members, *tables):
-                undo.callback(_put_back, table, dict(table))
+            _note_tables(layer, undo)
             prune.identity(layer, own_name)  # type: ignore[no-untyped-call]
     return True
+
+
+def remove(layer: Any, name: str, undo: contextlib.ExitStack) -> None:
+    """Removes the mask of the parameter `name`, which keeps its values and its memory."""
+    from torch.nn.utils import prune
+
+    _note_tables(layer, undo)
+    data = getattr(layer, name).data
+    prune.remove(layer, first := name.removesuffix(ORIGINAL))  # type: ignore[no-untyped-call]
+    getattr(layer, first).data = data
+
+
+def _note_tables(layer: Any, undo: contextlib.ExitStack) -> None:
+    members = vars(layer)
+    tables = (members[key] for key in ("_parameters", "_buffers", "_forward_pre_hooks"))
+    for table in (members, *tables):
+        undo.callback(_put_back, table, dict(table))
 
 
 def _put_back(table: dict[Any, Any], entries: dict[Any, Any]) -> None:

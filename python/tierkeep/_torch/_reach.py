@@ -160,7 +160,6 @@ class Reach:
         modules, optimizers = objects(state)
         self._modules = {keys: weakref.ref(module) for keys, module in modules.items()}
         layers = [layer for module in modules.values() for layer in module.modules()]
-        layers = [layer for layer in layers if layer._parameters]  # noqa: SLF001
         self._layers = list(map(weakref.ref, layers))
         plain = {keys: _optimizers.unnamed(live) for keys, live in optimizers.items()}
         # The flat parameters of FSDP1 are the model, also if the state has its gathered weights.
@@ -207,7 +206,7 @@ class Reach:
         return {keys: one for keys, ref in self._modules.items() if (one := ref()) is not None}
 
     def layers(self) -> list[Any]:
-        """Their layers that have parameters."""
+        """Their layers."""
         return [layer for ref in self._layers if (layer := ref()) is not None]
 
     def optimizers(self, state: Any) -> dict[Keys, Any]:
