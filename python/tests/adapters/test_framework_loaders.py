@@ -14,6 +14,7 @@ import pytest
 import torch
 from accelerate import Accelerator, DataLoaderConfiguration
 from accelerate.state import AcceleratorState, GradientState, PartialState
+from comparison.loop.endless import forever, moving
 from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
 from torch.utils.data import DataLoader, Dataset, IterableDataset, RandomSampler, Sampler
 from torchdata.stateful_dataloader import StatefulDataLoader
@@ -210,6 +211,29 @@ def test_lightning_resumes_with_the_batches_of_a_plain_job(
     expected = fit(None, make, **options)
     stops = [*(stop for stop in STOPS if stop < len(expected)), None]
     assert [step for stop in stops for step in fit(run, make, stop, **options)] == expected
+    assert not warnings_in(caplog)
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(
+    ("shape", "name", "options"),
+    [
+        (forever, "shuffled", {}),
+        (forever, "shuffled", {"counts_steps": True}),
+        (forever, "shuffled", {"limit_train_batches": 7}),
+        (moving, "shuffled", {}),
+        *((forever, name, {}) for name in ("persistent", "sampler", "stream", "stateful")),
+    ],
+    ids=lambda value: " ".join(value) if isinstance(value, dict) else None,
+)
+def test_lightning_resumes_the_loader_in_a_generator(
+    run: Path, caplog: pytest.LogCaptureFixture, shape: Any, name: str, options: dict[str, Any]
+) -> None:
+    def start(run: Path | None, stop: int | None = None) -> list[Any]:
+        return fit(run, lambda: shape(OF_LIGHTNING[name]()), stop, max_steps=16, **options)
+
+    stops = (1, 6, 7, 9, 14, None)
+    assert [step for stop in stops for step in start(run, stop)] == start(None)
     assert not warnings_in(caplog)
 
 

@@ -48,7 +48,7 @@ def reader_of(data: Any, context: Context) -> Reader:
         raise InvalidError(
             f"data is a {type(data).__name__}: must be an iterable of batches, such as a DataLoader"
         )
-    if endless.is_generator(data) and not context.is_inner:
+    if endless.is_generator(data):
         return endless.ByGenerator(data, context, reader_of)
     if _has_own_state(data, context) or sampled.inherits(data, "__iter__"):
         return _reader_without_replay(data, context) or ByIterator(data, context)

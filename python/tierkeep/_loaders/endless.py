@@ -68,6 +68,8 @@ class ByGenerator(ByIterator):
 
         self._loaders = Watch(context.changes, follows, reader_within)
         self._has_begun = False
+        #: The first batch, while it is the only one. Lightning may read it before the restore.
+        self._early: list[Any] = []
         #: Only for `itertools.cycle`: the generators after its newest batch.
         self._after: States = {}
 
@@ -78,14 +80,21 @@ class ByGenerator(ByIterator):
         return next(filter(None, (reader.weakness() for reader in self._readers())), None)
 
     def begin(self, epoch: int) -> Iterator[Any]:
-        return iter(()) if self._has_begun else super().begin(epoch)
+        is_over = self._has_begun and not self.context.is_inner
+        return iter(()) if is_over else super().begin(epoch)
 
     def details(self, batches: int) -> dict[str, Any]:
-        details = super().details(batches)
-        if loaders := self._loaders.saved():
-            details["loaders"] = [dict(vars(one)) for one in loaders]
-            details["is_unchanged"] = self._loaders.is_unchanged
-            details["is_passed_on"] = self._loaders.is_passed_on
+        return self.details_for_later(batches)()
+
+    def details_for_later(self, batches: int) -> Callable[[], dict[str, Any]]:
+        frozen, watch = self._frozen(), self._loaders
+        loaders = watch.saved()
+        flags = {"is_unchanged": watch.is_unchanged, "is_passed_on": watch.is_passed_on}
+
+        def details() -> dict[str, Any]:
+            found = flags | {"loaders": [dict(vars(one)) for one in loaders]} if loaders else {}
+            return ByIterator.details(frozen, batches) | found
+
         return details
 
     def resume(self, at: Position, change: Change) -> Iterator[Any]:
@@ -132,13 +141,16 @@ class ByGenerator(ByIterator):
         if not replay.plans:  # The script has read from the generator before the loop.
             return replay.saved[0].began_at > 0
         plan, follower = replay.plans[0]
+        if self.context.may_be_moved and plan.is_real:
+            return False
         return plan.saved.origin is not None and not follower.is_stream
 
     def _iter(self, epoch: int) -> Iterator[Any]:
         self._has_begun = True
-        return map(self._loaders.next, itertools.repeat(self.data))
+        return itertools.chain(self._early, map(self._loaders.next, itertools.repeat(self.data)))
 
     def _next(self, iterator: Iterator[Any]) -> Any:
+        self._early = []
         if type(self.data) is not itertools.cycle or self._count >= _CYCLE_CHECKED:
             return super()._next(iterator)
         before = self.generators.states()
@@ -151,6 +163,7 @@ class ByGenerator(ByIterator):
 
     def _note_first(self, batch: Any) -> None:
         super()._note_first(batch)
+        self._early = [batch] if self.context.is_inner and self._loaders.yielded == 1 else []
         if readers := self._readers():
             samplers = samplers_of(readers[0].data).values()
             epochs = [attributes(sampler).get("epoch") for sampler in samplers]
@@ -173,13 +186,15 @@ class _Replay:
         self.has_other_batches = self._is_moved = self._has_stand_ins = False
         watch.is_unchanged, watch.has_freed = at.details["is_unchanged"], at.details["is_passed_on"]
         watch.on_loader = self._plan
+        for number, follower in watch.followers().items():
+            self._plan(number, follower)
 
     def _plan(self, number: int, follower: Follower) -> None:
         self._found = number + 1
         alive = self._watch.followers().values()
         self.plans = [pair for pair in self.plans if pair[1] in alive]
         if number < len(self.saved):
-            is_passed_on = self._at.details["is_passed_on"]
+            is_passed_on = self._at.details["is_passed_on"] and not follower.passes
             plan = follower.plan(self.saved[number], self._change, is_passed_on=is_passed_on)
             self.plans.append((plan, follower))
             self.has_other_batches |= plan.change.has_other_batches

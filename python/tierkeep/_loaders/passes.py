@@ -62,9 +62,9 @@ class Passes:
     def close(self) -> None:
         """Counts the newest pass among the earlier ones."""
         if self.lengths and self.lengths[-1][0] == self.given:
-            self.lengths[-1][1] += 1
+            self.lengths = [*self.lengths[:-1], [self.given, self.lengths[-1][1] + 1]]
         else:
-            self.lengths.append([self.given, 1])
+            self.lengths = [*self.lengths, [self.given, 1]]
 
     def count(self) -> int:
         return sum(times for _, times in self.lengths) + 1
@@ -127,6 +127,7 @@ class Follower:
         self.now.drawn = differing(self.reader.generators.states(), self._origin.start)
 
     def saved(self, *, is_passed_on: bool) -> Passes:
+        """Later batches do not change the result."""
         generators = self.reader.generators
         states = generators.states()
         return dataclasses.replace(
@@ -159,9 +160,10 @@ class Follower:
         if self.is_stream or not self.now.given or not self._origin.kind:
             return None
         try:
-            details = self.reader.details(self.now.batches)
-            if not isinstance(self.reader, BySampler):
-                self.reader.context.check(details)
+            if isinstance(self.reader, BySampler):
+                return self.reader.details(self.now.batches)
+            details = self.reader.details_for_later(self.now.batches)()
+            self.reader.context.check(details)
         except InvalidError as error:
             logger.info("a resume will read the earlier batches again: %s", error)
             return None

@@ -103,9 +103,13 @@ class ByIterator(Reader):
     def details_for_later(self, batches: int) -> Callable[[], dict[str, Any]]:
         if self._stateful is not None:
             return super().details_for_later(batches)
+        return functools.partial(self._frozen().details, batches)
+
+    def _frozen(self) -> ByIterator:
+        """A copy that does not notice later batches."""
         frozen = copy.copy(self)
         self._recent = self._recent.copy()
-        return functools.partial(frozen.details, batches)
+        return frozen
 
     def resume(self, at: Position, change: Change) -> Iterator[Any]:
         recent = self._recent_states(at, change)
