@@ -68,6 +68,44 @@ def test_each_start_gets_the_batches_and_numbers_of_the_plain_script(seed, run, 
     assert not warnings(caplog)
 
 
+class Making:
+    """No attribute leads to the loader."""
+
+    def __init__(self, make):
+        self.make = make
+
+    def __iter__(self):
+        yield from self.make()
+
+
+class Endless:
+    def __init__(self, loader):
+        self.loader = loader
+
+    def __iter__(self):
+        while True:
+            yield from self.loader
+
+
+OBJECTS = {
+    "attribute": Endless,
+    "closure": lambda loader: Making(lambda: forever(loader)),
+    "one pass": lambda loader: Making(lambda: loader),
+}
+
+
+@pytest.mark.parametrize("name", OBJECTS)
+def test_object_that_yields_from_a_loader_resumes_like_the_plain_script(run, caplog, name):
+    def data():
+        seed_all(0)
+        return OBJECTS[name](DataLoader(range(10), 2, shuffle=True))
+
+    expected = trained(itertools.islice(forever(data()), TOTAL))
+    totals = (3, 5, 7, 8, 10, 13, 20, TOTAL)
+    assert [one for total in totals for one in start(run, total, data())] == expected
+    assert not warnings(caplog)
+
+
 def test_generator_that_passes_batches_on_loads_one_skipped_batch(run, caplog):
     rows(run, 1003, forever(DataLoader(Noisy(10))))
     for total in (1004, 1005):

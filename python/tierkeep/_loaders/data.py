@@ -62,6 +62,8 @@ def reader_of(data: Any, context: Context) -> Reader:
     found = [reader for reader in readers if reader is not None]
     if found:
         return ByInnerLoaders(data, found, context)
+    if not context.is_inner and accessors_of(data) is None and endless.may_hide_loaders(data):
+        return endless.ByFirstEpoch(data, context, reader_of)
     return _reader_without_replay(data, context) or ByIterator(data, context)
 
 

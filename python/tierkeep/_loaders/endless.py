@@ -8,6 +8,7 @@ again like any other iterable.
 
 from __future__ import annotations
 
+import inspect
 import itertools
 import logging
 import types
@@ -16,7 +17,7 @@ from typing import Any
 
 from tierkeep._loaders import checksums
 from tierkeep._loaders.generators import Generators, States, differing
-from tierkeep._loaders.parts import parts_of, samplers_of
+from tierkeep._loaders.parts import is_loader, length_of, parts_of, samplers_of
 from tierkeep._loaders.passes import Follower, Passes, Plan
 from tierkeep._loaders.position import Change, Position
 from tierkeep._loaders.readers import Context, Doubt, Reader, accessors_of, cannot_follow
@@ -46,6 +47,13 @@ def is_generator(data: Any) -> bool:
     )
 
 
+def may_hide_loaders(data: Any) -> bool:
+    """Whether `data` has no length, and no attribute shows what its generator reads."""
+    has_loader = any(map(is_loader, parts_of(data).values()))
+    is_made = inspect.isgeneratorfunction(type(data).__iter__)
+    return is_made and not has_loader and length_of(data) is None
+
+
 class ByGenerator(ByIterator):
     """`reader_of` chooses the reader of a loader in `data`."""
 
@@ -67,6 +75,7 @@ class ByGenerator(ByIterator):
             return reader
 
         self._loaders = Watch(context.changes, follows, reader_within)
+        self._generator = data
         self._has_begun = False
         #: The first batch, while it is the only one. Lightning may read it before the restore.
         self._early: list[Any] = []
@@ -119,7 +128,7 @@ class ByGenerator(ByIterator):
             if 0 < (distance := at.batches - self._loaders.yielded) <= len(recent):
                 self.generators.load(recent[-distance])
             try:
-                last = [self._loaders.next(self.data)]
+                last = [self._loaders.next(self._generator)]
             except StopIteration:
                 last = []
             replay.align()
@@ -147,7 +156,8 @@ class ByGenerator(ByIterator):
 
     def _iter(self, epoch: int) -> Iterator[Any]:
         self._has_begun = True
-        return itertools.chain(self._early, map(self._loaders.next, itertools.repeat(self.data)))
+        batches = map(self._loaders.next, itertools.repeat(self._generator))
+        return itertools.chain(self._early, batches)
 
     def _next(self, iterator: Iterator[Any]) -> Any:
         self._early = []
@@ -168,6 +178,35 @@ class ByGenerator(ByIterator):
             samplers = samplers_of(readers[0].data).values()
             epochs = [attributes(sampler).get("epoch") for sampler in samplers]
             self._details["epochs"] = [epoch for epoch in epochs if type(epoch) is int]
+
+
+class ByFirstEpoch(ByGenerator):
+    """An object whose `__iter__` is a generator. An endless one never leaves its first epoch, so
+    only that is watched. The object may keep values from its batches, so it gets no stand-ins.
+    """
+
+    def __init__(
+        self, data: Any, context: Context, reader_of: Callable[[Any, Context], Reader]
+    ) -> None:
+        super().__init__(data, context, reader_of)
+        self._loaders.is_unchanged = False
+
+    def begin(self, epoch: int) -> Iterator[Any]:
+        return ByIterator.begin(self, epoch)
+
+    def details(self, batches: int) -> dict[str, Any]:
+        has_passes = self._has_begun and sum(one.count() for one in self._loaders.saved()) > 1
+        return super().details(batches) if has_passes else ByIterator.details(self, batches)
+
+    def _has_begun_again(self, at: Position, change: Change, replay: _Replay) -> bool:
+        return True
+
+    def _iter(self, epoch: int) -> Iterator[Any]:
+        self._has_begun = False
+        if epoch:
+            return super(ByGenerator, self)._iter(epoch)
+        self._generator = iter(self.data)
+        return super()._iter(epoch)
 
 
 class _Replay:
