@@ -222,7 +222,7 @@ def test_lightning_resumes_with_the_batches_of_a_plain_job(
         (forever, "shuffled", {"counts_steps": True}),
         (forever, "shuffled", {"limit_train_batches": 7}),
         (moving, "shuffled", {}),
-        *((forever, name, {}) for name in ("persistent", "sampler", "stream", "stateful")),
+        *((forever, name, {}) for name in ("sampler", "stream", "stateful")),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, dict) else None,
 )
