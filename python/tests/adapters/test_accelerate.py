@@ -515,3 +515,17 @@ def test_a_save_without_a_prepared_model_warns(run, caplog):
     with Keeper(accelerator(), run) as keeper:
         keeper.save(1)
     assert "the checkpoint has no model" in caplog.text
+
+
+def test_step_within_an_accumulation_waits_for_the_update(run: Path) -> None:
+    own, net, saved = accelerator(), nn.Linear(6, 1), []
+    net, optimizer = own.prepare(net, torch.optim.AdamW(net.parameters()))
+    with Keeper(own, run, every=3) as keeper:
+        keeper.restore()
+        for step in range(1, 11):
+            with own.accumulate(net):
+                own.backward(net(torch.ones(6)).sum())
+                optimizer.step()
+                optimizer.zero_grad()
+            saved += [step] * (keeper.step(step) is not None)
+    assert saved == [4, 6, 10]

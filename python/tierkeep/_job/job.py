@@ -208,6 +208,8 @@ class Job:
         """
         if before is None:
             is_due = self._driver.wants(step, metrics, may_accumulate=may_accumulate)
+        elif may_accumulate:
+            is_due = self._driver.is_due_at_update(self._driver.note_step(step), before)
         else:
             is_due = self._driver.is_scheduled(self._driver.note_step(step), before)
         if may_stop and self._is_asked_to_stop(step, is_preempted):

@@ -51,6 +51,8 @@ class Driver:
         self.note_step = saver.note_step
         #: After `note_step`: whether `every` saves the step.
         self.is_scheduled = saver.is_scheduled
+        #: The same, but a save or a stop waits while gradients do.
+        self.is_due_at_update = saver.is_due_at_update
         #: Before such a save, unless it is the last one: an outage may skip it.
         self.allow_skip = saver.allow_skip
         #: Before slow preparations for a save, so that `every="auto"` knows their cost.
@@ -78,6 +80,8 @@ class Driver:
         self.checks_experiment = saver.checks_state
         #: How often the state's optimizers have stepped.
         self.updates = restorer.left_out.gradients.updates
+        #: Takes the modules and optimizers of a state that gets neither `fill` nor `prepare`.
+        self.watch_gradients = restorer.left_out.gradients.watch
         self.rank, self.world_size = session.rank, session.world_size
         #: Closes after an exception.
         self.abort = saver.abort

@@ -221,6 +221,11 @@ class Saver:
             self._restorer.check_begun()
         return self._is_asked
 
+    def is_due_at_update(self, step: int, before: int) -> bool:
+        """In place of `is_scheduled`, if gradients may accumulate over several steps."""
+        self._update.begin_step(step, may_accumulate=True, is_urgent=False)
+        return self._is_scheduled_at_update(step, before)
+
     def _is_scheduled_at_update(self, step: int, before: int) -> bool:
         """`is_scheduled`, with each save moved to the next step in which no gradients wait. A step
         that is to stay for ever is saved too.

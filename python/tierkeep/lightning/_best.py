@@ -20,6 +20,7 @@ from tierkeep.errors import CheckpointNotFoundError, TierkeepError
 from tierkeep.lightning import _compat, _host
 from tierkeep.lightning._hyperparameters import with_configs, with_omitted
 from tierkeep.lightning._state import writers_of
+from tierkeep.lightning._steps import step_of
 
 logger = logging.getLogger("tierkeep")
 
@@ -100,7 +101,7 @@ class Validations:
         self._has_warned = False
         #: Whether a validation has ended since the last `save`.
         self.has_run = False
-        self.saved_step = self._resumed_step = trainer.global_step
+        self.saved_step, self._resumed_step = step_of(trainer), trainer.global_step
 
     def save(self, trainer: Any, state: dict[str, Any], is_due: bool, may_skip: bool) -> None:
         """Saves the current step if it is due, or may be among the best. All ranks agree on it."""
@@ -110,8 +111,8 @@ class Validations:
             if may_skip and not may_be_best:
                 driver(self._ckpt).allow_skip()
             current = self._files.keys() - before.keys()
-            self._best.save(trainer.global_step, state, metrics, self._files, current)
-            self.saved_step = trainer.global_step
+            self._best.save(step_of(trainer), state, metrics, self._files, current)
+            self.saved_step = step_of(trainer)
 
     def _take_files(self) -> bool:
         """Whether a file was written since the last call. Only then it reads a tensor."""
@@ -164,7 +165,8 @@ class Validations:
             for name, path, step in _newest_files(writer):
                 # A job that ends within an epoch may write a file after its last save.
                 if step <= self._resumed_step and _step_in(path) != trainer.global_step:
-                    self._put_back(trainer, name, path, step)
+                    kept = step if _has_same_steps(trainer) else self._best.steps.get(name)
+                    self._put_back(trainer, name, path, kept)
 
     def _put_back(self, trainer: Any, name: str, path: str, step: int | None) -> None:
         """Writes a file again, if it is gone or has another step. A node that the job has used
@@ -173,7 +175,8 @@ class Validations:
         if not trainer.is_global_zero:
             return
         exists = _host.get_filesystem(path).exists(path)
-        if exists and (step is None or _step_in(path) in (None, step)):
+        is_comparable = step is not None and _has_same_steps(trainer)
+        if exists and (not is_comparable or _step_in(path) in (None, step)):
             return
         try:
             if step is None:
@@ -185,6 +188,11 @@ class Validations:
                 _host.TorchCheckpointIO().save_checkpoint(checkpoint, path)
         except (TierkeepError, OSError) as error:  # The script may not need it.
             logger.warning("%s, a file of ModelCheckpoint, cannot be put back: %s", path, error)
+
+
+def _has_same_steps(trainer: Any) -> bool:
+    """Whether a file of Lightning has the same step as the checkpoint of its state."""
+    return bool(step_of(trainer) == trainer.global_step)
 
 
 def _step_in(path: str) -> int | None:
@@ -210,6 +218,6 @@ def _checkpoint(trainer: Any, ckpt: Checkpointer, step: int) -> dict[str, Any]:
     # With `trainable_only=True`, the frozen tensors are the live ones.
     names, saved = as_in_torch(live), tree["model"]
     live.update({names.get(plain, key): saved[key] for plain, key in as_in_torch(saved).items()})
-    if step == trainer.global_step and rank == 0:
+    if step == step_of(trainer) and rank == 0:
         tree["lightning"]["optimizer_states"] = [one.state_dict() for one in trainer.optimizers]
     return {"state_dict": live, **with_omitted(with_configs(tree["lightning"]), trainer)}

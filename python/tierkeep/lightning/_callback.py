@@ -32,6 +32,7 @@ from tierkeep.lightning import (
     _host,
     _own_files,
     _repeats,
+    _steps,
     _tuner,
 )
 from tierkeep.lightning._edits import Edits
@@ -66,7 +67,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     The step of a checkpoint is `trainer.global_step`. That counter can grow by more than 1 in a
     batch, for example with several optimizers. If it jumps over a step at which a save is due, the
-    callback saves the step that the counter has reached instead.
+    callback saves the step that the counter has reached instead. Under manual optimization,
+    Lightning does not count an update that bypasses its `step`, such as SAM's `second_step`. The
+    callback adds 1 to the step of its checkpoints for each batch that has only such updates.
 
     The callback saves only between two batches or two epochs, when all the work for the finished
     batch is done: its hooks, its scheduler steps and any validation. A resume therefore neither
@@ -97,7 +100,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     without a state reads the earlier batches of the interrupted epoch again to get there. To save
     that time, give the stream a state, and load it with torchdata's `StatefulDataLoader`.
 
-    Gradients are not saved.
+    Gradients are not saved. Under manual optimization, a scheduled save or a stop therefore waits
+    until the optimizers have used their gradients, as it does under `Checkpointer.loop`.
 
     After SIGTERM or Ctrl-C, all ranks save the same step and stop, and `fit` returns. tierkeep then
     exits before the script can write the partly trained model: with the code 143, or 130 after
@@ -166,6 +170,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         # The newest step that `_look` has seen, and whether a save waits for the end of the epoch.
         self._seen = 0
         self._is_due = False
+        self._updates = _steps.Updates()
         # Whether the last `fit` has restored a step beyond its limits, which a later one saved.
         self._is_ahead = False
         # Whether `_run` is calling the hooks of a finished job.
@@ -207,7 +212,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             self._has_tuner |= _tuner.has_found_rate or any(
                 map(_compat.is_tuner, trainer.callbacks)
             )
-            if self._experiment is None or trainer.global_step == 0:
+            if self._experiment is None or _steps.step_of(trainer) == 0:
                 self._experiment = _experiment.of(trainer, pl_module, self._has_tuner)
             others = [c for c in trainer.callbacks if c is not self and not self._is_first(c)]
             # Make a new list, because Lightning is iterating over the old one.
@@ -235,12 +240,13 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._rules = StopRules(_host.EarlyStopping, limits, _hook_owners(trainer))
         self._job = job.Job(ckpt, driver(ckpt), has_default_signals=self._is_attached)
         self._job.listen_before_framework(self._requeue_signal(trainer))
-        self._seen, self._is_due, self.restored = trainer.global_step, False, None
+        self._seen, self._is_due, self.restored = _steps.step_of(trainer), False, None
         was_ahead, self._is_ahead = self._is_ahead, False
         if not was_ahead and self._continues_in_memory(ckpt):
             driver(ckpt).find(rollback_to=_rollback.parse(self._how.get("rollback_to")))
             driver(ckpt).new_settings.look(self._state)
             driver(ckpt).script.trainable.look(self._state, is_new_run=True)
+            driver(ckpt).watch_gradients([pl_module, *trainer.optimizers])
         else:
             old, new = dict(vars(pl_module)), vars(pl_module)
             self.restored = self._restore(trainer, ckpt)
@@ -249,6 +255,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if self._loaded is not None:
             self._check_loaded(trainer, ckpt, self._loaded)
         if self.restored is not None:
+            _steps.resume(trainer, self.restored.step)
             self._go_on(trainer)
         self._validations = _best.Validations(trainer, ckpt, ckpt.settings["is_best_default"])
         if self.restored is not None:
@@ -281,7 +288,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         limit = trainer.max_steps, trainer.max_epochs
         self._experiment.compare(run, run.script.saved_record, limit, self._how)
         self._experiment.report(
-            run, trainer.global_step, is_finished=is_finished, is_beyond_limit=self._is_ahead
+            run, _steps.step_of(trainer), is_finished=is_finished, is_beyond_limit=self._is_ahead
         )
 
     def _continues_in_memory(self, ckpt: Checkpointer) -> bool:
@@ -334,9 +341,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         get theirs in `on_train_start`, after Lightning has created the loaders.
         """
         assert self._rest is not None
-        self._seen = trainer.global_step
+        self._seen, counted = _steps.step_of(trainer), trainer.global_step
         epochs = trainer.current_epoch + (not self._rest.at_epoch_start)
-        self._is_ahead = 0 <= trainer.max_epochs < epochs or 0 <= trainer.max_steps < self._seen
+        self._is_ahead = 0 <= trainer.max_epochs < epochs or 0 <= trainer.max_steps < counted
         exhausted = filter(_has_stopped, trainer.early_stopping_callbacks)
         self._rules.resume(self._rest.stop_record, exhausted)
         # A callback may have set its attribute only on the first rank.
@@ -351,8 +358,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             _compat.resume_between_epochs(trainer)
 
     def _log_resume(self, trainer: Any, stop_record: str | None) -> None:
-        step = trainer.global_step
-        has_all_steps = 0 <= trainer.max_steps <= step
+        step = _steps.step_of(trainer)
+        has_all_steps = 0 <= trainer.max_steps <= trainer.global_step
         has_all_epochs = 0 <= trainer.max_epochs <= trainer.current_epoch
         is_out_of_time = _compat.stops(trainer) and self._rules.finisher is None
         is_below_minimum = trainer.should_stop and not _compat.stops(trainer)
@@ -441,6 +448,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             with replaced(rest, step_of_script=rest.step_of_script):
                 write(*args, **kwargs)
 
+        self._updates.watch(trainer, self._wrapped)
         self._wrap(fit_loop, "run", functools.partial(self._run, trainer))
         self._wrap(loop, "on_advance_end", end_batch)
         self._wrap(fit_loop, "on_advance_end", end_epoch)
@@ -467,7 +475,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             return  # LearningRateFinder and BatchSizeFinder are trying steps, which they undo.
         # Otherwise Lightning would skip ReduceLROnPlateau at the end of a resumed epoch.
         _compat.end_restart(trainer)
-        step, before = trainer.global_step, self._seen
+        step, before = self._updates.end_batch(trainer, self._seen), self._seen
         if self._job is None or self._validations is None:
             return
         if step == before:
@@ -477,9 +485,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             self._validations.drop(trainer)
             return  # The batch has only accumulated gradients.
         self._seen = step
-        action = self._job.after_step(step, before=before)
+        action = self._job.after_step(step, before=before, may_accumulate=_steps.is_manual(trainer))
         ends_epoch = _compat.ends_epoch(trainer)
-        is_last = 0 < trainer.max_steps <= step
+        is_last = 0 < trainer.max_steps <= trainer.global_step
         is_last |= ends_epoch and 0 < trainer.max_epochs <= trainer.current_epoch + 1
         is_last |= _compat.stops(trainer)
         if action is Action.SAVE_AND_STOP:
@@ -574,7 +582,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         try:
             if is_unfinished:
                 run = os.fspath(self._destination)
-                ended.guard_unfinished(trainer.global_step, run, pl_module.modules())
+                ended.guard_unfinished(_steps.step_of(trainer), run, pl_module.modules())
             else:
                 ended.exit_if_interrupted()
         except KeyboardInterrupt:  # Lightning would exit too, and leave Ctrl-C ignored for good.
@@ -636,6 +644,9 @@ class _First(_host.Callback):  # type: ignore[misc]
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         self.owner.save_epoch(trainer)
+
+    def on_train_batch_start(self, *_: Any) -> None:
+        self.owner._updates.has_stepped = False
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         self.owner.save_end(trainer)

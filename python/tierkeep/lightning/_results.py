@@ -13,6 +13,7 @@ from tierkeep._job import launcher, results
 from tierkeep._job.patches import wrapped
 from tierkeep.lightning import CheckpointCallback
 from tierkeep.lightning._state import writers_of
+from tierkeep.lightning._steps import step_of
 
 logger = logging.getLogger("tierkeep")
 
@@ -63,7 +64,7 @@ class _Reporter:
         self._results = _folder_of(trainer)
         if self._results is not None:
             options = self._keeper._options.get("storage_options")
-            results.begin(ckpt, trainer.global_step, *self._results, storage_options=options)
+            results.begin(ckpt, step_of(trainer), *self._results, storage_options=options)
 
     def end(self, hook: Callable[[Any, Any], None], trainer: Any, pl_module: Any) -> None:
         hook(trainer, pl_module)
@@ -81,7 +82,7 @@ class _Reporter:
                 series += Path(writer.dirpath).rglob(f"*{writer.FILE_EXTENSION}")
         checkpoints = [glob.escape(name) for name in results.names_in(folder, series)]
         output = output._replace(checkpoints=checkpoints, kept=results.names_in(folder, kept))
-        results.end(trainer.global_step, output, [path.resolve() for path in series])
+        results.end(step_of(trainer), output, [path.resolve() for path in series])
 
 
 def _folder_of(trainer: Any) -> tuple[Path, results.Output] | None:
