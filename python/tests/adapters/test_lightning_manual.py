@@ -130,7 +130,7 @@ def test_resume_leaves_the_files_of_a_job_with_uncounted_updates(run, tmp_path):
     assert sorted(one.name for one in folder.iterdir()) == ["epoch=0-step=6.ckpt", "last.ckpt"]
 
 
-def test_job_is_told_once_if_no_optimizer_steps(run, caplog, monkeypatch):
+def test_job_without_an_optimizer_step_is_reported_once(run, caplog, monkeypatch):
     monkeypatch.setattr(_steps, "_BATCHES_MAX", 3)
     for period, warnings in ((99, 1), (2, 0)):
         caplog.clear()
