@@ -35,7 +35,8 @@ def test_rm_deletes_the_folder_and_the_memory_of_a_killed_job(
     subprocess.run([sys.executable, "-c", KILLED, run], check=False)
     if not has_folder:
         shutil.rmtree(run)
-    assert (rm(run, "--dry-run"), tierkeep.latest_step(run)) == (0, 3)
+    [in_ram] = ram.glob(f"{run.name}-*")
+    assert (rm(run, "--dry-run"), tierkeep.latest_step(run if has_folder else in_ram)) == (0, 3)
     assert rm(run) == 0
     assert not run.exists() and not list(ram.glob("run-*"))
     assert rm(run) == 3

@@ -29,6 +29,7 @@ import contextlib
 import functools
 import logging
 import os
+import weakref
 from collections.abc import Callable, Iterable
 from typing import Any, Literal
 
@@ -712,8 +713,10 @@ def _experiment_of(trainer: Trainer) -> Experiment:
 
 
 def _framework(trainer: Trainer, has_own_files: bool) -> _missing.Framework:
+    known = weakref.proxy(trainer)  # It refers to the Checkpointer, which must be collectable.
+
     def saves() -> list[Any] | None:
-        return None if has_own_files else [trainer.optimizer, trainer.lr_scheduler]
+        return None if has_own_files else [known.optimizer, known.lr_scheduler]
 
     return _missing.Framework(
         "In a subclass of the Trainer, save {} in _save_optimizer_and_scheduler, and load the file "
