@@ -243,10 +243,13 @@ def test_run_of_several_ranks_leaves_nothing(folder: Folder, ram: Path, tmp_path
     script = """
         import sys, tierkeep
         with tierkeep.Checkpointer(sys.argv[1], disk=sys.argv[2], ranks=[0]) as ckpt:
-            for step in ckpt.loop({"n": 0}, 3):
+            loop = ckpt.loop({"n": 0}, 3)
+            open(sys.argv[3], "rw"[ckpt.rank]).close()  # A barrier, as training has in each step.
+            for step in loop:
                 pass
     """
-    ranks = start(2, script, f"{folder.root}/gpt", tmp_path / "disk")
+    os.mkfifo(barrier := tmp_path / "barrier")
+    ranks = start(2, script, f"{folder.root}/gpt", tmp_path / "disk", barrier)
     assert [ended(rank)[0] for rank in ranks] == [0, 0]
     assert "note:" not in rm(folder, "--yes")
     assert not [*folder.path.iterdir(), *tmp_path.glob("disk/*"), *ram.glob("gpt-*")]
