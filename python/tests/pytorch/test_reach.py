@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import torch
 from inner_optimizer import Wrapper
+from processes import ended, start
 from torch import nn
 from torch.nn.utils import prune
 
@@ -157,8 +158,8 @@ def without_tierkeep(plan: Plan) -> Any:
 @pytest.mark.parametrize("seed", range(24))
 def test_generated_script_ends_as_without_tierkeep(run, caplog, seed):
     plan = plan_of(draw := random.Random(seed))
-    for start, last in enumerate([*sorted(draw.sample(range(1, STEPS), 2)), STEPS]):
-        script = Script(plan, seed=start).run(run, last)
+    for number, last in enumerate([*sorted(draw.sample(range(1, STEPS), 2)), STEPS]):
+        script = Script(plan, seed=number).run(run, last)
     assert script.result() == without_tierkeep(plan), plan
     assert not [record for record in caplog.records if record.levelname == "WARNING"]
 
@@ -306,6 +307,35 @@ def test_old_masters_do_not_replace_the_weights_of_init_from(run, tmp_path, copi
             script.train(step)
             plain.train(step)
     assert script.result() == plain.result()
+
+
+@pytest.mark.slow
+def test_ddp_that_is_created_after_the_restore_averages_layers_that_were_frozen(run):
+    script = """
+        import sys, torch, tierkeep
+        torch.distributed.init_process_group("gloo")
+        def train(steps_of):
+            torch.manual_seed(0)
+            model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4))
+            optimizer = torch.optim.Adam(model.parameters())
+            steps = steps_of({"model": model, "optimizer": optimizer})
+            ddp = torch.nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)
+            for step in steps:
+                if step in (1, 4):
+                    model[0].requires_grad_(step == 4)
+                batch = torch.full((4,), step + torch.distributed.get_rank() * 3.0)
+                ddp(batch).square().sum().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+            return model[0].weight.tolist()
+        for total in (2, 6):
+            with tierkeep.Checkpointer(sys.argv[1]) as ckpt:
+                resumed = train(lambda state: ckpt.loop(state, total))
+        assert resumed == train(lambda state: range(1, 7))
+        torch.distributed.destroy_process_group()
+    """
+    results = [ended(rank) for rank in start(2, script, run)]
+    assert [code for code, _, _ in results] == [0, 0], results
 
 
 def test_new_learning_rate_applies_to_an_inner_optimizer(run):

@@ -28,6 +28,8 @@ class Repeats:
         self._late: dict[str, bool] = {}
         self._switched: dict[str, bool] = {}
         self._groups: dict[str, int] = {}
+        #: The parameters that `finish` has frozen.
+        self.frozen: list[Any] = []
 
     def prepare(self, tree: Any, state: Any, changes: Changes, exclude: Exclude) -> None:
         """Adds parameter groups and removes masks, which must precede the restore's plan."""
@@ -66,6 +68,7 @@ class Repeats:
             elif not on or switch.value.is_floating_point() or switch.value.is_complex():
                 switch.value.requires_grad = on
                 paths[on].append(path)
+        self.frozen = [self._switches[path].value for path in paths[False]]
         done = [f"{'un' * on}froze {some(paths[on])}" for on in paths if paths[on]]
         return f"the restore {' and '.join(done)}, as training had done" if done else None
 

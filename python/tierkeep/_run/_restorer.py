@@ -46,7 +46,7 @@ from tierkeep._state._missing import MissingState
 from tierkeep._state._paths import Exclude, Include
 from tierkeep._state._script import Script, Values, split_record
 from tierkeep._tierkeep import Found
-from tierkeep._torch import _fsdp1, _loader_start
+from tierkeep._torch import _fsdp1, _late_ddp, _loader_start
 from tierkeep.errors import InvalidError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
@@ -298,6 +298,7 @@ class Restorer:
                 undo.pop_all()
             # A script that goes back during its training keeps what it has frozen by then.
             line = repeats.finish(sets_switches=not self.script.has_saved) if repeats else None
+            _late_ddp.include(repeats.frozen if repeats else [], session.changes)
             if line and session.rank == 0:
                 _status.report(line)
         _loader_start.defer(state)
