@@ -188,4 +188,5 @@ def main():
     with tierkeep.Checkpointer(plan.run, every=plan.every, **best) as ckpt:
         loop = ckpt.loop(state, plan.total, data=source.data, accumulate=plan.accumulate)
         record("start", loop.start)
+        record("is_like_queue", source.is_like_queue)
         train(job, plan, rank, loop, steps_of(loop, plan.accumulate))

@@ -24,6 +24,8 @@ class Source(NamedTuple):
     set_epoch: Callable[[int], None] = lambda epoch: None
     #: What the script puts into its state.
     state: Any = None
+    #: Whether only that state has the position. tierkeep cannot see this, so a resume warns.
+    is_like_queue: bool = False
 
 
 class Rows(td.Dataset):
@@ -228,7 +230,7 @@ def source_of(seed, rank=0, world=1):
         return Source(cursor, cursor.set_epoch, cursor if is_in_state else None)
     if kind == "endless":
         endless = (torch.rand(2, generator=generator) for _ in itertools.count())
-        return Source(endless, state=generator if is_in_state else None)
+        return Source(endless, state=generator if is_in_state else None, is_like_queue=is_in_state)
     if kind == "stream":
         stream = Stream(Rows(count, None if noise in ("own", "transform") else noise))
         loader = td.DataLoader(stream, num_workers=workers, **batching)

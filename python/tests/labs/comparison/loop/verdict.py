@@ -158,6 +158,8 @@ def _check_warnings(plan, rank, how):
     texts = [text for (text,) in rank.all("warning")]
     true = ["has ended this run", "in a row resumed from step"]
     true += WHEN_SLOW
+    if rank.all("is_like_queue") == [[True]]:
+        true += ["unless its source keeps the position"]
     if how == "break":
         true += [r"call loop\.finish"]
     if how == "break" or plan["period"] == 4:  # The first evaluation is then at step 12.
