@@ -1,4 +1,4 @@
-"""Finds the parts of a training that the run's checkpoints have, and the Trainer's own omit."""
+"""Finds the parts of a training that tierkeep saves, but that the Trainer's checkpoints lack."""
 
 from __future__ import annotations
 
