@@ -1,4 +1,4 @@
-//! The errors of this crate: [`Error`] has a message for people, [`ErrorKind`] one of six kinds for
+//! The errors of this crate: [`Error`] has a message for people, [`ErrorKind`] one of a few kinds for
 //! programs.
 //!
 //! A message names the operation that failed, its object and the place. The cause is in `source` only;
@@ -14,7 +14,7 @@ use crate::ids::{Rank, Step};
 /// The result of every fallible function of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// What the caller can do about an error. Variants of [`Error`] may be added and removed; these six kinds
+/// What the caller can do about an error. Variants of [`Error`] may be added and removed; these kinds
 /// stay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ErrorKind {
@@ -30,6 +30,8 @@ pub enum ErrorKind {
     /// The same call will fail again. The caller has to change the arguments, the settings or the
     /// environment.
     Invalid,
+    /// The other process does not know the request or the protocol. One of the two needs an upgrade.
+    Unsupported,
     /// A bug in tierkeep. Please report it.
     Bug,
 }
@@ -292,6 +294,10 @@ impl Error {
 
     pub(crate) fn unavailable(message: impl Into<String>) -> Self {
         Self::Shared { kind: ErrorKind::Unavailable, message: message.into() }
+    }
+
+    pub(crate) fn unsupported(message: impl Into<String>) -> Self {
+        Self::Shared { kind: ErrorKind::Unsupported, message: message.into() }
     }
 
     pub(crate) fn damaged(file: impl Into<String>, why: impl Into<String>) -> Self {

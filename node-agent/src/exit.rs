@@ -85,7 +85,9 @@ impl Failure {
 /// The exit code for a kind of error.
 pub(crate) fn code_of(kind: ErrorKind) -> i32 {
     match kind {
-        ErrorKind::Unavailable | ErrorKind::Invalid | ErrorKind::Bug => FAILED,
+        ErrorKind::Unavailable | ErrorKind::Invalid | ErrorKind::Unsupported | ErrorKind::Bug => {
+            FAILED
+        }
         ErrorKind::NotFound => NOT_FOUND,
         ErrorKind::Corrupt => DAMAGE,
         ErrorKind::Fenced => FENCED,

@@ -1,6 +1,10 @@
 //! What tierkeep's processes say to each other, as types. The sentences are in `proto/*.proto`.
 //! After a change there, run `make proto`.
 
+/// The number of the protocols between trainers, commands and agents. Processes with different
+/// numbers refuse each other. While it stays the same, messages only gain fields.
+pub const PROTOCOL: u32 = 2;
+
 /// A trainer and the agent of its node, over one unix socket.
 ///
 /// A frame is four bytes of length (little-endian), then a message: [`Request`](trainer::Request)

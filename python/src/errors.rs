@@ -32,7 +32,7 @@ fn class_of(error: &Error) -> &'static str {
         ErrorKind::Corrupt => "CorruptError",
         ErrorKind::Fenced => "FencedError",
         ErrorKind::NotFound => "CheckpointNotFoundError",
-        ErrorKind::Invalid => "InvalidError",
+        ErrorKind::Invalid | ErrorKind::Unsupported => "InvalidError",
         ErrorKind::Bug => "BugError",
     }
 }

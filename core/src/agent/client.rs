@@ -20,6 +20,7 @@ mod open;
 mod discover;
 mod events;
 mod files;
+mod handshake;
 #[doc(hidden)]
 pub mod reader;
 mod slots;

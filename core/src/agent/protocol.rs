@@ -29,9 +29,6 @@ use crate::{
     util::fds::{self, FDS_MAX},
 };
 
-/// The oldest and the newest protocol that this build speaks.
-pub(crate) const PROTOCOLS: (u32, u32) = (1, 1);
-
 /// The longest frame from a process that has not identified itself yet.
 pub(crate) const GREETING_BYTES_MAX: usize = 1 << 20;
 
@@ -41,6 +38,17 @@ const PIECE: usize = 1 << 20;
 /// Name and version of this program, for messages.
 pub(crate) fn program() -> String {
     format!("tierkeep {}", env!("CARGO_PKG_VERSION"))
+}
+
+/// The message for a client and an agent with different protocols. Each is a program and its protocol.
+pub(crate) fn mismatch(client: (&str, u32), agent: (&str, u32)) -> String {
+    let older = if client.1 < agent.1 { "this tierkeep package" } else { "the agent" };
+    format!(
+        "this process runs {} (protocol {}), but its node's agent runs {} (protocol {}), so {older} \
+         needs an upgrade: stop the job, upgrade the agents and the package together, and start the \
+         job again. The checkpoints in RAM are kept",
+        client.0, client.1, agent.0, agent.1
+    )
 }
 
 /// The socket at which an agent with tenants serves all their runs. It is as private as its control socket.

@@ -26,6 +26,7 @@ pub(crate) fn failure(error: &Error) -> wire::Failure {
         ErrorKind::Fenced => Kind::Fenced,
         ErrorKind::NotFound => Kind::NotFound,
         ErrorKind::Invalid => Kind::Invalid,
+        ErrorKind::Unsupported => Kind::Unsupported,
         ErrorKind::Bug => Kind::Bug,
     };
     let detail = match error.plain() {
@@ -58,6 +59,7 @@ pub(crate) fn error(message: wire::Failure) -> Error {
         Kind::Fenced => ErrorKind::Fenced,
         Kind::NotFound => ErrorKind::NotFound,
         Kind::Invalid => ErrorKind::Invalid,
+        Kind::Unsupported => ErrorKind::Unsupported,
         Kind::Bug => ErrorKind::Bug,
         // This kind of error is known only to a newer agent. At the least, it means that the caller
         // may try again later.

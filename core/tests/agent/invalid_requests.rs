@@ -84,7 +84,11 @@ impl Client {
     }
 
     fn greet(&mut self) {
-        let hello = Hello { oldest: 1, newest: 1, program: "a liar".into(), ..Hello::default() };
+        let hello = Hello {
+            protocol: tierkeep_proto::PROTOCOL,
+            program: "a liar".into(),
+            ..Hello::default()
+        };
         assert!(matches!(self.ask(Call::Hello(hello)), Some((Answer::Welcome(_), _))));
     }
 
@@ -148,23 +152,21 @@ fn malformed_message_closes_only_its_own_connection() {
 fn unknown_protocol_or_request_gets_a_readable_error() {
     let places = Places::new();
     let _hosted = Hosted::new(settings(places.ram()));
-    let refusal = |oldest, newest| {
-        let hello = Hello { oldest, newest, program: "tierkeep 9.0".into(), ..Hello::default() };
+    let refusal = |protocol| {
+        let hello = Hello { protocol, program: "tierkeep 9.0".into(), ..Hello::default() };
         let failure = Client::new(places.ram()).refused(Call::Hello(hello));
-        assert_eq!(failure.kind(), Kind::Invalid);
+        assert_eq!(failure.kind(), Kind::Fenced);
         failure.message
     };
-    let newer = refusal(7, 9);
-    assert!(
-        newer.starts_with("tierkeep 9.0 supports protocol versions 7 to 9, but the agent"),
-        "{newer}"
-    );
-    assert!(newer.contains("upgrade tierkeep 0."), "{newer}");
-    assert!(refusal(0, 0).ends_with("upgrade tierkeep 9.0"));
+    let newer = refusal(9);
+    assert!(newer.starts_with("this process runs tierkeep 9.0 (protocol 9)"), "{newer}");
+    assert!(newer.contains("so the agent needs an upgrade"), "{newer}");
+    assert!(refusal(1).contains("so this tierkeep package needs an upgrade"));
     let mut client = Client::new(places.ram());
     client.greet();
     client.send(None);
     let Some((Answer::Failure(failure), _)) = client.receive() else { panic!("no answer") };
+    assert_eq!(failure.kind(), Kind::Unsupported);
     assert!(failure.message.contains("does not know this request"), "{}", failure.message);
     let first = Client::new(places.ram()).refused(Call::Slots(Slots {})).message;
     assert!(first.ends_with("before the handshake"), "{first}");

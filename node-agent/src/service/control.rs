@@ -254,6 +254,7 @@ fn refused(error: &Error) -> Status {
         ErrorKind::Fenced => Code::FailedPrecondition,
         ErrorKind::NotFound => Code::NotFound,
         ErrorKind::Invalid => Code::InvalidArgument,
+        ErrorKind::Unsupported => Code::Unimplemented,
         ErrorKind::Bug => Code::Internal,
     };
     Status::new(code, error.chain())

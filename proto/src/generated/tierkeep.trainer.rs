@@ -143,6 +143,7 @@ pub mod failure {
         NotFound = 4,
         Invalid = 5,
         Bug = 6,
+        Unsupported = 7,
     }
     impl Kind {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -158,6 +159,7 @@ pub mod failure {
                 Self::NotFound => "NOT_FOUND",
                 Self::Invalid => "INVALID",
                 Self::Bug => "BUG",
+                Self::Unsupported => "UNSUPPORTED",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -170,6 +172,7 @@ pub mod failure {
                 "NOT_FOUND" => Some(Self::NotFound),
                 "INVALID" => Some(Self::Invalid),
                 "BUG" => Some(Self::Bug),
+                "UNSUPPORTED" => Some(Self::Unsupported),
                 _ => None,
             }
         }
@@ -222,10 +225,8 @@ pub struct Skipped {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Hello {
-    #[prost(uint32, tag = "1")]
-    pub oldest: u32,
     #[prost(uint32, tag = "2")]
-    pub newest: u32,
+    pub protocol: u32,
     /// Name and version of the program, for people: `tierkeep 0.1.0`.
     #[prost(string, tag = "3")]
     pub program: ::prost::alloc::string::String,

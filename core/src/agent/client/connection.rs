@@ -26,14 +26,13 @@ use std::{
 use prost::Message;
 use rustix::process::{PidfdFlags, getpid, pidfd_open};
 use tierkeep_proto::trainer::{
-    Greeting, GreetingReply, Hello, Interrupt, Open, Opened, Reply, Request, reply::Answer,
-    request::Call,
+    Greeting, Hello, Interrupt, Open, Opened, Reply, Request, reply::Answer, request::Call,
 };
 
 use super::{NO_AGENT_ON_KUBERNETES, discover::is_mounted_in_pod};
 use crate::{
-    agent::protocol::{PROTOCOLS, convert, program, query::encode, receive, send},
-    cluster::{convert::FRAME_BYTES_MAX, extension::trainer_request},
+    agent::protocol::{convert, query::encode, send},
+    cluster::extension::trainer_request,
     config::job::JobNames,
     error::{Error, Result},
     ids::Id,
@@ -176,7 +175,7 @@ impl AgentConnection {
     /// Makes a connection that opens the run's files in place of its rank. `None`: the agent is too old.
     pub(super) fn connect_for_files(&self) -> Result<Option<UnixStream>> {
         let away = |source| self.unreachable(source);
-        let socket = self.handshake(&self.open)?;
+        let socket = self.handshake()?;
         let ask = |request: StartRequest| -> Result<Answer> {
             self.send(&socket, 2, trainer_request(encode(&request)?)).map_err(away)?;
             super::open::answer_to(&socket, 2).map_err(away)
@@ -193,23 +192,12 @@ impl AgentConnection {
         Error::Io { what: format!("reach the agent at {}", self.path.display()), source }
     }
 
-    fn handshake(&self, open: &Open) -> Result<UnixStream> {
-        let away = |source| self.unreachable(source);
-        let socket = UnixStream::connect(&self.path).map_err(away)?;
-        super::discover::check_host_of(&socket, &self.path, self.token.is_some())?;
-        let token = super::token::read(self.token.as_deref())?;
-        let limits = socket
-            .set_write_timeout(Some(MESSAGE_WAIT))
-            .and_then(|()| socket.set_read_timeout(Some(MESSAGE_WAIT)));
-        limits.map_err(away)?;
-        let (oldest, newest) = PROTOCOLS;
-        let process = own_name()?;
-        let hello = Some(Hello { oldest, newest, program: program(), token, process });
+    fn handshake(&self) -> Result<UnixStream> {
+        let hello = Some(Hello { process: own_name()?, ..Default::default() });
         let JobNames { given: given_job, derived: derived_job } = self.job.clone();
         let pidfd = pidfd_open(getpid(), PidfdFlags::empty()).ok(); // A filter of system calls may refuse it.
         let beside: Vec<_> = pidfd.iter().map(AsFd::as_fd).collect();
         let greeting = Greeting {
-            id: 1,
             hello,
             given_job,
             derived_job,
@@ -218,28 +206,13 @@ impl AgentConnection {
             umask: Some(crate::util::umask::current()),
             ..Default::default()
         };
-        send(&socket, &greeting, &beside).map_err(away)?;
-        let reply = receive::<GreetingReply>(&socket, FRAME_BYTES_MAX).map_err(away)?;
-        match reply.ok_or_else(|| away(io::ErrorKind::UnexpectedEof.into()))?.0 {
-            GreetingReply { failure: Some(failure), .. } => return Err(convert::error(failure)),
-            GreetingReply { welcome: None, .. } => return Err(unexpected_answer("Hello")),
-            // A job that is running does not end because an older agent has taken over.
-            GreetingReply { checks_job: false, .. }
-                if self.job.given.is_some() && open.back.is_none() =>
-            {
-                return Err(Error::invalid(
-                    "job: this node's agent is too old to check the name of a job: upgrade the agent, \
-                     or remove job= and TIERKEEP_JOB",
-                ));
-            }
-            _ => {}
-        }
-        Ok(socket)
+        let token = self.token.as_deref();
+        Ok(super::handshake::connect(&self.path, token, greeting, &beside, MESSAGE_WAIT)?.0)
     }
 
     fn greet(&self, open: &Open) -> Result<(UnixStream, Opened)> {
         let away = |source| self.unreachable(source);
-        let socket = self.handshake(open)?;
+        let socket = self.handshake()?;
         // The agent may wait for a dying trainer, for a process without an agent, and for a lease.
         let lease = if open.back.is_none() { NETWORK_LEASE } else { Duration::ZERO };
         let wait = Duration::from_millis(open.lock_wait_ms.saturating_mul(2)) + lease;

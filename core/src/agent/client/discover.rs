@@ -15,12 +15,10 @@ use std::{
     time::Duration,
 };
 
-use tierkeep_proto::trainer::{Greeting, GreetingReply, Hello, Opened};
+use tierkeep_proto::trainer::{Greeting, Opened};
 
 use crate::{
-    agent::protocol::{PROTOCOLS, program, receive, send},
     catalog::last_start::LastStart,
-    cluster::convert::FRAME_BYTES_MAX,
     config::{self, Config, job::JOB_AGENTS, token_file},
     error::{Context, Error, Result},
     tier::disk::DiskTier,
@@ -186,19 +184,12 @@ pub fn has_used_peers(config: &Config) -> bool {
 }
 
 /// The name of the agent at `socket` and, with `all`, those of the live agents that it knows. Empty if it
-/// does not gossip. `None` if it does not answer, or is too old for the question.
+/// does not gossip. `None` if it does not answer, or refuses this process.
 #[doc(hidden)]
 #[must_use]
 pub fn ask_for_peers(socket: &Path, token_file: Option<&Path>, all: bool) -> Option<Vec<String>> {
-    let stream = UnixStream::connect(socket).ok()?;
-    check_host_of(&stream, socket, token_file.is_some()).ok()?;
-    stream.set_read_timeout(Some(UPGRADE)).ok()?;
-    let token = super::token::read(token_file).ok()?;
-    let (oldest, newest) = PROTOCOLS;
-    let hello = Some(Hello { oldest, newest, program: program(), token, process: String::new() });
-    send(&stream, &Greeting { id: 1, hello, all_nodes: Some(all), ..Default::default() }, &[])
-        .ok()?;
-    Some(receive::<GreetingReply>(&stream, FRAME_BYTES_MAX).ok()??.0.nodes?.lines)
+    let greeting = Greeting { all_nodes: Some(all), ..Default::default() };
+    Some(super::handshake::connect(socket, token_file, greeting, &[], UPGRADE).ok()?.1.nodes?.lines)
 }
 
 /// Whether this rank has an agent, and that agent gossips.

@@ -4,7 +4,8 @@
 //! # Invariants
 //!
 //! - The next agent learns what the trainer has before it gets any other request.
-//! - The thread keeps trying until the handle is closed or another process has the rank.
+//! - The thread keeps trying until the handle is closed, another process has the rank, or the next
+//!   agent has another protocol.
 
 use std::{io, os::unix::net::UnixStream, sync::Arc, time::Duration};
 
@@ -93,7 +94,7 @@ fn listen(shared: &Shared, connection: &AgentConnection, stream: &UnixStream) ->
     Ok(())
 }
 
-/// Finds the next agent. `None`: the handle is closed, or another process has the rank.
+/// Finds the next agent. `None`: the handle is closed, or no agent will take this rank again.
 fn find_next(shared: &Arc<Shared>, connection: &Arc<AgentConnection>) -> Option<Arc<UnixStream>> {
     let mut last_logged = String::new();
     for tries in 0.. {
@@ -109,7 +110,7 @@ fn find_next(shared: &Arc<Shared>, connection: &Arc<AgentConnection>) -> Option<
                 reconnect(shared, connection, &opened, &back);
                 return Some(stream);
             }
-            Err(e) if e.kind() == ErrorKind::Fenced => {
+            Err(e) if matches!(e.kind(), ErrorKind::Fenced | ErrorKind::Unsupported) => {
                 shared.fence(&e.chain(), true);
                 connection.give_up(&e.chain());
                 return None;

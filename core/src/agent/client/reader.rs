@@ -231,7 +231,7 @@ impl Access {
         for socket in sockets.iter().filter(|socket| socket.exists()) {
             result =
                 Tunnel::open(socket, self.token_file.clone()).map(|tunnel| Some(tunnel.into()));
-            if result.is_ok() {
+            if result.as_ref().err().is_none_or(|e| e.kind() == ErrorKind::Unsupported) {
                 break;
             }
         }
@@ -257,6 +257,7 @@ impl Cluster for Run {
         let is_here = || !destination.is_absolute() || run_id(&local.tiers()).is_some();
         let tunnel = match self.access.connect(Some(destination)) {
             Ok(Some(tunnel)) if tunnel.members.gossips || tunnel.members.has_tenants => tunnel,
+            Err(e) if e.kind() == ErrorKind::Unsupported => return Err(e),
             Err(e) if self.access.token_file.is_some() && !is_here() => return Err(e),
             _ => return Ok(None),
         };

@@ -15,6 +15,7 @@ use std::{
     time::Duration,
 };
 
+use tierkeep_proto::PROTOCOL;
 use tierkeep_proto::trainer::{
     Greeting, GreetingReply, Lines, Reply, Request, Welcome, reply::Answer, request::Call,
 };
@@ -28,7 +29,7 @@ use super::{
     workers::{OPEN_MAX, WorkerPool},
 };
 use crate::{
-    agent::protocol::{GREETING_BYTES_MAX, PROTOCOLS, convert, program, receive, send},
+    agent::protocol::{GREETING_BYTES_MAX, convert, mismatch, program, receive, send},
     cluster::{convert::FRAME_BYTES_MAX, shared_fetch::SharedFetch},
     config::{Config, job::JobNames},
     error::{Context, Error, Result},
@@ -165,6 +166,12 @@ impl Connection {
                 "protocol error: the client sent a request before the handshake",
             ));
         };
+        if hello.protocol != PROTOCOL {
+            let why = mismatch((&hello.program, hello.protocol), (&program(), PROTOCOL));
+            tracing::warn!("refused process {}: {why}", self.peer.pid);
+            // After any other kind of error, a trainer that reconnects would keep trying.
+            return refused(&Error::Fenced { why });
+        }
         self.peer.learn(&hello.process, fds);
         if let Some(bits) = request.umask {
             self.peer.who.umask.set(bits, self.host.clock.unix_ms());
@@ -183,20 +190,7 @@ impl Connection {
         if let Err(e) = known.and_then(|()| self.job.get_or_init(|| job).check()) {
             return refused(&e);
         }
-        let (oldest, newest) = PROTOCOLS;
-        let protocol = newest.min(hello.newest);
-        if protocol < oldest.max(hello.oldest) {
-            let older = if hello.newest < oldest { &hello.program } else { &program() };
-            return refused(&Error::invalid(format!(
-                "{} supports protocol versions {} to {}, but the agent ({}) supports {oldest} to \
-                 {newest}: upgrade {older}",
-                hello.program,
-                hello.oldest,
-                hello.newest,
-                program(),
-            )));
-        }
-        let welcome = Some(Welcome { protocol, program: program() });
+        let welcome = Some(Welcome { protocol: PROTOCOL, program: program() });
         let nodes = request.all_nodes.map(|all| {
             let network = self.host.node.network.get();
             let live = network.filter(|_| all).into_iter().flat_map(|network| network.nodes());

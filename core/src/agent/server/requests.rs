@@ -80,7 +80,7 @@ impl Connection {
         let opens = matches!(call, Some(Call::Open(_)));
         let answered = match call {
             Some(call) => self.call(id, call),
-            None => Err(Error::invalid(format!(
+            None => Err(Error::unsupported(format!(
                 "the agent ({}) does not know this request because it is older than the client \
                  process: upgrade the agent",
                 program()

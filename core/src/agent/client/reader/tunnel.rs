@@ -17,19 +17,17 @@ use std::{
 use prost::Message;
 use tierkeep_proto::{
     peer::{self as wire, reply::Answer},
-    trainer::{Greeting, GreetingReply, Hello},
+    trainer::Greeting,
 };
 
 use crate::{
     agent::{
-        client::{discover::check_host_of, token},
-        protocol::{PROTOCOLS, program, receive, send},
+        client::handshake,
+        protocol::{receive, send},
     },
     cluster::{
         ANSWER_WITHIN, Broken, ChunkSink, Chunks, Flow, Network, Ticket, answer_of,
-        convert::{self, FRAME_BYTES_MAX},
-        placement::Node,
-        unexpected_answer,
+        convert::FRAME_BYTES_MAX, placement::Node, unexpected_answer,
     },
     error::{Context, Error, Result},
     tier::Source,
@@ -77,27 +75,11 @@ impl Tunnel {
     }
 
     fn connect(&self) -> Result<UnixStream> {
-        let stream = UnixStream::connect(&self.socket).at("reach the agent at", &self.socket)?;
-        check_host_of(&stream, &self.socket, self.token_file.is_some())?;
-        let token = token::read(self.token_file.as_deref())?;
-        let (oldest, newest) = PROTOCOLS;
-        let hello =
-            Some(Hello { oldest, newest, program: program(), token, process: String::new() });
-        let greet = || {
-            stream.set_write_timeout(Some(ANSWER_WITHIN))?;
-            stream.set_read_timeout(Some(ANSWER_WITHIN))?;
-            let reply =
-                exchange(&stream, &Greeting { id: 1, hello, reads: true, ..Default::default() })?;
-            stream.set_read_timeout(Some(REPLY_WITHIN)).map(|()| reply)
-        };
-        match greet().at("reach the agent at", &self.socket)? {
-            GreetingReply { failure: Some(failure), .. } => Err(convert::error(failure)),
-            GreetingReply { serves_readers: true, .. } => Ok(stream),
-            _ => Err(Error::invalid(format!(
-                "the agent at {} is too old to read from other nodes: upgrade it",
-                self.socket.display()
-            ))),
-        }
+        let greeting = Greeting { reads: true, ..Default::default() };
+        let token = self.token_file.as_deref();
+        let (stream, _) = handshake::connect(&self.socket, token, greeting, &[], ANSWER_WITHIN)?;
+        stream.set_read_timeout(Some(REPLY_WITHIN)).at("reach the agent at", &self.socket)?;
+        Ok(stream)
     }
 
     fn call<T>(&self, work: impl Fn(&UnixStream) -> io::Result<T>) -> Result<T> {
