@@ -13,7 +13,8 @@ imagePullSecrets: []
 
 # The RAM budget for checkpoints on each node. The pod's memory request and limit are 640Mi and 0.5 % higher.
 # A node with R ranks of S bytes each needs
-# R x S x (slots + min(slots, 2) x replicas): 4 times its state by default, or twice with slots=1 (docs/sizing.md).
+# R x S x (slots + min(slots, 2) x replicas), which is 4 times its state by default.
+# With slots=1, it needs 3 times its state, or twice with disk replicas (docs/sizing.md).
 ram:
   bytes: 4Gi
   hostPath: /dev/shm/tierkeep

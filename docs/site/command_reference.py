@@ -134,8 +134,18 @@ def escaped(text: str) -> str:
 
 def markdown() -> str:
     parts = []
+    first_user: dict[Option, str] = {}
     for command in commands():
-        items = [f"- `{it.usage}`: {' '.join(escaped(it.help).split())}" for it in command.options]
+        items = []
+        shared: dict[str, list[str]] = {}
+        for it in command.options:
+            owner = first_user.setdefault(it, command.name)
+            if it.is_flag and owner != command.name:
+                shared.setdefault(owner, []).append(f"`{it.usage}`")
+            else:
+                items.append(f"- `{it.usage}`: {' '.join(escaped(it.help).split())}")
+        for owner, flags in shared.items():
+            items.append(f"- {', '.join(flags)}: As for [`{owner}`](#{owner.replace(' ', '-')})")
         parts += [
             f"## {command.name}",
             escaped(command.about),

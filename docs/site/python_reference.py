@@ -62,40 +62,69 @@ INTEGRATIONS = {
     "fsspec": ("FileSystem",),
 }
 SETTINGS = Path(__file__).parents[1] / "reference" / "settings.md"
-#: The first words of the paragraphs that only `help()` shows, because a guide has their facts.
+#: The first words of the paragraphs and examples that only `help()` shows, because another page
+#: has their facts.
 REPEATED = {
     "tierkeep.Checkpointer": (
         "A run is one experiment",
         "A save copies the state",
         "A node may have an agent",
         "Many arguments take",
+        "The state is everything",
+        "With `ranks=[0, 4]`",
     ),
-    "loop": ("If you leave the loop",),
+    "loop": ("for step", "At the end of each", "When the job receives", "If you leave the loop"),
     "restore": (
+        "`restore` first compares",
         "If the run has no checkpoint and",
         "`init_from` normally",
         "Remove `include`",
     ),
+    "step": ("In a single-process job", "A checkpoint contains no"),
     "save": (
+        "Normally, the method returns",
+        "If a save fails after",
         "tierkeep warns when it first",
         "A final `save`",
         "If your script ignores the stop",
     ),
+    "stop_requested": (
+        "In the middle of gradient",
+        "That delay lets",
+        "The ranks exchange",
+        "The first call of",
+    ),
+    "tierkeep.Save": ("A new checkpoint is at first",),
+    "tierkeep.attach": ("import orbax", "The manager still writes"),
+    "tierkeep.load": ("`load` takes no lock",),
+    "tierkeep.remove": ("If a run in a bucket may",),
+    "stopped": ("`train` returns normally", "`fit` returns normally"),
     "tierkeep.transformers.CheckpointCallback": (
         "If all ranks have the same model",
         "Some subclasses of the Trainer",
         "After SIGTERM",
+        "If the script calls `train` again",
         "If you start a finished job",
         "If you pass `keep_best`",
+        "If you set the Trainer's `load_best",
     ),
     "tierkeep.lightning.CheckpointCallback": (
+        "trainer = ",
+        "The saved state consists",
+        "At a save, each rank",
+        "The training loaders return",
         "If you pass `keep_best`",
         "A `ModelCheckpoint` can lose",
         "Once the run has a checkpoint",
         "If you start a finished job",
         "After SIGTERM",
     ),
-    "tierkeep.torch.training_state": ("You can switch", "With pipeline parallelism"),
+    "tierkeep.accelerate.Keeper": ("If all ranks have the same model",),
+    "tierkeep.torch.training_state": ("state = ", "You can switch", "With pipeline parallelism"),
+    "tierkeep.torch.StorageWriter": ("writer = ", "If the path names the step"),
+    "tierkeep.torch.StorageReader": ("reader = ", "To read data that is stored"),
+    "tierkeep.deepspeed.CheckpointEngine": ("The checkpoints of all tags", "If the checkpoint con"),
+    "tierkeep.orbax.Handler": ("ocp.CheckpointManager(",),
 }
 #: The sections of a docstring that have one `name: text` entry for each item, and their titles.
 LISTS = {"Args": "Arguments", "Attributes": "Attributes", "Raises": "Raises"}
@@ -191,7 +220,7 @@ def describe(definition: Definition, name: str) -> Iterator[str]:
     elif "Args:" in (ast.get_docstring(definition) or ""):
         [constructor] = [node for node in methods(definition) if node.name == "__init__"]
         yield code(signature(constructor, name).removesuffix(" -> None"))
-    yield from (it for it in paragraphs(definition) if not it.startswith(REPEATED.get(name, ())))
+    yield from paragraphs(definition, skipped=REPEATED.get(name, ()))
 
 
 def signature(function: ast.FunctionDef, name: str) -> str:
@@ -223,11 +252,13 @@ def parameter(argument: ast.arg, default: ast.expr | None) -> str:
     return ast.unparse(argument) + (f" = {ast.unparse(default)}" if default else "")
 
 
-def paragraphs(definition: Definition) -> Iterator[str]:
+def paragraphs(definition: Definition, skipped: tuple[str, ...] = ()) -> Iterator[str]:
     """A docstring in Google's style, as Markdown."""
     # An empty line between two indented lines does not end their example or list.
     blocks = re.findall(r"(?m)^ .*(?:\n+ .*)*|^\S.*(?:\n.+)*", ast.get_docstring(definition) or "")
     for block in blocks:
+        if block.lstrip().startswith(skipped):
+            continue
         title, _, body = block.partition("\n")
         # A section's title may have a remark, as in "Raises (at `fit`):".
         section = re.fullmatch(r"(\w+)( \(.*\))?:", title)

@@ -13,10 +13,9 @@ from test_guide_output import assert_same_output, replay
 BLOCKS = find_blocks(ROOT / "docs" / "guides" / "convert.md")
 
 
-def test_excerpts_match_the_scripts() -> None:
-    excerpts = [block.code for block in BLOCKS if block.language == "python"]
-    for excerpt, name in zip(excerpts, ["before.py", "after.py"], strict=True):
-        assert excerpt in (ROOT / "examples" / "convert" / name).read_text()
+def test_excerpt_matches_the_script() -> None:
+    [excerpt] = [block.code for block in BLOCKS if block.language == "python"]
+    assert excerpt in (ROOT / "examples" / "convert" / "after.py").read_text()
 
 
 @pytest.mark.slow
