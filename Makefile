@@ -78,7 +78,7 @@ test-long: $(TOOLS)
 wheel: can-build $(WHEEL)
 
 bench: bench-package
-	$(BENCH_PYTHON) benches/results/run.py $(if $(BENCH_WHEEL),,--build "dist profile") $(BENCH_ARGS)
+	$(BENCH_PYTHON) benches/suite/run.py $(if $(BENCH_WHEEL),,--build "dist profile") $(BENCH_ARGS)
 
 clean:
 	[ ! -d "$(TARGET)" ] || cargo clean --quiet

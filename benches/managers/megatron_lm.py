@@ -57,7 +57,7 @@ def job(is_attached: bool, flags: list[str]) -> None:
 
     import tierkeep
 
-    sys.path.append(f"{ROOT}/benches/results")
+    sys.path.append(f"{ROOT}/benches/suite")
     from harness import warm_free_memory
 
     inner: list[float] = []

@@ -25,9 +25,9 @@
 
 .PHONY: bench-package bench-lost-time bench-failures bench-managers bench-nodes bench-object bench-compress
 
-$(BENCH): $(SYSTEM) benches/results/requirements.txt
+$(BENCH): $(SYSTEM) benches/suite/requirements.txt
 	@rm -rf $(VENV)/bench
-	@$(INSTALL) --no-deps --target $(VENV)/bench --requirement benches/results/requirements.txt
+	@$(INSTALL) --no-deps --target $(VENV)/bench --requirement benches/suite/requirements.txt
 	@touch $@
 
 # The wheel is unpacked into a folder of its own, so the tests keep their build. It gets bytecode as from pip,

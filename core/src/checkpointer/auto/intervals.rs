@@ -21,7 +21,7 @@ const ASSUMED_FOR: f64 = 60.0;
 /// By tier: the assumed share of the failures that need it.
 const ASSUMED_SHARE: [f64; 3] = [1.0, 0.5, 0.1];
 
-/// The share of a background copy's time that training loses. benches/results has about half of this.
+/// The share of a background copy's time that training loses. benches/suite has about half of this.
 pub(super) const SLOWDOWN: f64 = 0.05;
 
 const SHORTEST: Intervals = [1.0, 10.0, 60.0];
