@@ -146,6 +146,25 @@ with ocp.CheckpointManager(os.path.abspath("orbax"), options=options) as manager
 print(json.dumps({"start": start, "w": state["w"].tolist(), **data}))
 """
 
+#: Orbax saves only step 4. The state has a list. The job fails after step 4 if it has diverged.
+DIVERGING_MANAGER = """
+import json, os, sys, jax.numpy as jnp, orbax.checkpoint as ocp, tierkeep
+
+total, diverges_at = json.loads(sys.argv[1])
+tierkeep.attach("run", every=1)
+options = ocp.CheckpointManagerOptions(should_save_fn=lambda step, latest: step == 4)
+with ocp.CheckpointManager(os.path.abspath("orbax"), options=options) as manager:
+    state, start = {"params": [jnp.zeros(2)]}, manager.latest_step() or 0
+    if start:
+        state = manager.restore(start, args=ocp.args.StandardRestore(state))
+    for step in range(start + 1, total + 1):
+        state = {"params": [state["params"][0] + (jnp.nan if step == diverges_at else 1)]}
+        manager.save(step, args=ocp.args.StandardSave(state))
+    manager.wait_until_finished()
+    assert jnp.isfinite(state["params"][0]).all()
+print(json.dumps({"start": start, "params": state["params"][0].tolist()}))
+"""
+
 #: Each step adds 1 to every weight. It leaves its last model to `tierkeep run`.
 TRAINER = """
 import json, os, sys, launching, torch, transformers

@@ -23,7 +23,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -158,6 +158,12 @@ def parity_job(run: Path, sockets: list[str], attempt_id: str) -> list[tierkeep.
 
 
 def write_parity(out: Path, ram: Path) -> None:
+    _write_ram_of_agents(out, ram, parity_job)
+
+
+def _write_ram_of_agents(
+    out: Path, ram: Path, ranks: Callable[[Path, list[str], str], list[tierkeep.Checkpointer]]
+) -> None:
     """The run's folder, and the RAM of each node, whose agents were killed after step 2."""
 
     def train(rank: int) -> None:
@@ -166,9 +172,9 @@ def write_parity(out: Path, ram: Path) -> None:
             job[rank].save(step, state(rank, step)).wait("peer", 60)
 
     with cluster({node: ram / node for node in NODES}, ram / "key") as sockets:
-        job = parity_job(out / "run", sockets, "5" * 32)
-        with ThreadPoolExecutor(PARITY_RANKS) as pool:
-            list(pool.map(train, range(PARITY_RANKS)))
+        job = ranks(out / "run", sockets, "5" * 32)
+        with ThreadPoolExecutor(len(job)) as pool:
+            list(pool.map(train, range(len(job))))
     # These two name the path of the run, and so does the name of the directory itself.
     of_path = shutil.ignore_patterns("_agent", "_origin")
     for node in NODES:
@@ -352,6 +358,75 @@ def write_megatron(out: Path, ram: Path) -> None:
     start(MEGATRON_FLAGS, at=5, number=signal.SIGTERM)
 
 
+def replicas_job(run: Path, sockets: list[str], attempt_id: str) -> list[tierkeep.Checkpointer]:
+    """One rank for each agent. No step is due for disk."""
+    options: dict[str, Any] = {"replicas": 1, "disk_every": 1000, "attempt_id": attempt_id}
+    return [
+        tierkeep.Checkpointer(run, rank=rank, world_size=len(sockets), agent=path, **options)
+        for rank, path in enumerate(sockets)
+    ]
+
+
+def write_replicas(out: Path, ram: Path) -> None:
+    _write_ram_of_agents(out, ram, replicas_job)
+
+
+def torch_values(step: int) -> dict[str, Any]:
+    """Values that are stored as their parts."""
+    import torch
+
+    generator = torch.Generator().manual_seed(step)
+    return {"sparse": (torch.eye(3) * step).to_sparse(), "generator": generator}
+
+
+def write_torch_values(out: Path, ram: Path) -> None:
+    with tierkeep.Checkpointer(out / "run") as ckpt:
+        ckpt.save(2, torch_values(2))
+
+
+def compressible() -> dict[str, Any]:
+    return {"w": (np.arange(200_000) % 251).astype(np.float32)}
+
+
+def write_compressed(out: Path, ram: Path) -> None:
+    """A bucket with a compressed payload."""
+    (out / "bucket").mkdir()
+    with tierkeep.Checkpointer(f"file://{out}/bucket/run", object_compress=True) as ckpt:
+        ckpt.save(1, compressible()).wait("object")
+
+
+def write_rolled_back(out: Path, ram: Path) -> None:
+    """Steps 1 to 3. A start with `rollback_to=1` has saved step 2 again, and then failed."""
+    with tierkeep.Checkpointer(out / "run", keep_last=9) as ckpt:
+        for step in (1, 2, 3):
+            ckpt.save(step, state(7, step) if step > 1 else state(0, step)).wait("disk")
+    with contextlib.suppress(ArithmeticError), tierkeep.Checkpointer(out / "run") as ckpt:
+        ckpt.restore(state(0, 0), rollback_to=1)
+        ckpt.save(2, state(0, 2)).wait("disk")
+        raise ArithmeticError
+
+
+MODELS = ("encoder.pt", "decoder.pt")
+
+
+def write_model_groups(out: Path, ram: Path) -> None:
+    """A run of `tierkeep run` whose command has written two models together, and then only one."""
+    for names, others, code in ((MODELS, folder_step(1), 0), (MODELS[:1], {}, 1)):
+        job = folder_jobs.Wrapper(out / "run", out / "out", *folder_jobs.DONE)
+        job.started()
+        folder_jobs.write(out / "out", dict.fromkeys(names, f"start {code + 1}") | others)
+        folder_jobs.end(job, code=code)
+    shutil.rmtree(out / "out")
+
+
+def write_abandoned(out: Path, ram: Path) -> None:
+    """Step 3 of a job that has gone back from NaN, beside Orbax's own step 4, which has NaN."""
+    for _ in range(2):
+        processes.ended(processes.python(training.DIVERGING_MANAGER, "[4, 3]", cwd=out))
+    training.run(training.DIVERGING_MANAGER, out, "[3, 0]")
+    (out / "folder.txt").write_text(str((out / "orbax").resolve()))
+
+
 def _without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
     member.uid = member.gid = member.mtime = 0
     member.uname = member.gname = ""
@@ -379,6 +454,13 @@ WRITERS = {
     "non_finite": write_non_finite,
     "removed": write_removed,
     "megatron": write_megatron,
+    "replicas": write_replicas,
+    "torch_values": write_torch_values,
+    "compressed": write_compressed,
+    "rolled_back": write_rolled_back,
+    "after_training": write_results,
+    "model_groups": write_model_groups,
+    "abandoned": write_abandoned,
     "after_stop": write_after_stop,  # The last, because its signal would affect later jobs.
 }
 

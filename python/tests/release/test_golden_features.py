@@ -23,15 +23,18 @@ from golden.write_features import (
     ATTEMPTS,
     COMMAND,
     MANY_RANKS,
+    MODELS,
     NODES,
     OTHER_FILES,
-    PARITY_RANKS,
     cluster,
+    compressible,
     folder_step,
     large_values,
     parity_job,
+    replicas_job,
     save_folder_step,
     state,
+    torch_values,
 )
 from lab import lab
 from lab_jobs import needs_lab
@@ -119,17 +122,12 @@ def test_stored_metrics_added_after_the_save_are_readable(tmp_path: Path) -> Non
     np.testing.assert_equal(tierkeep.load(run, 1), state(0, 1))
 
 
-@pytest.mark.slow
-def test_the_shards_of_a_lost_node_are_rebuilt_from_parity(tmp_path: Path, ram: Path) -> None:
-    run = unpack("parity", tmp_path)
-    first, lost, last = NODES
-    shutil.rmtree(tmp_path / lost)
-    assert len(list(tmp_path.glob("*/_parity/*.xor"))) == 2
-    assert not list(tmp_path.rglob("rank-00000[23]*.safetensors")), "no copy is left"
+def assert_ram_resumes_without_its_second_node(folder: Path, ram: Path, ranks: Any) -> None:
+    run, (first, _, last) = folder / "run", NODES
     # A run's directory in RAM is named after its path.
     name = f"run-{hashlib.sha256(bytes(run.resolve())).hexdigest()[:8]}"
     for node in (first, last):
-        shutil.copytree(tmp_path / node, ram / node / name, symlinks=True)
+        shutil.copytree(folder / node, ram / node / name, symlinks=True)
 
     def resume(rank: int) -> None:
         with job[rank] as ckpt:
@@ -137,9 +135,25 @@ def test_the_shards_of_a_lost_node_are_rebuilt_from_parity(tmp_path: Path, ram: 
             ckpt.save(3, state(rank, 3)).wait("peer", 60)
 
     with cluster({node: ram / node for node in (first, "spare", last)}, ram / "key") as sockets:
-        job = parity_job(run, sockets, "6" * 32)
-        with ThreadPoolExecutor(PARITY_RANKS) as pool:
-            list(pool.map(resume, range(PARITY_RANKS)))
+        job = ranks(run, sockets, "6" * 32)
+        with ThreadPoolExecutor(len(job)) as pool:
+            list(pool.map(resume, range(len(job))))
+
+
+@pytest.mark.slow
+def test_the_shards_of_a_lost_node_are_rebuilt_from_parity(tmp_path: Path, ram: Path) -> None:
+    unpack("parity", tmp_path)
+    shutil.rmtree(tmp_path / NODES[1])
+    assert len(list(tmp_path.glob("*/_parity/*.xor"))) == 2
+    assert not list(tmp_path.rglob("rank-00000[23]*.safetensors")), "no copy is left"
+    assert_ram_resumes_without_its_second_node(tmp_path, ram, parity_job)
+
+
+@pytest.mark.slow
+def test_stored_replica_in_ram_replaces_a_lost_node(tmp_path: Path, ram: Path) -> None:
+    run = unpack("replicas", tmp_path)
+    assert not list(run.rglob("*.safetensors")), "no step is on disk"
+    assert_ram_resumes_without_its_second_node(tmp_path, ram, replicas_job)
 
 
 @needs("numpy", "1.26.1", "a reader for the pickles of NumPy 2")
@@ -249,6 +263,42 @@ def test_stored_removal_keeps_a_disk_from_bringing_the_run_back(tmp_path: Path) 
     assert records(on_disk, "0*/*/rank-000000.json")
     with tierkeep.Checkpointer(f"file://{tmp_path}/bucket/run", disk=tmp_path) as ckpt:
         assert ckpt.restore(state(0, 0)) is None
+
+
+def test_stored_rollback_is_not_repeated(tmp_path: Path) -> None:
+    run = unpack("rolled_back", tmp_path)
+    assert any("rollbacks" in it.read_text() for it in run.glob(f"{2:020}/*/rank-000000.json"))
+    with tierkeep.Checkpointer(run) as ckpt:
+        assert_resumes(ckpt, 0, 2, rollback_to=1)
+
+
+def test_stored_compressed_payload_is_readable(tmp_path: Path) -> None:
+    unpack("compressed", tmp_path)
+    (payload,) = tmp_path.glob("bucket/run/0*/*/*.packed")
+    assert payload.stat().st_size < compressible()["w"].nbytes / 2
+    np.testing.assert_equal(tierkeep.load(f"file://{tmp_path}/bucket/run"), compressible())
+
+
+def test_stored_sparse_tensor_and_generator_resume(tmp_path: Path) -> None:
+    run = unpack("torch_values", tmp_path)
+    manifest = next(run.glob("0*/*/rank-000000.json")).read_text()
+    assert "tierkeep:Sparse" in manifest and "tierkeep:State" in manifest
+    live, saved = torch_values(1), torch_values(2)
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.restore(live)
+    assert live["sparse"].to_dense().equal(saved["sparse"].to_dense())
+    assert live["generator"].get_state().equal(saved["generator"].get_state())
+
+
+def test_stored_unfinished_group_of_models_loses_no_file(tmp_path: Path) -> None:
+    """The release has not recorded the last complete versions, so the newest ones return."""
+    run = unpack("model_groups", tmp_path)
+    assert records(run, "_files/0/*.json")[-1]["groups"][0]["unwritten"] == [MODELS[1]]
+    job = folder_jobs.Wrapper(run, tmp_path / "out", *folder_jobs.DONE)
+    resumed = job.started()
+    folder_jobs.end(job, code=1)
+    assert resumed == "step-1"
+    assert [(tmp_path / "out" / name).read_text() for name in MODELS] == ["start 2", "start 1"]
 
 
 @pytest.mark.system

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import safetensors.numpy
 from golden import training
-from test_golden_features import command, unpack
+from test_golden_features import command, records, unpack
 from versions import needs
 
 import tierkeep
@@ -80,8 +80,20 @@ def test_stored_step_of_a_manager_resumes(tmp_path: Path) -> None:
     assert tierkeep.Checkpointer(run).steps()[-1].step == 6
 
 
-def test_stored_results_are_fetched(tmp_path: Path) -> None:
-    run = unpack("results", tmp_path)
+@pytest.mark.slow
+@needs("orbax-checkpoint", "0.12", "the handlers that wrote this run")
+def test_stored_manager_that_has_left_nan_behind_resumes(tmp_path: Path) -> None:
+    run = unpack("abandoned", tmp_path)
+    assert list(tmp_path.glob("orbax/abandoned/*"))
+    assert "sequences" in next(run.glob(f"{3:020}/*/rank-000000.json")).read_text()
+    folder = (tmp_path / "folder.txt").read_text()
+    resumed = training.run(SAME_FOLDER + training.DIVERGING_MANAGER, tmp_path, "[5, 0]", folder)
+    assert resumed == {"start": 3, "params": [5, 5]}
+
+
+@pytest.mark.parametrize("name", ["results", "after_training"])
+def test_stored_results_are_fetched(tmp_path: Path, name: str) -> None:
+    run = unpack(name, tmp_path)
     command("verify", run, "--deep")
     command("restore", run, "--results", "--to", tmp_path / "copy")
     assert (tmp_path / "copy/log.txt").read_text() == "1 2 "
@@ -98,3 +110,12 @@ def test_job_with_stored_results_starts_on_a_new_machine(
     unpack("results", tmp_path)
     assert training.run_trainer(tmp_path, steps) == {"trained": trained, "weights": [[steps] * 4]}
     assert (tmp_path / "out/log.txt").read_text() == log
+
+
+@pytest.mark.slow
+@needs("transformers", "5.27", "the Trainer's state that this run has")
+def test_stored_file_from_after_training_is_withheld_if_the_job_trains_on(tmp_path: Path) -> None:
+    run = unpack("after_training", tmp_path)
+    assert records(run, "_files/0/*.json")[-1]["after_training"] == ["log.txt"]
+    assert training.run_trainer(tmp_path, 3) == {"trained": [3], "weights": [[3] * 4]}
+    assert (tmp_path / "out/log.txt").read_text() == "3 "
