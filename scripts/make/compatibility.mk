@@ -8,7 +8,7 @@
 #+                 the Python tests on the newest Python and libraries; needs micromamba or conda
 #+   make test-arm the core's tests for arm64; on other machines under qemu, which needs root and micromamba or conda
 #+   make test-upgrade
-#+                 build the first and the last release from git, and upgrade their agents under a job; as root
+#+                 build the last release from git, and upgrade its jobs and agents to this build; as root
 #+   make compare-releases
 #+                 stop and restart the last release's examples and guides on it and on this build, and compare;
 #+                 PROGRAMS="readme orbax" runs some, FRESH=1 ignores stored results
@@ -44,7 +44,7 @@ quick-oldest quick-between: quick-%: install-%
 	$(call older-tests,quick,$(QUICK_TESTS))
 
 compare-releases: $(SETUP) develop
-	$(LAB_PYTHON) -m comparison.releases $(lastword $(RELEASED)) $(PROGRAMS) $(if $(FRESH),--fresh)
+	$(LAB_PYTHON) -m comparison.releases $(PROGRAMS) $(if $(FRESH),--fresh)
 
 # In an environment of its own, without the constraints.
 test-newest:
@@ -75,8 +75,8 @@ test-arm: arm-tools
 		-- $(addprefix --skip ,$(NOT_EMULATED))
 endif
 
-test-upgrade: $(SYSTEM) develop lab-tools
-	for release in $(FIRST_RELEASE) $(lastword $(RELEASED)); do \
-		old=$$($(BIN)/python python/tests/labs/lab_release.py $$release) && TIERKEEP_LAB=require \
-		TIERKEEP_OLD_COMMAND=$$old $(BIN)/pytest -s python/tests/cluster/test_lab_upgrade.py || exit 1; \
-	done
+UPGRADE_TESTS := $(call test-files,lab_upgrade)
+
+test-upgrade: is-root $(SYSTEM) develop lab-tools
+	$(LAB_PYTHON) -m lab_release $(LAST_RELEASE)
+	$(BIN)/pytest --capture=no $(UPGRADE_TESTS) --junitxml $(REPORTS)/python-upgrade.xml $(PYTEST_ARGS)

@@ -1,19 +1,15 @@
-"""Builds the `tierkeep` command of a release from git's history, and prints its path.
+"""The files, the Python package and the command of a release, from git's history.
 
-    python python/tests/labs/lab_release.py COMMIT
-
-It is built once, into `build/`, without optimisation: `test_lab_upgrade.py` moves few bytes.
-`package` does the same for the Python package.
+The package is built once, into `build/`, without optimisation: its users move few bytes.
 """
 
 from __future__ import annotations
 
-import contextlib
 import os
+import shlex
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -52,43 +48,39 @@ def tree(commit: str) -> Path:
     return folder
 
 
-@contextlib.contextmanager
-def _built(commit: str, crate: str) -> Iterator[Path]:
-    """Compiles a crate in a copy of the release's files. Yields that copy, and then deletes it."""
+def package(commit: str) -> Path:
+    """A folder for `PYTHONPATH` with the release's Python package, as in its unpacked wheel."""
+    folder = _home(commit) / "package"
+    if folder.exists():
+        return folder
     source = _home(commit) / "source"
     extract(commit, source)
-    print(f"building {crate} of the release {commit}: some minutes, once", file=sys.stderr)
+    print(f"building the release {commit}: some minutes, once", file=sys.stderr)
     subprocess.run(
-        ["cargo", "build", "--locked", "--package", crate, "--target-dir", "target"],
+        ["cargo", "build", "--locked", "--package", "tierkeep-python", "--target-dir", "target"],
         cwd=source,
         env={**os.environ, **CHEAPEST, **EXTENSION_MODULE},
         check=True,
     )
-    yield source
+    unpacked = source / "package"
+    for module in source.glob("python/*tierkeep*/__init__.py"):
+        shutil.copytree(module.parent, unpacked / module.parent.name, dirs_exist_ok=True)
+    extension = source / "target" / "debug" / "lib_tierkeep.so"
+    extension.rename(unpacked / "tierkeep" / "_tierkeep.abi3.so")
+    unpacked.rename(folder)
     shutil.rmtree(source)
-
-
-def package(commit: str) -> Path:
-    """A folder for `PYTHONPATH` with the release's Python package, as in its unpacked wheel."""
-    folder = _home(commit) / "package"
-    if not folder.exists():
-        with _built(commit, "tierkeep-python") as source:
-            unpacked = source / "package"
-            for module in source.glob("python/*tierkeep*/__init__.py"):
-                shutil.copytree(module.parent, unpacked / module.parent.name, dirs_exist_ok=True)
-            extension = source / "target" / "debug" / "lib_tierkeep.so"
-            extension.rename(unpacked / "tierkeep" / "_tierkeep.abi3.so")
-            unpacked.rename(folder)
     return folder
 
 
-def main(commit: str) -> None:
-    command = _home(commit) / "tierkeep"
-    if not command.exists():
-        with _built(commit, "tierkeep-agent") as source:
-            (source / "target" / "debug" / "tierkeep").rename(command)
-    print(command)
+def command(commit: str) -> Path:
+    """A script that runs the `tierkeep` command of that package."""
+    launcher = Path(sys.executable).with_name("tierkeep")
+    words = shlex.join(["env", f"PYTHONPATH={package(commit)}", str(launcher)])
+    script = _home(commit) / "tierkeep"
+    script.write_text(f'#!/bin/sh\nexec {words} "$@"\n')
+    script.chmod(0o755)
+    return script
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    package(sys.argv[1])

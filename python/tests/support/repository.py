@@ -1,6 +1,7 @@
 """The folders of the repository that tests refer to."""
 
 import os
+import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
@@ -19,3 +20,9 @@ def makefiles() -> str:
     """The text of the Makefile and of the files that it includes."""
     paths = [ROOT / "Makefile", *sorted((ROOT / "scripts" / "make").glob("*.mk"))]
     return "".join(path.read_text() for path in paths)
+
+
+def last_release() -> str:
+    """The commit of the last release."""
+    (commit,) = re.findall(r"^LAST_RELEASE := (\w+)$", makefiles(), re.M)
+    return str(commit)
