@@ -65,7 +65,8 @@ test-slow: can-test $(TOOLS)
 	@$(BIN)/python scripts/stages.py compile+setup develop slow-python+slow-rust
 
 # A test whose tool is missing fails here: a skip would hide that it broke.
-test-system test-long system-python long-python test-slurm test-kube: export TIERKEEP_LAB := require
+test-system test-long system-python long-system long-python test-slurm test-kube test-upgrade: \
+	export TIERKEEP_LAB := require
 
 test-system: is-root can-test $(TOOLS)
 	@$(BIN)/python scripts/stages.py compile+setup develop slow-rust+system-tools system-rust system-python

@@ -42,14 +42,18 @@
 #+                 minutes; OBJECTS='timm/*' runs some of them
 #+
 
-.PHONY: test-slurm test-kube test-delays long-rust long-python test-ordinary sim test-machines test-hosts \
-	test-tools test-pretraining test-loaders zoo compare compare-loop compare-managers gameday soak fuzz sanitize \
-	lab kube
+.PHONY: nightly-stages test-slurm test-kube test-delays long-rust long-sim long-system long-python test-ordinary sim \
+	test-machines test-hosts test-tools test-pretraining test-loaders zoo compare compare-loop compare-managers \
+	gameday soak fuzz sanitize lab kube
 
 # Each is a target that also runs by itself.
-LONG_STAGES := compare-releases long-rust long-python test-slurm test-kube test-upgrade gameday test-newest \
-	test-hosts test-tools test-pretraining test-loaders compare-loop compare-managers test-oldest test-between \
-	test-machines test-packages test-arm test-ordinary
+LONG_STAGES := compare-releases long-rust long-sim long-system long-python test-slurm test-kube test-upgrade gameday \
+	test-newest test-hosts test-tools test-pretraining test-loaders compare-loop compare-managers test-oldest \
+	test-between test-machines test-packages test-arm test-ordinary
+
+# For .github/workflows/nightly.yml. test-machines needs Debian 12, and test-arm has a workflow on real hardware.
+nightly-stages:
+	@echo $(filter-out test-machines test-arm,$(LONG_STAGES))
 
 SLURM_TESTS := $(call test-files,slurm)
 KUBE_TESTS := $(call test-files,kube kube_faults)
@@ -68,6 +72,8 @@ long-rust: system-tools
 	@export NEXTEST_PROFILE=long TIERKEEP_KILL_TRIALS=1000 TIERKEEP_AGENT_KILLS=300 TIERKEEP_OBJECT_KILLS=300 \
 		TIERKEEP_MODEL_CASES=200 TIERKEEP_TEST_RACE_TRIALS=100 TIERKEEP_SWIM_AGENTS=300 PROPTEST_CASES=2000; \
 	$(call rust-tests,rust-long,--tests --profile optimized,--include-ignored --skip swim::crowd)
+
+long-sim:
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SEEDS=500
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SCENARIO=requeue SEEDS=2000
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SCENARIO=retention SEEDS=2000
@@ -77,11 +83,13 @@ long-rust: system-tools
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SCENARIO=status SEEDS=500
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim NODES=1000 SEEDS=3
 
-long-python: system-tools $(ZOO) $(NVRX) compile wheel
+long-system: system-tools $(ZOO) $(NVRX) compile wheel
 	TIERKEEP_MODEL_CASES=50 $(call python-tests,default,--tier slow --numprocesses 3 --dist loadfile)
 	TIERKEEP_NODE_KILLS=40 $(call python-tests,system,--timeout 3600)
+
+long-python: system-tools $(ZOO) $(NVRX) compile wheel
 	$(call python-tests,long,$(addprefix --ignore ,python/tests/cluster/test_machines.py $(TOOL_TESTS) \
-		$(PRETRAINING_TESTS) $(LOADER_TESTS) $(SLURM_TESTS) $(KUBE_TESTS)))
+		$(PRETRAINING_TESTS) $(LOADER_TESTS) $(SLURM_TESTS) $(KUBE_TESTS) $(UPGRADE_TESTS)))
 
 test-ordinary: is-root $(SETUP)
 	$(LAB_PYTHON) -m ordinary_machine $(if $(PYTHON),--python $(PYTHON)) make demo test
@@ -141,8 +149,7 @@ compare-managers: $(SYSTEM) develop lab-tools
 	$(LAB_PYTHON) -m comparison.managers --jobs 2 $(or $(SEEDS),1-100)
 
 gameday: $(SYSTEM) wheel lab-tools faketime
-	old=$$($(BIN)/python python/tests/labs/lab_release.py $(FIRST_RELEASE)) && $(LAB_PYTHON) -m gameday \
-		--old-command $$old $(if $(SEED),--seed $(SEED)) $(if $(MINUTES),--minutes $(MINUTES))
+	$(LAB_PYTHON) -m gameday $(if $(SEED),--seed $(SEED)) $(if $(MINUTES),--minutes $(MINUTES))
 
 soak: $(SYSTEM) wheel lab-tools faketime
 	$(LAB_PYTHON) -m gameday.soak $(if $(MINUTES),--minutes $(MINUTES))

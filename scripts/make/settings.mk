@@ -49,9 +49,8 @@ DOCS_VENV := build/docs-venv
 MKDOCS := $(DOCS_VENV)/bin/mkdocs
 REPORTS := build/reports
 CONSTRAINTS := python/requirements/locked/newest.txt
-# The releases after the first, oldest first. The programs of the last one must keep working.
-RELEASED := 68616a9 295e7d79 4e5b677e e4a5f9e4 b0fc44fa
-FIRST_RELEASE := 68090fc
+# The commit of the last release. Its programs must keep working, and its jobs must survive an upgrade.
+LAST_RELEASE := b0fc44fa
 
 # Without stored bytecode, every process would compile torch again.
 unexport PYTHONDONTWRITEBYTECODE

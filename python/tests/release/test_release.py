@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import yaml
 from chart import ROOT
-from repository import makefiles
+from repository import last_release, makefiles
 
 import tierkeep
 
@@ -23,6 +23,7 @@ TARGETS = {
     "audit.yml": {"audit", "lint-workflows"},
     "fuzz.yml": {"fuzz", "sanitize"},
     "arm.yml": {"test-arm"},
+    "nightly.yml": {"nightly-stages", "test-long"},
 }
 
 
@@ -42,7 +43,7 @@ def test_release_workflow_is_valid_for_github_actions(name: str) -> None:
 def test_release_workflow_calls_existing_make_targets(name: str) -> None:
     jobs = yaml.safe_load((WORKFLOWS / name).read_text())["jobs"]
     steps = [step.get("run", "") for job in jobs.values() for step in job.get("steps", [])]
-    called = set(re.findall(r"^make ([\w-]+)", "\n".join(steps), re.M))
+    called = set(re.findall(r"^(?:sudo .* )?make ([\w-]+)", "\n".join(steps), re.M))
     assert called == TARGETS[name]
     makefile = makefiles()
     assert all(re.search(rf"^{target}:", makefile, re.M) for target in called)
@@ -90,11 +91,9 @@ def test_the_version_is_the_same_everywhere() -> None:
             assert set(tags) <= {version}, path
 
 
-def test_each_released_commit_has_its_own_version_in_the_changelog() -> None:
-    (released,) = re.findall(r"^RELEASED := (.*)", makefiles(), re.M)
+def test_the_last_release_is_the_newest_commit_in_the_changelog() -> None:
     changelog = (ROOT / "CHANGELOG.md").read_text()
-    commits = dict(re.findall(r"^## ([\d.]+)\n\nCommit (\w+)", changelog, re.M))
-    assert set(released.split()) <= set(commits.values())
+    assert re.findall(r"^## [\d.]+\n\nCommit (\w+)", changelog, re.M)[0] == last_release()
 
 
 def test_the_linters_and_the_wheel_target_the_oldest_supported_python() -> None:
