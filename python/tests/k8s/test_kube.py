@@ -84,18 +84,6 @@ def test_the_status_page_needs_a_port_forward(cluster: Cluster, release: Release
             forward.kill()
 
 
-def test_pod_using_the_priority_class_name_of_the_first_release_is_still_admitted(
-    cluster: Cluster,
-) -> None:
-    spec = {
-        "priorityClassName": "tierkeep-tierkeep",
-        "schedulingGates": [{"name": "never"}],
-        "containers": [{"name": "pause", "image": "pause:lab"}],
-    }
-    cluster.apply(resource("Pod", "old-class", "team-a", spec=spec))
-    assert cluster.get("/api/v1/namespaces/team-a/pods/old-class")["spec"]["priority"] == 1_000_000
-
-
 def test_restricted_pods_resume_from_ram_even_as_another_user(
     cluster: Cluster,
 ) -> None:

@@ -9,14 +9,16 @@ import shlex
 import subprocess
 from pathlib import Path
 
+import lab_release
 import pytest
 import yaml
-from chart import CHART, EXAMPLES, ROOT, Values
-from kube.cluster import HERE, HUB_IP, Node, run, until
+from chart import CHART, EXAMPLES, Values
+from kube.cluster import HERE, HUB_IP, Node, until
 from kube.fixtures import release, shared_release
 from kube.jobs import Example, Job
 from kube.release import ENV, NAMESPACE, Release, env_list
 from lab_job import expected
+from repository import last_release
 from seeds import SEED
 
 pytestmark = [pytest.mark.heartbeats, pytest.mark.long]
@@ -211,19 +213,17 @@ def test_helm_test_passes_with_non_default_chart_values(release: Release, values
     release.helm("test")
 
 
-def test_the_chart_of_the_first_release_is_upgraded(release: Release, tmp_path: Path) -> None:
-    run("git", "archive", f"--output={tmp_path}/old.tar", "68090fc", "charts/tierkeep", cwd=ROOT)
-    run("tar", "-xf", "old.tar", cwd=tmp_path)
+def test_the_chart_of_the_last_release_is_upgraded(release: Release) -> None:
+    chart = lab_release.tree(last_release()) / "charts/tierkeep"
     values = AT_ONCE | {"devicePlugin": {"enabled": True}, "priorityClass": {"create": True}}
     release.uninstall()
     # The nodes have no image of that release.
-    release.apply(values | {"image": {"tag": "next"}}, tmp_path / "charts/tierkeep")
+    release.apply(values | {"image": {"tag": "next"}}, chart)
     release.wait()
     with pytest.raises(AssertionError, match="the installed release uses"):
         release.apply(values | {"disk": {"hostPath": "/var/lib/other"}})
     release.apply(values)
     release.wait()
-    assert release.cluster.get("/apis/scheduling.k8s.io/v1/priorityclasses/tierkeep-tierkeep")
     release.helm("test")
 
 

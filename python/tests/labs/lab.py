@@ -159,7 +159,6 @@ class Node:
         (self.root / "agent.sock").unlink(missing_ok=True)
         with self.log.open("ab") as log:
             variables = (f"{name}={value}" for name, value in self.variables.items())
-            # A variable and not a key, because the released agents refuse unknown keys.
             state = f"TIERKEEP_STATE_DIR={self.lab.here}/state"
             command = (self.program, "agent", "--config", f"{self.lab.here}/agent.toml")
             agent = self.start("env", state, *variables, *command, stdout=log, stderr=log)

@@ -1,6 +1,4 @@
-"""Jobs of a real Slurm on two nodes: the manual's batch script, that of the last release,
-and agents that outlive jobs.
-"""
+"""Jobs of a real Slurm on two nodes: the manual's batch script, and agents that outlive jobs."""
 
 from __future__ import annotations
 
@@ -56,22 +54,6 @@ sys.exit(int(os.environ.get("EXIT_CODE", 0)))
 """
 
 
-RELEASED = r"""#!/bin/bash
-#SBATCH --nodes=4 --exclusive --ntasks-per-node=1 --signal=B:USR1@300 --requeue --open-mode=append
-trap 'stopped=yes; scancel --signal=USR1 "$SLURM_JOB_ID.1"' USR1
-export TIERKEEP_AGENT=/dev/shm/tierkeep-$UID/agent.sock
-rm -f "$TIERKEEP_AGENT"
-srun --overlap tierkeep agent --drain-on-sigterm 20s &
-until [ -S "$TIERKEEP_AGENT" ]; do sleep 0.1; kill -0 $! || exit 1; done
-srun --overlap sh -c 'trap "" USR1; exec "$@"' sh \
-    torchrun --nnodes="$SLURM_NNODES" --nproc-per-node=8 --rdzv-backend=c10d \
-    --rdzv-endpoint="$(hostname):29500" --rdzv-id="$SLURM_JOB_ID" train.py &
-wait $!; wait $!; code=$?
-[ -z "$stopped" ] || scontrol requeue "$SLURM_JOB_ID"
-exit $code
-"""
-
-
 @pytest.fixture
 def slurm(request: pytest.FixtureRequest) -> Iterator[Slurm]:
     if why := why_not():
@@ -108,20 +90,17 @@ def documented_with(command: str) -> str:
     return re.sub(rf"(?s){first_word}.*train.py", command, documented())
 
 
-@pytest.mark.parametrize("is_released", [False, True])
 def test_preempted_job_saves_its_last_step_and_resumes_from_it(
-    slurm: Slurm, tmp_path: Path, is_released: bool
+    slurm: Slurm, tmp_path: Path
 ) -> None:
-    """The released script needs a shared folder. The documented one runs on local disks here."""
-    text, disk = (RELEASED, tmp_path) if is_released else (documented(), slurm.lab.here / "disk")
+    text, disk = documented(), slurm.lab.here / "disk"
     assert "per-node=8" in text
     text = text.replace("per-node=8", "per-node=1")
     job = slurm.submit(script(tmp_path, text, disk / "run"), "--nodes=2")
     job.wait_for_output("rank 1 at 100")
     preempt(slurm)
     slurm.until(lambda: job.state() == "PENDING", "the job is queued again")
-    if not is_released:
-        assert_nothing_is_left(slurm.lab.nodes)
+    assert_nothing_is_left(slurm.lab.nodes)
     job.start_again()
     [[step, other]] = [re.findall(r"rank \d stopped after (\d+)", job.output())]
     assert step == other and int(step) >= 100

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import itertools
 import secrets
 import shutil
 import sys
@@ -15,7 +14,7 @@ from lab import LabUnavailableError
 
 from gameday import report
 from gameday.day import Day, cluster
-from gameday.faults import FAULTS, Fault, agents_rolled, schedule
+from gameday.faults import FAULTS, Fault, schedule
 
 BY_NAME = {fault.__name__: fault for fault in FAULTS}
 
@@ -25,7 +24,6 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, default=secrets.randbelow(1_000_000))
     parser.add_argument("--minutes", type=float, default=15, help="default: 15")
     parser.add_argument("--faults", nargs="+", choices=BY_NAME, default=list(BY_NAME))
-    parser.add_argument("--old-command", help="the agents start as this older `tierkeep`")
     parser.add_argument("--into", type=Path, default=Path("build/gameday"), help="for the report")
     return parser.parse_args()
 
@@ -44,10 +42,7 @@ def play(day: Day, args: argparse.Namespace, strikes: list[report.Strike]) -> st
     day.begin("ram")
     day.wait_until_safe()
     end = time.monotonic() + 60 * args.minutes
-    # The upgrade comes first, because the old release has faults of its own.
-    first = [(agents_rolled, Random(args.seed))] if args.old_command else []
-    later = schedule(args.seed, [BY_NAME[name] for name in args.faults])
-    for fault, dice in itertools.chain(first, later):
+    for fault, dice in schedule(args.seed, [BY_NAME[name] for name in args.faults]):
         if time.monotonic() > end:
             break
         strike(day, fault, dice, strikes)
@@ -70,17 +65,13 @@ def main() -> int:
     folder.mkdir(parents=True, exist_ok=True)
     print(f"seed {args.seed}, {args.minutes:g} minutes", file=sys.stderr)
     strikes: list[report.Strike] = []
-    with cluster(replicated=args.seed % 2 == 0, first_agent=args.old_command) as day:
+    with cluster(replicated=args.seed % 2 == 0) as day:
         try:
             digest = play(day, args, strikes)
             verdict = (
                 "PASSED: at each resume and at the end, all ranks had the bits of an undisturbed "
-                f"training (SHA-256 of rank 0: {digest[:16]}...)."
+                f"training (SHA-256 of rank 0: {digest[:16]}...). {report.compare(day, folder)}"
             )
-            if args.old_command:
-                verdict += " `tierkeep report` was not compared: the old agents record no times."
-            else:
-                verdict += f" {report.compare(day, folder)}"
         except AssertionError as error:
             verdict = f"FAILED: {str(error).splitlines()[0]}"
         finally:

@@ -131,9 +131,6 @@ class Day(Job):
     @contextlib.contextmanager
     def checking_status(self, survives: str) -> Iterator[None]:
         """Compares the claim of the status with the resume after the loss in this block."""
-        if any(node.program != COMMAND for node in self.nodes):
-            yield  # The last release makes no claims.
-            return
         loss, health = _LOSSES[survives], self.nodes[-1].status()["health"]
         [run] = [run for run in health["runs"] if run["is_running"]]
         claimed = (run["survives"][loss] or {"step": 0})["step"]
@@ -212,7 +209,7 @@ def _faketime() -> str:
 
 
 @contextlib.contextmanager
-def cluster(replicated: bool, first_agent: str | None = None, **more: Any) -> Iterator[Day]:
+def cluster(replicated: bool, **more: Any) -> Iterator[Day]:
     """Nodes with agents, a bucket, and a job that has not started yet."""
     with contextlib.ExitStack() as stack:
         lab = stack.enter_context(Lab(NODES, ram_mib=256, disk_mib=256))
@@ -236,7 +233,6 @@ def cluster(replicated: bool, first_agent: str | None = None, **more: Any) -> It
         for node in lab.nodes:
             day.set_clock(node, 0)
             node.run("mount", "-t", "tmpfs", "shm", "/dev/shm")  # libfaketime leaves files there.
-            node.program = first_agent or node.program
             node.variables = {
                 "LD_PRELOAD": _faketime(),
                 "FAKETIME_TIMESTAMP_FILE": f"{lab.here}/clock",

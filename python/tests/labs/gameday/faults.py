@@ -14,7 +14,7 @@ import signal
 from collections.abc import Callable, Iterator
 from random import Random
 
-from lab import COMMAND, Node
+from lab import Node
 
 from gameday.day import NODES, Day
 
@@ -59,15 +59,14 @@ def agent_killed(day: Day, dice: Random) -> str:
 
 
 def agents_rolled(day: Day, dice: Random) -> str:
-    """Each agent in turn ends, and comes back as the present version."""
-    is_upgrade = any(node.program != COMMAND for node in day.nodes)
-    for node in dice.sample(day.nodes, NODES):
+    """Each agent in turn ends and comes back, as in a rolling upgrade."""
+    order = dice.sample(day.nodes, NODES)
+    for node in order:
         node.kill(signal.SIGTERM)
-        node.program = COMMAND
         node.start_agent()
         day.lab.gathered(day.nodes, 60)
         day.listen(1)
-    return "from the last release to this one" if is_upgrade else "the same version"
+    return ", ".join(node.name for node in order)
 
 
 def node_lost(day: Day, dice: Random) -> str:

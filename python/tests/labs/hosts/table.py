@@ -182,11 +182,4 @@ HOSTS = {
     "megatron": Host(
         "megatron-core", ("0.16.1", "0.15.3"), None, ("labs/hosts/megatron_cases.py",)
     ),
-    "maxtext": Host(
-        "maxtext",
-        ("0.2.7",),
-        None,
-        ("labs/hosts/maxtext_cases.py",),
-        variables={"PIP_IGNORE_REQUIRES_PYTHON": "1"},
-    ),
 }

@@ -1,8 +1,7 @@
-"""Runs a release's examples and guides on that release and on this build, and compares them.
+"""Runs the last release's examples and guides on that release and on this build, and compares them.
 
 `scripts` has programs for behaviour that no example covers: a save after a stop signal, and all
-hooks of the Trainer and of Lightning. The release must be 0.2.1 or later, because `programs` is
-written for its examples.
+hooks of the Trainer and of Lightning.
 
 The release is compiled once, into `build/release-COMMIT/package`. To skip that, unpack its wheel
 there. `build/observations` keeps the compared values and the standard error of each script.

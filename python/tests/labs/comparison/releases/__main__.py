@@ -1,4 +1,4 @@
-"""Runs a release's examples and guides on that release and on this build, and compares them."""
+"""Runs the last release's examples and guides on it and on this build, and compares them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import lab_release
-from repository import ROOT
+from repository import ROOT, last_release
 
 from comparison.releases import cache, verdict
 from comparison.releases.intended import INTENDED
@@ -39,7 +39,7 @@ def compare(name: str, release: str, tree: Path, fresh: bool) -> bool:
         return False
     current = cache.observe(program, tree, INSTALLED, OBSERVATIONS / "current" / name, fresh=fresh)
     new = [start.facts for start in current]
-    intended = INTENDED.get(release, {}).get(name, {})
+    intended = INTENDED.get(name, {})
     failures = verdict.failures(verdict.differences(old, new), intended)
     print(f"{name}: {'FAILED' if failures else 'ok'}")
     for reason in dict.fromkeys(intended.values()):
@@ -53,7 +53,6 @@ def compare(name: str, release: str, tree: Path, fresh: bool) -> bool:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("release", help="a commit, spelled as in make's RELEASED")
     parser.add_argument("programs", nargs="*", help="default: all that the release has")
     parser.add_argument("--fresh", action="store_true", help="ignore the stored observations")
     args = parser.parse_intermixed_args()
@@ -63,13 +62,14 @@ def main() -> int:
         if variable.startswith("TIERKEEP_"):
             del os.environ[variable]
 
-    tree = lab_release.tree(args.release)
+    release = last_release()
+    tree = lab_release.tree(release)
     available = [name for name, program in PROGRAMS.items() if program.path(tree).exists()]
-    if unknown := {*args.programs, *INTENDED.get(args.release, {})} - set(available):
-        parser.error(f"no program {min(unknown)} in {args.release}: it has {', '.join(available)}")
+    if unknown := {*args.programs, *INTENDED} - set(available):
+        parser.error(f"no program {min(unknown)} in {release}: it has {', '.join(available)}")
     names = args.programs or available
-    print(f"differences are shown as: {args.release} -> this build")
-    failed = [name for name in names if not compare(name, args.release, tree, args.fresh)]
+    print(f"differences are shown as: {release} -> this build")
+    failed = [name for name in names if not compare(name, release, tree, args.fresh)]
     print(f"{len(names) - len(failed)} programs passed, {len(failed)} failed", *failed)
     if not args.programs:
         for name in sorted(PROGRAMS.keys() - set(available)):
