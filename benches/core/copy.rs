@@ -18,8 +18,8 @@ use std::{
 
 use tierkeep::state::{
     copy::{
-        Memory, Piece, Plan, capture, capture_now, capture_rest, force_kernel, restore,
-        restore_chunk, threads_for,
+        Memory, Piece, Plan, capture, capture_now, capture_rest, restore, restore_chunk,
+        threads_for,
     },
     strided::{Address, Strided},
 };
@@ -269,7 +269,10 @@ fn main() {
     if let Some(name) =
         std::env::args().find_map(|arg| arg.strip_prefix("--kernel=").map(String::from))
     {
-        assert!(force_kernel(&name), "this processor has no kernel {name}");
+        assert!(
+            tierkeep_kernels::fused::force_kernel(&name),
+            "this processor has no kernel {name}"
+        );
     }
     println!("machine: {}; threads_for(1 GiB) = {}", machine(), threads_for(1 << 30));
     let slot = slot(1_200 << 20);

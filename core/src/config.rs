@@ -2,7 +2,7 @@
 //! units and environment variables.
 
 pub mod best;
-pub(crate) mod retention;
+pub mod retention;
 pub mod bucket;
 #[doc(hidden)]
 pub mod extra;

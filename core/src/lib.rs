@@ -29,6 +29,7 @@ pub mod persist;
 pub mod restore;
 pub(crate) mod session;
 pub mod state;
+#[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod tier;
 pub mod util;

@@ -44,7 +44,7 @@ fn file_of(places: &Places, step: u64, end: &str) -> PathBuf {
 fn resumed(places: &Places) -> (u64, String) {
     let ckpt = places.open();
     let step = resume(&ckpt, &SMALL).unwrap();
-    (step, ckpt.attempt().unwrap().passed_over.join("\n"))
+    (step, ckpt.attempt().unwrap().skipped.join("\n"))
 }
 
 fn write(path: &Path, bytes: &[u8]) {

@@ -524,7 +524,7 @@ fn step_that_one_rank_never_saved_does_not_block_later_saves_with_a_short_timeou
 
 #[test]
 fn leader_that_was_frozen_during_retention_deletes_nothing_after_a_newer_start() {
-    use tierkeep::catalog::attempt::{Attempts, create};
+    use tierkeep::catalog::attempt::{Attempts, create_once};
     let p = Places::new();
     let disk = Arc::new(DiskTier::open(&p.destination()).unwrap());
     let mut config = p.config();
@@ -536,7 +536,7 @@ fn leader_that_was_frozen_during_retention_deletes_nothing_after_a_newer_start()
             if call.name == "_pins" && survey(&[&*disk])?.len() == 2 {
                 let mut newer = Attempts::load(&[&*disk])?.newest().unwrap().clone();
                 newer.attempt.number += 1;
-                create(&[&*disk], newer)?;
+                create_once(&[&*disk], &newer)?;
             }
             Ok(())
         }))

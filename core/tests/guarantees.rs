@@ -55,7 +55,7 @@ fn restore_is_bit_exact_or_fails() {
     // The next start passes the bad step over, and says so.
     let ckpt = places.open();
     assert_eq!(resume(&ckpt, &SIZES).unwrap(), 2);
-    assert!(ckpt.attempt().unwrap().passed_over[0].contains("step 3 of attempt 1"));
+    assert!(ckpt.attempt().unwrap().skipped[0].contains("step 3 of attempt 1"));
 }
 
 #[test]

@@ -580,7 +580,7 @@ fn shard_moving_from_ram_to_disk_during_a_listing_counts_as_complete() {
     drop(ckpt);
     places.wipe_ram();
     let is_complete =
-        |found| matches!(look(&tiers, found, None).unwrap().reach, Availability::Whole(_));
+        |found| matches!(look(&tiers, found, None).unwrap().reach, Availability::Complete(_));
     assert!(is_complete(&found));
     tierkeep::testing::folders::remove(places.destination().join(found.key.dir())).unwrap();
     assert!(!is_complete(&found), "it is nowhere");

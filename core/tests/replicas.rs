@@ -148,7 +148,7 @@ fn a_difference_between_ranks_is_an_error_that_names_tensor_and_ranks() {
             assert_eq!(found.step().0, 1);
             read(&found, REPLICATED);
         }
-        assert!(ranks[0].attempt().unwrap().passed_over[0].contains("t4 has other bytes"));
+        assert!(ranks[0].attempt().unwrap().skipped[0].contains("t4 has other bytes"));
         for save in save(&ranks, 2, |_| REPLICATED) {
             wait(&save, Level::Disk);
         }

@@ -102,7 +102,8 @@ impl RankState {
     fn save(&self, ckpt: &Checkpointer, step: u64) -> Save {
         let global = GlobalTensor { dtype: Dtype::U16, shape: SHAPE.to_vec() };
         let name = name_of_all("w").into();
-        let leaf = TensorRef { name, lib: Lib::Numpy, param: false, whole: Some(Arc::new(global)) };
+        let leaf =
+            TensorRef { name, lib: Lib::Numpy, param: false, global: Some(Arc::new(global)) };
         let rank = Value::Int(ckpt.config().rank.into());
         let tree = Value::Dict(vec![
             (Value::Str("w".into()), Value::Tensor(leaf)),

@@ -12,11 +12,9 @@ use crate::common::{
 };
 use tierkeep::{
     ErrorKind,
-    catalog::{
-        resume_point::ResumeRequest,
-        retention::{Collected, Policy},
-    },
+    catalog::{resume_point::ResumeRequest, retention::Collected},
     checkpointer::Checkpointer,
+    config::retention::Policy,
     ids::Rank,
     restore::{
         gc::{collect, plan},

@@ -86,7 +86,7 @@ impl Tier for Files {
         read_only()
     }
 
-    fn mend(&self, _: &str, _: u64, _: &[u8]) -> Result<()> {
+    fn repair(&self, _: &str, _: u64, _: &[u8]) -> Result<()> {
         read_only()
     }
 

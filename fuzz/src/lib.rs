@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tierkeep::{
     Reader,
-    catalog::retention::Policy,
+    config::retention::Policy,
     format::compression::{Part, Scratch, compress, decompress},
     restore::{
         gc,

@@ -25,7 +25,7 @@ mod kubernetes;
 #[doc(hidden)]
 pub mod log;
 pub mod mesh;
-#[doc(hidden)]
+#[cfg(feature = "testing")]
 pub mod parsers;
 mod progress;
 mod python_json;

@@ -57,7 +57,7 @@ impl Found {
         let mut value = stored_tree(&self.core).raise(py)?;
         let mut cut = Vec::new();
         value.for_each_tensor_mut(|tensor| {
-            cut.extend(tensor.whole.is_some().then(|| tensor.clone()))
+            cut.extend(tensor.global.is_some().then(|| tensor.clone()))
         });
         cut.reverse(); // The order of the tree.
         Ok(self.tree.get_or_init(|| (value, cut)))
@@ -142,7 +142,7 @@ impl Found {
             table.set_item(&tensor.name, &*form)?;
         }
         for tensor in &self.value(py)?.1 {
-            if let Some(global) = &tensor.whole {
+            if let Some(global) = &tensor.global {
                 let shape = PyTuple::new(py, &global.shape)?;
                 table.set_item(&*tensor.name, (global.dtype.name(), shape))?;
             }

@@ -23,7 +23,7 @@ pub(crate) struct Gathered {
     state: gather::Gathered,
     /// The only shard, if there is only one. The tree then refers to its packed values.
     single: Option<Found>,
-    passed_over: Vec<String>,
+    skipped: Vec<String>,
 }
 
 impl Gathered {
@@ -53,7 +53,7 @@ impl Gathered {
             let state = gather::Gathered::read(&shards)?;
             shards[0].others = shards[1..].to_vec();
             let single = (shards.len() == 1).then(|| Found::new(shards[0].clone()));
-            Ok(Self { shards, state, single, passed_over: skipped })
+            Ok(Self { shards, state, single, skipped })
         })
     }
 
@@ -65,8 +65,8 @@ impl Gathered {
 
     /// A sentence for each newer checkpoint that was skipped.
     #[getter]
-    fn passed_over(&self) -> Vec<String> {
-        self.passed_over.clone()
+    fn skipped(&self) -> Vec<String> {
+        self.skipped.clone()
     }
 
     /// The ranks, in ascending order.
@@ -92,7 +92,7 @@ impl Gathered {
         for (_, tensor) in &tensors {
             if let Some(rank) = self.home(tensor) {
                 wanted.entry(rank).or_default().insert(&tensor.name);
-            } else if let Some(global) = &tensor.whole {
+            } else if let Some(global) = &tensor.global {
                 let table = tables.entry(self.shards[0].rank.0).or_insert_with(|| PyDict::new(py));
                 let shape = PyTuple::new(py, &global.shape)?;
                 table.set_item(&*tensor.name, (global.dtype.name(), shape))?;

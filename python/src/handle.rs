@@ -553,10 +553,10 @@ impl Handle {
 
     /// The step and the attempt of the checkpoint with NaN or infinity that the run has abandoned for the one
     /// that this start resumes from.
-    fn abandoned_non_finite(&self, py: Python<'_>) -> PyResult<Option<(u64, u32)>> {
+    fn abandoned_non_finite(&self, py: Python<'_>) -> Option<(u64, u32)> {
         let core = self.core();
-        let left = py.detach(move || core.abandoned_non_finite()).raise(py)?;
-        Ok(left.map(|left| (left.step, left.attempt.number)))
+        let left = py.detach(move || core.abandoned_non_finite());
+        left.map(|left| (left.step, left.attempt.number))
     }
 
     /// Records for the report how long ago this process was started.

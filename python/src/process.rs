@@ -153,5 +153,5 @@ fn watch_exit() {
 /// For benchmarks, before the first copy: chooses the copy kernel. False if this processor lacks it.
 #[pyfunction(name = "_force_kernel")]
 pub(crate) fn force_kernel(name: &str) -> bool {
-    tierkeep::state::copy::force_kernel(name)
+    tierkeep_kernels::fused::force_kernel(name)
 }

@@ -127,7 +127,7 @@ fn row<'py>(py: Python<'py>, info: &StepInfo) -> PyResult<Bound<'py, PyDict>> {
     let row = PyDict::new(py);
     row.set_item("step", info.key.step.0)?;
     row.set_item("attempt", info.key.attempt.number)?;
-    row.set_item("complete", matches!(info.reach, Availability::Whole(_)))?;
+    row.set_item("complete", matches!(info.reach, Availability::Complete(_)))?;
     row.set_item("sealed", info.sealed)?;
     row.set_item("in_lineage", info.in_lineage)?;
     row.set_item("pinned", info.pinned)?;

@@ -301,7 +301,7 @@ class Gathered:
         """The lowest rank's shard, which reads tensors of all."""
 
     @property
-    def passed_over(self) -> list[str]:
+    def skipped(self) -> list[str]:
         """A sentence for each newer checkpoint that was passed over."""
 
     @property

@@ -27,8 +27,8 @@ const FLOORS: [&[&str]; 13] = [
     &["ids"],
 ];
 
-/// They name everything: the list of modules, old paths, and tests' own tiers.
-const ABOVE_ALL: [&str; 3] = ["lib", "released", "testing"];
+/// They name everything: the list of modules, and tests' own tiers.
+const ABOVE_ALL: [&str; 2] = ["lib", "testing"];
 
 /// A module by its names from the root: `["persist", "disk"]`.
 type Module = Vec<String>;

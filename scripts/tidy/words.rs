@@ -43,20 +43,16 @@ const RETIRED_IN_NAMES: &[(&str, &str)] = &[
 /// Type names that do not say what the type is.
 const VAGUE_TYPES: &str = "Around Came Got How Known Met Seen Sent Stored Taken Then Which Who";
 
-/// Released fields, variants, trait methods and protocol messages, which an alias cannot rename.
-/// They are allowed, except as variables.
-const RELEASED: &str = "Heard Mend Site Told Whole mend mends site whole wish \
-    healed_bytes told_bytes peer_whole passed_over disk_passed_over object_passed_over";
+/// Counters that have the names of their documented metrics and JSON keys.
+const DOCUMENTED: &str = "healed_bytes peer_whole disk_passed_over object_passed_over";
 
-/// Names that one file may use: released names, and those of other libraries.
+/// Members of the messages between processes. They are allowed, except as variables.
+const RELEASED: &str = "Heard Mend Site Told mends site whole wish";
+
+/// Names of other libraries that one file may use.
 const EXCEPTIONS: &[(&str, &str)] = &[
-    ("core/src/format/paths.rs", "WHOLE"),
-    ("core/src/restore/mod.rs", "Wish"),
-    ("core/src/state/copy.rs", "whole"),
-    ("core/src/util/events.rs", "disk_passed_over object_passed_over peer_whole"),
     ("core/src/util/sys.rs", "M_ARENA_MAX"),
     ("docs/site/hooks.py", "site site_path with_site_links"),
-    ("node-agent/src/cluster/mod.rs", "say"),
     ("python/src/handle.rs", "wish"),
     ("python/tests/labs/kube/images.py", "site"),
     ("python/tierkeep/torch_checkpointing.py", "tell"),
@@ -114,7 +110,11 @@ fn faults_in_code(path: &Path, text: &str) -> Vec<String> {
             Some("use a noun that says what the type is".into())
         } else {
             let advice = cache.entry(name).or_insert_with(|| advice_for(name)).clone();
-            advice.filter(|_| !(has(exceptions, name) || (has(RELEASED, name) && is_member())))
+            advice.filter(|_| {
+                !(has(exceptions, name)
+                    || has(DOCUMENTED, name)
+                    || (has(RELEASED, name) && is_member()))
+            })
         };
         if let Some(fault) = fault {
             let line = text[..at].matches('\n').count() + 1;
@@ -125,7 +125,7 @@ fn faults_in_code(path: &Path, text: &str) -> Vec<String> {
     faults
 }
 
-/// Text in backticks is skipped, because it may quote a released name.
+/// Text in backticks is skipped, because it may quote a stored or documented name.
 fn faults_in_page(path: &Path, text: &str) -> Vec<String> {
     let fault = |(number, line): (usize, &str)| {
         let advice = line.split('`').step_by(2).find_map(|prose| advice(prose, &FOR_DOCS))?;

@@ -166,7 +166,7 @@ impl Shared {
                 ..Default::default()
             };
         }
-        let record = state.record.as_ref().map(convert::record_bytes);
+        let record = state.record.as_ref().map(AttemptRecord::encode);
         let filling: BTreeSet<(u64, u64)> = state
             .filling
             .iter()

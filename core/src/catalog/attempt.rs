@@ -119,11 +119,15 @@ pub struct AttemptRecord {
     /// Wall clock time of this record, in ms since 1970. For people only.
     pub created_unix_ms: u64,
     /// Newer checkpoints that the resume skipped, with the reasons. For people only.
-    #[serde(default)]
-    pub passed_over: Vec<String>,
+    #[serde(default, rename = "passed_over")]
+    pub skipped: Vec<String>,
     /// Older attempts, in place of their records. Only few records of a run with many attempts have this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub summary: Option<Summary>,
+    /// Which job has started the attempt, and what its leader knew.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "StartInfo::if_readable")]
+    pub(crate) start: Option<StartInfo>,
 }
 
 impl AttemptRecord {
@@ -136,6 +140,11 @@ impl AttemptRecord {
     pub(crate) fn encode(&self) -> Result<Vec<u8>> {
         let body = serde_json::to_vec(self).map_err(|e| Error::Bug(format!("attempt: {e}")))?;
         Ok(record::seal(&body))
+    }
+
+    /// Whether its leader knew another attempt under the number of `attempt`, and so did not know that one.
+    pub(crate) fn has_missed(&self, attempt: &AttemptRef) -> bool {
+        self.start.as_ref().is_some_and(|info| info.has_missed(attempt))
     }
 
     /// Checks that the record is valid under its own number.
@@ -175,7 +184,6 @@ pub struct Attempts {
     records: Vec<AttemptRecord>,
     /// Every attempt that has a record or is in a summary, by its number.
     outlines: BTreeMap<u32, Outline>,
-    starts: BTreeMap<AttemptRef, StartInfo>,
     /// The records that were read from a tier, as it stores them.
     pub(crate) stored: BTreeMap<AttemptRef, Vec<u8>>,
     joined: Vec<u32>,
@@ -415,24 +423,27 @@ fn joined_number(name: &str) -> Option<u32> {
 ///
 /// # Errors
 /// The first tier did not answer.
-pub fn create(tiers: &[&dyn Tier], mut draft: AttemptRecord) -> Result<AttemptRecord> {
-    while !create_once(tiers, &draft)? {
+pub(crate) fn create(
+    durable: Durable,
+    tiers: &[&dyn Tier],
+    mut draft: AttemptRecord,
+) -> Result<AttemptRecord> {
+    while !store_once(durable, tiers, &draft)? {
         draft.attempt.number += 1;
     }
     Ok(draft)
 }
 
 /// Creates `draft` under the number that it already has. Returns false if that number is taken.
-pub(crate) fn create_once(tiers: &[&dyn Tier], draft: &AttemptRecord) -> Result<bool> {
-    store_once(Durable::Now, tiers, draft, &draft.encode()?)
+///
+/// # Errors
+/// The first tier did not answer.
+pub fn create_once(tiers: &[&dyn Tier], draft: &AttemptRecord) -> Result<bool> {
+    store_once(Durable::Now, tiers, draft)
 }
 
-fn store_once(
-    durable: Durable,
-    tiers: &[&dyn Tier],
-    draft: &AttemptRecord,
-    bytes: &[u8],
-) -> Result<bool> {
+fn store_once(durable: Durable, tiers: &[&dyn Tier], draft: &AttemptRecord) -> Result<bool> {
+    let bytes = &*draft.encode()?;
     let Some((first, copies)) = tiers.split_first() else {
         return Err(Error::Bug(
             "the job has neither a folder nor a bucket for its metadata".into(),
@@ -556,9 +567,10 @@ pub(crate) mod tests {
             pid: 1,
             created_unix_ms: 0,
             withdraws: None,
-            passed_over: vec![],
+            skipped: vec![],
             retention: None,
             summary: None,
+            start: None,
         }
     }
 

@@ -36,7 +36,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub enum Availability {
     /// Every shard has a good copy. Contains the ranks that saved.
-    Whole(Vec<u32>),
+    Complete(Vec<u32>),
     /// The checkpoint cannot be restored. One sentence for each reason.
     Broken(Vec<String>),
     /// These ranks have not published their shards. Empty if no rank has.
@@ -164,7 +164,7 @@ fn inspect_settled<T>(
         let finder = CopyFinder::new(tiers, &rechecked, run_id).with_seals(seals);
         let (reach, details) = inspect(&rechecked, finder)?;
         let before = found.listings.clone();
-        if turn < LISTED_AGAIN && !matches!(reach, Availability::Whole(_)) {
+        if turn < LISTED_AGAIN && !matches!(reach, Availability::Complete(_)) {
             for (tier, listing) in tiers.iter().zip(&mut found.listings) {
                 if matches!(tier.kind(), TierKind::Ram | TierKind::Disk) {
                     *listing = unless_a_file(TierListing::of(*tier, &found.key))?;
@@ -297,7 +297,7 @@ fn decide(
         (true, _) => {
             let words = shards.values().flatten().map(|facts| &*facts.replicated);
             match if digests_match(words) { Vec::new() } else { differences()? } {
-                list if list.is_empty() => Availability::Whole(savers),
+                list if list.is_empty() => Availability::Complete(savers),
                 list => Availability::Broken(vec![differences_in_words(&list)]),
             }
         }
@@ -392,7 +392,7 @@ pub(crate) fn summarize(
     let is_sound = shards[0].bytes == payload.length
         && listing.missing(&identity.savers).is_empty()
         && run_id.is_none_or(|id| *id == identity.run_id);
-    let reach = Availability::Whole(identity.savers);
+    let reach = Availability::Complete(identity.savers);
     let saved_unix_ms = meta.saved_unix_ms;
     is_sound.then_some(CheckpointReport { reach, shards, saved_unix_ms, meta })
 }

@@ -49,7 +49,7 @@ impl UsedBucket {
     /// Nothing if this start has not changed the folder's owner.
     fn of(record: &AttemptRecord, attempts: &Attempts, url: &str) -> Option<Self> {
         let number = record.attempt.number;
-        let info = attempts.start_info(&record.attempt).cloned().unwrap_or_default();
+        let info = record.start.clone().unwrap_or_default();
         if record.withdraws.is_some() || (info.without_bucket && number > 1) {
             return None;
         }

@@ -107,7 +107,7 @@ pub(crate) type Holds = BTreeMap<CheckpointKey, BTreeSet<Hold>>;
 
 /// Metrics and tags of complete checkpoints as their manifests have them. Manifests never
 /// change, so these can be cached.
-pub type Metas = BTreeMap<CheckpointKey, Meta>;
+pub(crate) type Metas = BTreeMap<CheckpointKey, Meta>;
 
 /// What is known about the checkpoints of one tier.
 pub(crate) struct Facts<'a> {
@@ -339,7 +339,7 @@ pub(crate) fn holds(rules: &Rules, facts: &Facts<'_>) -> Holds {
 /// The checkpoints on a disk that wait for their upload, for a caller that cannot ask the job or the bucket:
 /// the bucket keeps them, and the job would otherwise have deleted them. Reads no tier.
 pub(crate) fn awaiting_upload(facts: &Facts<'_>) -> Vec<CheckpointKey> {
-    let start = facts.attempts.newest().and_then(|it| facts.attempts.start_info(&it.attempt));
+    let start = facts.attempts.newest().and_then(|it| it.start.as_ref());
     let has_bucket = start.is_some_and(|it| it.bucket_keeps.is_some()) && !facts.is_bucket;
     let rules = facts.attempts.rules(TierKind::Disk).zip(facts.attempts.rules(TierKind::Object));
     let Some((of_disk, of_bucket)) = rules.filter(|_| has_bucket) else { return Vec::new() };

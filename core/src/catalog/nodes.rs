@@ -51,7 +51,7 @@ impl Roster {
     /// Whether the roster of this attempt is stored before its first replicas. It is if the attempt has done
     /// without something, so that the next one does not wait for that again.
     pub(crate) fn is_due_at_once(record: &AttemptRecord) -> bool {
-        !record.passed_over.is_empty()
+        !record.skipped.is_empty()
     }
 
     /// Stores the roster in each tier that takes it, and deletes those of older attempts.

@@ -26,7 +26,7 @@ use super::{
     survey::{ALL_STEPS, CheckpointListing, Survey, bad_marks},
 };
 
-/// Part of the entry of [`ResumePoint::passed_over`] for a tier that was skipped.
+/// Part of the entry of [`ResumePoint::skipped`] for a tier that was skipped.
 #[doc(hidden)]
 pub const SILENT_TIER: &str = "tier, which does not answer";
 
@@ -38,7 +38,7 @@ pub(crate) fn describe_silent(tier: TierKind, node: Option<&str>, error: &Error)
 
 /// The tier that an attempt has begun without, and why. Records of all releases have only this sentence.
 pub(crate) fn skipped_tier(record: &AttemptRecord) -> Option<&String> {
-    record.passed_over.iter().find(|why| why.contains(SILENT_TIER))
+    record.skipped.iter().find(|why| why.contains(SILENT_TIER))
 }
 
 /// What the caller asks for.
@@ -60,7 +60,7 @@ pub struct ResumePoint {
     /// The ranks that saved the chosen checkpoint.
     pub savers: Vec<u32>,
     /// Newer checkpoints and silent tiers that were skipped, one sentence each.
-    pub passed_over: Vec<String>,
+    pub skipped: Vec<String>,
     /// True if the run has any checkpoint or attempt.
     pub has_history: bool,
 }
@@ -93,7 +93,7 @@ pub fn decide(
     let mut restorable = RestorableCache::default();
     let mut broken = Vec::new();
     let mut point = decide_once(tiers, marks, attempts, request, &mut restorable, &mut broken)?;
-    point.passed_over.extend(broken.iter().map(ToString::to_string));
+    point.skipped.extend(broken.iter().map(ToString::to_string));
     Ok(point)
 }
 
@@ -120,7 +120,7 @@ impl RestorableCache {
     ) -> Result<bool> {
         Ok(found.key.attempt.is(attempt)
             && (found.sealed() && !found.deleted()
-                || matches!(self.reach(tiers, found, None)?.0, Availability::Whole(_))))
+                || matches!(self.reach(tiers, found, None)?.0, Availability::Complete(_))))
     }
 
     fn reach(
@@ -135,10 +135,10 @@ impl RestorableCache {
         }
         if let Some((run, savers)) = self.complete.get(&found.key).filter(|(run, _)| of_run(run)) {
             let details = Details { run: *run, only_lacks_shards: false };
-            return Ok((Availability::Whole(savers.clone()), details));
+            return Ok((Availability::Complete(savers.clone()), details));
         }
         let (reach, details) = availability(tiers, found, run_id)?;
-        if let Availability::Whole(savers) = &reach {
+        if let Availability::Complete(savers) = &reach {
             self.complete.insert(found.key.clone(), (details.run, savers.clone()));
         }
         Ok((reach, details))
@@ -156,11 +156,11 @@ pub(crate) fn decide_once(
     broken: &mut Vec<BrokenStep>,
 ) -> Result<ResumePoint> {
     let mut decision =
-        ResumePoint { parent: None, savers: vec![], passed_over: vec![], has_history: false };
+        ResumePoint { parent: None, savers: vec![], skipped: vec![], has_history: false };
     let mut survey = Survey::default();
     let mut bad_in_bucket = Vec::new();
     for tier in tiers {
-        if let Some(root) = list_or_skip(*tier, "", request, &mut decision.passed_over)? {
+        if let Some(root) = list_or_skip(*tier, "", request, &mut decision.skipped)? {
             survey.add(*tier, &root, |_| true)?;
             if tier.kind() == TierKind::Object && root.iter().any(|entry| entry.name == BAD) {
                 bad_in_bucket = bad_marks(*tier)?;
@@ -199,7 +199,7 @@ pub(crate) fn decide_once(
         }
         let (reach, details) = restorable.reach(&answering, found, run_id.as_ref())?;
         match reach {
-            Availability::Whole(savers) => return Ok(Some((parent_of(attempts, key)?, savers))),
+            Availability::Complete(savers) => return Ok(Some((parent_of(attempts, key)?, savers))),
             Availability::Broken(why) => pass(why.join("; "), details.only_lacks_shards),
             Availability::Unfinished(missing) => {
                 tracing::debug!("{} lacks ranks {missing:?}", found.key)
@@ -257,7 +257,10 @@ pub(crate) fn complete_before(
     survey.find_newest(Step(0)..=parent.step, |found| {
         let is_good = found.key < *parent
             && lineage.contains(&found.key)
-            && matches!(restorable.reach(tiers, found, run_id.as_ref())?.0, Availability::Whole(_));
+            && matches!(
+                restorable.reach(tiers, found, run_id.as_ref())?.0,
+                Availability::Complete(_)
+            );
         Ok(is_good.then(|| found.key.clone()))
     })
 }
@@ -401,7 +404,7 @@ fn not_there(
         }
     }
     // Silent tiers that the caller chose to go on without.
-    let mut notes = decision.passed_over.clone();
+    let mut notes = decision.skipped.clone();
     let mut elsewhere = found
         .iter()
         .filter(|f| Some(f.key.step) == request.step && !lineage.contains(&f.key))
@@ -444,12 +447,12 @@ mod tests {
     #[test]
     fn skipped_tier_is_found_in_the_attempt_record() {
         let mut record = record(1, None, false);
-        record.passed_over.push("step 3 of attempt 1: rank 0 is damaged".into());
+        record.skipped.push("step 3 of attempt 1: rank 0 is damaged".into());
         assert_eq!(skipped_tier(&record), None);
         for node in [None, Some("b")] {
             let why = describe_silent(TierKind::Disk, node, &Error::unavailable("timed out"));
             assert!(why.starts_with("the disk tier, which does not answer"), "the released text");
-            record.passed_over.insert(0, why.clone());
+            record.skipped.insert(0, why.clone());
             assert_eq!(skipped_tier(&record), Some(&why));
         }
     }

@@ -9,20 +9,15 @@
 //! - A checkpoint that cannot be deleted does not keep the others from being deleted.
 
 mod grace;
-pub mod merit;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
 pub(crate) use self::grace::InGrace;
-pub use crate::config::retention::Policy;
 use crate::{
     catalog::{
-        attempt::{Attempts, Lineage, number_of},
+        attempt::{Attempts, number_of},
         commit::TierListing,
-        holds::{Facts, Hold, Holds, Metas, holds, read_metas},
+        holds::{Facts, Hold, Holds},
         survey::{CheckpointListing, lost_payloads},
     },
     config::retention::Rules,
@@ -47,55 +42,6 @@ pub struct Victim {
     pub key: CheckpointKey,
     /// The reason, in one sentence.
     pub why: String,
-}
-
-/// The facts that a plan is based on.
-#[derive(Debug)]
-pub struct RetentionFacts<'a> {
-    /// Every checkpoint in this tier, oldest first.
-    pub found: &'a [CheckpointListing],
-    /// The run's lineage.
-    pub lineage: &'a Lineage,
-    /// The records of all attempts.
-    pub attempts: &'a Attempts,
-    /// Checkpoints that stay whatever the policy says: pinned ones, and those that [`merit::stays`] returns.
-    pub pins: &'a BTreeSet<CheckpointKey>,
-    /// Checkpoints that are being written.
-    pub in_flight: &'a BTreeSet<CheckpointKey>,
-    /// Checkpoints whose transfer to this tier has failed for all ranks.
-    pub given_up: &'a BTreeSet<CheckpointKey>,
-    /// When checkpoints were saved, in ms since 1970. Only needed for `keep_hours`.
-    pub saved: &'a Saved,
-}
-
-/// The name in release 0.1.
-pub use RetentionFacts as Known;
-
-/// When checkpoints were saved, in ms since 1970.
-pub type Saved = BTreeMap<CheckpointKey, u64>;
-
-/// Adds to `saved` the times of sealed checkpoints that it lacks, and removes checkpoints that are gone.
-///
-/// # Errors
-/// The tier did not answer. A damaged manifest is no error: its checkpoint gets no time, and so stays.
-pub fn learn_times(tier: &dyn Tier, found: &[CheckpointListing], saved: &mut Saved) -> Result<()> {
-    let keys: BTreeSet<_> = found.iter().map(|f| &f.key).collect();
-    saved.retain(|key, _| keys.contains(key));
-    let new = Vec::from_iter(found.iter().filter(|it| !saved.contains_key(&it.key)).cloned());
-    let metas = read_metas(tier, &new, &mut Metas::new())?.into_iter();
-    saved.extend(metas.filter_map(|(it, meta)| Some((it.key.clone(), meta?.saved_unix_ms))));
-    Ok(())
-}
-
-/// Chooses the checkpoints to delete. Reads no tier.
-#[must_use]
-pub fn plan(policy: &Policy, known: &RetentionFacts<'_>) -> Vec<Victim> {
-    let mut facts = Facts::new(known.found, known.lineage, known.attempts);
-    (facts.failed, facts.saved) = (known.given_up.clone(), known.saved.clone());
-    facts.is_gc = true;
-    facts.hold(Hold::Copying, known.pins | known.in_flight);
-    let rules = Rules { policy: policy.clone(), best: None };
-    victims(&rules, &facts, &holds(&rules, &facts))
 }
 
 /// The checkpoints without a hold. Also pinned ones with a tombstone, which [`collect`] removes.
@@ -346,12 +292,20 @@ pub fn drop_shard(tier: &dyn Tier, key: &CheckpointKey, rank: Rank) -> Result<()
 
 #[cfg(test)]
 mod tests {
-    use crate::config::best::{KeepBest, Mode};
+    use std::collections::BTreeMap;
+
     use proptest::prelude::*;
 
-    use super::{merit::Values, *};
+    use super::*;
     use crate::{
-        catalog::attempt::tests::{attempt, record},
+        catalog::{
+            attempt::tests::{attempt, record},
+            holds::holds,
+        },
+        config::{
+            best::{KeepBest, Mode},
+            retention::Policy,
+        },
         format::manifest::Meta,
         ids::Step,
     };
@@ -431,27 +385,13 @@ mod tests {
             let in_flight = that(|o| o.in_flight);
             let given_up = that(|o| o.given_up);
             let at = |key: &CheckpointKey| key.step.0 * lapse;
-            let saved: Saved = all.iter().map(|(key, _)| (key.clone(), at(key))).collect();
             let mode = |max| if max { Mode::Max } else { Mode::Min };
             let keep_best = best
                 .map(|(count, max)| KeepBest { count, metric: "loss".into(), mode: mode(max) });
-            let values: Values =
+            let values: BTreeMap<CheckpointKey, f64> =
                 all.iter().filter_map(|(key, one)| Some((key.clone(), one.metric?))).collect();
-            let stays = merit::stays(keep_best.as_ref(), &found, &lineage, &values);
-            let known = RetentionFacts {
-                saved: &saved,
-                found: &found,
-                lineage: &lineage,
-                attempts: &attempts,
-                pins: &pins.iter().chain(&stays).cloned().collect(),
-                in_flight: &in_flight,
-                given_up: &given_up,
-            };
             let policy =
                 Policy { keep_last, every: due_every, keep_every, keep_hours, abandoned };
-            let gone: BTreeSet<CheckpointKey> =
-                plan(&policy, &known).into_iter().map(|v| v.key).collect();
-            // The deleters' way to the same plan.
             let rules = Rules { policy, best: keep_best };
             let mut facts = Facts::new(&found, &lineage, &attempts);
             facts.hold(Hold::Copying, &pins | &in_flight);
@@ -462,7 +402,7 @@ mod tests {
                 facts.add_meta(&rules, it, Some(&meta));
             }
             let unheld = victims(&rules, &facts, &holds(&rules, &facts));
-            prop_assert!(unheld.iter().map(|it| &it.key).eq(&gone));
+            let gone = BTreeSet::from_iter(unheld.into_iter().map(|it| it.key));
 
             let complete = that(|o| o.sealed && !o.deleted);
             let mut line: Vec<&CheckpointKey> =

@@ -57,9 +57,6 @@ pub trait DeviceCopier: Send {
     ) -> Result<Box<dyn PendingCopy>>;
 }
 
-/// The name in release 0.1.
-pub use DeviceCopier as Bring;
-
 /// Copies that are running.
 pub trait PendingCopy: Send {
     /// Returns when all placements that begin before byte `upto` of the slot have arrived. If `upto` is the

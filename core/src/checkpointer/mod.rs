@@ -46,7 +46,7 @@ use std::{
 pub use self::save::Change;
 use crate::{
     agent::client::{Agent, AgentSession, has_default_agent, wait_for_agent_of},
-    catalog::attempt::{self, AttemptRecord, Parent, StartInfo},
+    catalog::attempt::{AttemptRecord, Parent},
     catalog::resume::Fallback,
     checkpointer::device::DeviceCopier,
     config::{Config, extra::ExtraConfig, variables},
@@ -272,11 +272,12 @@ impl Checkpointer {
         Ok(Reader::of(tiers))
     }
 
-    /// The same as [`open`](Self::open), but without an agent, and with `wrap` around each tier. That may
-    /// add faults in tests, a rate limit or a meter.
+    /// The same as [`open`](Self::open), but without an agent, and with `wrap` around each tier. For
+    /// tests.
     ///
     /// # Errors
     /// As [`open`](Self::open).
+    #[cfg(any(test, feature = "testing"))]
     pub fn open_wrapped(
         mut config: Config,
         wrap: &dyn Fn(Arc<dyn Tier>) -> Arc<dyn Tier>,
@@ -519,21 +520,9 @@ impl Checkpointer {
 
     /// The step with NaN or infinity that the run has abandoned for the checkpoint that this start resumes
     /// from. A framework's own steps after that checkpoint are then abandoned too. Ask on the leader.
-    ///
-    /// # Errors
-    /// The record of this start cannot be read.
     #[doc(hidden)]
-    pub fn abandoned_non_finite(&self) -> Result<Option<Parent>> {
-        let Some(record) = self.attempt().filter(|record| record.parent.is_some()) else {
-            return Ok(None);
-        };
-        let tiers = self.tiers();
-        let tiers = Vec::from_iter(tiers.iter().map(|tier| &**tier));
-        match attempt::read(&tiers, record.attempt.number) {
-            Ok((_, bytes)) => Ok(StartInfo::of(&bytes).and_then(|info| info.non_finite)),
-            Err(e) if e.is_not_found() => Ok(None),
-            Err(e) => Err(e),
-        }
+    pub fn abandoned_non_finite(&self) -> Option<Parent> {
+        self.attempt().filter(|record| record.parent.is_some())?.start?.non_finite
     }
 
     /// The run's last tier through the agent, which accepts writes of this rank's names below `_files/`.

@@ -92,12 +92,6 @@ pub(crate) fn id(bytes: &[u8]) -> Result<Id> {
     })
 }
 
-/// An attempt record as it is stored.
-pub(crate) fn record_bytes(record: &AttemptRecord) -> Result<Vec<u8>> {
-    let body = serde_json::to_vec(record).map_err(|e| Error::Bug(e.to_string()))?;
-    Ok(record::seal(&body))
-}
-
 pub(crate) fn record_of(bytes: &[u8]) -> Result<AttemptRecord> {
     record::open(bytes, "an attempt record from the other side")
 }

@@ -110,7 +110,7 @@ pub enum Saving {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StepOutcome {
     /// The shards of all ranks were there, and their replicated tensors were equal.
-    Whole,
+    Complete,
     /// The step will not be complete there, for this reason.
     GivenUp(String),
 }
@@ -118,13 +118,13 @@ pub enum StepOutcome {
 impl StepOutcome {
     fn word(&self) -> String {
         match self {
-            Self::Whole => COMPLETE.into(),
+            Self::Complete => COMPLETE.into(),
             Self::GivenUp(why) => reason(why),
         }
     }
 
     fn of(word: &str) -> Self {
-        if word == COMPLETE { Self::Whole } else { Self::GivenUp(reason_in(word)) }
+        if word == COMPLETE { Self::Complete } else { Self::GivenUp(reason_in(word)) }
     }
 }
 
@@ -392,7 +392,7 @@ impl Decisions {
     /// The newest step that is recorded as complete on other nodes.
     pub(crate) fn newest_on_peers(&self) -> Result<Option<u64>> {
         let is_complete =
-            |step: &u64| matches!(self.was_on_peers(*step), Ok(Some(StepOutcome::Whole)));
+            |step: &u64| matches!(self.was_on_peers(*step), Ok(Some(StepOutcome::Complete)));
         Ok(self.store.steps(Topic::OnPeers)?.into_iter().rfind(is_complete))
     }
 
@@ -512,7 +512,10 @@ mod tests {
             all.in_ram(5, StepOutcome::GivenUp("why".into())).unwrap(),
             StepOutcome::GivenUp("why".into())
         );
-        assert_eq!(all.in_ram(5, StepOutcome::Whole).unwrap(), StepOutcome::GivenUp("why".into()));
+        assert_eq!(
+            all.in_ram(5, StepOutcome::Complete).unwrap(),
+            StepOutcome::GivenUp("why".into())
+        );
         all.forget_before(6).unwrap();
         assert_eq!((all.recorded_digest(5, 0).unwrap(), all.was_in_ram(5).unwrap()), (None, None));
         assert_eq!(all.recorded_digest(6, 0).unwrap().as_deref(), Some("x"));

@@ -55,7 +55,7 @@ use std::{
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 pub(crate) use self::transfer::some_of;
-pub use self::transfer::{Arriving, Broken, ChunkSink, Chunks, Flow, IncomingChunk, IncomingShard};
+pub use self::transfer::{Broken, ChunkSink, Chunks, Flow, IncomingChunk, IncomingShard};
 use self::{members::Members, shared::ClusterState};
 use crate::{
     cluster::placement::Node,

@@ -129,9 +129,6 @@ pub trait IncomingChunk: Send {
     fn take(self: Box<Self>, from: &mut dyn Flow) -> Result<bool, Broken>;
 }
 
-/// The name in release 0.1.
-pub use IncomingChunk as Arriving;
-
 /// Bytes as they come over a network.
 pub trait Flow {
     /// Waits until some bytes have arrived.

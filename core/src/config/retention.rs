@@ -82,7 +82,7 @@ impl Retention {
 }
 
 /// The rules for which checkpoints stay.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policy {
     /// How many of the newest checkpoints stay.
     pub keep_last: usize,
@@ -99,7 +99,7 @@ pub struct Policy {
 }
 
 /// All retention rules of one tier.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Rules {
     #[serde(flatten)]
     pub(crate) policy: Policy,

@@ -510,9 +510,6 @@ pub struct CompressionInfo {
     pub lengths: Vec<u64>,
 }
 
-/// The name in release 0.1.
-pub use CompressionInfo as Stored;
-
 impl CompressionInfo {
     /// Length of the compressed file in bytes.
     #[must_use]

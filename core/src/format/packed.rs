@@ -22,7 +22,7 @@
 //!   file.
 //! - One build of tierkeep compresses the same shard to the same bytes.
 
-pub use crate::format::manifest::{CompressionInfo, Stored};
+pub use crate::format::manifest::CompressionInfo;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 

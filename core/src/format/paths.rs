@@ -103,8 +103,6 @@ pub(crate) const OVERFLOW: &str = "_overflow";
 /// The mark that replaces the seal on a node-local disk, which has only the shards of this node's ranks.
 /// When the mark was written, all ranks had their shards on their nodes' disks.
 pub const COMPLETE_MARK: &str = "_whole";
-/// The name in release 0.1.
-pub use COMPLETE_MARK as WHOLE;
 /// The mark of a checkpoint that has NaN, or infinity where the attempt's first save had none. Names the
 /// tensors.
 pub const NON_FINITE: &str = "_nonfinite";

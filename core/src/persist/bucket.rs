@@ -123,10 +123,10 @@ impl BucketLane {
         }
         match chosen.zip(outcome) {
             // The attempt's record shows the parent as it was before its upload.
-            Some((step, StepOutcome::Whole)) if ledger.start.parent == Some(step) => {
+            Some((step, StepOutcome::Complete)) if ledger.start.parent == Some(step) => {
                 ledger.apply(Event::Arrived(Level::Object, step));
             }
-            Some((step, StepOutcome::Whole)) => ledger.apply(Event::Found(step)),
+            Some((step, StepOutcome::Complete)) => ledger.apply(Event::Found(step)),
             Some((step, StepOutcome::GivenUp(_))) => {
                 ledger.apply(Event::Failed(Level::Object, step));
             }
@@ -331,7 +331,7 @@ impl BucketLane {
         };
         self.end_upload(step, &outcome);
         let is_outage = config.leads() && locked(&self.state).trouble.is_some();
-        if outcome != StepOutcome::Whole && !is_outage {
+        if outcome != StepOutcome::Complete && !is_outage {
             // The leader may have been fenced, and then it decides nothing more.
             let _ = self.keep_records().and_then(|()| self.check_successor());
         }
@@ -348,7 +348,7 @@ impl BucketLane {
         let done = if missing.is_empty() {
             self.context.savers_of(step).and_then(|savers| {
                 self.seal(&self.context.key_of(step), &savers)?;
-                Ok(Some(StepOutcome::Whole))
+                Ok(Some(StepOutcome::Complete))
             })
         } else if is_late {
             let why = format!("{} did not send its shard in time", ranks(&missing));
@@ -374,8 +374,8 @@ impl BucketLane {
     /// Ends the upload of the chosen step, whose outcome is known. The leader's collector runs next.
     fn end_upload(&self, step: u64, outcome: &StepOutcome) {
         match outcome {
-            StepOutcome::Whole if self.context.config.leads() => {}
-            StepOutcome::Whole => self.look_for_passed(),
+            StepOutcome::Complete if self.context.config.leads() => {}
+            StepOutcome::Complete => self.look_for_passed(),
             StepOutcome::GivenUp(why) if why == OVERTAKEN => {}
             StepOutcome::GivenUp(why) => {
                 self.report_failure(step, &Level::Object.not_reached(step, why))
@@ -386,10 +386,10 @@ impl BucketLane {
             let ended = state.now.take_if(|now| now.step == step);
             let mut ledger = self.context.ledger();
             if ended.is_some_and(|it| it.began_in_slot) && state.trouble.is_none() {
-                ledger.apply(Event::ReadFromSlots(*outcome == StepOutcome::Whole));
+                ledger.apply(Event::ReadFromSlots(*outcome == StepOutcome::Complete));
             }
             ledger.apply(Event::RoundEnded(step));
-            if *outcome == StepOutcome::Whole {
+            if *outcome == StepOutcome::Complete {
                 ledger.apply(Event::Uploaded(step));
                 state.trouble = None;
             } else {
@@ -400,7 +400,7 @@ impl BucketLane {
         };
         let counters = &self.context.event_log.counters;
         match outcome {
-            StepOutcome::Whole => {
+            StepOutcome::Complete => {
                 add(&counters.object_sealed, 1);
                 self.failures.end(&self.context.event_log, step, "in the bucket");
                 tracing::info!("{} is committed in the bucket", self.context.key_of(step));

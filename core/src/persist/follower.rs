@@ -103,11 +103,11 @@ impl Persister {
         let key = self.context.key_of(step);
         let missing = self.shards.missing_in_ram(&key)?;
         let outcome = match self.shards.outcome_in_ram(&key, &missing)? {
-            None if self.is_sealed(&key, newer.is_some())? => Some(StepOutcome::Whole),
+            None if self.is_sealed(&key, newer.is_some())? => Some(StepOutcome::Complete),
             outcome => outcome,
         };
         let why = match (outcome, newer) {
-            (Some(StepOutcome::Whole), _) => {
+            (Some(StepOutcome::Complete), _) => {
                 self.context.outcomes().set(save, Level::Ram, Outcome::Reached);
                 self.shards.set_newest(&mut self.shards.lock(), key);
                 return Ok(true);

@@ -247,7 +247,7 @@ impl Persister {
         if self.context.config.savers.len() == 1 {
             self.was_completed(step);
             // Record it now: a rank that follows may not check before the slot is reused.
-            if let Err(e) = self.context.decisions.in_ram(step, StepOutcome::Whole) {
+            if let Err(e) = self.context.decisions.in_ram(step, StepOutcome::Complete) {
                 tracing::warn!("could not record that step {step} is in RAM: {}", e.chain());
             }
         } else if !self.context.decisions.is_spread()

@@ -42,7 +42,7 @@ impl Outcome<'_> {
     /// before it begins the next.
     pub(super) fn of(step: u64, chosen: Option<u64>, recorded: Option<StepOutcome>) -> Self {
         match (recorded, chosen) {
-            (Some(StepOutcome::Whole), _) => Self::Reached,
+            (Some(StepOutcome::Complete), _) => Self::Reached,
             (Some(StepOutcome::GivenUp(why)), _) => Self::Failed(why),
             (None, Some(newer)) if newer > step => Self::Passed(newer),
             (None, _) => Self::Pending,

@@ -372,7 +372,7 @@ impl PeerLane {
                 let why = if self.has_given_up() { NO_ROOM.into() } else { blame(Rank(rank), &e) };
                 match decisions.on_peers(step, StepOutcome::GivenUp(why.clone())) {
                     // This rank had its replicas under an earlier agent.
-                    Ok(StepOutcome::Whole) => self.was_completed_before(step),
+                    Ok(StepOutcome::Complete) => self.was_completed_before(step),
                     Ok(StepOutcome::GivenUp(first)) => self.fail(step, &first),
                     Err(_) => self.fail(step, &why),
                 }
@@ -519,7 +519,7 @@ impl PeerLane {
         match outcome {
             None => return Ok(false),
             Some(StepOutcome::GivenUp(why)) => self.fail(step, &why),
-            Some(StepOutcome::Whole) => self.was_completed(step),
+            Some(StepOutcome::Complete) => self.was_completed(step),
         }
         Ok(true)
     }
@@ -543,7 +543,7 @@ impl PeerLane {
             let why = "the nodes disagree about their parity groups: give all ranks the same \
                        `redundancy`";
             let outcome = if digests_match(digests.iter().map(String::as_str)) {
-                StepOutcome::Whole
+                StepOutcome::Complete
             } else {
                 StepOutcome::GivenUp(why.into())
             };

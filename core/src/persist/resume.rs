@@ -53,7 +53,7 @@ impl Persister {
             self.context.notifier.notify();
         } else if !is_sealed && !is_unreplicated {
             // Its slot was reused, so the step was complete before, or had failed.
-            let implied = (self.context.config.savers.len() == 1).then_some(StepOutcome::Whole);
+            let implied = (self.context.config.savers.len() == 1).then_some(StepOutcome::Complete);
             let recorded = self.context.decisions.was_in_ram(step)?.or(implied);
             outcomes.set(save, Level::Ram, Outcome::of(step, None, recorded));
             outcomes.set(save, Level::Ram, Outcome::Forgotten);
@@ -84,10 +84,10 @@ impl Persister {
         let key = self.context.key_of(step);
         let chosen = peers.chosen();
         let recorded = self.context.decisions.was_on_peers(step)?;
-        if recorded == Some(StepOutcome::Whole) {
+        if recorded == Some(StepOutcome::Complete) {
             peers.mark_complete(&key);
         }
-        let seen = (peers.complete() == Some(key)).then_some(StepOutcome::Whole);
+        let seen = (peers.complete() == Some(key)).then_some(StepOutcome::Complete);
         Ok(match Outcome::of(step, chosen, recorded.or(seen)) {
             Outcome::Pending if !has_shard => Outcome::Forgotten,
             outcome => outcome,

@@ -149,7 +149,7 @@ impl Reader {
         let (facts, verdict) = match self.verdict(self.attempts()?, self.tiers()) {
             Err(Error::NewerFormat { .. }) => {
                 let is_good =
-                    |it: &StepInfo| it.in_lineage && matches!(it.reach, Availability::Whole(_));
+                    |it: &StepInfo| it.in_lineage && matches!(it.reach, Availability::Complete(_));
                 return Ok(self.steps()?.into_iter().rfind(is_good).map(|it| it.key.step));
             }
             other => other?,
@@ -367,7 +367,7 @@ impl Reader {
             }
             _ => e,
         })?;
-        point.passed_over.extend(broken.iter().map(|step| self.describe(step)));
+        point.skipped.extend(broken.iter().map(|step| self.describe(step)));
         Ok(point)
     }
 
@@ -409,7 +409,7 @@ impl Reader {
                 Ok(ResumePoint {
                     parent: chosen.parent,
                     savers: chosen.savers.clone(),
-                    passed_over: reasons,
+                    skipped: reasons,
                     has_history,
                 })
             }
@@ -422,7 +422,7 @@ impl Reader {
                 ))),
                 Some(_) => {
                     let mut point = by_name(&facts.attempts)?;
-                    point.passed_over.push(format!("any newer step: {}", risk.reason()));
+                    point.skipped.push(format!("any newer step: {}", risk.reason()));
                     Ok(point)
                 }
             },

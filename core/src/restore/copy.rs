@@ -142,7 +142,7 @@ pub fn history(from: &Reader, key: &CheckpointKey) -> Result<Vec<StepInfo>> {
     let mut steps = from.overview_checking(|_| false)?.steps;
     steps.retain(|it| it.key.step <= key.step && lineage.contains(&it.key));
     steps.retain(|it| match it.reach {
-        Availability::Whole(_) => true,
+        Availability::Complete(_) => true,
         Availability::Deleted => false,
         _ => it.sealed, // The copy reports what it lacks.
     });

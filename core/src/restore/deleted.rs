@@ -78,7 +78,7 @@ pub(crate) fn deleted_after(ram_dir: &Path, home: &Path) -> Option<String> {
 /// The same for a reader without agents. One folder does not show that a run was deleted if the run is also
 /// in a bucket, or on other nodes.
 pub(super) fn seen_by_reader(run: &ReadRun, attempts: &Attempts) -> Option<String> {
-    let last = attempts.start_info(&attempts.newest()?.attempt);
+    let last = attempts.newest()?.start.as_ref();
     let has_bucket = run.url().is_some() || last.is_some_and(|it| it.url.is_some());
     if has_bucket || run.ram_dir.join(ROSTER).exists() {
         return None;

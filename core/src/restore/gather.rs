@@ -106,7 +106,7 @@ fn note_homes(
     tree: &mut Value,
 ) {
     tree.for_each_tensor_mut(|tensor| {
-        if tensor.whole.is_none() {
+        if tensor.global.is_none() {
             homes.insert(address(tensor), stored.get(&*tensor.name).copied().unwrap_or(rank));
         }
     });
@@ -194,7 +194,7 @@ impl Merge<'_> {
 
     fn tensor(&mut self, ours: &TensorRef, theirs: &TensorRef) {
         // With tied tensors, a rank that has no element of a sharded tensor may save it under the other name.
-        let same = match (&ours.whole, &theirs.whole) {
+        let same = match (&ours.global, &theirs.global) {
             (Some(ours), Some(theirs)) => ours == theirs,
             (None, None) => ours.name == theirs.name,
             _ => false,
@@ -318,7 +318,7 @@ mod tests {
     fn tensor(name: &str, global: Option<&[u64]>) -> Value {
         let global =
             global.map(|shape| Arc::new(GlobalTensor { dtype: Dtype::F32, shape: shape.to_vec() }));
-        Value::Tensor(TensorRef { name: name.into(), lib: Lib::Torch, param: false, whole: global })
+        Value::Tensor(TensorRef { name: name.into(), lib: Lib::Torch, param: false, global })
     }
 
     /// Merges the trees of ranks 0, 1, ...

@@ -47,7 +47,7 @@ impl Reader {
             Some((it.key.step.0, best.score_of(*it.metrics.get(&best.metric)?, it.non_finite)?))
         };
         let complete =
-            steps.filter(|it| it.in_lineage && matches!(it.reach, Availability::Whole(_)));
+            steps.filter(|it| it.in_lineage && matches!(it.reach, Availability::Complete(_)));
         Some((
             best.choose(&BTreeMap::from_iter(complete.filter_map(score))).pop_first()?,
             best.metric,

@@ -23,32 +23,6 @@ pub mod reader;
 pub(crate) mod removal;
 pub mod reshard;
 pub mod shard;
-pub mod similar;
 pub(crate) mod sources;
 pub mod verify;
 pub(crate) mod view;
-
-// Names that release 0.1 exported.
-#[doc(hidden)]
-pub use self::copy as copy_out;
-#[doc(hidden)]
-pub mod read {
-    pub use super::shard::{ReadReport, ShardReader as Restorable};
-}
-#[doc(hidden)]
-pub mod reading {
-    pub use super::fill::ShardRestore as Reading;
-}
-#[doc(hidden)]
-pub mod decide {
-    pub use crate::catalog::resume_point::*;
-    pub use crate::catalog::resume_point::{ResumePoint as Decision, ResumeRequest as Wish};
-}
-#[doc(hidden)]
-pub mod survey {
-    pub use crate::catalog::{
-        availability::{Availability as Reach, CheckpointReport as Look, *},
-        copies::*,
-        survey::{CheckpointListing as Found, *},
-    };
-}

@@ -105,7 +105,7 @@ pub struct Overview {
     /// The checkpoint that a resume would choose.
     pub resume: Option<CheckpointKey>,
     /// Newer checkpoints that a resume would skip, one sentence each.
-    pub passed_over: Vec<String>,
+    pub skipped: Vec<String>,
     /// Errors that left the lineage, or the choice of a resume, unknown.
     pub trouble: Vec<Error>,
 }
@@ -274,8 +274,7 @@ impl Reader {
     #[doc(hidden)]
     pub fn overview_checking(&self, is_checked: impl Fn(u64) -> bool) -> Result<Overview> {
         let Survey { tiers, found, sizes, .. } = Survey::of(&self.tiers())?;
-        let mut view =
-            Overview { steps: vec![], resume: None, passed_over: vec![], trouble: vec![] };
+        let mut view = Overview { steps: vec![], resume: None, skipped: vec![], trouble: vec![] };
         let mut run_id = None;
         let mut lineage = Lineage::default();
         match self.attempts() {
@@ -288,7 +287,7 @@ impl Reader {
                 match self.decide(&attempts, &ResumeRequest::default(), Purpose::Resume) {
                     Ok(decision) => {
                         view.resume = decision.parent.map(|p| p.key());
-                        view.passed_over = decision.passed_over;
+                        view.skipped = decision.skipped;
                     }
                     // What is left of a deleted run is not listed.
                     Err(e) if e.is_not_found() && self.is_deleted(attempts.clone()) => {
@@ -410,17 +409,17 @@ impl Reader {
     ) -> Result<(CheckpointKey, Vec<u32>, Vec<String>)> {
         let decision = self.decide(&self.attempts()?, request, purpose)?;
         let parent = decision.parent.ok_or_else(|| Error::NotFound {
-            what: if decision.passed_over.is_empty() {
+            what: if decision.skipped.is_empty() {
                 format!("a complete checkpoint in {}", self.home().address())
             } else {
                 format!(
                     "a good checkpoint in {} ({})",
                     self.home().address(),
-                    decision.passed_over.join("; ")
+                    decision.skipped.join("; ")
                 )
             },
         })?;
-        Ok((parent.key(), decision.savers, decision.passed_over))
+        Ok((parent.key(), decision.savers, decision.skipped))
     }
 
     /// Everything that one rank restores: its own shard, with the shards of other ranks

@@ -91,7 +91,7 @@ impl Shard {
             // Whoever restores this tree gets the error.
             let Ok(tree) = Value::decode(&self.manifest.tree) else { return HashMap::new() };
             let places = tree.tensors().unwrap_or_default().into_iter();
-            let cut = places.filter(|(_, tensor)| tensor.whole.is_some());
+            let cut = places.filter(|(_, tensor)| tensor.global.is_some());
             let named = cut.map(|(keys, tensor)| (join(&keys), path_of(&tensor.name).0.to_owned()));
             named.filter(|(place, path)| place != path).collect()
         })

@@ -359,7 +359,7 @@ impl ShardReader {
             return Err(Error::Io { what, source: std::io::ErrorKind::Unsupported.into() });
         }
         let offset = chunk as u64 * payload.chunk_bytes;
-        self.tier(copy).mend(&self.key.file(&payload.file), offset, good)
+        self.tier(copy).repair(&self.key.file(&payload.file), offset, good)
     }
 
     /// The same as [`good_chunk`](Self::good_chunk), and looks for further copies if no known one is good.
@@ -461,7 +461,7 @@ impl ShardReader {
                     let crc = manifest.payload.chunks[chunk];
                     if !read.is_ok_and(|bytes| crc32fast::hash(bytes) == crc) {
                         let good = self.good_chunk(&opened, usize::MAX, chunk, &mut buffer)?;
-                        tier.mend(&name, chunk as u64 * manifest.payload.chunk_bytes, good)?;
+                        tier.repair(&name, chunk as u64 * manifest.payload.chunk_bytes, good)?;
                     }
                 }
                 create_same(tier, &self.key.manifest(self.rank), bytes).map(drop)

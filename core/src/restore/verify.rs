@@ -52,9 +52,6 @@ pub enum Severity {
     Damage,
 }
 
-/// The name in release 0.1.
-pub use Severity as Gravity;
-
 /// One problem or remark.
 #[derive(Clone, Debug)]
 pub struct Finding {
@@ -80,7 +77,7 @@ pub struct Verdict {
     /// Payload bytes that were read, over all copies.
     pub bytes: u64,
     /// Payload bytes that were not read, because the store's checksum of the file matches the manifest.
-    pub told_bytes: u64,
+    pub confirmed_bytes: u64,
     /// All findings.
     pub findings: Vec<Finding>,
 }
@@ -174,7 +171,7 @@ pub enum Depth {
     /// Read every byte of every copy.
     Bytes,
     /// Same, but if a bucket has a checksum of a file, compare that and do not read the file.
-    Told,
+    Checksums,
 }
 
 /// Reads every copy of one checkpoint. Calls `progress` with the number of payload bytes that were read, or
@@ -196,7 +193,7 @@ pub fn verify(
             key: found.key.clone(),
             restorable: false,
             bytes: 0,
-            told_bytes: 0,
+            confirmed_bytes: 0,
             findings: Vec::new(),
         },
         first: None,
@@ -348,12 +345,13 @@ impl Work<'_> {
                 format!("it has {} bytes, but its manifest says {}", source.len(), info.length);
             self.verdict.findings.push(damage(tier, name, &why));
         }
-        if self.depth == Depth::Told
+        if self.depth == Depth::Checksums
             && let Some(reported) = source.crc32()
         {
             (self.progress)(info.length);
             if reported == info.stored_crc() {
-                self.verdict.told_bytes = self.verdict.told_bytes.saturating_add(info.length);
+                self.verdict.confirmed_bytes =
+                    self.verdict.confirmed_bytes.saturating_add(info.length);
                 return BTreeSet::new();
             }
             let why = format!(

@@ -73,13 +73,6 @@ const THREAD_BYTES_MIN: usize = 4 << 20;
 /// most half of the usual number of cores, and only while all ranks wait.
 const THREADS_MAX: usize = 8;
 
-/// For benchmarks: see [`fused::force_kernel`].
-#[doc(hidden)]
-#[must_use]
-pub fn force_kernel(name: &str) -> bool {
-    fused::force_kernel(name)
-}
-
 /// The result of a capture.
 #[derive(Debug, Default)]
 pub struct Sums {
@@ -123,9 +116,6 @@ pub fn combine_parts(mut parts: Vec<Part>, tags: usize) -> Vec<u32> {
     }
     sums.into_iter().map(|(sum, _)| sum.finalize()).collect()
 }
-
-/// The name in release 0.1.
-pub use combine_parts as whole;
 
 /// Copies the whole state into the slot and returns the checksums.
 ///

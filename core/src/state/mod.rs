@@ -15,10 +15,6 @@ pub mod replicated;
 pub mod strided;
 pub mod value;
 
-// The names that these modules had in release 0.1, for programs that still use them.
-#[doc(hidden)]
-pub use self::{region as boxes, replicated as replicas};
-
 use std::sync::Arc;
 
 use self::{dtype::Dtype, value::Value};

@@ -160,7 +160,7 @@ pub struct TensorRef {
     /// True if the tensor was a `Parameter`.
     pub param: bool,
     /// Type and shape of the whole tensor, if it is cut into boxes.
-    pub whole: Option<Arc<GlobalTensor>>,
+    pub global: Option<Arc<GlobalTensor>>,
 }
 
 /// Type and shape of a tensor that is cut into boxes.
@@ -171,9 +171,6 @@ pub struct GlobalTensor {
     /// Shape in elements.
     pub shape: Vec<u64>,
 }
-
-/// The name in release 0.1.
-pub use GlobalTensor as Whole;
 
 /// The library that a tensor belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

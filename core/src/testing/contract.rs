@@ -196,7 +196,7 @@ fn repaired_bytes_are_read_back(open: &dyn Fn() -> Box<dyn Tier>) {
     let tier = open();
     let name = payload_name(6);
     tier.put(&name, &Bytes(vec![1; 9000])).map(drop).expect("put");
-    tier.mend(&name, 4096, &[2; 4096]).expect("mend");
+    tier.repair(&name, 4096, &[2; 4096]).expect("repair");
     let bytes = read_record(&*open(), &name).expect("read");
     assert!(bytes.len() == 9000 && bytes[4095] == 1 && bytes[4096] == 2 && bytes[8192] == 1);
     tier.delete(&name).expect("delete");

@@ -200,8 +200,8 @@ impl Tier for Faulty {
     fn delete_all(&self, names: &[String]) -> Result<()> {
         self.around(|| self.inner.delete_all(names))
     }
-    fn mend(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
-        self.around(|| self.inner.mend(name, offset, bytes))
+    fn repair(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
+        self.around(|| self.inner.repair(name, offset, bytes))
     }
     fn retire(&self, name: &str) -> Result<()> {
         self.around(|| self.inner.retire(name))

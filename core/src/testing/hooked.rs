@@ -20,7 +20,7 @@ pub enum Op {
     List,
     Confirm,
     Delete,
-    Mend,
+    Repair,
     Retire,
 }
 
@@ -122,8 +122,8 @@ impl Tier for Hooked {
     fn delete_all(&self, names: &[String]) -> Result<()> {
         names.iter().try_for_each(|name| self.delete(name))
     }
-    fn mend(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
-        self.around(Op::Mend, name, || self.inner.mend(name, offset, bytes))
+    fn repair(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
+        self.around(Op::Repair, name, || self.inner.repair(name, offset, bytes))
     }
     fn retire(&self, name: &str) -> Result<()> {
         self.around(Op::Retire, name, || self.inner.retire(name))

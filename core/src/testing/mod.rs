@@ -1,5 +1,5 @@
-//! Test support, also for programs that use this crate: the contract that every tier must fulfil, and
-//! tiers that fail on purpose.
+//! Test support (the feature `testing`): the contract that every tier must fulfil, and tiers that fail on
+//! purpose.
 
 pub mod contract;
 pub mod faulty;

@@ -161,10 +161,10 @@ impl PosixDir {
         paths.iter().try_for_each(|path| self.confirm_parent(path))
     }
 
-    pub(crate) fn mend(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
+    pub(crate) fn repair(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
         let path = self.path(name)?;
         let file = fs::OpenOptions::new().write(true).open(&path).at("open", &path)?;
-        file.write_all_at(bytes, offset).at("mend", &path)?;
+        file.write_all_at(bytes, offset).at("repair", &path)?;
         if self.durable {
             file.sync_data().at("sync", &path)?;
         }

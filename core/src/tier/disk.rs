@@ -445,8 +445,8 @@ impl Tier for DiskTier {
             || !*self.is_local.get_or_init(|| is_local(&self.dir.root))
     }
 
-    fn mend(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
-        self.dir.mend(name, offset, bytes)
+    fn repair(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
+        self.dir.repair(name, offset, bytes)
     }
 
     fn retire(&self, name: &str) -> Result<()> {

@@ -218,8 +218,8 @@ impl<T: Tier> Tier for FallbackTier<T> {
         names.iter().try_for_each(|name| self.delete(name))
     }
 
-    fn mend(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
-        self.disk.mend(name, offset, bytes)
+    fn repair(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
+        self.disk.repair(name, offset, bytes)
     }
 
     fn retire(&self, name: &str) -> Result<()> {

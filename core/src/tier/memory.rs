@@ -144,8 +144,8 @@ impl Tier for MemoryTier {
         overflow::remove(&self.dir.path(name)?)
     }
 
-    fn mend(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
-        self.dir.mend(name, offset, bytes)
+    fn repair(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
+        self.dir.repair(name, offset, bytes)
     }
 
     /// Deletes the payload. A slot that is to be reused does not come here: its

@@ -35,15 +35,6 @@ pub(crate) mod quota;
 mod records;
 pub mod retry;
 
-// Names that release 0.1 exported.
-#[doc(hidden)]
-pub mod wrap {
-    pub use super::retry::*;
-    pub use super::retry::{RetryTier as Retried, ThrottledTier as Limited};
-}
-#[doc(hidden)]
-pub use crate::util::{buffer, files as publish};
-
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 pub(crate) use self::records::parallel_requests;
@@ -264,7 +255,7 @@ pub trait Tier: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     /// The bytes are still damaged.
-    fn mend(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()>;
+    fn repair(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()>;
     /// Deletes a payload, or hides it and keeps its disk blocks for the next `put`.
     ///
     /// # Errors
@@ -325,8 +316,8 @@ impl Tier for std::sync::Arc<dyn Tier> {
     fn delete_all(&self, names: &[String]) -> Result<()> {
         (**self).delete_all(names)
     }
-    fn mend(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
-        (**self).mend(name, offset, bytes)
+    fn repair(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
+        (**self).repair(name, offset, bytes)
     }
     fn retire(&self, name: &str) -> Result<()> {
         (**self).retire(name)

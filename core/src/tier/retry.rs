@@ -131,8 +131,8 @@ impl<T: Tier> Tier for RetryTier<T> {
     fn delete_all(&self, names: &[String]) -> Result<()> {
         self.again(|| self.inner.delete_all(names))
     }
-    fn mend(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
-        self.again(|| self.inner.mend(name, offset, bytes))
+    fn repair(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
+        self.again(|| self.inner.repair(name, offset, bytes))
     }
     fn retire(&self, name: &str) -> Result<()> {
         self.again(|| self.inner.retire(name))
@@ -221,8 +221,8 @@ impl<T: Tier> Tier for ThrottledTier<T> {
     fn delete_all(&self, names: &[String]) -> Result<()> {
         self.inner.delete_all(names)
     }
-    fn mend(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
-        self.inner.mend(name, offset, bytes)
+    fn repair(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
+        self.inner.repair(name, offset, bytes)
     }
     fn retire(&self, name: &str) -> Result<()> {
         self.inner.retire(name)
@@ -319,8 +319,8 @@ impl<T: Tier> Tier for Metered<T> {
     fn delete_all(&self, names: &[String]) -> Result<()> {
         self.count(self.inner.delete_all(names))
     }
-    fn mend(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
-        self.count(self.inner.mend(name, offset, bytes))
+    fn repair(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
+        self.count(self.inner.repair(name, offset, bytes))
     }
     fn retire(&self, name: &str) -> Result<()> {
         self.count(self.inner.retire(name))

@@ -94,10 +94,6 @@ pub(crate) fn call<T: Send + 'static>(
 #[derive(Default)]
 pub(crate) struct WatchedDisk(OnceLock<Arc<FileServer>>);
 
-// A released type contains this one, and has this trait. The clock and the event log lack it only because
-// they are trait objects, and a panic leaves neither half changed.
-impl std::panic::RefUnwindSafe for WatchedDisk {}
-
 impl std::fmt::Debug for WatchedDisk {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("WatchedDisk").finish_non_exhaustive()

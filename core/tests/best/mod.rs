@@ -54,7 +54,8 @@ impl Weights {
         let mut tensors = Vec::new();
         for (name, values) in [("layer", &self.layer), ("mask", &self.mask)] {
             let name: Arc<str> = name.into();
-            let leaf = TensorRef { name: name.clone(), lib: Lib::Numpy, param: false, whole: None };
+            let leaf =
+                TensorRef { name: name.clone(), lib: Lib::Numpy, param: false, global: None };
             entries.push((Value::Str(name.to_string()), Value::Tensor(leaf)));
             tensors.push(Tensor {
                 spec: Arc::new(TensorSpec {

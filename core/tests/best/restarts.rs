@@ -11,8 +11,8 @@ use std::{
 
 use tierkeep::{
     StartOptions,
-    catalog::retention::Policy,
     checkpointer::Checkpointer,
+    config::retention::Policy,
     config::{Config, best::Mode, bucket::Bucket},
     persist::save::Level,
     restore::{gc, reader::Reader},

@@ -218,7 +218,8 @@ impl Model {
         let mut tensors = Vec::new();
         for (i, tensor) in self.tensors.iter().enumerate() {
             let name: Arc<str> = format!("t{i}").into();
-            let leaf = TensorRef { name: name.clone(), lib: Lib::Numpy, param: false, whole: None };
+            let leaf =
+                TensorRef { name: name.clone(), lib: Lib::Numpy, param: false, global: None };
             entries.push((Value::Str(name.to_string()), Value::Tensor(leaf)));
             let shape = vec![tensor.len() as u64];
             tensors.push(Tensor {

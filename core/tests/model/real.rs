@@ -44,8 +44,7 @@ fn part(config: &Config, content: u64) -> (Region, Vec<u8>) {
 fn save(ckpt: &Checkpointer, step: u64, content: u64) -> Save {
     let (region, bytes) = part(ckpt.config(), content);
     let global = Some(Arc::new(GlobalTensor { dtype: Dtype::U8, shape: vec![BYTES] }));
-    let leaf =
-        TensorRef { name: name_of_all("w").into(), lib: Lib::Numpy, param: false, whole: global };
+    let leaf = TensorRef { name: name_of_all("w").into(), lib: Lib::Numpy, param: false, global };
     let spec = Arc::new(TensorSpec {
         name: box_name("w", &region.offset).into(),
         dtype: Dtype::U8,

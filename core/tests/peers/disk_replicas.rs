@@ -10,8 +10,8 @@ use std::{
 use tierkeep::{
     StartOptions,
     agent::server::Shares,
-    catalog::retention::Policy,
     checkpointer::Checkpointer,
+    config::retention::Policy,
     config::{Config, best::Mode, extra::ExtraConfig, redundancy::Redundancy},
     ids::{Id, Step},
     persist::save::Level,

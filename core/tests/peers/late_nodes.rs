@@ -268,6 +268,6 @@ fn start_at_step_0_warns_if_most_nodes_are_lost() {
     world.lose("b");
     let ckpt = world.open("c", 0);
     assert!(ckpt.begin(&Default::default()).unwrap().is_none());
-    let skipped = ckpt.attempt().unwrap().passed_over;
+    let skipped = ckpt.attempt().unwrap().skipped;
     assert!(skipped.iter().any(|why| why.contains("b (lost)")), "{skipped:?}");
 }

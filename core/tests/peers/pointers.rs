@@ -126,7 +126,7 @@ fn run_without_a_disk_warns_if_its_newest_steps_may_be_on_a_lost_node() {
         world.lose("a");
         let job = open("b");
         assert_eq!(job.resume(), uploaded.unwrap_or(0));
-        let skipped = job.ckpts[0].1.attempt().unwrap().passed_over;
+        let skipped = job.ckpts[0].1.attempt().unwrap().skipped;
         assert!(skipped.iter().any(|why| why.contains("a (lost)")), "{skipped:?}");
     }
 }
@@ -280,7 +280,7 @@ fn start_without_replicas_warns_of_the_steps_that_a_lost_node_took_along() {
     drop(job);
     let job = start(&world, &["a", "c"], settings);
     assert_eq!(job.resume(), 2);
-    let skipped = job.ckpts[0].1.attempt().unwrap().passed_over;
+    let skipped = job.ckpts[0].1.attempt().unwrap().skipped;
     assert!(skipped.iter().any(|why| why.contains("from step 3 on")), "{skipped:?}");
 }
 

@@ -8,7 +8,7 @@ use std::{
 use tierkeep::{
     StartOptions,
     agent::client::reader::Access,
-    catalog::retention::Policy,
+    config::retention::Policy,
     ids::Step,
     persist::save::Level,
     restore::reader::Purpose,

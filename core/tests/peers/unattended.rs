@@ -24,7 +24,7 @@ fn start(world: &World, node: &str, fallback: Fallback) -> tierkeep::Result<(u64
     let ckpt = Checkpointer::open(world.config(node, 0, 1, 0))?;
     let found = ckpt.begin_with(&StartOptions::default(), fallback)?.expect("a checkpoint");
     common::read_all(&found, &SMALL)?;
-    Ok((found.step().0, ckpt.attempt().unwrap().passed_over.join("\n")))
+    Ok((found.step().0, ckpt.attempt().unwrap().skipped.join("\n")))
 }
 
 #[test]

@@ -198,7 +198,7 @@ impl Tier for Bucket {
         self.request(name, |all| drop(all.remove(name)))
     }
 
-    fn mend(&self, name: &str, _offset: u64, _bytes: &[u8]) -> Result<()> {
+    fn repair(&self, name: &str, _offset: u64, _bytes: &[u8]) -> Result<()> {
         panic!("{name} is repaired, although nothing damages the bucket")
     }
 

@@ -272,12 +272,6 @@ impl Cluster {
         self.running.change(change).await;
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "use announce")]
-    pub async fn say(&self, leaving: Option<&str>, labels: Option<&BTreeMap<String, String>>) {
-        self.announce(leaving, labels).await;
-    }
-
     /// Leaves the cluster. The other agents then find that this one is gone.
     pub fn leave(&self) {
         self.running.leave();

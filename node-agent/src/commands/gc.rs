@@ -2,8 +2,9 @@
 
 use serde::Serialize;
 use tierkeep::{
-    catalog::retention::{Collected, Policy},
+    catalog::retention::Collected,
     catalog::survey::survey,
+    config::retention::Policy,
     config::{best::KeepBest, bucket::grace},
     restore::gc::{Plan, collect, may_miss_pins, plan_beside},
     restore::{
@@ -150,7 +151,7 @@ fn check_kept(reader: &Reader, plan: &Plan) -> Result<(), Failure> {
     kept.retain(|it| it.sealed() && Some(&it.key) <= newest.as_ref());
     kept.retain(|it| plan.victims.iter().all(|(victim, _)| victim.key != it.key));
     let is_damaged = |found| {
-        let verdict = verify(&reader, found, None, Depth::Told, &|_| {});
+        let verdict = verify(&reader, found, None, Depth::Checksums, &|_| {});
         verdict.findings.iter().any(|it| it.gravity == Severity::Damage)
     };
     match kept.last() {

@@ -25,7 +25,8 @@ struct Data {
     destination: String,
     tiers: Vec<TierData>,
     resume: Option<KeyData>,
-    passed_over: Vec<String>,
+    #[serde(rename = "passed_over")]
+    skipped: Vec<String>,
     trouble: Vec<String>,
     steps: Vec<StepData>,
 }
@@ -102,7 +103,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Ls) -> Result<i32, Failure> 
         // Without an agent, nothing is known about what a resume would find there.
         view.trouble.retain(|error| !matches!(error, tierkeep::Error::Elsewhere { .. }));
         // Do not print the note twice.
-        view.passed_over.retain(|text| !text.ends_with(&why));
+        view.skipped.retain(|text| !text.ends_with(&why));
     }
     Ok(talk(context, &view))
 }
@@ -112,7 +113,7 @@ fn talk(context: &Context<'_>, view: &Overview) -> i32 {
     if view.steps.is_empty() && view.trouble.is_empty() {
         print_line("note: there are no checkpoints yet");
     }
-    for why in &view.passed_over {
+    for why in &view.skipped {
         print_line(&format!("warning: a resume skips {why}"));
     }
     for error in &view.trouble {
@@ -240,7 +241,7 @@ fn data(context: &Context<'_>, reader: &Reader, view: &Overview, kept: &KeptFor)
             .resume
             .as_ref()
             .map(|key| KeyData { step: key.step.0, attempt: key.attempt.number }),
-        passed_over: view.passed_over.clone(),
+        skipped: view.skipped.clone(),
         trouble: view.trouble.iter().map(tierkeep::Error::chain).collect(),
         steps: view
             .steps
@@ -254,7 +255,7 @@ fn step_data(reader: &Reader, info: &StepInfo, resume: bool, kept: &KeptFor) -> 
     let (why, missing_ranks) = match &info.reach {
         Availability::Broken(why) => (why.clone(), vec![]),
         Availability::Unfinished(missing) => (vec![], missing.clone()),
-        Availability::Whole(_) | Availability::Deleted => (vec![], vec![]),
+        Availability::Complete(_) | Availability::Deleted => (vec![], vec![]),
     };
     let bad = info.shards.iter().flat_map(|s| {
         let data = |b: &tierkeep::catalog::copies::BadCopy| BadData {

@@ -127,7 +127,7 @@ pub(crate) fn no_step(dest: &Path, step: u64) -> Failure {
 pub(crate) fn state_word(reader: &Reader, info: &StepInfo) -> &'static str {
     match info.reach {
         _ if reader.is_elsewhere(info) => "elsewhere",
-        Availability::Whole(_) => "complete",
+        Availability::Complete(_) => "complete",
         Availability::Broken(_) => "broken",
         Availability::Unfinished(_) => "unfinished",
         Availability::Deleted => "deleting",
@@ -153,7 +153,7 @@ pub(crate) fn state_text(reader: &Reader, info: &StepInfo) -> String {
 /// The ranks whose shards belong to the checkpoint, as far as they are known.
 pub(crate) fn savers(info: &StepInfo) -> Vec<u32> {
     let mut ranks: Vec<u32> = info.shards.iter().map(|s| s.rank.0).collect();
-    if let Availability::Whole(savers) | Availability::Unfinished(savers) = &info.reach {
+    if let Availability::Complete(savers) | Availability::Unfinished(savers) = &info.reach {
         ranks.extend(savers);
     }
     ranks.sort_unstable();

@@ -86,7 +86,8 @@ fn collect(context: &Context<'_>) -> Result<Data, Failure> {
         let step = info.key.step.0;
         let saved_unix_ms = info.saved_unix_ms;
         timeline.add_checkpoint(info.key.attempt.number, step, saved_unix_ms);
-        if info.in_lineage && (matches!(info.reach, Availability::Whole(_)) || info.is_elsewhere())
+        if info.in_lineage
+            && (matches!(info.reach, Availability::Complete(_)) || info.is_elsewhere())
         {
             checkpoints.push(Checkpoint { step, saved_unix_ms, tags: info.tags.clone() });
         }
@@ -100,10 +101,7 @@ fn collect(context: &Context<'_>) -> Result<Data, Failure> {
     for record in attempts.records().iter().filter(|it| it.pid != 0) {
         let number = record.attempt.number;
         notes.extend(
-            record
-                .passed_over
-                .iter()
-                .map(|why| format!("start {number} skipped {}", text::safe(why))),
+            record.skipped.iter().map(|why| format!("start {number} skipped {}", text::safe(why))),
         );
     }
     let mut starts = timeline.split();

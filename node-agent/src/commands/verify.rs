@@ -46,7 +46,8 @@ struct StepData {
     good: bool,
     restorable: bool,
     bytes: u64,
-    told_bytes: u64,
+    #[serde(rename = "told_bytes")]
+    confirmed_bytes: u64,
     findings: Vec<FindingData>,
     marks_cleared: Vec<u32>,
 }
@@ -93,7 +94,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Verify) -> Result<i32, Failu
     let run_id = records.good.last().map(|r| r.run_id);
     let bar = Bar::new("verifying", total(&reader, &found));
     for found in &found {
-        let depth = if args.deep { Depth::Bytes } else { Depth::Told };
+        let depth = if args.deep { Depth::Bytes } else { Depth::Checksums };
         let mut verdict = verify(&reader, found, run_id.as_ref(), depth, &|bytes| bar.add(bytes));
         // A running job may have retired copies on other nodes since they were listed.
         for _ in 0..RECHECKS {
@@ -234,7 +235,7 @@ fn step(context: &mut Context<'_>, verdict: &Verdict) -> Result<(), Failure> {
         (Severity::Damage, false) => "damaged, not restorable",
     };
     let read = text::bytes(verdict.bytes);
-    let note = match verdict.told_bytes {
+    let note = match verdict.confirmed_bytes {
         0 => "".into(),
         note => {
             format!(", {} checked by the bucket's checksums (--deep reads them)", text::bytes(note))
@@ -273,7 +274,7 @@ fn step_data(verdict: &Verdict, marks_cleared: Vec<u32>) -> StepData {
         good: verdict.is_good(),
         restorable: verdict.restorable,
         bytes: verdict.bytes,
-        told_bytes: verdict.told_bytes,
+        confirmed_bytes: verdict.confirmed_bytes,
         findings: verdict.findings.iter().map(finding_data).collect(),
         marks_cleared,
     }

@@ -82,7 +82,7 @@ pub(super) fn plan(sources: &[ShardReader], wanted: &TensorSelection<'_>) -> Res
         }
         let parts = stored.parts(tensor, gathered.home(tensor));
         let path = path_of(&tensor.name).0;
-        let form = match (&tensor.whole, parts.first()) {
+        let form = match (&tensor.global, parts.first()) {
             (Some(global), _) => (Some(global.dtype), global.shape.as_slice()),
             (None, Some((_, entry))) => (Dtype::parse(&entry.dtype), entry.global()),
             (None, None) => {
@@ -161,7 +161,7 @@ impl<'a> TensorIndex<'a> {
         if let Some(home) = home {
             return self.unsharded.get(&(home, path)).copied().into_iter().collect();
         }
-        let global = tensor.whole.as_ref();
+        let global = tensor.global.as_ref();
         // Another stage of a pipeline may have another tensor under this name.
         let is_of_it = |(_, entry): &&(usize, &TensorEntry)| {
             global.is_some_and(|w| w.dtype.name() == entry.dtype && w.shape == entry.global())

@@ -116,7 +116,7 @@ fn request(bytes: &[u8]) -> SaveRequest {
         part_of: None,
         held_by: Vec::new(),
     });
-    let leaf = TensorRef { name: TENSOR.into(), lib: Lib::Numpy, param: false, whole: None };
+    let leaf = TensorRef { name: TENSOR.into(), lib: Lib::Numpy, param: false, global: None };
     let tree = Value::Dict(vec![(Value::Str(TENSOR.into()), Value::Tensor(leaf))]);
     let memory = Memory::Contiguous(Address::read_only(bytes.as_ptr()));
     SaveRequest {

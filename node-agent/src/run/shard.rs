@@ -211,7 +211,7 @@ pub(super) fn request(step: u64, folder: &Path, index: Index, confirm: Confirm) 
     tensors.push(tensor(INDEX, json.len() as u64, memory));
     let leaves = tensors.iter().map(|tensor| {
         let name = &*tensor.spec.name;
-        let leaf = TensorRef { name: name.into(), lib: Lib::Numpy, param: false, whole: None };
+        let leaf = TensorRef { name: name.into(), lib: Lib::Numpy, param: false, global: None };
         (Value::Str(name.into()), Value::Tensor(leaf))
     });
     let tags = Vec::from_iter(index.access(folder).tag().map(String::from));

@@ -204,7 +204,7 @@ pub fn save(
             },
             lib: Lib::Torch,
             param: false,
-            whole: s.spec.part_of.as_ref().map(|(global, _)| {
+            global: s.spec.part_of.as_ref().map(|(global, _)| {
                 Arc::new(GlobalTensor { dtype: s.spec.dtype, shape: global.clone() })
             }),
         })

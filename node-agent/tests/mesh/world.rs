@@ -162,7 +162,7 @@ pub(crate) fn bytes(seed: u8) -> Vec<u8> {
 
 pub(crate) fn save(ckpt: &Checkpointer, step: u64, data: &[u8]) -> Save {
     let name: Arc<str> = "w".into();
-    let leaf = TensorRef { name: name.clone(), lib: Lib::Numpy, param: false, whole: None };
+    let leaf = TensorRef { name: name.clone(), lib: Lib::Numpy, param: false, global: None };
     let spec = Arc::new(TensorSpec {
         name,
         dtype: Dtype::U8,

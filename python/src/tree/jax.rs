@@ -58,7 +58,7 @@ impl<'py> Walk<'_, 'py> {
         if is_unsharded {
             let form = self.form(found, false)?;
             let name = self.plain(array, found, form);
-            let tensor = TensorRef { name, lib: Lib::Jax, param, whole: None };
+            let tensor = TensorRef { name, lib: Lib::Jax, param, global: None };
             return Ok(Value::Tensor(tensor));
         }
         let name = array.getattr(intern!(self.py, "dtype"))?.getattr(intern!(self.py, "name"))?;

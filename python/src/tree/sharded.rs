@@ -29,7 +29,7 @@ pub(super) struct KnownSharded {
     /// right.
     layout: Py<PyAny>,
     path: String,
-    whole: Arc<GlobalTensor>,
+    global: Arc<GlobalTensor>,
     spec: Arc<TensorSpec>,
 }
 
@@ -107,7 +107,7 @@ impl<'py> Walk<'_, 'py> {
                     is_param,
                     layout: layout.clone().unbind(),
                     path: path.clone(),
-                    whole: global.clone(),
+                    global: global.clone(),
                     spec: spec.clone(),
                 };
                 self.remember_sharded(tensor, known);
@@ -133,7 +133,7 @@ impl<'py> Walk<'_, 'py> {
         }
         let param = known.is_param && !self.in_module;
         let spec = known.spec.clone();
-        let global = known.whole.clone();
+        let global = known.global.clone();
         let path = known.path.clone();
         let local = tensor.getattr(intern!(py, "_local_tensor"))?;
         if !local.get_type().is(torch.tensor.bind(py)) {
@@ -197,5 +197,5 @@ impl<'py> Walk<'_, 'py> {
 
 fn leaf(path: &str, (lib, param): (Lib, bool), global: Arc<GlobalTensor>) -> Value {
     let name = name_of_all(path).into();
-    Value::Tensor(TensorRef { name, lib, param, whole: Some(global) })
+    Value::Tensor(TensorRef { name, lib, param, global: Some(global) })
 }

@@ -400,7 +400,7 @@ impl<'a, 'py> Walk<'a, 'py> {
                 && flag(intern!(self.py, "is_leaf"))?;
             self.attributes.add(&name, &form, learns, self.in_object);
         }
-        Ok(Value::Tensor(TensorRef { name, lib, param, whole: None }))
+        Ok(Value::Tensor(TensorRef { name, lib, param, global: None }))
     }
 
     /// The name of a tensor that is not cut. If the walk meets the tensor for the first time, it is added

@@ -201,7 +201,7 @@ def read(
     if builder.targets:
         builder.read(threads)
     if gathered is not None and step is None:
-        for why in gathered.passed_over:
+        for why in gathered.skipped:
             logger.warning("load read step %d and skipped %s", gathered.found.step, why)
     if gathered is not None and len(gathered.ranks) > 1:
         _report(gathered, wanted, builder)

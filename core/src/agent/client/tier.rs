@@ -199,7 +199,7 @@ impl Tier for AgentTier {
         requests.try_for_each(|request| self.ask_file(request).map(drop))
     }
 
-    fn mend(&self, _name: &str, _offset: u64, _bytes: &[u8]) -> Result<()> {
+    fn repair(&self, _name: &str, _offset: u64, _bytes: &[u8]) -> Result<()> {
         self.refused()
     }
 

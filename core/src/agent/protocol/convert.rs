@@ -11,9 +11,7 @@ use std::{
 
 use tierkeep_proto::trainer::{self as wire};
 
-pub(crate) use crate::cluster::convert::{
-    error, failure, id, record_bytes, record_of, tier, tier_kind,
-};
+pub(crate) use crate::cluster::convert::{error, failure, id, record_of, tier, tier_kind};
 use crate::{
     catalog::{
         copies::{BadCopy, ShardCopy},

@@ -206,7 +206,7 @@ impl GuardedBucket {
         let attempts = Attempts::load(&[&*self.tier])?;
         let mut unnamed = Vec::new();
         for record in attempts.records().iter().rev() {
-            let info = attempts.start_info(&record.attempt).cloned().unwrap_or_default();
+            let info = record.start.clone().unwrap_or_default();
             match info.uid {
                 _ if info.removal.is_some() => break,
                 Some(uid) => _ = evidence.recorded.insert(uid),
@@ -318,8 +318,8 @@ impl Tier for GuardedBucket {
     fn delete_all(&self, names: &[String]) -> Result<()> {
         self.admitted()?.delete_all(names)
     }
-    fn mend(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
-        self.admitted()?.mend(name, offset, bytes)
+    fn repair(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
+        self.admitted()?.repair(name, offset, bytes)
     }
     fn retire(&self, name: &str) -> Result<()> {
         self.admitted()?.retire(name)

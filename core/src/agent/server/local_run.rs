@@ -10,7 +10,7 @@ use super::{NodeState, rank::HostedRank, users::on_own_thread};
 use crate::{
     agent::protocol::query::OF_OTHER_USER,
     catalog::{
-        attempt::{self, AttemptRecord, StartInfo},
+        attempt::{self, AttemptRecord},
         nodes::ROSTER,
     },
     cluster::{Peers, RunLocation},
@@ -71,10 +71,8 @@ impl LocalRun<'_> {
     }
 
     /// Refuses a record if a live job on this node has another history under the same path. The record's
-    /// leader started without knowing that job, so its higher attempt number must not stop it. `bytes` are
-    /// the record as it is stored.
-    pub(super) fn check_same_run(self, record: &AttemptRecord, bytes: &[u8]) -> Result<()> {
-        let info = StartInfo::of(bytes).unwrap_or_default();
+    /// leader started without knowing that job, so its higher attempt number must not stop it.
+    pub(super) fn check_same_run(self, record: &AttemptRecord) -> Result<()> {
         let is_other = |hosted: &Arc<HostedRank>| {
             let Some((own, _)) = hosted.session.running() else { return false };
             // If a user has chosen the other history, this one's records were set aside.
@@ -82,7 +80,7 @@ impl LocalRun<'_> {
                 let stored = attempt::read(&[&*hosted.session.storage.ram], own.attempt.number);
                 stored.is_ok_and(|(stored, _)| stored.attempt == own.attempt)
             };
-            own.run_id != record.run_id || (info.has_missed(&own.attempt) && stands())
+            own.run_id != record.run_id || (record.has_missed(&own.attempt) && stands())
         };
         if !self.live_ranks().iter().any(is_other) {
             return Ok(());

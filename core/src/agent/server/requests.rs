@@ -376,7 +376,7 @@ impl Connection {
         self.remember(hosted);
         self.host.node.changed.notify(); // The next round records the run for the status.
         let begun = wire::Begun {
-            record: convert::record_bytes(&record)?,
+            record: record.encode()?,
             shard: found.as_ref().map(convert::shard),
             busy: is_busy(hosted),
             decisions: hosted.session.resume_decisions(),

@@ -148,10 +148,9 @@ fn first_record(tiers: &[&dyn Tier], steps: &[CheckpointListing]) -> Result<Opti
                     pid: 0,
                     created_unix_ms: manifest.meta.saved_unix_ms,
                     retention: None,
-                    passed_over: vec![
-                        "made from the manifests of steps that were copied here".into(),
-                    ],
+                    skipped: vec!["made from the manifests of steps that were copied here".into()],
                     summary: None,
+                    start: None,
                 }));
             }
         }

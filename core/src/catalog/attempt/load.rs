@@ -7,9 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{
-    AttemptRecord, Attempts, Outline, StartInfo, copied, is_torn, joined_number, number_of, read,
-};
+use super::{AttemptRecord, Attempts, Outline, copied, is_torn, joined_number, number_of, read};
 use crate::{
     error::{Error, Result},
     format::paths::ATTEMPTS,
@@ -98,7 +96,6 @@ impl Attempts {
                 match found {
                     _ if all.is_pruned(number) => {}
                     Ok((record, bytes)) => {
-                        all.starts.extend(StartInfo::of(&bytes).map(|info| (record.attempt, info)));
                         all.stored.insert(record.attempt, bytes);
                         all.add(record);
                     }

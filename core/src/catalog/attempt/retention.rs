@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The rules of one tier, as a start has recorded them.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RecordedRules {
     #[serde(flatten)]
     pub(crate) rules: Rules,
@@ -24,8 +24,9 @@ pub(crate) struct RecordedRules {
     earlier: LeftOut,
 }
 
-/// Release 0.3.0 recorded the settings that earlier starts had, and that this one left out.
-#[derive(Clone, Copy, Debug, Default, Deserialize)]
+/// Only in records that release 0.3.0 has stored: the settings that earlier starts had, and that this one
+/// left out.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 struct LeftOut {
     keep_every: Option<LastValue>,
     keep_hours: Option<LastValue>,
@@ -33,7 +34,7 @@ struct LeftOut {
     best: Option<u32>,
 }
 
-#[derive(Clone, Copy, Debug, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 struct LastValue {
     value: u64,
 }
@@ -78,7 +79,7 @@ impl Attempts {
     /// The starts since the run was last removed, newest first.
     fn starts_of_run(&self) -> impl Iterator<Item = (&AttemptRecord, &StartInfo)> {
         let records = self.records.iter().rev();
-        let starts = records.filter_map(|record| Some((record, self.start_info(&record.attempt)?)));
+        let starts = records.filter_map(|record| Some((record, record.start.as_ref()?)));
         starts.take_while(|(_, info)| info.removal.is_none())
     }
 
@@ -140,10 +141,9 @@ mod tests {
             let recorded = |(last, every)| Some(Rules::new(last, 1, every).into());
             let disk_keeps = recorded(disk);
             let bucket_keeps = recorded(bucket);
-            let start = record(1, None, false);
             let info = StartInfo { disk_keeps, bucket_keeps, ..StartInfo::default() };
-            let starts = [(start.attempt, info)].into();
-            let attempts = Attempts { starts, ..Attempts::of(vec![start]) };
+            let first = AttemptRecord { start: Some(info), ..record(1, None, false) };
+            let attempts = Attempts::of(vec![first]);
             let mut given = Retention { default_keep_last, ..Retention::default() };
             if repeats_settings {
                 (given.keep_last, given.keep_every) = (Some(disk.0), disk.1);

@@ -2,27 +2,24 @@
 //!
 //! # Invariants
 //!
-//! - Records are copied between tiers and nodes as bytes, because encoding one again would drop the member.
-//! - A record of an earlier release has none, and neither has one that a summary replaces.
+//! - Records are copied between tiers and nodes as bytes, because encoding one again drops unknown members.
+//! - A record that was stored before 0.3.0 has none, and neither has one that a summary replaces.
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{AttemptRecord, Attempts, Lineage, Parent, read, retention::RecordedRules, store_once};
+use super::{Attempts, Lineage, Parent, read, retention::RecordedRules};
 use crate::{
     config::job::JobNames,
     error::{Error, Result},
-    format::{
-        paths::{AttemptDir, CheckpointKey},
-        record,
-    },
+    format::paths::{AttemptDir, CheckpointKey},
     ids::AttemptRef,
     tier::Tier,
 };
 
 /// See the module's documentation.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct StartInfo {
     #[serde(skip_serializing_if = "JobNames::is_empty")]
@@ -69,7 +66,7 @@ pub(crate) struct OtherCopies {
     pub(crate) hosts: BTreeSet<String>,
     /// The run's local folders on those hosts.
     pub(crate) folders: BTreeSet<String>,
-    /// An earlier release has not recorded whether there is one.
+    /// A stored record does not say whether there is one.
     pub(crate) has_unknown_folder: bool,
 }
 
@@ -88,77 +85,52 @@ impl StartInfo {
         self.knew.iter().any(|known| known.number == attempt.number && known != attempt)
     }
 
-    /// The member of a record that was checked already.
-    pub(crate) fn of(bytes: &[u8]) -> Option<Self> {
-        #[derive(Deserialize)]
-        struct StoredRecord {
-            start: Option<StartInfo>,
-        }
-        serde_json::from_slice::<StoredRecord>(bytes).ok()?.start
-    }
-
-    /// The same as [`create`](super::create), for a record with this member.
-    ///
-    /// # Errors
-    /// The first tier did not answer.
-    pub(crate) fn create(
-        &self,
-        durable: super::Durable,
-        tiers: &[&dyn Tier],
-        mut draft: AttemptRecord,
-    ) -> Result<AttemptRecord> {
-        while !store_once(durable, tiers, &draft, &self.encode(&draft)?)? {
-            draft.attempt.number += 1;
-        }
-        Ok(draft)
-    }
-
-    /// The same under the number that `draft` has. Returns false if that number is taken.
-    pub(crate) fn create_once(&self, tier: &dyn Tier, draft: &AttemptRecord) -> Result<bool> {
-        store_once(super::Durable::Now, &[tier], draft, &self.encode(draft)?)
-    }
-
-    fn encode(&self, record: &AttemptRecord) -> Result<Vec<u8>> {
-        #[derive(Serialize)]
-        struct StoredRecord<'a> {
-            #[serde(flatten)]
-            record: &'a AttemptRecord,
-            start: &'a StartInfo,
-        }
-        let body = serde_json::to_vec(&StoredRecord { record, start: self });
-        Ok(record::seal(&body.map_err(|e| Error::Bug(format!("attempt: {e}")))?))
+    /// A member that this build cannot read counts as missing, because a run can resume without it.
+    pub(super) fn if_readable<'de, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Option<Self>, D::Error> {
+        Ok(Self::deserialize(serde_json::Value::deserialize(from)?).ok())
     }
 }
 
 impl Attempts {
     /// Attempts that have each taken the newest step in reach.
     #[cfg(test)]
-    pub(crate) fn of_plain_starts(records: Vec<AttemptRecord>, joined: Vec<u32>) -> Self {
-        let info = StartInfo { took_newest: true, ..StartInfo::default() };
-        let starts = records.iter().map(|record| (record.attempt, info.clone())).collect();
-        Self { starts, ..Self::of(records).with_joined(joined) }
+    pub(crate) fn of_plain_starts(
+        mut records: Vec<super::AttemptRecord>,
+        joined: Vec<u32>,
+    ) -> Self {
+        for record in &mut records {
+            record.start = Some(StartInfo { took_newest: true, ..StartInfo::default() });
+        }
+        Self::of(records).with_joined(joined)
     }
 
     #[cfg(test)]
     pub(crate) fn set_job(&mut self, job: &JobNames) {
-        for info in self.starts.values_mut() {
+        for info in self.records.iter_mut().filter_map(|record| record.start.as_mut()) {
             info.job = job.clone();
         }
     }
 
     pub(crate) fn start_info(&self, attempt: &AttemptRef) -> Option<&StartInfo> {
-        self.starts.get(attempt)
+        self.records.iter().rfind(|record| record.attempt == *attempt)?.start.as_ref()
+    }
+
+    /// The attempts whose records have the member, oldest first.
+    fn starts(&self) -> impl Iterator<Item = (&AttemptRef, &StartInfo)> {
+        self.records.iter().filter_map(|record| Some((&record.attempt, record.start.as_ref()?)))
     }
 
     /// Whether `tierkeep rm` has written the newest record, so that the next start is that of a new run.
     pub(crate) fn end_with_removal(&self) -> bool {
-        let newest = self.newest().and_then(|record| self.start_info(&record.attempt));
+        let newest = self.newest().and_then(|record| record.start.as_ref());
         newest.is_some_and(|info| info.removal.is_some())
     }
 
     /// Whether a start has left `key` behind because it was saved after a stop.
     pub(crate) fn is_left_after_stop(&self, key: &CheckpointKey) -> bool {
-        let mut stops = self.starts.values().filter_map(|info| info.stop);
+        let mut stops = self.starts().filter_map(|(_, info)| info.stop);
         stops.any(|stop| key.attempt.is(&stop.attempt) && key.step.0 > stop.step)
             && !self.is_parent(key)
     }
@@ -191,14 +163,12 @@ impl Attempts {
 
     /// Whether the first start has taken the run for a new one, because the bucket did not answer.
     pub(crate) fn began_without_bucket(&self) -> bool {
-        self.starts
-            .first_key_value()
-            .is_some_and(|(first, info)| first.number == 1 && info.without_bucket)
+        self.starts().next().is_some_and(|(first, info)| first.number == 1 && info.without_bucket)
     }
 
     /// Whether the bucket has given another start the number of an attempt that began without it.
     pub(crate) fn contradict(&self, bucket: &dyn Tier) -> Result<bool> {
-        for (own, _) in self.starts.iter().filter(|(_, info)| info.without_bucket) {
+        for (own, _) in self.starts().filter(|(_, info)| info.without_bucket) {
             match read(&[bucket], own.number) {
                 Ok((record, _)) if record.attempt != *own => return Ok(true),
                 Ok(_) | Err(Error::NotFound { .. } | Error::Damaged { .. }) => {}

@@ -185,8 +185,9 @@ impl Attempts {
             pid: 0,
             created_unix_ms: 0,
             retention: None,
-            passed_over: vec!["made from a summary of old attempts".into()],
+            skipped: vec!["made from a summary of old attempts".into()],
             summary: None,
+            start: None,
         };
         record.check_itself().is_ok().then_some(record)
     }

@@ -55,7 +55,7 @@ impl Start {
         let older = older.filter_map(|parent| attempts.find_or_rebuild(&parent.key().attempt));
         let rollback = std::iter::once(record.clone()).chain(older).find(|one| one.rollback);
         let rolled_back_at = rollback.map_or(0, |one| one.attempt.number);
-        let info = attempts.start_info(&record.attempt).cloned();
+        let info = record.start.clone();
         Self { attempt: record.attempt, rolled_back_at, views, info }
     }
 

@@ -92,7 +92,7 @@ impl RunBeside {
         let disk = config.destination.parent()?;
         let attempts = run_in(&DiskTier::reader(disk))?;
         // The run of another URL is not meant, as if `s3://b/gpt/eval` has its folder in that of `s3://b/gpt`.
-        let url = attempts.start_info(&attempts.newest()?.attempt).and_then(|it| it.url.as_ref());
+        let url = attempts.newest()?.start.as_ref().and_then(|it| it.url.as_ref());
         url.is_none_or(|url| is_same_run(url, &bucket.url))
             .then(|| Self::Disk(disk.display().to_string()))
     }

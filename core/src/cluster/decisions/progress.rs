@@ -98,7 +98,7 @@ impl Progress {
         let mut complete: BTreeMap<u64, bool> = reports.keys().map(|step| (*step, false)).collect();
         for step in self.store.steps(Topic::InRam)? {
             match self.store.outcome(&Topic::InRam.at(step))? {
-                Some(StepOutcome::Whole) => complete.insert(step, true),
+                Some(StepOutcome::Complete) => complete.insert(step, true),
                 _ => complete.remove(&step),
             };
         }

@@ -340,7 +340,7 @@ impl Tier for PeersTier {
         self.refused()
     }
 
-    fn mend(&self, _name: &str, _offset: u64, _bytes: &[u8]) -> Result<()> {
+    fn repair(&self, _name: &str, _offset: u64, _bytes: &[u8]) -> Result<()> {
         self.refused()
     }
 

@@ -21,7 +21,7 @@ use std::{
 use super::{message::Summary, run_list::RunList};
 use crate::{
     catalog::{
-        attempt::{self, Attempts, StartInfo},
+        attempt::{self, Attempts},
         commit::{TierListing, mark_complete, mark_non_finite},
         disk_replicas::{self, DISK_REPLICAS, RECORD, ReplicaRecord, user_mark},
         holds::{Facts, Hold, holds},
@@ -273,8 +273,8 @@ impl Folder {
         missing.retain(|name| records.iter().all(|(found, _)| found != name));
         records.extend(fetch(peers, node, TierKind::Ram, &missing)?);
         // Such a record would stop the job that saves here, and abandon its checkpoints.
-        for info in records.iter().filter_map(|(_, bytes)| StartInfo::of(bytes)) {
-            for missed in attempts.newest_first().filter(|attempt| info.has_missed(attempt)) {
+        for record in records.iter().filter_map(|(_, bytes)| convert::record_of(bytes).ok()) {
+            for missed in attempts.newest_first().filter(|attempt| record.has_missed(attempt)) {
                 if survey(&[&self.disk])?.iter().any(|found| found.key.attempt.is(&missed)) {
                     let path = self.root.display();
                     let why = format!(

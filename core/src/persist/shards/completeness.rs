@@ -71,7 +71,7 @@ impl RamShards {
         }
         let missing = self.missing_in_ram(key)?;
         Ok(match self.outcome_in_ram(key, &missing)? {
-            Some(StepOutcome::Whole) => Completeness::Complete,
+            Some(StepOutcome::Complete) => Completeness::Complete,
             Some(StepOutcome::GivenUp(why)) => Completeness::GivenUp(why),
             None => Completeness::Missing(missing),
         })
@@ -91,7 +91,7 @@ impl RamShards {
         if !missing.is_empty() || decisions.topology.relies_on_leader()? {
             return Ok(decisions.refusal()?.map(StepOutcome::GivenUp));
         }
-        let mut seen = StepOutcome::Whole;
+        let mut seen = StepOutcome::Complete;
         if !self.has_equal_digests(key.step.0)? {
             if self.has_remote_shards() {
                 seen = StepOutcome::GivenUp("replicated tensors differ between the ranks".into());

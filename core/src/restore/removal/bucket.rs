@@ -16,7 +16,7 @@ use std::{collections::BTreeSet, time::Duration};
 use super::{is_ours, is_record};
 use crate::{
     catalog::{
-        attempt::{AttemptRecord, Attempts, OtherCopies, StartInfo, number_of},
+        attempt::{self, AttemptRecord, Attempts, OtherCopies, StartInfo, number_of},
         bucket_lease,
         commit::TierListing,
     },
@@ -193,7 +193,7 @@ impl<'a> BucketRun<'a> {
     pub(crate) fn other_copies(&self) -> OtherCopies {
         let mut copies = OtherCopies::default();
         for record in self.attempts.records() {
-            let info = self.attempts.start_info(&record.attempt).cloned().unwrap_or_default();
+            let info = record.start.clone().unwrap_or_default();
             // A copy of a run has the records of the original.
             let is_of_other_run = match &info.url {
                 Some(url) => !is_same_run(url, self.url),
@@ -228,6 +228,8 @@ impl<'a> BucketRun<'a> {
     /// Makes every later start begin at step 0. `highest_elsewhere` is the newest attempt of the copies.
     pub(crate) fn abandon(&mut self, copies: &OtherCopies, highest_elsewhere: u32) -> Result<()> {
         let number = self.highest.max(highest_elsewhere).saturating_add(1);
+        let url = Some(self.url.into());
+        let start = StartInfo { url, removal: Some(copies.clone()), ..StartInfo::default() };
         let draft = AttemptRecord {
             format: record::FORMAT,
             required_features: Vec::new(),
@@ -246,12 +248,11 @@ impl<'a> BucketRun<'a> {
             pid: std::process::id(),
             created_unix_ms: SystemClock.unix_ms(),
             retention: None,
-            passed_over: Vec::new(),
+            skipped: Vec::new(),
             summary: None,
+            start: Some(start),
         };
-        let url = Some(self.url.into());
-        let info = StartInfo { url, removal: Some(copies.clone()), ..StartInfo::default() };
-        if !info.create_once(self.bucket, &draft)? {
+        if !attempt::create_once(&[self.bucket], &draft)? {
             return Err(self.has_started());
         }
         if self.recorded.replace(copies.clone()).is_some() {
@@ -352,7 +353,8 @@ mod tests {
     fn stored_run() -> (tempfile::TempDir, Arc<dyn Tier>) {
         let dir = tempfile::tempdir().unwrap();
         let bucket = DiskTier::shared(dir.path());
-        let first = attempt::create(&[&bucket], record(1, None, false)).unwrap();
+        let first =
+            attempt::create(attempt::Durable::Now, &[&bucket], record(1, None, false)).unwrap();
         let step = format!("{:020}/{}", 5, first.attempt.dir());
         let of_step = ["CHECKPOINT.json", "rank-000000.json"].map(|it| format!("{step}/{it}"));
         for name in of_step.iter().map(|it| &**it).chain(["_files/0/1-1-5-ab.json", FOREIGN]) {
@@ -397,7 +399,7 @@ mod tests {
         let of_job = bucket.clone();
         let hooked = Hooked::before(bucket.clone(), move |call| {
             if call.op == Op::Delete && call.name.ends_with("CHECKPOINT.json") {
-                attempt::create(&[&*of_job], record(3, None, false))?;
+                attempt::create(attempt::Durable::Now, &[&*of_job], record(3, None, false))?;
             }
             Ok(())
         });

@@ -117,7 +117,7 @@ impl LocalSession {
         let mut stored =
             own.into_iter().filter_map(|tier| attempt::read(&[tier], record.attempt.number).ok());
         let bytes = stored.find(|(stored, _)| stored == record).map(|(_, bytes)| bytes);
-        let bytes = bytes.map_or_else(|| convert::record_bytes(record), Ok)?;
+        let bytes = bytes.map_or_else(|| record.encode(), Ok)?;
         let lead = Ask::Lead(wire::Lead { record: bytes.clone(), relay: None });
         let led =
             LeaderInfo { node: peers.network.me(), relay: None, record: record.clone(), bytes };

@@ -232,7 +232,7 @@ impl Search<'_> {
             || (may_be_elsewhere && savers.len() > 1)
             || matches!(
                 availability(&self.tiers, found, Some(&self.record.run_id))?.0,
-                Availability::Whole(_)
+                Availability::Complete(_)
             );
         // A node may have kept a stale shard of a step that only the bucket had to keep.
         if !is_complete && !self.is_uploaded(step.key.clone()) {

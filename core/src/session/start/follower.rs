@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     catalog::{
-        attempt::{self, Attempts, StartInfo},
+        attempt::{self, Attempts},
         history::History,
         survey::survey,
     },
@@ -106,7 +106,7 @@ pub(super) fn join_elsewhere(
 }
 
 fn check_same_job(storage: &RankStorage, led: &LeaderInfo) -> Result<()> {
-    other_job::check_leader(storage, StartInfo::of(&led.bytes).as_ref())?;
+    other_job::check_leader(storage, led.record.start.as_ref())?;
     check_same(storage, &led.record)
 }
 

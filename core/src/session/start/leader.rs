@@ -183,8 +183,9 @@ fn create_record(
         host: host(),
         pid: std::process::id(),
         created_unix_ms: storage.clock.unix_ms(),
-        passed_over: plan.reasons(ToString::to_string),
+        skipped: plan.reasons(ToString::to_string),
         summary: None,
+        start: None,
     };
     // Release 0.1 refuses a run that has a summary.
     if attempts.is_summary_due()
@@ -197,7 +198,7 @@ fn create_record(
     storage.check_closed()?;
     storage.ownership.confirm()?;
     let known = if storage.peers.is_some() { StartInfo::KNEW_MAX } else { 0 };
-    let info = StartInfo {
+    draft.start = Some(StartInfo {
         job: plan.job.clone(),
         url: config.bucket.as_ref().map(|bucket| bucket.url.clone()),
         destination: config.bucket.as_ref().and(config.destination.to_str()).map(Into::into),
@@ -211,12 +212,12 @@ fn create_record(
         stop: plan.stop,
         non_finite: plan.non_finite,
         without_bucket: storage.bucket.is_some() && bucket.is_none(),
-    };
+    });
     let may_stay_in_ram = storage.peers.is_some() && bucket.is_none() && !config.is_bucket_only();
     if draft.rollback && !plan.takes_newest && may_stay_in_ram {
-        create_on_disk(storage, &info, draft)
+        create_on_disk(storage, draft)
     } else {
-        info.create(storage.durable(&draft), &round.deciding(), draft)
+        attempt::create(storage.durable(&draft), &round.deciding(), draft)
     }
 }
 
@@ -245,15 +246,11 @@ fn report(round: &Round<'_>, facts: &Facts, plan: &Plan) {
 }
 
 /// Creates a record on this node's disk. If the disk refuses it, RAM does not get it either.
-fn create_on_disk(
-    storage: &RankStorage,
-    info: &StartInfo,
-    draft: AttemptRecord,
-) -> Result<AttemptRecord> {
+fn create_on_disk(storage: &RankStorage, draft: AttemptRecord) -> Result<AttemptRecord> {
     let config = &storage.config;
     let disk = RetryTier::new(DiskTier::reader(&config.home()), storage.clock.clone());
     let disk = FallbackTier::new(disk, &config.ram_dir()).into_disk();
-    disk.and_then(|disk| info.create(Durable::Now, &[&disk, &*storage.ram], draft)).map_err(|e| {
+    disk.and_then(|disk| attempt::create(Durable::Now, &[&disk, &*storage.ram], draft)).map_err(|e| {
         if !is_broken(&e) {
             return e;
         }
@@ -288,12 +285,10 @@ pub(super) fn withdraw(
         rollback: false,
         withdraws: Some(record.attempt.number),
         created_unix_ms: storage.clock.unix_ms(),
-        passed_over: vec![format!(
-            "the rollback of {}: its target checkpoint is gone",
-            record.attempt
-        )],
+        skipped: vec![format!("the rollback of {}: its target checkpoint is gone", record.attempt)],
         required_features: AttemptRecord::features(&record.savers),
         summary: None,
+        start: None,
         ..record.clone()
     };
     storage.check_closed()?;

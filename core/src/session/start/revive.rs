@@ -72,12 +72,13 @@ pub(super) fn revive(
         parent: fork(disk, attempts, saved.attempt),
         created_unix_ms: storage.clock.unix_ms(),
         retention: None,
-        passed_over: vec![format!("made for a copy of {key}")],
+        skipped: vec![format!("made for a copy of {key}")],
+        start: None,
         ..saved
     };
     storage.ownership.confirm()?;
     attempts.keep_copied(&choice.round.deciding())?;
-    let record = attempt::create(&choice.round.deciding(), draft)?;
+    let record = attempt::create(attempt::Durable::Now, &choice.round.deciding(), draft)?;
     failure::record_wait(storage);
     for shard in &shards {
         storage.check_closed()?;

@@ -241,7 +241,7 @@ fn tensor(json: &Json) -> Result<TensorRef> {
     }
     let lib = Lib::parse(text(lib)?).ok_or_else(|| not("torch, numpy or jax"));
     let lib = under(lib, || "[\"lib\"]".into())?;
-    Ok(TensorRef { name: text(name)?.into(), lib, param, whole: global })
+    Ok(TensorRef { name: text(name)?.into(), lib, param, global })
 }
 
 fn global_tensor(dtype: &Json, dims: &Json) -> Result<GlobalTensor> {

@@ -156,9 +156,9 @@ where
 
 impl Serialize for TensorRef {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
-        let more = usize::from(self.param) + 2 * usize::from(self.whole.is_some());
+        let more = usize::from(self.param) + 2 * usize::from(self.global.is_some());
         let mut object = s.serialize_map(Some(2 + more))?;
-        if let Some(global) = &self.whole {
+        if let Some(global) = &self.global {
             object.serialize_entry("dtype", global.dtype.name())?;
         }
         object.serialize_entry("lib", self.lib.name())?;
@@ -166,7 +166,7 @@ impl Serialize for TensorRef {
         if self.param {
             object.serialize_entry("param", &true)?;
         }
-        if let Some(global) = &self.whole {
+        if let Some(global) = &self.global {
             object.serialize_entry("shape", &global.shape)?;
         }
         object.end()

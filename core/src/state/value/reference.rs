@@ -2,7 +2,7 @@
 
 use super::Value;
 
-/// [`Value`] cannot get new variants, so a reference is an enum member with this impossible type name.
+/// A reference is stored as an enum member with this impossible type name.
 const REFERENCE: &str = "(packed)";
 
 /// The leaf that stands for the packed value with this index.

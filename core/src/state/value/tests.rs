@@ -13,7 +13,7 @@ fn encode(value: &Value) -> Json {
 }
 
 fn tensor(name: &str) -> Value {
-    Value::Tensor(TensorRef { name: name.into(), lib: Lib::Torch, param: false, whole: None })
+    Value::Tensor(TensorRef { name: name.into(), lib: Lib::Torch, param: false, global: None })
 }
 
 fn str(text: &str) -> Value {
@@ -47,7 +47,7 @@ fn leaf() -> impl Strategy<Value = Value> {
         |(name, lib, param, shape)| {
             let global = shape.map(|shape| Arc::new(GlobalTensor { dtype: Dtype::BF16, shape }));
             let lib = [Lib::Torch, Lib::Numpy, Lib::Jax][lib];
-            Value::Tensor(TensorRef { name: name.into(), lib, param, whole: global })
+            Value::Tensor(TensorRef { name: name.into(), lib, param, global })
         },
     );
     prop_oneof![
@@ -402,7 +402,7 @@ fn values_are_encoded_as_readable_json() {
         (Value::Object(Box::new(Value::Int(1))), r#"{"object":1}"#),
         (tensor("a/b"), r#"{"tensor":{"lib":"torch","name":"a/b"}}"#),
         (
-            Value::Tensor(TensorRef { name: "w".into(), lib: Lib::Jax, param: true, whole: None }),
+            Value::Tensor(TensorRef { name: "w".into(), lib: Lib::Jax, param: true, global: None }),
             r#"{"tensor":{"lib":"jax","name":"w","param":true}}"#,
         ),
         (
@@ -410,7 +410,7 @@ fn values_are_encoded_as_readable_json() {
                 name: "w#".into(),
                 lib: Lib::Torch,
                 param: false,
-                whole: Some(Arc::new(GlobalTensor { dtype: Dtype::BF16, shape: vec![8, 4] })),
+                global: Some(Arc::new(GlobalTensor { dtype: Dtype::BF16, shape: vec![8, 4] })),
             }),
             r#"{"tensor":{"dtype":"BF16","lib":"torch","name":"w#","shape":[8,4]}}"#,
         ),

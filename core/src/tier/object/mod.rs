@@ -137,7 +137,7 @@ impl ObjectTier {
     }
 
     /// Same tier, with a shorter limit for requests that make no progress. For tests.
-    #[doc(hidden)]
+    #[cfg(feature = "testing")]
     #[must_use]
     pub fn stalls_after(self, stalled: Duration) -> Self {
         Self { stalled, ..self }
@@ -360,7 +360,7 @@ impl Tier for ObjectTier {
         deleted.map_err(|e| self.explained("delete", what, e))
     }
 
-    fn mend(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
+    fn repair(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
         let path = self.path(name)?;
         let source = self.open(name)?;
         // The store replaces the object as a whole, so readers get either the old or the new one.

@@ -11,8 +11,8 @@ use std::{
 
 use tierkeep::{
     ErrorKind, StartOptions,
-    catalog::retention::Policy,
     checkpointer::Checkpointer,
+    config::retention::Policy,
     config::{Config, bucket::Bucket},
     ids::Rank,
     persist::save::{Level, Save},
@@ -344,7 +344,7 @@ fn deleted_bucket_checkpoint_is_hidden_at_once_and_removed_later() {
     close(&ckpt);
     crate::common::read_all(&shard, &SMALL).expect("its bytes are there");
     // Once that time is over.
-    let policy = tierkeep::catalog::retention::Policy {
+    let policy = tierkeep::config::retention::Policy {
         keep_last: 1,
         every: 1,
         keep_every: None,
@@ -380,7 +380,7 @@ fn background_scrub_reports_corruption_in_the_bucket() {
     let file = info.key.file(&shard.manifest().payload.file);
     let mut byte = [0];
     tier.open(&file).expect("open").read_at(20_000, &mut byte).expect("read");
-    tier.mend(&file, 20_000, &[byte[0] ^ 1]).expect("flip");
+    tier.repair(&file, 20_000, &[byte[0] ^ 1]).expect("flip");
     let damaged = |text: &String| text.contains("object_damaged") && text.contains("chunk 0");
     until("the damage is told", || events(&ckpt).iter().any(damaged));
     close(&ckpt);
@@ -434,7 +434,7 @@ fn unfinished_uploads_of_a_dead_process_are_aborted_by_the_next_job_or_by_gc() {
     dies(2);
     dies(9);
     let reader = Reader::open_with(Path::new(&place.url), None, &place.options).expect("open");
-    let policy = tierkeep::catalog::retention::Policy {
+    let policy = tierkeep::config::retention::Policy {
         keep_last: 9,
         every: 1,
         keep_every: None,

@@ -6,7 +6,7 @@ use std::{
 };
 
 use tierkeep::{
-    catalog::retention::Policy,
+    config::retention::Policy,
     ids::Rank,
     persist::save::Level,
     restore::gc,

@@ -81,7 +81,7 @@ impl Model {
             tensor(spec("n", Dtype::U8, self.noise.len()), self.noise.as_ptr()),
         ];
         let leaf = |name: &str| {
-            let leaf = TensorRef { name: name.into(), lib: Lib::Numpy, param: false, whole: None };
+            let leaf = TensorRef { name: name.into(), lib: Lib::Numpy, param: false, global: None };
             (Value::Str(name.into()), Value::Tensor(leaf))
         };
         let request = SaveRequest {
@@ -154,11 +154,11 @@ fn compressed_bucket_checkpoint_restores_bit_for_bit() {
     let (records, found) =
         tierkeep::restore::verify::verify_records(&reader(&place)).expect("records");
     let run_id = records.good.last().map(|r| r.run_id);
-    for (depth, read) in [(Depth::Told, 0), (Depth::Bytes, plain)] {
+    for (depth, read) in [(Depth::Checksums, 0), (Depth::Bytes, plain)] {
         let reader = reader(&place);
         let verdict = verify(&reader, &found[0], run_id.as_ref(), depth, &|_| ());
         assert!(verdict.is_good() && verdict.bytes.abs_diff(read) < 1 << 20, "{verdict:?}");
-        assert!(verdict.told_bytes.abs_diff(plain - read) < 1 << 20, "{verdict:?}");
+        assert!(verdict.confirmed_bytes.abs_diff(plain - read) < 1 << 20, "{verdict:?}");
     }
     // By another machine, whole; by the command, to a directory; from there again, by a job.
     let reader = reader(&place);
@@ -200,16 +200,16 @@ fn corrupt_compressed_chunk_is_detected_and_read_from_another_copy() {
         let mut byte = [0];
         source.read_at(at, &mut byte).expect("read");
         byte[0] ^= 0x10;
-        tier.mend(&name, at, &byte).expect("flip");
+        tier.repair(&name, at, &byte).expect("flip");
         let reader = reader(&place);
         let info = reader.steps().expect("steps").pop().expect("a step");
         let found = tierkeep::catalog::survey::survey(&reader.tiers()).expect("survey");
-        let verdict = verify(&reader, &found[0], None, Depth::Told, &|_| ());
+        let verdict = verify(&reader, &found[0], None, Depth::Checksums, &|_| ());
         assert!(!verdict.is_good() && verdict.findings[0].why.contains("CRC-32"), "{verdict:?}");
         let bad = reader.shard(&info.key, Rank(0)).expect("shard").verify();
         assert!(bad.len() == 1 && bad[0].why.contains("chunk"), "{at}: {bad:?}");
         byte[0] ^= 0x10;
-        tier.mend(&name, at, &byte).expect("flip back");
+        tier.repair(&name, at, &byte).expect("flip back");
     }
     let mut cut = vec![0; usize::try_from(len).expect("length")];
     tier.open(&name).expect("open").read_at(0, &mut cut).expect("read");

@@ -4,7 +4,8 @@ use std::{path::Path, time::Duration};
 
 use tierkeep::{
     ErrorKind,
-    catalog::{availability::Availability, resume_point::ResumeRequest, retention::Policy},
+    catalog::{availability::Availability, resume_point::ResumeRequest},
+    config::retention::Policy,
     format::paths::CheckpointKey,
     ids::Rank,
     restore::{copy::copy_out, gc, reader::Reader},
@@ -143,7 +144,7 @@ fn bucket_checkpoint_with_a_missing_or_damaged_shard_is_skipped_and_reported() {
     tier.delete(&newest.file(&payload)).expect("delete");
     let view = reader(&place).overview().expect("overview");
     assert_eq!(view.resume.map(|key| key.step.0), Some(2));
-    assert!(view.passed_over.iter().any(|why| why.contains("step 3")), "{:?}", view.passed_over);
+    assert!(view.skipped.iter().any(|why| why.contains("step 3")), "{:?}", view.skipped);
     let second = key(2);
     tier.delete(&second.manifest(Rank(0))).expect("delete");
     assert_eq!(resumes_at(&place), Some(1));
@@ -155,7 +156,7 @@ fn bucket_checkpoint_with_a_missing_or_damaged_shard_is_skipped_and_reported() {
     let first = key(1);
     let shard = reader(&place).shard(&first, Rank(0)).expect("shard");
     let name = first.file(&shard.manifest().payload.file);
-    tier.mend(&name, 4096, &[0xAA; 16]).expect("mend");
+    tier.repair(&name, 4096, &[0xAA; 16]).expect("repair");
     assert_eq!(shard.verify().len(), 1);
     let request = ResumeRequest { step: Some(tierkeep::ids::Step(1)), ..ResumeRequest::default() };
     assert!(reader(&place).choose(&request).is_ok(), "damage is found when it is read");

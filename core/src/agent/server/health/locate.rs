@@ -115,7 +115,7 @@ impl Located {
                 }
             }
             let agree = digests_match(facts.iter().map(|facts| &*facts.replicated))
-                || matches!(reach(&tiers, &listing, run_id.as_ref())?, Availability::Whole(_));
+                || matches!(reach(&tiers, &listing, run_id.as_ref())?, Availability::Complete(_));
             let savers = facts.first().and_then(|facts| ranks::parse(&facts.savers));
             match savers.or_else(|| savers_of(key)).filter(|savers| agree && !savers.is_empty()) {
                 Some(savers) => {

@@ -27,7 +27,7 @@ pub(super) fn receive(run: LocalRun<'_>, from: String, lead: wire::Lead) -> Resu
     }
     let record = convert::record_of(&lead.record)?;
     record.check_itself()?;
-    run.check_same_run(&record, &lead.record)?;
+    run.check_same_run(&record)?;
     let bytes = lead.record;
     // Do this first, so that ranks that wait for the leader need not wait for a disk.
     let led =

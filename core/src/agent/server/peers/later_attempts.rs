@@ -22,7 +22,7 @@ use crate::{
         replicas::Replicas,
     },
     catalog::{
-        attempt::{self, AttemptRecord, Attempts, StartInfo},
+        attempt::{self, AttemptRecord, Attempts},
         pointer::Pointer,
         survey::survey,
     },
@@ -165,11 +165,10 @@ fn is_rollback(record: &AttemptRecord) -> bool {
 /// Stores `record` if it follows those that `disk` has. Returns whether it does.
 fn keep_later(disk: &dyn Tier, record: &AttemptRecord, bytes: &[u8]) -> Result<bool> {
     // An attempt that knew another one under the number of this node's is of another history.
-    let info = StartInfo::of(bytes).unwrap_or_default();
     let follows = newest_record(disk)?.is_some_and(|own| {
         own.run_id == record.run_id
             && own.attempt.number < record.attempt.number
-            && !info.has_missed(&own.attempt)
+            && !record.has_missed(&own.attempt)
     });
     follows.then(|| attempt::keep(disk, record, bytes)).transpose()?;
     Ok(follows)

@@ -171,7 +171,7 @@ pub(super) fn keep_records(run: LocalRun<'_>, records: wire::Records) -> Result<
     let ram = MemoryTier::open(&ram_dir, budget)?;
     for bytes in &records.records {
         let record = convert::record_of(bytes)?;
-        run.check_same_run(&record, bytes)?;
+        run.check_same_run(&record)?;
         attempt::keep(&ram, &record, bytes)?;
     }
     for number in &records.joined {

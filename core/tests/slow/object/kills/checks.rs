@@ -128,7 +128,7 @@ pub(super) fn sealed(place: &Place) -> Vec<u64> {
     let steps = bucket(place).map_or_else(Vec::new, |reader| reader.steps().expect("steps"));
     let good = steps.into_iter().filter(|info| info.sealed && info.in_lineage);
     good.filter(|info| {
-        matches!(info.reach, tierkeep::catalog::availability::Availability::Whole(_))
+        matches!(info.reach, tierkeep::catalog::availability::Availability::Complete(_))
     })
     .map(|info| info.key.step.0)
     .collect()

@@ -7,9 +7,10 @@ use std::{
 
 use tierkeep::{
     StartOptions,
-    catalog::{resume_point::ResumeRequest, retention::Policy},
+    catalog::resume_point::ResumeRequest,
     checkpointer::Checkpointer,
     config::bucket::Bucket,
+    config::retention::Policy,
     ids::Step,
     persist::save::{Level, Save},
     restore::{gc, reader::Reader},

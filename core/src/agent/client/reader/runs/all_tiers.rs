@@ -117,7 +117,7 @@ impl Access {
         let mut report = RemovalReport::default();
         self.describe(&run, &mut report);
         let attempts = Attempts::load(&[&DiskTier::reader(&run)]).unwrap_or_default();
-        let last = attempts.newest().and_then(|record| attempts.start_info(&record.attempt));
+        let last = attempts.newest().and_then(|record| record.start.as_ref());
         report.bucket = last.and_then(|info| info.url.clone());
         report.on_nodes = self.remove(&run, request.dry_run, request.force)?;
         Ok(report)
