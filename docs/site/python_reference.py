@@ -72,6 +72,7 @@ REPEATED = {
         "Many arguments take",
         "The state is everything",
         "With `ranks=[0, 4]`",
+        "The method `loop` restores",
     ),
     "loop": ("for step", "At the end of each", "When the job receives", "If you leave the loop"),
     "restore": (
@@ -90,11 +91,11 @@ REPEATED = {
     ),
     "stop_requested": (
         "In the middle of gradient",
-        "That delay lets",
         "The ranks exchange",
         "The first call of",
     ),
     "tierkeep.Save": ("A new checkpoint is at first",),
+    "tierkeep.Rng": ("If you resume with more",),
     "tierkeep.attach": ("import orbax", "The manager still writes"),
     "tierkeep.load": ("`load` takes no lock",),
     "tierkeep.remove": ("If a run in a bucket may",),
@@ -111,7 +112,6 @@ REPEATED = {
     "tierkeep.lightning.CheckpointCallback": (
         "trainer = ",
         "The saved state consists",
-        "At a save, each rank",
         "The training loaders return",
         "If you pass `keep_best`",
         "A `ModelCheckpoint` can lose",
@@ -293,7 +293,7 @@ def list_item(entry: str) -> str:
 
 
 def code(text: str) -> str:
-    return f"<!-- not runnable: an excerpt of the source -->\n```python\n{text}\n```"
+    return f"```python\n{text}\n```"
 
 
 def escaped(text: str) -> str:

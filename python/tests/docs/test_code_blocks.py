@@ -33,6 +33,8 @@ BLOCK = re.compile(
 )
 
 PYTHON = ("python", "py")
+#: Below this comment, a reference page has only signatures and excerpts of the source.
+GENERATED = "<!-- Do not edit below this line"
 
 #: Defines the names that the examples assume, and runs one as the body of a training loop.
 SCRIPT = """
@@ -56,7 +58,7 @@ class Block(NamedTuple):
 
 
 def find_blocks(page: Path) -> list[Block]:
-    text, found = page.read_text(), []
+    text, found = page.read_text().partition(GENERATED)[0], []
     for match in BLOCK.finditer(text):
         line = text.count("\n", 0, match.start()) + 1
         location = f"{page.relative_to(ROOT)}:{line}"
