@@ -25,7 +25,7 @@ WORLD = 3
 #: The newest steps of the old job on disk and in RAM.
 ON_DISK, NEWEST = 4, 6
 #: Longer than a test may take, so an error that only follows a timeout fails the test.
-PATIENT = dict.fromkeys(["lock_wait_s", "attempt_wait_s", "slot_wait_s", "peer_wait_s"], 3600)
+LONG_WAITS = dict.fromkeys(["lock_wait_s", "attempt_wait_s", "slot_wait_s", "peer_wait_s"], 3600)
 
 
 class Upgrade:
@@ -34,7 +34,7 @@ class Upgrade:
     def __init__(self, lab: Lab) -> None:
         self.lab, self.nodes = lab, lab.nodes
         self.run = f"{lab.here}/disk/run"
-        self.options: dict[str, Any] = {"disk_every": ON_DISK, "timeouts_s": PATIENT}
+        self.options: dict[str, Any] = {"disk_every": ON_DISK, "timeouts_s": LONG_WAITS}
         self.level = "peer"
         self.job: Job | None = None
 
