@@ -22,7 +22,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .compile_fds(files)?;
     let ask = tonic_prost_build::manual::Method::builder()
         .name("ask")
-        .route_name("Ask")
+        .route_name("AskV2")
         .input_type("crate::peer::Request")
         .output_type("crate::peer::Reply")
         .codec_path("tonic_prost::ProstCodec")

@@ -4,7 +4,6 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
     Peers,
-    extension::Sign,
     inventory::{Inventory, PeersTier},
 };
 use crate::{
@@ -14,7 +13,7 @@ use crate::{
         pointer::Pointer,
         resume::{NodeLiveness, OtherNodes, Sources},
     },
-    error::{Error, Result},
+    error::{Error, ErrorKind, Result},
     format::paths::CheckpointKey,
     tier::{Tier, TierKind},
 };
@@ -34,13 +33,15 @@ impl NodeAnswers {
         (inventory, silent): (Arc<Inventory>, Vec<(String, Error)>),
         own: &[&dyn Tier],
     ) -> Result<Self> {
+        check_protocols(&silent)?;
         let tiers = PeersTier::both(&inventory);
         let me = peers.network.me();
         let roster = Roster::newest(&[own, &[&tiers[0], &tiers[1]]].concat())?;
         let answering = inventory.nodes().iter().chain([&me]).cloned().collect();
+        let training = inventory.states().filter(|(_, state)| state.has_trainer);
         let nodes = NodeLiveness {
             missing: roster.as_ref().map(|all| all.missing(&answering)).unwrap_or_default(),
-            training: inventory.named(Sign::Trainer).map(|(_, node)| node.into()).collect(),
+            training: training.map(|(node, _)| node.into()).collect(),
             silent: silent.into_iter().map(|(node, e)| (node, e.chain())).collect(),
             lost: peers.network.lost(),
             is_unsettled: !peers.network.is_settled(),
@@ -82,6 +83,13 @@ impl NodeAnswers {
         let answers = |node: &String| self.nodes.answering.contains(node);
         Ok((!nodes.is_empty() && !nodes.iter().any(answers)).then_some(nodes))
     }
+}
+
+/// Fails if a node was `silent` because its agent speaks another protocol. That node may have the newest step,
+/// and waiting for it would not help.
+pub(crate) fn check_protocols(silent: &[(String, Error)]) -> Result<()> {
+    let other = silent.iter().find(|(_, e)| e.kind() == ErrorKind::Unsupported);
+    other.map_or(Ok(()), |(_, e)| Err(e.shared()))
 }
 
 impl OtherNodes for NodeAnswers {

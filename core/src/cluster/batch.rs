@@ -16,9 +16,9 @@ use std::{
 
 use tierkeep_proto::peer::{Batch, Request, reply::Answer, request::Ask};
 
-use super::{Peers, answer_of};
+use super::{Peers, answer_of, unexpected_answer};
 use crate::{
-    error::{Error, ErrorKind, Result},
+    error::{Error, Result},
     util::notify::locked,
 };
 
@@ -123,29 +123,20 @@ impl Peers {
     }
 
     fn ask_all(&self, node: &str, asks: Vec<Ask>) -> Vec<Result<Answer>> {
-        if asks.len() > 1 {
-            let request = |ask: &Ask| Request { ask: Some(ask.clone()), ..Request::default() };
-            let requests = asks.iter().map(request).collect();
-            match self.ask(node, Ask::Batch(Batch { requests })) {
-                Ok(Answer::Replies(response)) if response.replies.len() == asks.len() => {
-                    return response
-                        .replies
-                        .into_iter()
-                        .map(|reply| answer_of(node, reply))
-                        .collect();
-                }
-                // An older agent refuses a batch, so it gets the requests one by one.
-                Ok(_) => {}
-                Err(e) if e.kind() == ErrorKind::Invalid => {}
-                Err(e) => {
-                    let kind = e.kind();
-                    let message = e.chain();
-                    let failed = |_| Err(Error::Shared { kind, message: message.clone() });
-                    return asks.into_iter().map(failed).collect();
-                }
-            }
+        if let [ask] = &asks[..] {
+            return vec![self.ask(node, ask.clone())];
         }
-        asks.into_iter().map(|ask| self.ask(node, ask)).collect()
+        let count = asks.len();
+        let request = |ask| Request { ask: Some(ask), ..Request::default() };
+        let requests = asks.into_iter().map(request).collect();
+        let error = match self.ask(node, Ask::Batch(Batch { requests })) {
+            Ok(Answer::Replies(all)) if all.replies.len() == count => {
+                return all.replies.into_iter().map(|reply| answer_of(node, reply)).collect();
+            }
+            Ok(_) => unexpected_answer(node),
+            Err(e) => e,
+        };
+        (0..count).map(|_| Err(error.shared())).collect()
     }
 }
 
@@ -153,10 +144,9 @@ impl Peers {
 mod tests {
     use std::sync::Barrier;
 
-    use tierkeep_proto::peer::{Decide, Decided, Reply};
+    use tierkeep_proto::peer::{Decide, Decided};
 
     use super::*;
-    use crate::cluster::{convert, double};
 
     fn decide(name: &str) -> Ask {
         Ask::Decide(Decide { name: name.into(), ..Decide::default() })
@@ -207,26 +197,6 @@ mod tests {
             may_end.wait();
         });
         assert_eq!(*locked(&sizes), [1, 7]);
-    }
-
-    /// An agent of the last release: it cannot read a batch.
-    fn older(_: &str, request: Request) -> Result<Reply> {
-        let answer = match request.ask {
-            Some(Ask::Decide(decide)) => Answer::Decided(Decided { text: Some(decide.name) }),
-            _ => Answer::Failure(convert::failure(&Error::invalid("it is older"))),
-        };
-        Ok(Reply { answer: Some(answer) })
-    }
-
-    #[test]
-    fn an_older_agent_gets_the_requests_of_a_batch_one_by_one() {
-        let peers = double::peers(older);
-        let answers = peers.ask_all("old", vec![decide("a"), decide("b")]);
-        let texts = answers.into_iter().map(|answer| match answer {
-            Ok(Answer::Decided(reply)) => reply.text,
-            other => panic!("{other:?}"),
-        });
-        assert_eq!(texts.collect::<Vec<_>>(), [Some("a".into()), Some("b".into())]);
     }
 
     #[test]

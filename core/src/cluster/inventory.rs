@@ -8,13 +8,11 @@
 //! - An inventory is taken once for a decision and does not change. A node that does not answer is in no
 //!   tier of it, and is reported.
 //! - Nothing in an answer becomes a path or an allocation before it was checked.
-//! - An agent that is too old to report its inventory is listed file by file, and the caller checks its
-//!   shards.
 
 mod parity;
 mod peers_tier;
 mod report;
-mod signs;
+mod states;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,15 +26,12 @@ use self::report::checked_of;
 pub(crate) use self::{
     peers_tier::PeersTier,
     report::{check_reply, numbers, numbers_text, ranks_of, tier_report},
-    signs::LiveLeader,
+    states::LiveLeader,
 };
-use super::{
-    ANSWER_WITHIN, Peers, convert, extension::Sign, key_of, parity::PARITY, remote_tier::PeerTier,
-    unexpected_answer, wire_key,
-};
+use super::{ANSWER_WITHIN, Peers, convert, key_of, parity::PARITY, unexpected_answer, wire_key};
 use crate::{
-    catalog::{availability::check_in, nodes::ROSTER},
-    error::{Error, ErrorKind, Result},
+    catalog::nodes::ROSTER,
+    error::{Error, Result},
     format::paths::{AttemptDir, CheckpointKey},
     ids::Rank,
     tier::{CheckedShards, TierKind},
@@ -52,11 +47,11 @@ pub(crate) struct Inventory {
     peers: Peers,
     /// The nodes that answered. The tiers below refer to them by index.
     nodes: Vec<String>,
+    /// The answer of each node, without its tiers.
+    states: Vec<wire::Inventory>,
     ram: Contents,
     disk: Contents,
     parity: parity::KnownParity,
-    /// Some agents are of release 0.1, or did not answer.
-    pub(crate) may_have_older: bool,
 }
 
 /// What one tier of all nodes has.
@@ -135,28 +130,15 @@ impl Inventory {
         nodes: &[String],
         within: Duration,
     ) -> (Arc<Self>, Vec<(String, Error)>) {
-        let (ram, disk, parity, may_have_older) = Default::default();
-        let mut all =
-            Self { peers: peers.clone(), nodes: Vec::new(), ram, disk, parity, may_have_older };
+        let (states, ram, disk, parity) = Default::default();
+        let mut all = Self { peers: peers.clone(), nodes: Vec::new(), states, ram, disk, parity };
         let mut silent = Vec::new();
         let answers = peers.ask_each(nodes, &Ask::TakeInventory(TakeInventory {}), within);
         for (node, answer) in nodes.iter().zip(answers) {
-            let tiers = match answer {
-                Ok(Answer::Inventory(message)) => Ok(message.tiers),
-                Ok(_) => Err(unexpected_answer(node)),
-                Err(e) if e.kind() == ErrorKind::Invalid => {
-                    all.may_have_older = true;
-                    list_older(peers, node)
-                }
-                Err(e) => Err(e),
-            };
-            // An answer counts whole or not at all. Else its first half would be taken for the next node's.
-            match tiers.and_then(|tiers| tiers.into_iter().map(TierReport::of).collect()) {
-                Ok(reports) => all.add(node, reports),
-                Err(e) => silent.push((node.clone(), e)),
+            if let Err(e) = answer.and_then(|answer| all.add(node, answer)) {
+                silent.push((node.clone(), e));
             }
         }
-        all.may_have_older |= !silent.is_empty();
         if all.ram.files.keys().any(|name| name.starts_with(PARITY)) {
             let me = peers.network.me();
             let (own, failed) = (!nodes.contains(&me)).then(|| Self::take(peers, &[me])).unzip();
@@ -166,8 +148,13 @@ impl Inventory {
         (Arc::new(all), silent)
     }
 
-    fn add(&mut self, name: &str, reports: Vec<TierReport>) {
+    fn add(&mut self, name: &str, answer: Answer) -> Result<()> {
+        let Answer::Inventory(mut state) = answer else { return Err(unexpected_answer(name)) };
+        // An answer counts whole or not at all. Else its first half would be taken for the next node's.
+        let tiers = std::mem::take(&mut state.tiers).into_iter();
+        let reports: Vec<_> = tiers.map(TierReport::of).collect::<Result<_>>()?;
         let node = self.nodes.len();
+        self.states.push(state);
         self.nodes.push(name.to_owned());
         for report in reports {
             let contents = if report.is_ram { &mut self.ram } else { &mut self.disk };
@@ -189,6 +176,7 @@ impl Inventory {
                 found.non_finite |= message.non_finite;
             }
         }
+        Ok(())
     }
 
     fn contents(&self, kind: TierKind) -> &Contents {
@@ -204,7 +192,7 @@ impl Inventory {
     /// nothing by itself: a disk may have failed, or a node may have been replaced.
     pub(crate) fn is_deleted(&self) -> bool {
         let has_none = self.disk.records.keys().all(Vec::is_empty);
-        self.ram.files.contains_key(Sign::Deleted.name()) && (has_none || self.has_only_leftovers())
+        self.states.iter().any(|state| state.was_deleted) && (has_none || self.has_only_leftovers())
     }
 
     /// Whether the newest attempt was deleted on all its nodes, and no disk has a shard. A holder of disk
@@ -215,12 +203,6 @@ impl Inventory {
         self.deletions().iter().any(|(attempt, _)| is_newest(attempt))
             && !self.disk.files.contains_key(&format!("{ROSTER}/{newest:08}.json"))
             && self.disk.checkpoints.values().all(|found| found.shards.is_empty())
-    }
-
-    /// Whether `node` has listed `sign` in its RAM.
-    pub(crate) fn has_sign(&self, node: &str, sign: Sign) -> bool {
-        let listed = self.ram.files.get(sign.name());
-        listed.is_some_and(|all| all.iter().any(|at| self.nodes[*at] == node))
     }
 
     /// Whether `node` has any shard of `rank` in RAM.
@@ -310,23 +292,10 @@ impl Inventory {
         let answers = names.iter().zip(answers).map(|(node, answer)| match answer {
             Ok(Answer::CheckedShards(message)) => checked_of(message),
             Ok(_) => Err(unexpected_answer(node)),
-            Err(e) if e.kind() == ErrorKind::Invalid => {
-                let tier = PeerTier::list_files(&self.peers, node, kind, Some(key))?;
-                check_in(&tier, key, ranks)
-            }
             Err(e) => Err(e),
         });
         asked.iter().copied().zip(answers).collect()
     }
-}
-
-/// What an older agent has. It reports only the names of its files.
-fn list_older(peers: &Peers, node: &str) -> Result<Vec<wire::TierInventory>> {
-    let list = |kind| {
-        let tier = PeerTier::list_files(peers, node, kind, None)?;
-        Ok(wire::TierInventory { tier: convert::tier(kind).into(), ..tier_report(&tier)? })
-    };
-    [TierKind::Ram, TierKind::Disk].into_iter().map(list).collect()
 }
 
 #[cfg(test)]
@@ -376,9 +345,10 @@ mod tests {
     fn listing_a_directory_shared_by_many_nodes_uses_bounded_memory() {
         let nodes: Vec<String> = (0..60).map(|n| format!("node-{n}")).collect();
         let (found, silent) = take_of(&nodes, |_, ask| match ask {
-            Ask::TakeInventory(_) => {
-                Answer::Inventory(wire::Inventory { tiers: vec![report(2, "0-999")] })
-            }
+            Ask::TakeInventory(_) => Answer::Inventory(wire::Inventory {
+                tiers: vec![report(2, "0-999")],
+                ..Default::default()
+            }),
             other => panic!("{other:?}"),
         });
         assert_eq!((found.nodes().len(), silent), (60, 0));
@@ -393,7 +363,7 @@ mod tests {
         let (found, silent) = take(|node, _| {
             let second = if node == "a" { "no set of ranks" } else { "1" };
             let tiers = vec![report(1, if node == "a" { "0" } else { "1" }), report(2, second)];
-            Answer::Inventory(wire::Inventory { tiers })
+            Answer::Inventory(wire::Inventory { tiers, ..Default::default() })
         });
         assert_eq!((found.nodes(), silent), (&["b".to_owned()][..], 1));
         let attempt = crate::format::paths::AttemptDir::parse(ATTEMPT).expect("an attempt");
@@ -413,7 +383,10 @@ mod tests {
                     let files = look.files.into_iter().map(file).collect();
                     Answer::Seen(Seen { address: String::new(), files })
                 }
-                _ => Answer::Inventory(wire::Inventory { tiers: vec![report(1, "0")] }),
+                _ => Answer::Inventory(wire::Inventory {
+                    tiers: vec![report(1, "0")],
+                    ..Default::default()
+                }),
             });
             let [rams, _] = PeersTier::both(&found);
             assert_eq!(rams.kind(), TierKind::Peer);

@@ -28,6 +28,7 @@ mod double;
 pub(crate) mod extension;
 pub(crate) mod fetch;
 pub(crate) mod inventory;
+pub(crate) mod json;
 pub(crate) mod members;
 pub(crate) mod notice;
 pub(crate) mod optional;

@@ -8,11 +8,12 @@ use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
-use tierkeep_proto::trainer::Failure;
+use tierkeep_proto::{peer::request::Ask, trainer::Failure};
 
 use super::{
-    Peers, RunLocation, convert, extension,
+    Peers, RunLocation, convert,
     inventory::{Inventory, PeersTier},
+    json,
     shared::ClusterState,
     start_news::{LeaderFetch, StartNews},
 };
@@ -39,7 +40,6 @@ pub(crate) enum Notice {
     /// The start with this id has failed. `failure` is the encoded error.
     Failed { start: Id, failure: Vec<u8> },
     /// The receiver is to store this pointer on its disk.
-    #[serde(rename = "sealed")]
     Pointer(Pointer),
     /// The run was deleted. The receiver is to delete the pointers with these names.
     Deleted(Vec<String>),
@@ -68,10 +68,10 @@ impl Notice {
 
     /// The same, with the answer of each node. A failure has the node's name and the reason.
     pub(crate) fn answers_of(self, peers: &Peers, nodes: &[String]) -> Vec<Result<(), String>> {
-        let Some(lead) = extension::notice(self) else {
+        let Ok(notice) = json::encode(&self).map(Ask::Notice) else {
             return nodes.iter().cloned().map(Err).collect();
         };
-        let answers = nodes.iter().zip(peers.ask_each(nodes, &lead, NOTICE_WITHIN));
+        let answers = nodes.iter().zip(peers.ask_each(nodes, &notice, NOTICE_WITHIN));
         answers
             .map(|(node, answer)| answer.map(drop).map_err(|e| format!("{node} ({})", e.chain())))
             .collect()

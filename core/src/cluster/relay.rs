@@ -4,21 +4,21 @@
 //! # Invariants
 //!
 //! - Each node has exactly one result, its own answer or an error.
-//! - If a relay is older, silent or lost, the nodes behind it are asked directly.
+//! - If a relay is silent or lost, the nodes behind it are asked directly.
 //! - A relay passes on only short requests that may be repeated.
 
 use std::time::Duration;
 
 use tierkeep_proto::peer::{Relay, Request, reply::Answer, request::Ask};
 
-use super::{ANSWER_WITHIN, ASKED_AT_ONCE, Peers, answer_of, extension::Extension};
+use super::{ANSWER_WITHIN, ASKED_AT_ONCE, Peers, answer_of};
 use crate::{error::Result, util::parallel::parallel_map};
 
 /// How many relays are asked at the same time: all of them, up to 16,000 nodes.
 const RELAYS_AT_ONCE: usize = 128;
 
 /// How many nodes of one group are asked at the same time if their relay does not help. Many groups may need
-/// this together, as during an upgrade.
+/// this together, as when all agents restart.
 const WITHOUT_RELAY: usize = 8;
 
 /// How many nodes one relay may be asked for.
@@ -26,10 +26,17 @@ pub(crate) const RELAYED_MAX: usize = 4096;
 
 /// True if a relay passes on this question.
 pub(crate) fn may_relay(ask: &Ask) -> bool {
-    match ask {
-        Ask::Decide(decide) => matches!(Extension::decode(decide), Some(Extension::Health(_))),
-        _ => matches!(ask, Ask::TakeInventory(_) | Ask::CheckShards(_) | Ask::Lead(_)),
-    }
+    use Ask::{CheckShards, Lead, NodeHealth, Notice, Query, RunHealth, TakeInventory};
+    matches!(
+        ask,
+        CheckShards(_)
+            | Lead(_)
+            | NodeHealth(_)
+            | Notice(_)
+            | Query(_)
+            | RunHealth(_)
+            | TakeInventory(_)
+    )
 }
 
 impl Peers {
@@ -128,7 +135,7 @@ mod tests {
         node.parse().expect("a number")
     }
 
-    /// Each node answers with its name. Every 50th is lost, and every third is older and relays nothing.
+    /// Each node answers with its name. Every 50th is lost, and every third refuses to relay.
     fn answer(node: &str, ask: &Ask) -> Reply {
         let answer = match ask {
             Ask::CheckShards(_) => {
@@ -146,7 +153,7 @@ mod tests {
                 };
                 Answer::Relayed(Replies { replies: relay.nodes.iter().map(reply).collect() })
             }
-            _ => return failure(&Error::invalid("it is older")),
+            _ => return failure(&Error::invalid("it refuses")),
         };
         Reply { answer: Some(answer) }
     }
@@ -192,7 +199,7 @@ mod tests {
 
     #[test]
     fn agent_contacts_few_nodes_directly_in_a_large_cluster() {
-        // None of these is lost or older.
+        // None of these is lost or refuses.
         let good = (1..).filter(|node| node % 50 != 0 && node % 3 != 0).take(10_000);
         let nodes: Vec<String> = good.map(|node| node.to_string()).collect();
         let (asked, answers) = ask(&nodes);

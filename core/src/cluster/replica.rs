@@ -18,8 +18,9 @@ use std::{
 };
 
 use super::{
-    IncomingShard, extension,
+    IncomingShard,
     replica_owner::{self, Note, ReplicaOwner},
+    send::Keep,
 };
 use crate::{
     catalog::commit::publish_shard,
@@ -207,7 +208,7 @@ impl ReplicaStore {
         key: &CheckpointKey,
         manifest: Vec<u8>,
         owner: Option<ReplicaOwner>,
-        keep: Option<&[CheckpointKey]>,
+        keep: Option<&Keep>,
         promised: u64,
     ) -> Result<OfferResult> {
         let _changing = self.changing()?;
@@ -237,21 +238,19 @@ impl ReplicaStore {
         let keep = keep.filter(|_| !self.has_ended(attempt));
         let may_go = |old: &CheckpointKey| {
             let over = old.attempt.number < attempt || old.step < key.step;
-            over && keep.is_some_and(|keep| !keep.contains(old))
+            over && keep.is_some_and(|keep| !keep.needed.contains(old))
         };
-        let has_one_slot = keep.is_some_and(|keep| keep.contains(&extension::one_slot_mark(key)));
+        let has_one_slot = keep.is_some_and(|keep| keep.has_one_slot);
         if has_one_slot {
             self.pool.keep_one_free(&may_go)?;
         }
         let len = described.payload.length;
         let mut spare = self.pool.holds();
-        spare.retain(|old| {
-            may_go(old) && keep.is_some_and(|it| it.contains(&extension::spare_mark(old)))
-        });
+        spare.retain(|old| may_go(old) && keep.is_some_and(|it| it.spare.contains(old)));
         spare.sort();
         // One replica that must stay fits the usual slots. Others are kept steps of an earlier start.
         let mut staying = self.pool.holds();
-        staying.retain(|old| !has_one_slot && keep.is_some_and(|it| it.contains(old)));
+        staying.retain(|old| !has_one_slot && keep.is_some_and(|it| it.needed.contains(old)));
         let extra = SPARE_MAX.min(spare.len() + staying.len().saturating_sub(1));
         let Some(filling) = self.acquire(len, &may_go, (spare, extra), promised)? else {
             let why = format!("both RAM buffers for the replicas of {} are in use", self.rank);
@@ -336,10 +335,10 @@ impl ReplicaStore {
 
     /// Frees all memory, unless a replica in `keep` is there. True if nothing is held any more.
     ///
-    /// `attempt` is that of the rank that asks, or 0 if its agent is too old to say it.
+    /// `attempt` is that of the rank that asks.
     pub(crate) fn release(&self, keep: &[CheckpointKey], attempt: u32) -> Result<bool> {
         let _changing = self.changing()?;
-        if attempt != 0 && self.has_ended(attempt) {
+        if self.has_ended(attempt) {
             let why =
                 format!("a newer launch of the job has already sent the replicas of {}", self.rank);
             return Err(Error::Fenced { why });

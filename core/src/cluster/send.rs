@@ -33,6 +33,16 @@ const FINISH_WITHIN: Duration = Duration::from_millis(50);
 /// The manifests in one message have at most so many bytes.
 const BATCH_BYTES_MAX: usize = 16 << 20;
 
+/// Which of a rank's other replicas a holder keeps while it receives a shard.
+#[derive(Debug, Default)]
+pub(crate) struct Keep {
+    pub(crate) needed: Vec<CheckpointKey>,
+    /// These stay only if the holder has memory to spare.
+    pub(crate) spare: Vec<CheckpointKey>,
+    /// The holder uses as few slots as `needed` allows.
+    pub(crate) has_one_slot: bool,
+}
+
 /// A shard that another node should hold.
 pub(crate) struct Outbound<'a> {
     pub(crate) key: &'a CheckpointKey,
@@ -48,8 +58,7 @@ pub(crate) struct Outbound<'a> {
     pub(crate) owner: Option<&'a str>,
     /// Called with the number of bytes whenever a chunk has arrived.
     pub(crate) arrived: &'a (dyn Fn(u64) + Sync),
-    /// The checkpoints that the holder must keep meanwhile.
-    pub(crate) keep: &'a [CheckpointKey],
+    pub(crate) keep: &'a Keep,
     /// How many ranks of this node send their shards of this step.
     pub(crate) senders: usize,
 }
@@ -71,7 +80,9 @@ pub(crate) fn send(peers: &Peers, node: &str, shard: &Outbound<'_>) -> Result<Pe
         key: Some(wire_key(shard.key)),
         rank: shard.rank.0,
         manifest: shard.manifest.to_vec(),
-        keep: shard.keep.iter().map(wire_key).collect(),
+        keep: shard.keep.needed.iter().map(wire_key).collect(),
+        spare: shard.keep.spare.iter().map(wire_key).collect(),
+        has_one_slot: shard.keep.has_one_slot,
         attempt: shard.attempt,
         replicas: u32::try_from(shard.replicas).unwrap_or(u32::MAX),
         owner: shard.owner.unwrap_or_default().into(),

@@ -5,7 +5,7 @@
 //!
 //! # Invariants
 //!
-//! - The tree only spreads the load. If a request fails, as with older agents, the node uses the holders.
+//! - The tree only spreads the load. If a request fails, the node uses the holders.
 
 use std::{
     collections::BTreeMap,
@@ -16,10 +16,11 @@ use std::{
     },
 };
 
-use tierkeep_proto::peer::reply::Answer;
+use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
-use super::{Peers, extension::Extension};
+use super::Peers;
 use crate::{
+    error::{Error, Result},
     tier::Source,
     util::{notify::locked, recent::Recent},
 };
@@ -62,35 +63,34 @@ pub(crate) fn ask_parent(
     name: &str,
     holders: &[&str],
 ) -> Option<String> {
-    let text = format!("{attempt}/{name} {}", holders.join(" "));
-    ask(peers, holders.first()?, Extension::FetchParent(&text))
+    let first = holders.first()?;
+    let holders = holders.iter().map(ToString::to_string).collect();
+    let ask = Ask::FetchParent(wire::FetchParent { attempt, name: name.into(), holders });
+    let Ok(Answer::Node(parent)) = peers.ask(first, ask) else { return None };
+    Some(parent)
 }
 
 /// The progress of `node` with the file `name`. `None` if it does not fetch that file now.
 pub(crate) fn ask_progress(peers: &Peers, node: &str, name: &str) -> Option<u64> {
-    ask(peers, node, Extension::FetchProgress(name))?.parse().ok()
-}
-
-fn ask(peers: &Peers, node: &str, request: Extension<'_>) -> Option<String> {
-    let Ok(Answer::Decided(answer)) = peers.ask(node, request.encode(None)) else { return None };
-    answer.text
+    let ask = Ask::FetchProgress(wire::FetchProgress { name: name.into() });
+    let Ok(Answer::Bytes(bytes)) = peers.ask(node, ask) else { return None };
+    Some(bytes)
 }
 
 /// Answers [`ask_parent`] of the node `from`.
-pub(crate) fn answer_parent(ram_dir: &Path, from: &str, request: &str) -> Option<String> {
-    let holders: Vec<_> = request.split(' ').skip(1).collect();
-    parent(locked(&TREES).entry(key_in(ram_dir, request)), from, &holders)
+pub(crate) fn answer_parent(ram_dir: &Path, from: &str, ask: &wire::FetchParent) -> Result<Answer> {
+    let key = (ram_dir.display().to_string(), format!("{}/{}", ask.attempt, ask.name));
+    let holders: Vec<_> = ask.holders.iter().map(String::as_str).collect();
+    let parent = parent(locked(&TREES).entry(key), from, &holders);
+    parent.map(Answer::Node).ok_or(Error::NotFound { what: format!("a holder of {}", ask.name) })
 }
 
 /// Answers [`ask_progress`].
-pub(crate) fn answer_progress(ram_dir: &Path, request: &str) -> Option<String> {
-    let key = (std::process::id(), key_in(ram_dir, request));
+pub(crate) fn answer_progress(ram_dir: &Path, name: &str) -> Result<Answer> {
+    let key = (std::process::id(), (ram_dir.display().to_string(), name.into()));
     let fetch = locked(&RUNNING).get(&key).and_then(Weak::upgrade);
-    fetch.map(|fetch| fetch.progress.load(Ordering::Relaxed).to_string())
-}
-
-fn key_in(ram_dir: &Path, request: &str) -> FetchKey {
-    (ram_dir.display().to_string(), request.split(' ').next().unwrap_or_default().into())
+    let fetch = fetch.ok_or(Error::NotFound { what: format!("a fetch of {name}") })?;
+    Ok(Answer::Bytes(fetch.progress.load(Ordering::Relaxed)))
 }
 
 /// Adds `node` to `nodes`, and returns its parent. The nodes of a level get their children in turns.

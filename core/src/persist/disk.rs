@@ -471,7 +471,7 @@ impl DiskLane {
             // Report only once, because this function runs many times a second.
             self.report_non_finite(step)?;
             self.keep_roster();
-            self.context.report_copied(step, RankProgress::OnDisk, None)?;
+            decisions.progress.report(step, config.rank, RankProgress::OnDisk)?;
             self.with_transfer(step, |it| it.reported = true);
         }
         // The checkpoint that the leader resumed from may be complete on its own disk, but not on the disk
@@ -490,9 +490,6 @@ impl DiskLane {
             decisions.progress.ranks_missing(step, RankProgress::OnDisk, &config.savers)?;
         if !missing.is_empty() {
             return self.wait_for(step, &missing, deadline);
-        }
-        if let Some(why) = self.context.why_incomplete(step, RankProgress::OnDisk)? {
-            return self.give_up(step, &why);
         }
         if self.waits_for_replicas(step) {
             return Ok(false);

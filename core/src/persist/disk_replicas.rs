@@ -44,12 +44,14 @@ use std::{
     time::Duration,
 };
 
+use tierkeep_proto::peer::reply::Answer;
+
 use self::{
     client::Client, folder::Folder, holder::Holder, new_steps::NewSteps, repair::Repair,
     run_list::RunList,
 };
 use crate::{
-    cluster::{ANSWER_WITHIN, Peers, RunLocation, members::Members},
+    cluster::{ANSWER_WITHIN, Peers, RunLocation, json, members::Members},
     config::real,
     error::{Error, Result},
     ids::AttemptRef,
@@ -184,10 +186,10 @@ impl RunReplicas {
         from: &str,
         request: &str,
         admit: impl Fn(AttemptRef) -> Result<()>,
-    ) -> Result<String> {
-        let request: message::Request = message::decode(request)?;
+    ) -> Result<Answer> {
+        let request: message::Request = json::decode(request)?;
         request.running.or(request.summary.newest).map_or(Ok(()), admit)?;
-        message::encode(&holder::answer(self, from, &request)?)
+        json::answer(&holder::answer(self, from, &request)?)
     }
 
     fn add_peer(&self, node: &str, theirs: &message::Summary) -> Result<()> {

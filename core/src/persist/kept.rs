@@ -62,7 +62,7 @@ impl Reason {
     pub(super) const MARKED: [Self; 5] =
         [Self::Best, Self::LateBest, Self::LastFinite, Self::Pinned, Self::Promoted];
 
-    /// The mark of a step with `hold`. Released agents know no other words, so a new hold is `Promoted`.
+    /// The mark of a step with `hold`. Holds that need no rule of their own are `Promoted`.
     pub(crate) fn for_hold(hold: Hold) -> Option<Self> {
         match hold {
             Hold::Multiple => Some(Self::Multiple),

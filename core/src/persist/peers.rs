@@ -354,7 +354,8 @@ impl PeerLane {
         match sent {
             Ok((parity, receipts)) => {
                 let has_parity = parity.is_some();
-                self.context.report_copied(step, RankProgress::Held, parity.as_deref())?;
+                let rank = self.context.config.rank;
+                self.context.decisions.progress.report_held(step, rank, parity.as_deref())?;
                 // With parity, this rank's shard is safe only after the other nodes have reported too.
                 if let Some(shard) = self.shards.get(step).filter(|_| !has_parity) {
                     self.context.outcomes().set(&shard.save, Level::Peer, Outcome::ShardArrived);
@@ -536,9 +537,6 @@ impl PeerLane {
             self.context.others()
         };
         if missing.is_empty() {
-            if let Some(why) = self.context.why_incomplete(step, RankProgress::Held)? {
-                return decisions.on_peers(step, StepOutcome::GivenUp(why)).map(Some);
-            }
             let digests = decisions.progress.parity_digests(step)?;
             let why = "the nodes disagree about their parity groups: give all ranks the same \
                        `redundancy`";

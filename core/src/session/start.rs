@@ -508,7 +508,7 @@ impl ParentDurability {
         };
         let savers = savers_of(storage, &key)?;
         let bucket = storage.bucket.as_ref().and_then(|bucket| {
-            // A leader of release 0.1 records nothing about the bucket.
+            // The stored record may say nothing about the bucket.
             record.parent_in_bucket.or_else(|| in_bucket(&**bucket, &key, &savers).ok())
         });
         let in_bucket = bucket == Some(InBucket::Sealed);

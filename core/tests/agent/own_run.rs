@@ -14,7 +14,7 @@ use crate::common::settings;
 const RECORD: &str = "attempts/00000001.json";
 
 fn query(query: &serde_json::Value) -> Ask {
-    Ask::Lead(wire::Lead { record: format!("query {query}").into(), relay: None })
+    Ask::Query(query.to_string())
 }
 
 fn reads(name: &str) -> [Ask; 2] {
@@ -73,8 +73,8 @@ fn job_agent_serves_peers_and_readers_only_its_own_run() {
         }
         for run in [&own, &other] {
             let list = query(&json!({"Runs": {"scope": "All", "named": run}}));
-            let Answer::Decided(runs) = answer(Path::new("/all"), list) else { panic!("no list") };
-            assert_eq!(runs.text.unwrap().contains("gpt"), *run == own);
+            let Answer::Json(runs) = answer(Path::new("/all"), list) else { panic!("no list") };
+            assert_eq!(runs.contains("gpt"), *run == own);
         }
     }
     assert!(other.join(RECORD).exists() && nested.join(RECORD).exists());

@@ -480,7 +480,7 @@ fn hanging_replica_node_delays_no_save() {
 #[test]
 fn reason_for_missing_disk_replicas_is_logged_once() {
     let Some(_time) = simulated_time() else { return };
-    for why in ["is False", "has no room", "is too old"] {
+    for why in ["is False", "has no room", "does not know"] {
         let world = World::new(&["a", "b"]);
         match why {
             "has no room" => {
@@ -488,7 +488,7 @@ fn reason_for_missing_disk_replicas_is_logged_once() {
                 shares.run_disk_bytes_max = Some(1);
                 world.machine("b").host.limit(shares);
             }
-            "is too old" => world.no_disk_replicas.store(true, Ordering::Relaxed),
+            "does not know" => world.no_disk_replicas.store(true, Ordering::Relaxed),
             _ => {}
         }
         let job = open(&world, &["a", "a"], (why == "is False").then_some(false), |_| ());

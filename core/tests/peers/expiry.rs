@@ -254,12 +254,3 @@ fn ram_replicas_are_not_freed_while_the_only_disk_copy_is_on_a_draining_node() {
     world.stay("a");
     until_freed(&world, &TWO);
 }
-
-#[test]
-fn ram_replicas_are_freed_even_if_the_node_with_the_disk_copy_runs_an_older_agent() {
-    let Some(_time) = simulated_time() else { return };
-    let world = idle_at_once(&TWO);
-    world.older.lock().unwrap().insert("a".into());
-    finish(&world, start(&world, &["a"], |_| ()));
-    until_freed(&world, &TWO);
-}

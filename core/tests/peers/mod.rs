@@ -27,7 +27,7 @@ mod late_nodes;
 mod listening;
 mod logged_once;
 mod lost_nodes;
-mod mixed_versions;
+mod protocol;
 mod next_start;
 mod no_agent;
 mod off_schedule;
@@ -247,7 +247,7 @@ fn unknown_requests_from_a_newer_agent_are_rejected_and_unknown_fields_ignored()
         b.host.answer(wire::Request::decode(&bytes[..]).unwrap()).answer.unwrap()
     };
     let Answer::Failure(refused) = asked(None) else { panic!("answered") };
-    assert!(format!("{refused:?}").contains("too old to understand the request"));
+    assert_eq!(refused.kind(), tierkeep_proto::trainer::failure::Kind::Unsupported);
     let look = wire::Look { tier: 1, names_only: true, ..Default::default() };
     let Answer::Seen(seen) = asked(Some(Ask::Look(look))) else { panic!("no answer") };
     assert!(seen.files.iter().any(|file| file.name.ends_with("rank-000000.json")), "{seen:?}");
@@ -342,12 +342,16 @@ fn invalid_request_to_store_a_replica_is_rejected() {
     let batch = |asks: Vec<_>| {
         wire::request::Ask::Batch(wire::Batch { requests: asks.into_iter().map(of).collect() })
     };
-    let asked =
-        batch(vec![news, open("attempts/00000001.json", 4096), batch(vec![]), decide("../x")]);
+    let asked = batch(vec![
+        news,
+        open("attempts/00000001.json", 4096),
+        batch(vec![]),
+        offer(1, "x", 0, vec![]),
+    ]);
     let wire::reply::Answer::Replies(replies) = ask(location(), asked) else { panic!("no batch") };
     let replies = replies.replies.into_iter().map(|reply| format!("{reply:?}")).collect::<Vec<_>>();
     assert!(replies[..3].iter().all(|reply| reply.contains("cannot be batched")), "{replies:?}");
-    assert!(replies[3].contains("is no decision"), "{replies:?}");
+    assert!(replies[3].contains("names a checkpoint incompletely"), "{replies:?}");
 }
 
 #[test]

@@ -133,17 +133,13 @@ fn damaged_parity_gives_an_error_and_no_wrong_bit() {
 #[test]
 fn job_that_cannot_use_parity_falls_back_to_replicas_and_logs_why() {
     let Some(_time) = simulated_time() else { return };
-    for (nodes, why) in
-        [(&NODES[..2], "ranks on 3 nodes or more"), (&NODES[..], "agents are too old")]
-    {
-        let world = World::new(nodes);
-        world.older.lock().unwrap().extend(nodes.get(2).map(|_| "a".to_owned()));
-        let job = start(&world, nodes, 4);
-        assert_eq!(job.resume(), 0);
-        job.train_large([1], Level::Peer);
-        assert!(events(&job).contains(why));
-        assert_eq!(nodes.iter().flat_map(|node| files_of(&world, node, "safetensors")).count(), 8);
-    }
+    let nodes = &NODES[..2];
+    let world = World::new(nodes);
+    let job = start(&world, nodes, 4);
+    assert_eq!(job.resume(), 0);
+    job.train_large([1], Level::Peer);
+    assert!(events(&job).contains("ranks on 3 nodes or more"));
+    assert_eq!(nodes.iter().flat_map(|node| files_of(&world, node, "safetensors")).count(), 8);
 }
 
 #[test]

@@ -35,11 +35,10 @@ pub(super) fn open(world: &World, node: &str) -> Reader {
 }
 
 #[test]
-fn copying_a_checkpoint_from_older_agents_survives_a_node_loss() {
+fn copying_a_checkpoint_from_other_nodes_survives_a_node_loss() {
     let Some(_time) = simulated_time() else { return };
     let world = trained(1);
     let to = tempfile::tempdir().unwrap();
-    world.older.lock().unwrap().extend(NODES.map(String::from));
     world.begin("z");
     let (reader, (key, savers, _)) =
         open(&world, "z").choose_now(&Default::default(), Purpose::Resume).unwrap();

@@ -106,15 +106,15 @@ fn delayed_rm_does_not_delete_a_new_run_or_a_restored_backup_at_the_same_path() 
 }
 
 #[test]
-fn rm_is_refused_if_an_agent_is_too_old_or_the_path_is_a_ram_directory() {
+fn rm_is_refused_if_an_agent_has_another_protocol_or_the_path_is_a_ram_directory() {
     let Some(_time) = simulated_time() else { return };
     let world = trained();
     let ram_dir = world.config("a", 0, 3, 1).ram_dir();
     let error = access(&world, "a").remove(&ram_dir, false, false).unwrap_err().chain();
     assert!(error.contains("is in the RAM tier"), "{error}");
-    world.older.lock().unwrap().insert("b".into());
+    world.other_protocol.lock().unwrap().insert("b".into());
     let error = remove(&world).unwrap_err().chain();
-    assert!(error.contains("the agents on b are too old"), "{error}");
+    assert!(error.contains("b has another protocol"), "{error}");
     assert_eq!(has_run(&world)[..3], [true; 3]);
 }
 
@@ -184,10 +184,10 @@ fn job_without_an_agent_waits_for_rm_and_starts_at_step_0() {
 }
 
 #[test]
-fn rm_that_a_job_on_an_older_agent_interrupts_is_not_reported_as_refused() {
+fn rm_that_a_job_interrupts_after_a_lost_hold_is_not_reported_as_refused() {
     let Some(_time) = simulated_time() else { return };
     let world = trained();
-    world.cannot_hold.store(true, std::sync::atomic::Ordering::Relaxed);
+    world.loses_holds.store(true, std::sync::atomic::Ordering::Relaxed);
     let error = remove_during(&world, 1500, || start(&world, &["b"], "copies")).unwrap_err();
     assert!(
         error.kind() != ErrorKind::Fenced && error.chain().contains("partly removed"),

@@ -188,16 +188,10 @@ fn restarting_rank_does_not_mistake_a_dead_rank_0_for_a_running_one() {
         begin(leader(&world, "a", 2, 0), &options).unwrap_err().hint(),
         Some(Hint::Rollback)
     );
-    for is_older in [false, true] {
-        world.older.lock().unwrap().extend(is_older.then(|| "a".into()));
-        let attempt_wait = Duration::from_millis(600);
-        let config = Config { attempt_id: None, attempt_wait, ..world.config("b", 1, 2, 0) };
-        let error = begin(config, &StartOptions::default()).unwrap_err().chain();
-        assert!(
-            !error.contains("the same list") && !error.contains("running lead rank"),
-            "{error}"
-        );
-    }
+    let attempt_wait = Duration::from_millis(600);
+    let config = Config { attempt_id: None, attempt_wait, ..world.config("b", 1, 2, 0) };
+    let error = begin(config, &StartOptions::default()).unwrap_err().chain();
+    assert!(!error.contains("the same list") && !error.contains("running lead rank"), "{error}");
 }
 
 #[test]

@@ -61,8 +61,8 @@ pub(crate) struct World {
     pub(crate) unplugged: Mutex<Option<String>>,
     /// The requests of `tierkeep rm` and `gc` need a second to arrive.
     pub(crate) slow_queries: AtomicBool,
-    /// The agents are of the release that could remove a run, but not make jobs wait for that.
-    pub(crate) cannot_hold: AtomicBool,
+    /// The requests that make jobs wait for a removal are lost.
+    pub(crate) loses_holds: AtomicBool,
     /// Of a thousand requests, so many are lost on their way, and as many answers.
     pub(crate) lossy: AtomicUsize,
     /// Counts requests, so that those that are lost depend on nothing else.
@@ -89,9 +89,9 @@ pub(crate) struct World {
     pub(crate) slower_by: Mutex<Duration>,
     /// Other nodes need 12 s to open a payload of this step.
     pub(crate) slow_step: Mutex<Option<u64>>,
-    /// Agents of the last release: they do not know the requests that came after it.
-    pub(crate) older: Mutex<BTreeSet<String>>,
-    /// All agents refuse disk replicas, as those of the last release do. So each shard is on one disk.
+    /// These agents speak another protocol.
+    pub(crate) other_protocol: Mutex<BTreeSet<String>>,
+    /// All agents refuse disk replicas. So each shard is on one disk.
     pub(crate) no_disk_replicas: AtomicBool,
     /// These agents start without gossip.
     pub(crate) alone: Mutex<BTreeSet<String>>,
@@ -319,23 +319,6 @@ enum Behavior {
     AnswerLost,
 }
 
-/// Whether release 0.1 did not know this request.
-fn is_new(request: &wire::Request) -> bool {
-    use Ask::{Batch, CheckShards, Forward, Joins, Relay, Report, TakeInventory};
-    matches!(
-        request.ask,
-        Some(
-            Batch(_)
-                | CheckShards(_)
-                | Forward(_)
-                | Joins(_)
-                | Relay(_)
-                | Report(_)
-                | TakeInventory(_)
-        )
-    )
-}
-
 /// All nodes are on one machine: what is one path for all of them is one for each here.
 pub(crate) fn elsewhere(from: &Machine, to: &Machine, location: &mut wire::Site) {
     let path = String::from_utf8(location.destination.clone()).unwrap();
@@ -383,8 +366,7 @@ impl Network for Sim {
             std::thread::sleep(within);
             return Err(out_of_reach(node));
         }
-        if matches!(&request.ask, Some(Ask::Lead(lead)) if lead.record.starts_with(b"query "))
-            && world.slow_queries.load(Ordering::Relaxed)
+        if matches!(request.ask, Some(Ask::Query(_))) && world.slow_queries.load(Ordering::Relaxed)
         {
             std::thread::sleep(Duration::from_secs(1));
         }
@@ -411,25 +393,18 @@ impl Network for Sim {
         if !names && world.only_names.lock().unwrap().contains(node) {
             return Err(out_of_reach(node));
         }
-        let is_hold =
-            matches!(&request.ask, Some(Ask::Lead(it)) if it.record.starts_with(b"query {\"Hold"));
-        if (world.older.lock().unwrap().contains(node) && is_new(&request))
-            || (is_hold && world.cannot_hold.load(Ordering::Relaxed))
-        {
-            request.ask = None; // What an older agent makes of it.
+        let is_hold = matches!(&request.ask, Some(Ask::Query(it)) if it.starts_with("{\"Hold"));
+        if is_hold && world.loses_holds.load(Ordering::Relaxed) {
+            return Err(out_of_reach(node));
         }
-        if let Some(Ask::Report(report)) = &mut request.ask
-            && world.older.lock().unwrap().contains(&self.me)
-        {
-            // An older agent reports the shards of its own ranks only.
-            report.entries.iter_mut().for_each(|it| it.text = it.text.replace("+adopted", ""));
+        if world.other_protocol.lock().unwrap().contains(node) {
+            let message = format!("{node} has another protocol");
+            return Err(Error::Shared { kind: tierkeep::ErrorKind::Unsupported, message });
         }
-        if let Some(Ask::Decide(decide)) = &mut request.ask
-            && decide.name == "disk-replicas"
-            && (world.no_disk_replicas.load(Ordering::Relaxed)
-                || world.older.lock().unwrap().contains(node))
+        if matches!(request.ask, Some(Ask::DiskReplicas(_)))
+            && world.no_disk_replicas.load(Ordering::Relaxed)
         {
-            decide.name = "unknown".into();
+            request.ask = None;
         }
         let checks = matches!(request.ask, Some(Ask::CheckShards(_)));
         if checks && world.cannot_check.lock().unwrap().contains(node) {

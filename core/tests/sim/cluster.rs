@@ -45,12 +45,10 @@ pub struct Machine {
     pub is_leaving: bool,
     /// Gossip shows it as alive, but no connection to or from it works.
     pub has_stale_certificate: bool,
-    /// Its agent knows only the requests of release 0.1.
-    pub is_older: bool,
     /// Until when its cores are busy with messages.
     pub busy_until: Duration,
-    /// As a relay it is older, and in all else new.
-    pub is_older_relay: bool,
+    /// It refuses to be a relay, and answers all other requests.
+    pub refuses_to_relay: bool,
     /// What it was last told about the leader.
     pub led: Option<tierkeep_proto::peer::Led>,
     /// The shards of stand-ins that it holds.

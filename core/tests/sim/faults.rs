@@ -93,10 +93,7 @@ impl Trial {
                 let half = self.some_nodes(nodes.len() / 2);
                 half.iter().for_each(|node| cluster.stop_agent(*node));
                 self.pause(Duration::from_secs(1));
-                for node in half {
-                    cluster.state().machines[node].is_older = false;
-                    cluster.start_agent(node);
-                }
+                half.into_iter().for_each(|node| cluster.start_agent(node));
             }
             Fault::NodesLost => {
                 let most = self.setup.replicas + usize::from(self.dice.once_in(4));

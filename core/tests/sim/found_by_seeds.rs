@@ -33,7 +33,6 @@ fn plain_setup(nodes: usize) -> Setup {
         is_ram_tight: false,
         idle: NEVER,
         has_launcher: true,
-        has_older_agents: false,
         has_stale_node: false,
         has_neighbor: false,
         is_strict: false,
@@ -268,7 +267,7 @@ fn restart_with_keep_best_deletes_the_rest_of_a_deleted_step() {
 #[test]
 fn clean_end_keeps_the_slot_of_a_shard_that_its_own_disk_has_refused() {
     seeds::check(1, 1, |cluster, seed| {
-        let setup = Setup { has_older_agents: true, is_strict: true, ..plain_setup(2) };
+        let setup = Setup { is_strict: true, ..plain_setup(2) };
         let mut trial = start(cluster, seed, setup)?;
         disk::set_health(0, disk::Health::ReadOnly);
         trial.run.oracle.disk_fails();

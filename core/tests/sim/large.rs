@@ -214,13 +214,13 @@ impl Large {
         BTreeSet::from_iter(relays.map(cluster::number)).into_iter().collect()
     }
 
-    /// One relay's agent is killed while the next step is saved, and another one is replaced by an older one.
+    /// One relay's agent is killed while the next step is saved, and another one refuses to relay.
     fn fail_relays(&mut self) {
         happens!("RelaysFail");
         let cluster = self.cluster;
         let relays = self.relays();
-        let [killed, older] = [(); 2].map(|()| *self.dice.pick(&relays));
-        cluster.state().machines[older].is_older_relay = true;
+        let [killed, refusing] = [(); 2].map(|()| *self.dice.pick(&relays));
+        cluster.state().machines[refusing].refuses_to_relay = true;
         let after = Duration::from_micros(2000 + self.dice.below(8000) as u64);
         self.crowd.call(move |()| {
             os::sleep(after);

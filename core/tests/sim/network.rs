@@ -227,15 +227,9 @@ impl Network for Link {
 
         state.machines[self.node].sent += 1;
         state.machines[to].received += 1;
-        // An older agent neither knows a new request nor sends one. Its refusal makes the sender do what
-        // release 0.1 did.
-        let is_older = state.machines[to].is_older || state.machines[self.node].is_older;
         let is_for_relay = matches!(ask, Ask::Relay(_) | Ask::Forward(_));
-        if (is_older && is_new(&ask)) || (is_for_relay && state.machines[to].is_older_relay) {
+        if is_for_relay && state.machines[to].refuses_to_relay {
             request.ask = None;
-        }
-        if let Some(Ask::Roster(roster)) = &mut request.ask {
-            roster.by_node &= !is_older;
         }
         drop(state);
         if let Some(location) = &mut request.site {
@@ -313,23 +307,4 @@ fn get_chunk(agent: &AgentServer, ticket: &Ticket, chunk: usize) -> Result<Vec<u
     let (at, len) = outgoing.chunk(chunk as u64)?;
     let mut bytes = vec![0; len as usize];
     outgoing.read_at(at, &mut bytes).map(|()| bytes)
-}
-
-/// Whether release 0.1 did not know this request.
-fn is_new(ask: &Ask) -> bool {
-    use Ask::{Confirm, Decide, Finish, Holders, Join, Lead, Look, News, Offer, Open};
-    use Ask::{Records, Release, Roster, WhoLeads};
-    let is_for_shards = matches!(
-        ask,
-        Look(_)
-            | Offer(_)
-            | Finish(_)
-            | Open(_)
-            | Records(_)
-            | Confirm(_)
-            | Release(_)
-            | Holders(_)
-    );
-    !is_for_shards
-        && !matches!(ask, Lead(_) | WhoLeads(_) | Join(_) | Roster(_) | Decide(_) | News(_))
 }

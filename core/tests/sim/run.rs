@@ -323,7 +323,7 @@ impl Run {
     /// Pins the last step.
     pub fn pin(&mut self) -> Outcome<()> {
         let step = self.oracle.head();
-        let is_one = !self.setup.has_older_agents && os::below(2) == 0;
+        let is_one = os::below(2) == 0;
         let only = is_one.then(|| os::below(self.job.ranks.len()) as u32);
         let pinned: Outcome<()> =
             self.job.pin(step, only).within(SAVE_WITHIN).into_iter().collect();

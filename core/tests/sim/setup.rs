@@ -49,7 +49,6 @@ pub struct Setup {
     pub idle: Duration,
     /// A launcher gives all ranks the id of their start.
     pub has_launcher: bool,
-    pub has_older_agents: bool,
     /// An idle node has a stale certificate.
     pub has_stale_node: bool,
     /// A second job with another path runs on the same nodes.
@@ -63,9 +62,8 @@ impl Setup {
         let is_large = dice.once_in(200);
         let nodes = if is_large { 7 + dice.below(24) } else { *dice.pick(&[2, 3, 3, 3, 4, 4, 5]) };
         let replicas = *dice.pick(&[0, 1, 1, 1, 1, 1, if nodes > 3 { 2 } else { 1 }]);
-        let has_older_agents = dice.once_in(8);
-        let has_parity = replicas == 1 && nodes > 2 && !has_older_agents && dice.once_in(5);
-        let is_ram_tight = !is_large && !has_older_agents && dice.once_in(3);
+        let has_parity = replicas == 1 && nodes > 2 && dice.once_in(5);
+        let is_ram_tight = !is_large && dice.once_in(3);
         let disk_every = *dice.pick(&[1, 1, 1, KEEP_EVERY, 1001]);
         let keeps = [Keep::None, Keep::Multiples, Keep::Multiples, Keep::Pinned, Keep::Best];
         Self {
@@ -91,16 +89,15 @@ impl Setup {
             is_ram_tight,
             idle: *dice.pick(&[Duration::from_secs(4), NEVER]),
             has_launcher: !dice.once_in(3),
-            has_older_agents,
             has_stale_node: dice.once_in(16),
             is_strict,
             has_neighbor: !is_large && dice.once_in(8),
         }
     }
 
-    /// The same with `slots = 1`, if the other settings allow it.
+    /// The same with `slots = 1`.
     pub fn with_one_slot(self) -> Self {
-        if self.has_older_agents { self } else { Self { slots: 1, disk_every: 1, ..self } }
+        Self { slots: 1, disk_every: 1, ..self }
     }
 
     pub fn has_parity(&self) -> bool {
@@ -109,7 +106,7 @@ impl Setup {
 
     /// How many other disks have a copy of each shard on disk.
     pub fn disk_replicas(&self) -> usize {
-        if self.has_older_agents { 0 } else { self.replicas.min(1) }
+        self.replicas.min(1)
     }
 
     /// The formula of docs/sizing.md for each job that runs, and less than one more shard for records.

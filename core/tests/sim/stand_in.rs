@@ -43,7 +43,7 @@ pub fn empty_answer(ask: &Ask, led: Option<&wire::Led>) -> Option<Answer> {
     Some(match ask {
         Ask::TakeInventory(_) => Answer::Inventory(Default::default()),
         Ask::CheckShards(_) => Answer::CheckedShards(Default::default()),
-        Ask::Lead(_) => Answer::Done(wire::Done {}),
+        Ask::Lead(_) | Ask::Notice(_) => Answer::Done(wire::Done {}),
         Ask::WhoLeads(_) => led.cloned().map_or(Answer::Failure(Default::default()), Answer::Led),
         _ => return None,
     })
@@ -140,10 +140,7 @@ impl StandIn {
         self.report("inram", step)?;
         self.wait_for("copy", step)?;
         if !std::mem::replace(&mut self.has_roster, true) {
-            self.ask_leader(Ask::Roster(wire::Roster {
-                attempt: self.news.attempt.clone(),
-                by_node: true,
-            }))?;
+            self.ask_leader(Ask::Roster(wire::Roster { attempt: self.news.attempt.clone() }))?;
         }
         os::sleep(TRANSFER);
         self.has(self.partner, Tier::Ram, step);

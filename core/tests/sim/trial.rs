@@ -79,12 +79,6 @@ pub fn prepare_with(cluster: &'static Cluster, dice: Dice, setup: Setup) -> Tria
     let mut trial =
         Trial { dice, cluster, setup, run, others, away, late: None, zombies: None, starts: 0 };
     (0..setup.nodes + setup.spares).for_each(|_| _ = trial.add_node());
-    if setup.has_older_agents {
-        happens!("OlderAgents");
-        for machine in &mut cluster.state().machines {
-            machine.is_older = trial.dice.once_in(2);
-        }
-    }
     if setup.has_stale_node {
         happens!("StaleCertificate");
         let node = trial.add_node();
@@ -138,7 +132,7 @@ impl Trial {
                 self.switch_to(0);
             }
         }
-        if self.is_healthy() && !self.setup.has_older_agents {
+        if self.is_healthy() {
             self.rest(PROTECT_WITHIN)?;
         }
         if let Some(step) = self.run.oracle.kept().pop() {
@@ -200,7 +194,7 @@ impl Trial {
                 self.train_through(fault)?;
             }
         }
-        if self.is_healthy() && !self.setup.has_older_agents && self.dice.once_in(12) {
+        if self.is_healthy() && self.dice.once_in(12) {
             self.check_second_job_is_refused()?;
         }
         if self.is_healthy() && !self.dice.once_in(3) {
@@ -339,7 +333,7 @@ impl Trial {
         os::sleep(time);
         let setup = self.setup;
         let is_long = time >= REPAIR_WITHIN;
-        for run in self.runs().filter(|_| !setup.has_older_agents) {
+        for run in self.runs() {
             if run.can_train() && run.has_only_resumed && run.oracle.head() > 0 {
                 run.oracle.resumed_step_is_protected();
                 run.check_copies(setup.replicas)?;
@@ -506,8 +500,6 @@ impl Trial {
                 self.run.close()?;
             }
             self.kill_jobs();
-            // An older agent does not notice that a run was deleted.
-            let is_deleted = is_deleted && !self.setup.has_older_agents;
             if is_deleted {
                 happens!("Deleted");
                 self.delete_run();
@@ -550,7 +542,7 @@ impl Trial {
         // Of two histories, no agent may free either before the user has chosen.
         let mut runs = self.others.iter().chain([&self.run]);
         let is_undecided = runs.any(|run| run.oracle.choice_of_history(&self.away).is_some());
-        if self.setup.idle == NEVER || self.setup.has_older_agents || is_undecided {
+        if self.setup.idle == NEVER || is_undecided {
             return Ok(());
         }
         let shards_of = |node| {

@@ -9,8 +9,8 @@ use std::{
 };
 
 use hyper_util::rt::TokioIo;
-use tierkeep::{Error, Result};
-use tierkeep_proto::{peer as wire, peer_service::peer_client::PeerClient};
+use tierkeep::{Error, ErrorKind, Result};
+use tierkeep_proto::{PROTOCOL, peer as wire, peer_service::peer_client::PeerClient};
 use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint, Uri};
@@ -65,6 +65,10 @@ impl Control {
         };
         Some(match asked? {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
+            Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => {
+                let message = other_protocol(&format!("the agent on {}", member.name), "this one");
+                Err(Error::Shared { kind: ErrorKind::Unsupported, message })
+            }
             Ok(Err(status)) => Err(failed(io::Error::other(words(&status)))),
             Err(_) => Err(failed(io::Error::new(
                 io::ErrorKind::TimedOut,
@@ -100,6 +104,14 @@ impl Control {
         channels.insert(life, channel.clone());
         channel
     }
+}
+
+/// The message for two agents that cannot work together. `ours` runs this build.
+pub(super) fn other_protocol(theirs: &str, ours: &str) -> String {
+    format!(
+        "{theirs} does not speak protocol {PROTOCOL}, as {ours} does: stop the jobs, and upgrade the \
+         agents of all nodes to the same release. The checkpoints in their RAM are kept"
+    )
 }
 
 /// A stream in plain text or under TLS.

@@ -35,8 +35,15 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tokio_rustls::TlsAcceptor;
+use tonic::{Code, Status};
+use tower::util::MapResponse;
 
-use super::{Tls, control::MESSAGE_BYTES_MAX, routes::detect_dead_link, server};
+use super::{
+    Tls,
+    control::{MESSAGE_BYTES_MAX, other_protocol},
+    routes::detect_dead_link,
+    server,
+};
 
 /// Default limit of concurrent connections. The leader's agent has at least one of each other node.
 pub const CONNECTIONS_MAX: usize = 16_384;
@@ -258,7 +265,17 @@ impl ServerState {
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(2 * STREAM_WINDOW)
             .max_concurrent_streams(256);
-        let service = TowerToHyperService::new(self.questions);
+        // The path of a request names its protocol. gRPC's own answer to an unknown one has no message.
+        let explain = |response: tonic::codegen::http::Response<_>| match Status::from_header_map(
+            response.headers(),
+        ) {
+            Some(status) if status.code() == Code::Unimplemented => {
+                Status::unimplemented(other_protocol("the agent that asks", "that agent"))
+                    .into_http()
+            }
+            _ => response,
+        };
+        let service = TowerToHyperService::new(MapResponse::new(self.questions, explain));
         if let Err(e) = server.serve_connection(TokioIo::new(stream), service).await {
             tracing::debug!("{from}: {e}");
         }
@@ -312,9 +329,9 @@ impl Peer for ControlHandler {
     async fn ask(
         &self,
         request: tonic::Request<wire::Request>,
-    ) -> Result<tonic::Response<wire::Reply>, tonic::Status> {
+    ) -> Result<tonic::Response<wire::Reply>, Status> {
         let place = self.questions.clone().acquire_owned().await;
-        let place = place.map_err(|_| tonic::Status::unavailable("the agent is stopping"))?;
+        let place = place.map_err(|_| Status::unavailable("the agent is stopping"))?;
         let (answer, answered) = oneshot::channel();
         let host = self.host.clone();
         let request = request.into_inner();
@@ -323,10 +340,10 @@ impl Peer for ControlHandler {
             drop(place);
         };
         let spawned = std::thread::Builder::new().name("tierkeep-answer".into()).spawn(work);
-        spawned.map_err(|e| tonic::Status::resource_exhausted(e.to_string()))?;
+        spawned.map_err(|e| Status::resource_exhausted(e.to_string()))?;
         let answered = answered.await;
         let (reply, listener) =
-            answered.map_err(|_| tonic::Status::internal("the handler of the request panicked"))?;
+            answered.map_err(|_| Status::internal("the handler of the request panicked"))?;
         // The agents of all nodes listen to the leader's most of the time.
         let news = match listener {
             Some(listener) => timeout(listener.within, listener.next()).await.ok().flatten(),

@@ -91,9 +91,9 @@ pub mod peer_client {
                     )
                 })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/tierkeep.peer.Peer/Ask");
+            let path = http::uri::PathAndQuery::from_static("/tierkeep.peer.Peer/AskV2");
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("tierkeep.peer.Peer", "Ask"));
+            req.extensions_mut().insert(GrpcMethod::new("tierkeep.peer.Peer", "AskV2"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -192,11 +192,11 @@ pub mod peer_server {
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
-                "/tierkeep.peer.Peer/Ask" => {
+                "/tierkeep.peer.Peer/AskV2" => {
                     #[allow(non_camel_case_types)]
-                    struct AskSvc<T: Peer>(pub Arc<T>);
+                    struct AskV2Svc<T: Peer>(pub Arc<T>);
                     impl<T: Peer> tonic::server::UnaryService<crate::peer::Request>
-                    for AskSvc<T> {
+                    for AskV2Svc<T> {
                         type Response = crate::peer::Reply;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
@@ -219,7 +219,7 @@ pub mod peer_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = AskSvc(inner);
+                        let method = AskV2Svc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -32,7 +32,7 @@ pub struct Request {
     pub site: ::core::option::Option<Site>,
     #[prost(
         oneof = "request::Ask",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 40"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35"
     )]
     pub ask: ::core::option::Option<request::Ask>,
 }
@@ -59,7 +59,7 @@ pub mod request {
         #[prost(message, tag = "11")]
         WhoLeads(super::WhoLeads),
         #[prost(message, tag = "12")]
-        Join(super::Join),
+        ProbeLeader(super::ProbeLeader),
         #[prost(message, tag = "13")]
         Roster(super::Roster),
         #[prost(message, tag = "14")]
@@ -82,15 +82,39 @@ pub mod request {
         Report(super::Report),
         #[prost(message, tag = "23")]
         Joins(super::Joins),
-        #[prost(message, tag = "40")]
+        #[prost(message, tag = "24")]
         WhoStarted(super::WhoStarted),
+        #[prost(message, tag = "25")]
+        Flush(super::Flush),
+        #[prost(message, tag = "26")]
+        Drain(super::Drain),
+        #[prost(message, tag = "27")]
+        EarlierProgress(super::AskEarlierProgress),
+        #[prost(message, tag = "28")]
+        Room(super::Room),
+        #[prost(message, tag = "29")]
+        NodeHealth(super::NodeHealth),
+        #[prost(message, tag = "30")]
+        RunHealth(super::RunHealth),
+        #[prost(message, tag = "31")]
+        FetchParent(super::FetchParent),
+        #[prost(message, tag = "32")]
+        FetchProgress(super::FetchProgress),
+        /// These three are JSON. Their types are in `cluster::notice`, `agent::protocol::query` and
+        /// `persist::disk_replicas::message` of the core.
+        #[prost(string, tag = "33")]
+        Notice(::prost::alloc::string::String),
+        #[prost(string, tag = "34")]
+        Query(::prost::alloc::string::String),
+        #[prost(string, tag = "35")]
+        DiskReplicas(::prost::alloc::string::String),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Reply {
     #[prost(
         oneof = "reply::Answer",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 40"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21"
     )]
     pub answer: ::core::option::Option<reply::Answer>,
 }
@@ -112,8 +136,8 @@ pub mod reply {
         Done(super::Done),
         #[prost(message, tag = "7")]
         Led(super::Led),
-        #[prost(message, tag = "8")]
-        Joined(super::Joined),
+        #[prost(string, tag = "8")]
+        Json(::prost::alloc::string::String),
         #[prost(message, tag = "9")]
         Ranks(super::Ranks),
         #[prost(message, tag = "10")]
@@ -133,9 +157,80 @@ pub mod reply {
         CheckedShards(super::CheckedShards),
         #[prost(message, tag = "17")]
         Admitted(super::Admitted),
-        #[prost(message, tag = "40")]
+        #[prost(message, tag = "18")]
         StartedBy(super::StartedBy),
+        #[prost(message, tag = "19")]
+        EarlierProgress(super::EarlierProgress),
+        #[prost(uint64, tag = "20")]
+        Bytes(u64),
+        #[prost(string, tag = "21")]
+        Node(::prost::alloc::string::String),
     }
+}
+/// To the agent that has the leader: fails unless the leader's trainer is alive.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProbeLeader {
+    #[prost(string, tag = "1")]
+    pub attempt: ::prost::alloc::string::String,
+}
+/// Asks the leader of a job whose trainers are gone to write its newest step to disk.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Flush {
+    #[prost(string, tag = "1")]
+    pub attempt: ::prost::alloc::string::String,
+}
+/// Asks the leader to choose the newest step for disk.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Drain {
+    #[prost(string, tag = "1")]
+    pub attempt: ::prost::alloc::string::String,
+}
+/// Asks the leader how far the copies of a step of an earlier start are.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AskEarlierProgress {
+    #[prost(string, tag = "1")]
+    pub attempt: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub step: u64,
+}
+/// The state of the resumed step, or of a step of the backlog.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EarlierProgress {
+    /// It is a kept step, and neither the disks nor the bucket have all its shards.
+    #[prost(bool, tag = "1")]
+    pub is_kept: bool,
+    #[prost(bool, tag = "2")]
+    pub is_on_disk: bool,
+    /// For the resumed step, a newer one in the bucket counts too.
+    #[prost(bool, tag = "3")]
+    pub is_in_bucket: bool,
+    /// It is being copied to disk or to the bucket, or waits for its turn.
+    #[prost(bool, tag = "4")]
+    pub is_pending: bool,
+}
+/// Asks for the `bytes` of the agent's RAM budget that the run can have.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Room {}
+/// These ask for the agent's part of a health check, as `json`. The first one is about no run.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeHealth {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RunHealth {}
+/// Asks from which `node` to fetch a file: one of `holders`, or a node that fetches it too.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FetchParent {
+    #[prost(uint32, tag = "1")]
+    pub attempt: u32,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "3")]
+    pub holders: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Asks for the `bytes` that the agent's own fetch of a file has seen so far. Fails if there is no such fetch.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FetchProgress {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
 }
 /// Asks which users have made these starts of a run in a bucket, whose records name no user.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -210,7 +305,7 @@ pub struct Report {
     #[prost(message, repeated, tag = "2")]
     pub entries: ::prost::alloc::vec::Vec<Reported>,
 }
-/// The same as a `Decide` with the name `<topic>-<rank>` for each of these ranks.
+/// What each of these ranks reports about a topic.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Reported {
     #[prost(string, tag = "1")]
@@ -220,11 +315,12 @@ pub struct Reported {
     #[prost(string, tag = "3")]
     pub ranks: ::prost::alloc::string::String,
 }
-/// The same as a `Join` for each claim. `known` has the attempts that all their nodes know.
+/// To the agent that has the leader: ranks claim their places in the attempt.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Joins {
     #[prost(string, tag = "1")]
     pub attempt: ::prost::alloc::string::String,
+    /// The numbers of the attempts whose records all their nodes have, as in "1-57,60".
     #[prost(string, tag = "2")]
     pub known: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "3")]
@@ -234,16 +330,18 @@ pub struct Joins {
 pub struct Claim {
     #[prost(uint32, tag = "1")]
     pub rank: u32,
+    /// The id of the writer.
     #[prost(bytes = "vec", tag = "2")]
     pub nonce: ::prost::alloc::vec::Vec<u8>,
     #[prost(string, tag = "3")]
     pub node: ::prost::alloc::string::String,
 }
-/// The fields are those of `Joined` and `Places`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Admitted {
+    /// The attempt records of the run that are not `known`.
     #[prost(message, optional, tag = "1")]
     pub records: ::core::option::Option<Records>,
+    /// The newest complete checkpoint before the one that the attempt resumes from.
     #[prost(message, optional, tag = "2")]
     pub fallback: ::core::option::Option<Key>,
     /// In the order of the claims.
@@ -255,8 +353,10 @@ pub struct Admission {
     /// Set if the claim was refused.
     #[prost(message, optional, tag = "1")]
     pub failure: ::core::option::Option<super::trainer::Failure>,
+    /// Nodes that hold a shard of this rank.
     #[prost(string, repeated, tag = "2")]
     pub holders: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// As in the answer to `Holders`.
     #[prost(message, repeated, tag = "3")]
     pub places: ::prost::alloc::vec::Vec<Place>,
 }
@@ -267,6 +367,26 @@ pub struct TakeInventory {}
 pub struct Inventory {
     #[prost(message, repeated, tag = "1")]
     pub tiers: ::prost::alloc::vec::Vec<TierInventory>,
+    /// The agent has seen that the run's directory was deleted.
+    #[prost(bool, tag = "2")]
+    pub was_deleted: bool,
+    /// Set if the run's records were deleted on the node: the last attempt that the node took part in.
+    #[prost(string, optional, tag = "3")]
+    pub deleted_after: ::core::option::Option<::prost::alloc::string::String>,
+    /// A rank of the run has a live trainer on the node.
+    #[prost(bool, tag = "4")]
+    pub has_trainer: bool,
+    /// It has, or a trainer may still reconnect to an agent that was restarted.
+    #[prost(bool, tag = "5")]
+    pub may_have_trainer: bool,
+    /// The attempts whose leaders have a live trainer on the node, and whether a leader is still starting.
+    #[prost(uint32, repeated, tag = "6")]
+    pub leads: ::prost::alloc::vec::Vec<u32>,
+    #[prost(bool, tag = "7")]
+    pub is_starting: bool,
+    /// For a reader, if the node has the run: `agent::protocol::query::Details` as JSON.
+    #[prost(string, optional, tag = "8")]
+    pub details: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// Numbers and ranks in the messages below are ranges in ascending order: `0-2,8`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -400,6 +520,12 @@ pub struct Offer {
     /// The rank's own node, if another node sends this offer for it.
     #[prost(string, tag = "7")]
     pub owner: ::prost::alloc::string::String,
+    /// Checkpoints that stay too, if the agent has memory to spare.
+    #[prost(message, repeated, tag = "8")]
+    pub spare: ::prost::alloc::vec::Vec<Key>,
+    /// The agent is to use as few slots as `keep` allows.
+    #[prost(bool, tag = "9")]
+    pub has_one_slot: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Taken {
@@ -470,7 +596,7 @@ pub struct Release {
     pub rank: u32,
     #[prost(message, repeated, tag = "2")]
     pub keep: ::prost::alloc::vec::Vec<Key>,
-    /// The attempt of the sender, or 0 from an older agent. It cannot release what a later attempt has sent.
+    /// The attempt of the sender. It cannot release what a later attempt has sent.
     #[prost(uint32, tag = "3")]
     pub attempt: u32,
 }
@@ -496,32 +622,6 @@ pub struct Led {
     /// The relay of the agent that answers.
     #[prost(string, optional, tag = "3")]
     pub relay: ::core::option::Option<::prost::alloc::string::String>,
-}
-/// To the agent that has the leader: a rank claims its place in the attempt.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Join {
-    #[prost(string, tag = "1")]
-    pub attempt: ::prost::alloc::string::String,
-    #[prost(uint32, tag = "2")]
-    pub rank: u32,
-    /// The id of the writer.
-    #[prost(bytes = "vec", tag = "3")]
-    pub nonce: ::prost::alloc::vec::Vec<u8>,
-    /// The numbers of the attempts whose records the rank's node has, as in "1-57,60".
-    #[prost(string, tag = "4")]
-    pub known: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Joined {
-    /// The attempt records of the run that the rank's node does not have.
-    #[prost(message, optional, tag = "1")]
-    pub records: ::core::option::Option<Records>,
-    /// Nodes that hold a shard of this rank.
-    #[prost(string, repeated, tag = "2")]
-    pub holders: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The newest complete checkpoint before the one that the attempt resumes from.
-    #[prost(message, optional, tag = "3")]
-    pub fallback: ::core::option::Option<Key>,
 }
 /// To the agent that has the leader: asks which nodes had the rank's shard of the checkpoint that the
 /// attempt resumes from, when the leader chose it.
@@ -550,20 +650,15 @@ pub struct Place {
 pub struct Roster {
     #[prost(string, tag = "1")]
     pub attempt: ::prost::alloc::string::String,
-    /// Asks for `nodes` in place of `ranks`.
-    #[prost(bool, tag = "2")]
-    pub by_node: bool,
 }
-#[derive(Clone, PartialEq, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Ranks {
-    #[prost(message, repeated, tag = "1")]
-    pub ranks: ::prost::alloc::vec::Vec<RankAt>,
     /// A `NodeList`, compressed with zstd, because every node gets it. Empty until all ranks that save have
     /// joined.
-    #[prost(bytes = "vec", tag = "2")]
+    #[prost(bytes = "vec", tag = "1")]
     pub nodes: ::prost::alloc::vec::Vec<u8>,
     /// The nodes of each group hold parity for each other, and no replicas.
-    #[prost(bool, tag = "3")]
+    #[prost(bool, tag = "2")]
     pub has_parity: bool,
 }
 /// The nodes with ranks that save, sorted by name.
@@ -580,13 +675,6 @@ pub struct NodeRanks {
     pub ranks: ::prost::alloc::string::String,
     #[prost(uint32, tag = "3")]
     pub group: u32,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RankAt {
-    #[prost(uint32, tag = "1")]
-    pub rank: u32,
-    #[prost(string, tag = "2")]
-    pub node: ::prost::alloc::string::String,
 }
 /// To the agent that has the leader: records a decision, unless one with this name exists. Without `text`,
 /// only reads it. The answer is the decision that is recorded.

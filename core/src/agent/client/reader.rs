@@ -8,7 +8,6 @@
 //!
 //! # Invariants
 //!
-//! - Reading needs only requests that the agents of all releases answer. Only this node's must be new.
 //! - Chunks are fetched when they are read, and are stored nowhere on the way.
 //! - Without an agent, a reader has its local tiers. A process with a token and without local files gets an
 //!   error then, because its runs exist only behind the agent.
@@ -32,7 +31,7 @@ use super::{Agent, default_sockets, find_agent};
 use crate::{
     agent::protocol::{
         operator_socket,
-        query::{Details, FolderId, OF_OTHER_USER, Query, decode, folder_id},
+        query::{Details, FolderId, OF_OTHER_USER, Query, folder_id},
     },
     catalog::{
         attempt::Attempts,
@@ -44,8 +43,8 @@ use crate::{
     cluster::{
         Peers,
         answers::NodeAnswers,
-        extension::Sign,
         inventory::{Inventory, PeersTier},
+        json,
         remote_tier::list_places,
     },
     config::{
@@ -300,8 +299,7 @@ impl Cluster for Run {
                 .map(|tier| Arc::new(tier.for_reader()) as Arc<dyn Tier>),
             absent: answers.absent()?,
             folders: folders.len(),
-            is_live: details.values().any(|node| node.is_in_use || node.is_copying)
-                || folders.iter().any(|(_, id)| id.is_none()), // An older agent does not report that.
+            is_live: details.values().any(|node| node.is_in_use || node.is_copying),
             is_spread: destination.is_absolute() && folders.iter().any(|(_, id)| is_other(*id)),
             sizes: BTreeMap::new(),
             nodes: Box::new(Answers {
@@ -321,18 +319,19 @@ fn is_of_other_user(error: &Error) -> bool {
     error.kind() == ErrorKind::Fenced && error.chain().contains(OF_OTHER_USER)
 }
 
-/// The error of a node that refuses this user, or any error if no node has answered.
+/// The error of a node that refuses this user or this protocol, or any error if no node has answered.
 fn refusal(inventory: &Inventory, silent: &mut Vec<(String, Error)>) -> Option<Error> {
-    let refuses =
-        |(_, e): &(String, Error)| e.kind() == ErrorKind::Fenced || inventory.nodes().is_empty();
+    let refuses = |(_, e): &(String, Error)| {
+        matches!(e.kind(), ErrorKind::Fenced | ErrorKind::Unsupported)
+            || inventory.nodes().is_empty()
+    };
     let (_, error) = silent.remove(silent.iter().position(refuses)?);
     Some(if error.kind() == ErrorKind::Fenced { Error::invalid(error.chain()) } else { error })
 }
 
 fn details_of(inventory: &Inventory) -> Result<BTreeMap<String, Details>> {
-    let decoded = inventory
-        .named(Sign::Details)
-        .map(|(text, node)| Ok((node.into(), decode(text.as_bytes())?)));
+    let reported = inventory.states().filter_map(|(node, it)| Some((node, it.details.as_ref()?)));
+    let decoded = reported.map(|(node, body)| Ok((node.into(), json::decode(body)?)));
     let mut details: BTreeMap<String, Details> = decoded.collect::<Result<_>>()?;
     // In a shared folder, each agent also sees the locks of the other agents.
     let locks = details.values().flat_map(|node| node.start_locks.clone());

@@ -7,15 +7,12 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
+use tierkeep_proto::peer::{reply::Answer, request::Ask};
 
+pub(crate) use crate::cluster::json::{decode, encode};
 use crate::{
-    cluster::{
-        ANSWER_WITHIN, Peers,
-        extension::{self, Unsupported},
-        unexpected_answer,
-    },
-    error::{Error, Result},
+    cluster::{ANSWER_WITHIN, Peers, json},
+    error::Result,
     format::paths::{ATTEMPTS, CheckpointKey},
     ids::AttemptRef,
     restore::view::Change,
@@ -103,13 +100,8 @@ pub(crate) struct RunOnNode {
 }
 
 impl Query {
-    /// The query in a request, if it has one.
-    pub(crate) fn of(ask: &Ask) -> Option<Result<Self>> {
-        extension::query_in(ask).map(decode)
-    }
-
     pub(crate) fn as_request(&self) -> Result<Ask> {
-        Ok(extension::query(&encode(self)?))
+        json::encode(self).map(Ask::Query)
     }
 
     /// The answers of `nodes`, in their order.
@@ -119,27 +111,7 @@ impl Query {
         nodes: &[String],
     ) -> Result<Vec<Result<T>>> {
         let answers = nodes.iter().zip(peers.ask_each(nodes, &self.as_request()?, ANSWER_WITHIN));
-        let read = |(node, answer): (&String, Result<Answer>)| match answer {
-            Ok(Answer::Decided(wire::Decided { text: Some(text) })) => decode(text.as_bytes()),
-            Ok(_) => Err(unexpected_answer(node)),
-            Err(e) if Unsupported::of(&e) == Some(Unsupported::Query) => Err(Error::invalid(
-                "its agent is too old for this request: upgrade the agent on that node",
-            )),
-            Err(e) => Err(e),
-        };
+        let read = |(node, answer): (&String, Result<Answer>)| json::of_answer(node, answer?);
         Ok(answers.map(read).collect())
     }
-}
-
-pub(crate) fn encode(message: &impl Serialize) -> Result<String> {
-    serde_json::to_string(message)
-        .map_err(|e| Error::invalid(format!("cannot encode a query: {e}")))
-}
-
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
-    serde_json::from_slice(bytes).map_err(|e| {
-        Error::invalid(format!(
-            "cannot decode a query ({e}): run the same version of tierkeep on all nodes"
-        ))
-    })
 }

@@ -10,14 +10,13 @@
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
+use tierkeep_proto::peer::{Drain, request::Ask};
+
 use super::{AgentServer, rank::HostedRank};
-use crate::{
-    cluster::extension::Extension,
-    util::{
-        clock::{Clock, Deadline, SystemClock},
-        failed_saves::Stage,
-        notify::locked,
-    },
+use crate::util::{
+    clock::{Clock, Deadline, SystemClock},
+    failed_saves::Stage,
+    notify::locked,
 };
 
 /// What a drain did for one rank.
@@ -90,7 +89,7 @@ pub(super) fn flush(hosted_ranks: &[Arc<HostedRank>]) {
     for (peers, attempt) in request.take(1) {
         let leader =
             peers.cluster.led(&peers.location).filter(|led| led.node != peers.network.me());
-        let ask = Extension::Drain.encode(Some(&attempt));
+        let ask = Ask::Drain(Drain { attempt: attempt.dir() });
         if let Some(Err(e)) = leader.map(|led| peers.ask_within(&led.node, ask, LEADER_WITHIN)) {
             tracing::debug!("could not ask the leader to write the newest step: {}", e.chain());
         }

@@ -43,7 +43,7 @@ use crate::{
         answers::NodeAnswers,
         inventory::{Inventory, PeersTier},
     },
-    error::Result,
+    error::{ErrorKind, Result},
     format::paths::CheckpointKey,
     tier::{TierKind, disk::DiskTier, memory::MemoryTier},
     util::{clock::Clock, notify::locked, parallel::parallel_map},
@@ -107,6 +107,7 @@ pub(super) fn check(
                     certificates.extend(report.certificate_expiry.map(|at| (name, at)));
                     locations.extend(report.runs.iter().filter_map(|location| location.location()));
                 }
+                Err(e) if e.kind() == ErrorKind::Invalid => {} // It runs as another user, for that one only.
                 Err(e) => drop(silent.insert(name, e.chain())),
             }
         }

@@ -27,7 +27,7 @@ use crate::{
         nodes::ROSTER,
         survey::{InBucket, in_bucket, survey},
     },
-    cluster::{RunLocation, extension::Extension, parity},
+    cluster::{RunLocation, json, parity},
     config::{self, Config, bucket::Bucket, job::agent_lock, real},
     error::{Context, Error, Result},
     tier::{
@@ -138,10 +138,8 @@ impl JobRun {
 fn is_about_node(ask: &Ask) -> bool {
     match ask {
         Ask::Relay(relay) => relay.request.iter().flat_map(|it| &it.ask).any(is_about_node),
-        Ask::Decide(decide) => {
-            matches!(Extension::decode(decide), Some(Extension::Health(Some(_))))
-        }
-        _ => matches!(Query::of(ask), Some(Ok(Query::Runs { .. }))),
+        Ask::Query(query) => matches!(json::decode(query), Ok(Query::Runs { .. })),
+        _ => matches!(ask, Ask::NodeHealth(_)),
     }
 }
 

@@ -26,17 +26,10 @@ use std::{sync::Arc, time::Duration};
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use self::leader::{Leader, Listener, NEWS_WAIT_MAX};
-use super::{NodeState, bucket_access, health, local_run::LocalRun, replicas::Replicas};
+use super::{NodeState, bucket_access, health, replicas::Replicas};
 use crate::{
-    agent::protocol::{
-        convert,
-        query::{Query, READER},
-    },
-    cluster::{
-        RunLocation,
-        extension::{Extension, text_answer},
-        reply_of, shared_fetch,
-    },
+    agent::protocol::{convert, query::READER},
+    cluster::{RunLocation, json, reply_of, shared_fetch},
     error::{Error, Result},
     util::{events::add, parallel::parallel_map},
 };
@@ -73,8 +66,8 @@ impl PeerService {
             job.confine(&mut location, request.ask.as_ref())?;
         }
         let run = self.node.run(&location);
-        if let Some(query) = request.ask.as_ref().and_then(Query::of) {
-            return queries::answer(&self.replicas, run, query?);
+        if let Some(Ask::Query(query)) = &request.ask {
+            return queries::answer(&self.replicas, run, json::decode(query)?);
         }
         self.node.act_as(&location)?;
         let from = request.from;
@@ -85,9 +78,9 @@ impl PeerService {
             return self.answer_one(&location, &from, request.ask);
         };
         let answer = |request: &wire::Request| {
-            use Ask::{Confirm, Decide, Finish, Offer, Release};
+            use Ask::{Confirm, Finish, Offer, Release};
             reply_of(match request.ask {
-                Some(Confirm(_) | Decide(_) | Finish(_) | Offer(_) | Release(_)) => {
+                Some(Confirm(_) | Finish(_) | Offer(_) | Release(_)) => {
                     self.answer_one(&location, &from, request.ask.clone())
                 }
                 // One long answer would hold up the others, and many would take too much memory.
@@ -138,14 +131,26 @@ impl PeerService {
             Some(Ask::Confirm(confirm)) => receive::confirm(replicas, run, &confirm),
             Some(Ask::Release(release)) => receive::release(replicas, run, &release),
             Some(Ask::Lead(lead)) => announcements::receive(run, from.into(), lead),
+            Some(Ask::Notice(notice)) => announcements::notice(run, json::decode(&notice)?),
             Some(Ask::WhoLeads(_)) => announcements::who_leads(run),
-            Some(Ask::Join(join)) => joins::join(run, from, join),
-            Some(Ask::Joins(joins)) => joins::admit(run, &joins, false).map(Answer::Admitted),
+            Some(Ask::ProbeLeader(it)) => joins::probe_leader(run, &it.attempt),
+            Some(Ask::Joins(joins)) => joins::admit(run, &joins).map(Answer::Admitted),
             Some(Ask::Report(it)) => Leader { run, attempt: &it.attempt }.report(&it.entries),
             Some(Ask::Forward(forward)) => inventory::forward(run, from, *forward),
             Some(Ask::Roster(roster)) => joins::roster(run, &roster),
             Some(Ask::Holders(holders)) => joins::holders(run, &holders),
-            Some(Ask::Decide(decide)) => self.answer_decide(run, from, &decide).map(text_answer),
+            Some(Ask::Decide(it)) => Leader { run, attempt: &it.attempt }.decide(&it),
+            Some(Ask::Flush(it)) => Leader { run, attempt: &it.attempt }.flush(),
+            Some(Ask::Drain(it)) => Leader { run, attempt: &it.attempt }.drain(),
+            Some(Ask::EarlierProgress(it)) => {
+                Leader { run, attempt: &it.attempt }.earlier_progress(it.step)
+            }
+            Some(Ask::Room(_)) => receive::room_for(run).map(Answer::Bytes),
+            Some(Ask::NodeHealth(_)) => health::nodes::answer_for_node(replicas),
+            Some(Ask::RunHealth(_)) => health::nodes::answer_for_run(run),
+            Some(Ask::DiskReplicas(body)) => self.node.answer_disk_replicas(location, from, &body),
+            Some(Ask::FetchParent(it)) => shared_fetch::answer_parent(&run.ram_dir(), from, &it),
+            Some(Ask::FetchProgress(it)) => shared_fetch::answer_progress(&run.ram_dir(), &it.name),
             Some(Ask::News(news)) => Leader { run, attempt: &news.attempt }.news(from, &news),
             Some(Ask::Relay(relay)) => inventory::relay(run, from, *relay),
             Some(Ask::TakeInventory(_)) => inventory::take_inventory(run, from == READER),
@@ -153,38 +158,9 @@ impl PeerService {
             Some(Ask::WhoStarted(asked)) => {
                 Ok(Answer::StartedBy(bucket_access::started_by(&self.node, &asked)))
             }
-            Some(Ask::Batch(_)) | None => {
-                Err(Error::invalid("this agent is too old to understand the request: upgrade it"))
+            Some(Ask::Batch(_) | Ask::Query(_)) | None => {
+                Err(Error::unsupported("that agent does not know this request: upgrade it"))
             }
         }
-    }
-
-    fn answer_decide(
-        &self,
-        run: LocalRun<'_>,
-        from: &str,
-        decide: &wire::Decide,
-    ) -> Result<Option<String>> {
-        let extension = Extension::decode(decide);
-        if !extension.is_some_and(Extension::has_free_text) {
-            leader::check_decision(&decide.name, decide.text.as_deref())?;
-        }
-        let leader = Leader { run, attempt: &decide.attempt };
-        let Some(extension) = extension else { return leader.decide(decide) };
-        Ok(match extension {
-            Extension::Flush => leader.flush().map(|()| None)?,
-            Extension::Drain => {
-                leader.find()?.0.flush_now();
-                None
-            }
-            Extension::EarlierProgress(step) => Some(leader.earlier_progress(step)?.text()),
-            Extension::Room => Some(receive::room_for(run)?.to_string()),
-            Extension::Health(text) => Some(health::nodes::answer(&self.replicas, run, text)?),
-            Extension::DiskReplicas(text) => {
-                Some(self.node.answer_disk_replicas(run.location, from, text)?)
-            }
-            Extension::FetchParent(text) => shared_fetch::answer_parent(&run.ram_dir(), from, text),
-            Extension::FetchProgress(text) => shared_fetch::answer_progress(&run.ram_dir(), text),
-        })
     }
 }

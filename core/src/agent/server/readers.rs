@@ -35,7 +35,7 @@ use crate::{
     catalog::{nodes::ROSTER, notes::NOTES, timeline::TIMELINE},
     cluster::{
         ANSWER_WITHIN, Broken, ChunkSink, Chunks, Flow, IncomingChunk, RunLocation,
-        convert::FRAME_BYTES_MAX, parity::PARITY, reply_of, some_of, ticket,
+        convert::FRAME_BYTES_MAX, json, parity::PARITY, reply_of, some_of, ticket,
     },
     config::real,
     error::{Context, Error, Result},
@@ -196,17 +196,15 @@ impl Connection {
             )
         };
         let ask = request.ask.ok_or_else(refused)?;
-        let ask = match (Query::of(&ask).transpose()?, &ask) {
-            (Some(Query::Runs { named, .. }), _) => Query::Runs { scope, named }.as_request()?,
-            (Some(query), _) => query.as_request()?,
-            (None, Ask::TakeInventory(_) | Ask::CheckShards(_)) => ask,
-            (None, Ask::Look(look))
-                if nodes.len() == 1 && look.files.iter().all(|it| is_of_run(it)) =>
-            {
-                ask
-            }
-            (None, Ask::Open(open)) if nodes.len() == 1 && is_of_run(&open.name) => ask,
-            (None, _) => return Err(refused()),
+        let ask = match &ask {
+            Ask::Query(query) => match json::decode(query)? {
+                Query::Runs { named, .. } => Query::Runs { scope, named }.as_request()?,
+                other => other.as_request()?,
+            },
+            Ask::TakeInventory(_) | Ask::CheckShards(_) => ask,
+            Ask::Look(look) if nodes.len() == 1 && look.files.iter().all(|it| is_of_run(it)) => ask,
+            Ask::Open(open) if nodes.len() == 1 && is_of_run(&open.name) => ask,
+            _ => return Err(refused()),
         };
         if nodes == [self.host.node.name()] {
             let request =

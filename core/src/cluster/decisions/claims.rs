@@ -8,7 +8,7 @@
 use super::local::LocalDecisions;
 use crate::{error::Result, ids::Id};
 
-/// The topic. A rank's text is `<writer> <new or old> <node>`.
+/// The topic. A rank's text is stored as `<writer> new <node>`. The middle word has no meaning.
 const JOINED: &str = "joined";
 
 /// A process that is, or wants to be, a rank of the attempt.
@@ -17,15 +17,13 @@ pub(crate) struct Claim<'a> {
     pub(crate) rank: u32,
     pub(crate) writer: Id,
     pub(crate) node: &'a str,
-    /// The node's agent is of release 0.1.
-    pub(crate) is_older: bool,
 }
 
 impl<'a> Claim<'a> {
     fn parse(rank: u32, text: &'a str) -> Option<Self> {
         let (writer, rest) = text.split_once(' ')?;
-        let (release, node) = rest.split_once(' ')?;
-        Some(Self { rank, writer: Id::parse(writer)?, node, is_older: release == "old" })
+        let (_, node) = rest.split_once(' ')?;
+        Some(Self { rank, writer: Id::parse(writer)?, node })
     }
 }
 
@@ -33,14 +31,11 @@ impl LocalDecisions {
     /// Records the claims, and returns for each whether its process has the rank.
     pub(crate) fn claim(&self, claims: &[Claim<'_>]) -> Result<Vec<bool>> {
         self.topic(JOINED, |joined| {
-            let grant = |&Claim { rank, writer, node, is_older }: &Claim<'_>| {
+            let grant = |&Claim { rank, writer, node }: &Claim<'_>| {
                 if let Some(first) = joined.text(rank).and_then(|text| Claim::parse(rank, text)) {
                     return first.writer == writer;
                 }
-                joined.add(
-                    &[rank],
-                    &format!("{writer} {} {node}", if is_older { "old" } else { "new" }),
-                );
+                joined.add(&[rank], &format!("{writer} new {node}"));
                 true
             };
             claims.iter().map(grant).collect()

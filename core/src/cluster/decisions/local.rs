@@ -168,10 +168,8 @@ impl LocalDecisions {
     /// For decisions that only this process writes, and only through this value. `roots` are the run's
     /// directories on disk and in RAM.
     pub(crate) fn sole(roots: [&Path; 2], attempt: &AttemptRef, savers: usize) -> Self {
-        // An agent of an earlier release may have begun on the file server.
-        let uses_disk = is_local(roots[0])
-            || Self::dir(roots[0], attempt).exists()
-            || Self::journals(roots[0], attempt).exists();
+        // A start without agents has its decisions on the file server.
+        let uses_disk = is_local(roots[0]) || Self::dir(roots[0], attempt).exists();
         let roots = if uses_disk { roots } else { [roots[1]; 2] };
         let reports = roots.map(|root| Self::journals(root, attempt));
         let [dir, fallback] = roots.map(|root| Self::dir(root, attempt));
@@ -194,16 +192,7 @@ impl LocalDecisions {
 
     /// Lets `work` read or change the reports of a topic.
     pub(super) fn topic<T>(&self, name: &str, work: impl FnOnce(&mut Topic) -> T) -> Result<T> {
-        // An agent of release 0.1 records each report as a decision.
-        let earlier = || {
-            let mut found = Vec::new();
-            for link in self.names(&format!("{name}-"))? {
-                let report = as_report(&link).filter(|(topic, _)| *topic == name);
-                found.extend(report.map(|(_, rank)| vec![rank]).zip(self.get(&link)?));
-            }
-            Ok(found)
-        };
-        self.reports()?.0.with(name, earlier, work)
+        self.reports()?.0.with(name, work)
     }
 
     /// Records what `ranks` report. Only the last report of a topic wakes the leader.
@@ -311,7 +300,7 @@ impl LocalDecisions {
     fn publish(&self, name: &str, text: Option<&str>) {
         self.add_news(name, text, true);
         self.wake_ranks();
-        if !is_own(name) {
+        if !is_report(name) {
             self.changed.notify();
         }
     }
@@ -327,7 +316,7 @@ impl LocalDecisions {
     }
 
     fn add_news(&self, name: &str, text: Option<&str>, is_urgent: bool) {
-        if is_own(name) {
+        if is_report(name) {
             return;
         }
         let mut news = locked(&self.news);
@@ -406,7 +395,7 @@ impl LocalDecisions {
     fn everything(&self, upto: u64) -> Result<DecisionUpdate> {
         let mut words = Vec::new();
         for name in self.names("")? {
-            if !is_own(&name) {
+            if !is_report(&name) {
                 let text = self.get(&name)?;
                 words.extend(text.map(|text| (name, Some(text))));
             }
@@ -416,14 +405,8 @@ impl LocalDecisions {
 }
 
 /// Whether this is a report to the leader, which listeners do not receive.
-fn is_own(name: &str) -> bool {
+pub(crate) fn is_report(name: &str) -> bool {
     topic::Topic::of(name).is_some_and(topic::Topic::is_report)
-}
-
-/// The topic and the rank, if this is the name of a report.
-pub(crate) fn as_report(name: &str) -> Option<(&str, u32)> {
-    let (topic, rank) = name.rsplit_once('-').filter(|_| is_own(name))?;
-    Some((topic, rank.parse().ok()?))
 }
 
 fn listed(dir: &Path) -> Result<Vec<String>> {

@@ -17,11 +17,7 @@ use super::{
 };
 use crate::{config::Config, error::Result, format::ranks};
 
-/// Ends a report about a step that other ranks saved: it covers the adopted shards too (`persist::earlier`).
-const ADOPTED: &str = "+adopted";
-
-/// The topic of the reports that a rank's own disk has a step. Agents of earlier releases take it for a kind
-/// of report that they know, so they pass it on and delete it in time, but do not count it.
+/// The topic of the reports that a rank's own disk has a step.
 fn on_own_disk(step: u64) -> Name {
     Topic::Report(RankProgress::OnDisk).at(step).with("own")
 }
@@ -105,40 +101,18 @@ impl Progress {
         Ok(complete)
     }
 
-    /// Reports that all shards that `rank` is in charge of are copied. `parity` is the digest of the layout,
-    /// if they have parity.
-    pub(crate) fn report_copied(
-        &self,
-        (step, what): (u64, RankProgress),
-        rank: u32,
-        parity: Option<&str>,
-        has_other_savers: bool,
-    ) -> Result<()> {
-        let end = if has_other_savers { ADOPTED } else { "" };
-        self.send(
-            rank,
-            vec![(Topic::Report(what).at(step), format!("{}{end}", parity.unwrap_or(COMPLETE)))],
-        )
+    /// Reports that other nodes protect the shards of `rank`. `parity` is the digest of their layout.
+    pub(crate) fn report_held(&self, step: u64, rank: u32, parity: Option<&str>) -> Result<()> {
+        let topic = Topic::Report(RankProgress::Held).at(step);
+        self.send(rank, vec![(topic, parity.unwrap_or(COMPLETE).into())])
     }
 
-    /// For the leader: the ranks whose report covers their own shard only.
-    pub(crate) fn ranks_without_adopted(&self, step: u64, what: RankProgress) -> Result<Vec<u32>> {
-        let Some(local) = self.store.kept_here() else { return Ok(Vec::new()) };
-        local.topic(&Topic::Report(what).at(step), |recorded| {
-            recorded
-                .iter()
-                .filter(|(_, text)| !text.ends_with(ADOPTED))
-                .map(|(rank, _)| rank)
-                .collect()
-        })
-    }
-
-    /// For the leader: the digests of [`report_copied`](Self::report_copied), one for each rank.
+    /// For the leader: the digests of [`report_held`](Self::report_held), one for each rank.
     pub(crate) fn parity_digests(&self, step: u64) -> Result<Vec<String>> {
         let Some(local) = self.store.kept_here() else { return Ok(Vec::new()) };
         local.topic(&Topic::Report(RankProgress::Held).at(step), |held| {
             held.iter()
-                .map(|(_, text)| text.trim_end_matches(ADOPTED))
+                .map(|(_, text)| text)
                 .filter(|text| *text != COMPLETE)
                 .map(Into::into)
                 .collect()

@@ -314,17 +314,7 @@ impl DecisionFeed {
             attempt: self.attempt.clone(),
             entries: entries.iter().cloned().map(entry).collect(),
         };
-        match self.peers.ask_leader(&self.node, Ask::Report(report)) {
-            // An older agent takes each report as a decision.
-            Err(e) if e.kind() == ErrorKind::Invalid => {
-                entries.iter().try_for_each(|(topic, text)| {
-                    let name = format!("{topic}-{rank}");
-                    self.try_decide(&name, Some(text), false)
-                        .map(|_| drop(locked(&self.received).remove(&name)))
-                })
-            }
-            other => other.map(drop),
-        }
+        self.peers.ask_leader(&self.node, Ask::Report(report)).map(drop)
     }
 
     fn try_decide(&self, name: &str, text: Option<&str>, remove: bool) -> Result<Option<String>> {

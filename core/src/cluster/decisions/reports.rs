@@ -34,9 +34,6 @@ use crate::{
 /// Enough for the claims of 300,000 ranks. The run's user may have put a longer file there.
 const JOURNAL_BYTES_MAX: u64 = 32 << 20;
 
-/// Ranks in ascending order, and what they report.
-pub(crate) type Entry = (Vec<u32>, String);
-
 /// The reports of one topic. A rank's later report replaces its earlier one.
 #[derive(Debug, Default)]
 pub(crate) struct Topic {
@@ -91,17 +88,12 @@ impl Reports {
         Self { dirs, disk, topics: Mutex::default() }
     }
 
-    /// Lets `work` read or change a topic. `earlier` returns the reports that are older than its journal.
-    pub(super) fn with<T>(
-        &self,
-        name: &str,
-        earlier: impl FnOnce() -> Result<Vec<Entry>>,
-        work: impl FnOnce(&mut Topic) -> T,
-    ) -> Result<T> {
+    /// Lets `work` read or change a topic.
+    pub(super) fn with<T>(&self, name: &str, work: impl FnOnce(&mut Topic) -> T) -> Result<T> {
         let mut topics = locked(&self.topics);
         let topic = match topics.entry(name.to_owned()) {
             Some(topic) => topic,
-            absent => absent.insert(self.read(name, earlier()?)?),
+            absent => absent.insert(self.read(name)?),
         };
         let result = work(topic);
         if !topic.unwritten.is_empty() {
@@ -119,7 +111,7 @@ impl Reports {
         Ok(result)
     }
 
-    fn read(&self, name: &str, earlier: Vec<Entry>) -> Result<Topic> {
+    fn read(&self, name: &str) -> Result<Topic> {
         let mut journal = Vec::new();
         for path in self.dirs.iter().map(|dir| dir.join(name)) {
             let file = open(&path, false).map(|file| file.take(JOURNAL_BYTES_MAX));
@@ -133,8 +125,7 @@ impl Reports {
             Some((numbers(&ranks).ok()?, text))
         };
         let is_rank = |rank: &u32| (*rank as usize) < crate::format::ranks::RANKS_MAX;
-        let entries =
-            earlier.into_iter().chain(journal.split(|byte| *byte == b'\n').filter_map(entry));
+        let entries = journal.split(|byte| *byte == b'\n').filter_map(entry);
         let mut topic = Topic::default();
         for (ranks, text) in entries.filter(|(ranks, _)| ranks.iter().all(is_rank)) {
             topic.set(&ranks, &text);
@@ -192,20 +183,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dirs = ["disk", "ram"].map(|name| dir.path().join(name));
         let reports = Reports::new(dirs.clone(), Arc::default());
-        reports.with("held-1", || Ok(vec![]), |topic| topic.add(&[1, 2], "a\nb")).unwrap();
+        reports.with("held-1", |topic| topic.add(&[1, 2], "a\nb")).unwrap();
         reports.append("held-1", "\n[\"3-4\",\"wh").unwrap();
-        reports.with("held-1", || Ok(vec![]), |topic| topic.add(&[2, 9], "c")).unwrap();
+        reports.with("held-1", |topic| topic.add(&[2, 9], "c")).unwrap();
 
         let next = Reports::new(dirs, Arc::default());
         let check = |topic: &mut Topic| {
-            assert_eq!(
-                Vec::from_iter(topic.iter()),
-                [(0, "link"), (1, "a\nb"), (2, "c"), (9, "c")]
-            );
+            assert_eq!(Vec::from_iter(topic.iter()), [(1, "a\nb"), (2, "c"), (9, "c")]);
             topic.count()
         };
-        assert_eq!(next.with("held-1", || Ok(vec![(vec![0], "link".into())]), check).unwrap(), 4);
+        assert_eq!(next.with("held-1", check).unwrap(), 3);
         next.forget(|name| name == "held-1").unwrap();
-        assert_eq!(next.with("held-1", || Ok(vec![]), |topic| topic.count()).unwrap(), 0);
+        assert_eq!(next.with("held-1", |topic| topic.count()).unwrap(), 0);
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! # Invariants
 //!
-//! - The names never change, because agents of different releases exchange them.
+//! - The names never change, because they are stored, and a restarted agent reads them.
 
 use std::{fmt::Display, ops::Deref};
 

@@ -11,7 +11,7 @@
 //!   retention, which counts sealed steps, keeps the newest one that has both copies.
 //! - Of the unreplicated steps, the oldest, the newest and the kept ones stay. The leader drops the others.
 //! - A rank that does not report keeps the round open until the seal. That is so if its disk has little room
-//!   or has refused the shard, and if its agent is of an earlier release.
+//!   or has refused the shard.
 
 use std::time::Duration;
 

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     catalog::commit::TierListing,
-    cluster::{extension::Unsupported, members::Members},
+    cluster::members::Members,
     error::{Error, Result},
     format::paths::CheckpointKey,
     ids::{AttemptRef, Rank},
@@ -151,12 +151,7 @@ impl Client {
     }
 
     fn add_failure(&self, node: &str, error: &Error) {
-        let why = match Unsupported::of(error) {
-            Some(Unsupported::Extension) => {
-                "its agent is too old for disk replicas: upgrade it".into()
-            }
-            _ => error.chain(),
-        };
+        let why = error.chain();
         let mut failures = locked(&self.0);
         let pause = failures.get(node).map(|last| PAUSE.after(last.pause));
         let pause = pause.unwrap_or_default();

@@ -1,19 +1,17 @@
 //! What agents send each other about disk replicas: one request and one reply, as JSON.
-//!
-//! An older agent refuses the request, and so holds no disk replicas.
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use tierkeep_proto::peer::{self as wire, reply::Answer};
+use serde::{Deserialize, Serialize};
+use tierkeep_proto::peer::request::Ask;
 
 use crate::{
     catalog::{
         attempt::Attempts,
         disk_replicas::{Pins, Rules, Shards},
     },
-    cluster::{Peers, extension::Extension, unexpected_answer},
-    error::{Error, Result},
+    cluster::{Peers, json},
+    error::Result,
     format::paths::CheckpointKey,
     ids::{AttemptRef, Id},
 };
@@ -106,17 +104,5 @@ pub(super) enum Progress {
 
 /// Sends a request to `node`.
 pub(super) fn ask(peers: &Peers, node: &str, request: &Request) -> Result<Reply> {
-    match peers.ask(node, Extension::DiskReplicas(&encode(request)?).encode(None))? {
-        Answer::Decided(wire::Decided { text: Some(text) }) => decode(&text),
-        _ => Err(unexpected_answer(node)),
-    }
-}
-
-pub(super) fn encode(message: &impl Serialize) -> Result<String> {
-    serde_json::to_string(message).map_err(|e| Error::Bug(format!("disk-replicas: {e}")))
-}
-
-pub(super) fn decode<T: DeserializeOwned>(text: &str) -> Result<T> {
-    serde_json::from_str(text)
-        .map_err(|e| Error::invalid(format!("invalid message about disk replicas: {e}")))
+    json::of_answer(node, peers.ask(node, Ask::DiskReplicas(json::encode(request)?))?)
 }

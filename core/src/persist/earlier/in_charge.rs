@@ -5,16 +5,12 @@
 //! - Each shard of such a checkpoint has exactly one rank in charge: its own rank if that still saves, and
 //!   otherwise the rank that adopts it. All ranks compute this from the attempt records, without a message.
 //! - A rank reports a step as copied only after it has copied every shard that it is in charge of.
-//! - An agent of an earlier release adopts no shard. So a step that other ranks saved does not count as
-//!   copied if such an agent has reported it.
 
 use std::sync::Arc;
 
 use crate::{
     catalog::attempt::Attempts,
-    cluster::decisions::RankProgress,
     error::{Error, Result},
-    format::paths::ranks,
     ids::Rank,
     persist::context::PersistContext,
     util::notify::locked,
@@ -64,41 +60,6 @@ impl PersistContext {
     /// The shards of `step` that this rank is in charge of.
     pub(in crate::persist) fn own_shards(&self, step: u64) -> Result<Vec<Rank>> {
         Ok(self.shards_of(step, &[self.config.rank])?.into_iter().map(Rank).collect())
-    }
-
-    /// Reports that this rank has copied all shards of `step` that it is in charge of.
-    pub(in crate::persist) fn report_copied(
-        &self,
-        step: u64,
-        what: RankProgress,
-        parity: Option<&str>,
-    ) -> Result<()> {
-        let has_other_savers = self.other_savers(step)?.is_some();
-        self.decisions.progress.report_copied(
-            (step, what),
-            self.config.rank,
-            parity,
-            has_other_savers,
-        )
-    }
-
-    /// For the leader, after all ranks have reported `step`: why shards may be missing all the same.
-    pub(in crate::persist) fn why_incomplete(
-        &self,
-        step: u64,
-        what: RankProgress,
-    ) -> Result<Option<String>> {
-        if self.other_savers(step)?.is_none() {
-            return Ok(None);
-        }
-        let older = self.decisions.progress.ranks_without_adopted(step, what)?;
-        Ok((!older.is_empty()).then(|| {
-            format!(
-                "other ranks saved this step, and the agent of {} is too old to copy their shards: \
-                 upgrade all agents",
-                ranks(&older)
-            )
-        }))
     }
 }
 

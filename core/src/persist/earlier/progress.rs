@@ -1,36 +1,9 @@
 //! How far the copies of an earlier start's step are. The leader's agent reports it to agents that need the
 //! memory of its shards (`agent::server::ram`).
 
+use tierkeep_proto::peer::EarlierProgress;
+
 use crate::{error::Result, persist::Persister};
-
-/// The state of the resumed step, or of a step of the backlog.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct EarlierProgress {
-    /// It is a kept step, and neither the disks nor the bucket have all its shards.
-    pub(crate) is_kept: bool,
-    pub(crate) is_on_disk: bool,
-    /// For the resumed step, a newer one in the bucket counts too.
-    pub(crate) is_in_bucket: bool,
-    /// It is being copied to disk or to the bucket, or waits for its turn.
-    pub(crate) is_pending: bool,
-}
-
-const WORDS: [&str; 4] = ["kept", "disk", "bucket", "pending"];
-
-impl EarlierProgress {
-    pub(crate) fn text(self) -> String {
-        let flags = [self.is_kept, self.is_on_disk, self.is_in_bucket, self.is_pending];
-        let words =
-            WORDS.into_iter().zip(flags).filter_map(|(word, is_set)| is_set.then_some(word));
-        words.collect::<Vec<_>>().join(" ")
-    }
-
-    pub(crate) fn parse(text: &str) -> Self {
-        let [is_kept, is_on_disk, is_in_bucket, is_pending] =
-            WORDS.map(|word| text.split(' ').any(|other| other == word));
-        Self { is_kept, is_on_disk, is_in_bucket, is_pending }
-    }
-}
 
 impl Persister {
     /// # Errors

@@ -12,7 +12,7 @@ use crate::{
 const AHEAD_MAX: usize = 64;
 
 /// The fewest and the most rounds that read no slots after one that did has failed. A rank with little memory
-/// and an agent of an earlier release may fail every such round.
+/// may fail every such round.
 const PAUSE_MIN: u32 = 2;
 const PAUSE_MAX: u32 = 256;
 

@@ -54,7 +54,7 @@ impl PeerLane {
         asked.into_iter().chain(next).chain(self.lost_node()).collect()
     }
 
-    /// Whether the agent of `node` answers at all, to a request that all releases know.
+    /// Whether the agent of `node` answers at all.
     pub(in crate::persist) fn answers(&self, node: &str) -> bool {
         let network = &self.peers.network;
         let ask = Some(Ask::WhoLeads(wire::WhoLeads {}));
@@ -136,7 +136,9 @@ impl PeerLane {
                 )
             }
         };
-        if self.store_roster(nodes, reported) {
+        // The list is empty until all ranks have joined.
+        if !nodes.is_empty() {
+            self.store_roster(nodes, reported.has_parity);
             *known = Some(protection.clone());
         }
         Ok(protection)
@@ -146,36 +148,28 @@ impl PeerLane {
     fn nodes_of_ranks(&self) -> Result<Option<wire::Ranks>> {
         let config = &self.context.config;
         if config.is_lone() {
-            let ranks = vec![wire::RankAt { rank: config.rank, node: self.peers.network.me() }];
-            return Ok(Some(wire::Ranks { ranks, ..Default::default() }));
+            let node = self.peers.network.me();
+            let own = wire::NodeRanks { node, ranks: config.rank.to_string(), group: 0 };
+            return Ok(Some(wire::Ranks {
+                nodes: convert::nodes_bytes(vec![own])?,
+                has_parity: false,
+            }));
         }
         let Some(led) = self.peers.cluster.led(&self.peers.location) else { return Ok(None) };
-        let roster = wire::Roster { attempt: self.context.record.attempt.dir(), by_node: true };
+        let roster = wire::Roster { attempt: self.context.record.attempt.dir() };
         match self.peers.ask_leader(&led.node, Ask::Roster(roster))? {
             Answer::Ranks(ranks) => Ok(Some(ranks)),
             _ => Err(unexpected_answer(&led.node)),
         }
     }
 
-    /// False if some ranks have not joined yet.
-    fn store_roster(&self, nodes: Vec<wire::NodeRanks>, reported: wire::Ranks) -> bool {
-        // An older agent names the node of each rank.
-        let mut ranks = reported.ranks;
-        let savers = &self.context.config.savers;
-        ranks.retain(|at| savers.binary_search(&at.rank).is_ok());
-        if nodes.is_empty() && ranks.len() < savers.len() {
-            return false;
-        }
+    fn store_roster(&self, nodes: Vec<wire::NodeRanks>, has_parity: bool) {
         let of_node = |wire::NodeRanks { node, ranks, group }| {
-            (node, JobNode { ranks, group: reported.has_parity.then_some(group) })
+            (node, JobNode { ranks, group: has_parity.then_some(group) })
         };
-        let of_rank =
-            |wire::RankAt { rank, node }| (node, JobNode { ranks: rank.to_string(), group: None });
-        let nodes = nodes.into_iter().map(of_node).chain(ranks.into_iter().map(of_rank));
-        let nodes = self.node.nodes.get_or_init(|| nodes.collect());
+        let nodes = self.node.nodes.get_or_init(|| nodes.into_iter().map(of_node).collect());
         let number = self.context.record.attempt.number;
         let roster = Roster::new(number, nodes.keys().cloned().collect(), self.replicas);
         roster.keep_in([&*self.context.ram, &*self.context.disk]);
-        true
     }
 }

@@ -12,12 +12,7 @@ use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 use super::{OwnShard, PeerLane};
 use crate::{
     catalog::{commit::TierListing, copies::has_good_copy, survey::survey},
-    cluster::{
-        convert,
-        extension::{one_slot_mark, spare_mark},
-        remote_tier::PeerTier,
-        unexpected_answer,
-    },
+    cluster::{convert, remote_tier::PeerTier, send::Keep, unexpected_answer},
     error::Result,
     format::paths::{CheckpointKey, TOMBSTONE},
     ids::Rank,
@@ -32,11 +27,11 @@ impl PeerLane {
         node: &str,
         shard: &OwnShard<'_>,
         on_progress: &dyn Fn(),
-    ) -> Result<Vec<CheckpointKey>> {
-        let mut needed = self.needed_by(node);
+    ) -> Result<Keep> {
+        let needed = self.needed_by(node);
         if self.context.config.slots > 1 {
-            needed.extend(self.kept_until_stored().iter().map(spare_mark));
-            return Ok(needed);
+            let spare = Vec::from_iter(self.kept_until_stored());
+            return Ok(Keep { needed, spare, has_one_slot: false });
         }
         let store = |key: &CheckpointKey| {
             self.disks.as_ref().is_some_and(|disks| {
@@ -46,7 +41,7 @@ impl PeerLane {
                     .is_ok()
             })
         };
-        let mut keep = vec![one_slot_mark(&shard.key)];
+        let mut keep = Vec::new();
         for key in needed.into_iter().filter(|key| *key != shard.key) {
             let has = |tier| self.has_shard(node, tier, (&key, shard.rank));
             let is_good = || {
@@ -62,8 +57,8 @@ impl PeerLane {
         }
         // The holder has two slots at most, and needs one of them for `shard`.
         let replaced = self.replaced_in_ram_of(node, shard.rank)?;
-        keep.extend(replaced.filter(|key| !store(key) && keep.len() == 1));
-        Ok(keep)
+        keep.extend(replaced.filter(|key| !store(key) && keep.is_empty()));
+        Ok(Keep { needed: keep, spare: Vec::new(), has_one_slot: true })
     }
 
     /// The replica on `node` of a step that this start saves again, until a new step has its replicas.

@@ -9,11 +9,11 @@
 
 use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 
-use tierkeep_proto::peer::reply::Answer;
+use tierkeep_proto::peer::{Room, reply::Answer, request::Ask};
 
 use super::PeerLane;
 use crate::{
-    cluster::{extension::Extension, inventory::numbers, shared::Protection},
+    cluster::{inventory::numbers, shared::Protection},
     util::{notify::locked, size::human},
 };
 
@@ -172,11 +172,11 @@ impl PeerLane {
     fn room_of(&self, node: &str) -> Option<u64> {
         let mut rooms = locked(&self.node.rooms);
         if !rooms.contains_key(node) {
-            let ask = Extension::Room.encode(Some(&self.context.record.attempt));
-            let Ok(Answer::Decided(room)) = self.peers.ask_within(node, ask, ANSWER_WITHIN) else {
+            let ask = Ask::Room(Room {});
+            let Ok(Answer::Bytes(room)) = self.peers.ask_within(node, ask, ANSWER_WITHIN) else {
                 return None;
             };
-            rooms.insert(node.into(), room.text?.parse().ok()?);
+            rooms.insert(node.into(), room);
         }
         rooms.get(node).copied()
     }

@@ -284,7 +284,7 @@ impl Planner<'_> {
             LaneState::Ready
         };
         let is_kept = may_wait && self.why_kept(Lane::Disk, step).is_some();
-        let priority = if !self.config.leads() && self.may_leader_ignore(step, is_kept) {
+        let priority = if !self.config.leads() && self.may_leader_ignore(step) {
             Priority::Doubtful
         } else if is_kept {
             Priority::Kept
@@ -307,15 +307,12 @@ impl Planner<'_> {
         follows_agent && has_yet_to_report && slot.complete.iter().any(is_newer)
     }
 
-    fn may_leader_ignore(self, step: u64, is_kept: bool) -> bool {
-        let config = self.config;
+    fn may_leader_ignore(self, step: u64) -> bool {
         let is_own_proposal = !self.is_scheduled(step);
-        // A leader of an earlier release never chooses a multiple of `keep_every` outside the schedule.
-        let is_extra = config.singles_out(step) && !step.is_multiple_of(config.disk_every);
         // The leader chooses the resumed step at once, or never if it has restored that step from its disk.
         // Only a step of the backlog is certain to be chosen later, after the older ones.
         let may_be_stored = self.is_parent(step) && !self.ledger.disk.waiting().contains(&step);
-        is_own_proposal || (is_extra && !is_kept) || may_be_stored
+        is_own_proposal || may_be_stored
     }
 
     fn want_of_upload_beside_disk(self, slot: &Slot) -> Want {

@@ -93,9 +93,7 @@ impl LocalSession {
         let Some(peers) = &self.storage.peers else { return Ok(()) };
         let rank = self.storage.config.rank;
         let writer = self.storage.nonce;
-        decisions
-            .claim(&[Claim { rank, writer, node: &peers.network.me(), is_older: false }])
-            .map(drop)
+        decisions.claim(&[Claim { rank, writer, node: &peers.network.me() }]).map(drop)
     }
 
     /// What other nodes learn about this rank while its trainer is alive.
@@ -168,34 +166,29 @@ impl LocalSession {
         if let Some(roster) = &*known {
             return Ok(roster.clone());
         }
-        // If an agent of release 0.1 began the attempt, this one will never know all ranks.
+        // If the journal of claims was lost, this agent will never know all ranks.
         let size = match config.redundancy {
             Redundancy::Xor { nodes } if decisions.has_joined(config.rank)? => Some(nodes as usize),
             _ => None,
         };
         let mut roster = wire::Ranks { has_parity: size.is_some(), ..Default::default() };
         let mut nodes = BTreeMap::<String, Vec<u32>>::new();
-        let mut has_older = false;
         if decisions.joined()? >= config.savers.len() {
             decisions.each_claim(|claim| {
                 if config.savers.binary_search(&claim.rank).is_ok() {
                     nodes.entry(claim.node.into()).or_default().push(claim.rank);
-                    has_older |= claim.is_older;
                 }
             })?;
         }
         if nodes.values().map(Vec::len).sum::<usize>() < config.savers.len() {
             return Ok(roster);
         }
-        if roster.has_parity && (has_older || nodes.len() < parity::NODES_MIN) {
-            let why = if has_older {
-                "some agents are too old for parity: upgrade them".into()
-            } else {
-                format!("parity needs ranks on {} nodes or more", parity::NODES_MIN)
-            };
+        if roster.has_parity && nodes.len() < parity::NODES_MIN {
             let text = format!(
-                "other nodes hold full copies in place of {}, because {why}",
-                config.redundancy
+                "other nodes hold full copies in place of {}, because parity needs ranks on {} nodes or \
+                 more",
+                config.redundancy,
+                parity::NODES_MIN
             );
             self.storage.event_log.warn("no_parity", None, text);
             roster.has_parity = false;

@@ -20,7 +20,6 @@ use crate::{
     cluster::{
         IncomingShard, Peers, convert,
         decisions::Decisions,
-        extension::Extension,
         fetch::fetch,
         inventory::{Inventory, PeersTier},
         remote_tier::{PeerTier, list_places},
@@ -30,7 +29,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     format::{manifest::ShardManifest, paths::CheckpointKey},
     ids::Rank,
-    persist::{earlier::progress::EarlierProgress, only_slot::refusal},
+    persist::only_slot::refusal,
     restore::find::{Found, Wanted},
     restore::{
         copy::spill_shard,
@@ -63,8 +62,8 @@ type ListedTiers = (Vec<Arc<PeerTier>>, Vec<(String, Error)>);
 pub(super) enum KnownLocations<'a> {
     /// This rank, because it is the leader and has seen them.
     Here(&'a KnownReplicas),
-    /// The leader's agent, on the node with this name. It may have told about one rank already.
-    Asked(&'a str, Option<(Rank, Vec<(String, TierKind)>)>),
+    /// The leader's agent, on the node with this name. It has told about one rank already.
+    Asked(&'a str, (Rank, Vec<(String, TierKind)>)),
     /// Nobody, because there are no other nodes.
     Nowhere,
 }
@@ -74,7 +73,7 @@ impl KnownLocations<'_> {
     fn places(&self, peers: &Peers, record: &AttemptRecord, rank: Rank) -> Vec<(String, TierKind)> {
         let mut places = match self {
             Self::Here(elsewhere) => elsewhere.places.get(&rank.0).cloned().unwrap_or_default(),
-            Self::Asked(_, Some((known_rank, places))) if *known_rank == rank => places.clone(),
+            Self::Asked(_, (known_rank, places)) if *known_rank == rank => places.clone(),
             Self::Asked(node, _) => asked(peers, node, record, rank).unwrap_or_else(|e| {
                 tracing::debug!(
                     "could not ask {node} which nodes hold {rank}'s shard: {}",
@@ -100,12 +99,9 @@ impl KnownLocations<'_> {
         match (self, &storage.peers) {
             (Self::Here(seen), _) => seen.backlog.iter().any(|kept| kept.key == *key),
             (Self::Asked(node, _), Some(peers)) => {
-                match peers
-                    .ask(node, Extension::EarlierProgress(step).encode(Some(&record.attempt)))
-                {
-                    Ok(Answer::Decided(progress)) => {
-                        EarlierProgress::parse(&progress.text.unwrap_or_default()).is_kept
-                    }
+                let ask = wire::AskEarlierProgress { attempt: record.attempt.dir(), step };
+                match peers.ask(node, Ask::EarlierProgress(ask)) {
+                    Ok(Answer::EarlierProgress(progress)) => progress.is_kept,
                     _ => true,
                 }
             }

@@ -20,7 +20,6 @@ use crate::{
     },
     cluster::{
         ANSWER_WITHIN, Peers, convert,
-        extension::probe_leader,
         inventory::numbers_text,
         key_of,
         shared::{LeaderInfo, ask_who_leads},
@@ -123,9 +122,8 @@ fn join(
     foreign.extend(history.foreign_in(own[1])?);
     let fits = check_same_job(storage, led).and_then(|()| check_history(storage, led, &foreign));
     // The record may be that of a dead start, which says nothing about this one.
-    if (fits.is_err() || !foreign.is_empty())
-        && !probe_leader(peers, &led.node, &led.record.attempt)
-    {
+    let probe = Ask::ProbeLeader(wire::ProbeLeader { attempt: led.record.attempt.dir() });
+    if (fits.is_err() || !foreign.is_empty()) && peers.ask(&led.node, probe).is_err() {
         return Ok(None);
     }
     fits?;
@@ -133,22 +131,21 @@ fn join(
         own.iter().try_for_each(|tier| history.set_others_aside(*tier))?;
     }
     let known = attempt::stored_in(&own)?;
-    let (mut joined, knows_places) =
-        match ask_to_join(storage, peers, led, numbers_text(known.iter().copied())) {
-            Ok(answer) => answer,
-            // The leader's node, agent or trainer is gone. The next leader will send its own record.
-            Err(e) if e.kind() == ErrorKind::Unavailable || e.is_not_found() => {
-                tracing::debug!("{} does not answer: {}", led.node, e.chain());
-                return Ok(None);
-            }
-            Err(e) => return Err(e),
-        };
+    let mut joined = match ask_to_join(storage, peers, led, numbers_text(known.iter().copied())) {
+        Ok(answer) => answer,
+        // The leader's node, agent or trainer is gone. The next leader will send its own record.
+        Err(e) if e.kind() == ErrorKind::Unavailable || e.is_not_found() => {
+            tracing::debug!("{} does not answer: {}", led.node, e.chain());
+            return Ok(None);
+        }
+        Err(e) => return Err(e),
+    };
     let admission = joined.ranks.pop().ok_or_else(|| unexpected_answer(&led.node))?;
     if let Some(failure) = admission.failure {
         let e = convert::error(failure);
         return if e.kind() == ErrorKind::Unavailable { Ok(None) } else { Err(e) };
     }
-    let known_places = Some((rank, places_of(admission.places)?)).filter(|_| knows_places);
+    let known_places = (rank, places_of(admission.places)?);
     let records = joined.records.unwrap_or_default();
     for bytes in &records.records {
         let record = convert::record_of(bytes)?;
@@ -223,31 +220,19 @@ fn with_news<T>(
     peers.cluster.with_start_news(&peers.location, |news| news.as_mut().and_then(read))
 }
 
-/// Claims the rank at the leader's agent. Returns also whether the answer says where the rank's shard is.
+/// Claims the rank at the leader's agent.
 fn ask_to_join(
     storage: &RankStorage,
     peers: &Peers,
     led: &LeaderInfo,
     known: String,
-) -> Result<(wire::Admitted, bool)> {
+) -> Result<wire::Admitted> {
     let attempt = led.record.attempt.dir();
     let rank = storage.config.rank;
     let nonce = storage.nonce.0.to_vec();
-    let claims = vec![wire::Claim { rank, nonce: nonce.clone(), node: peers.network.me() }];
-    let joins = wire::Joins { attempt: attempt.clone(), known: known.clone(), claims };
-    let answer = match peers.ask_leader(&led.node, Ask::Joins(joins)) {
-        // An older agent takes one rank at a time.
-        Err(e) if e.kind() == ErrorKind::Invalid => {
-            peers.ask(&led.node, Ask::Join(wire::Join { attempt, rank, nonce, known }))
-        }
-        other => other,
-    };
-    match answer? {
-        Answer::Admitted(admitted) => Ok((admitted, true)),
-        Answer::Joined(wire::Joined { records, holders, fallback }) => {
-            let ranks = vec![wire::Admission { holders, ..Default::default() }];
-            Ok((wire::Admitted { records, fallback, ranks }, false))
-        }
+    let claims = vec![wire::Claim { rank, nonce, node: peers.network.me() }];
+    match peers.ask_leader(&led.node, Ask::Joins(wire::Joins { attempt, known, claims }))? {
+        Answer::Admitted(admitted) => Ok(admitted),
         _ => Err(unexpected_answer(&led.node)),
     }
 }

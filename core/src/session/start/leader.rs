@@ -190,7 +190,6 @@ fn create_record(
     // Release 0.1 refuses a run that has a summary.
     if attempts.is_summary_due()
         && facts.conflict.is_none()
-        && round.inventory().is_none_or(|all| !all.may_have_older)
         && !storage.has_older_trainer.load(Ordering::Relaxed)
     {
         attempts.summarize(&survey(&sources.tiers)?, &mut draft);

@@ -164,13 +164,12 @@ impl FakeCluster {
                 tier,
                 records: "1".into(),
                 joined: "1".into(),
-                files: Vec::from_iter(
-                    (self.is_for_reader && tier == 1).then(|| self.details(index)),
-                ),
+                files: Vec::new(),
                 checkpoints: steps.map(checkpoint).into(),
             }
         };
-        wire::Inventory { tiers: vec![tier(1), tier(2)] }
+        let details = self.is_for_reader.then(|| self.details(index));
+        wire::Inventory { tiers: vec![tier(1), tier(2)], details, ..Default::default() }
     }
 
     fn details(&self, index: usize) -> String {
@@ -179,7 +178,7 @@ impl FakeCluster {
             let of_ranks: BTreeMap<_, _> = ranks.into_iter().map(|rank| (rank, CHUNK)).collect();
             sizes.extend(steps.map(|step| (self.key(step), of_ranks.clone())));
         }
-        format!("_details/{}", serde_json::json!({ "folder": [index, 0, 0], "sizes": sizes }))
+        serde_json::json!({ "folder": [index, 0, 0], "sizes": sizes }).to_string()
     }
 
     fn check(&self, index: usize, check: &wire::CheckShards) -> wire::CheckedShards {
@@ -250,7 +249,7 @@ impl Answers {
                 Answer::Relayed(wire::Replies { replies: relay.nodes.iter().map(reply).collect() })
             }
             Ask::Open(_) => Answer::Opened(wire::Opened { ticket: vec![1; 16], length: 4096 }),
-            Ask::Lead(_) => Answer::Done(wire::Done {}),
+            Ask::Lead(_) | Ask::Notice(_) => Answer::Done(wire::Done {}),
             other => panic!("nobody answers {other:?}"),
         }
     }

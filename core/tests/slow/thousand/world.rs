@@ -292,32 +292,21 @@ fn kind(request: &wire::Request) -> &'static str {
         Ask::Records(_) => "Records",
         Ask::Confirm(_) => "Confirm",
         Ask::Release(_) => "Release",
-        Ask::Lead(_) => "Lead",
+        Ask::Lead(_) | Ask::Notice(_) => "Lead",
         Ask::WhoLeads(_) => "WhoLeads",
-        Ask::Join(_) | Ask::Joins(_) => "Join",
+        Ask::Joins(_) => "Join",
         Ask::Forward(_) => "Forward",
         Ask::Report(_) => "Report",
         Ask::Roster(_) => "Roster",
-        Ask::Decide(decide) => decided(decide),
+        Ask::Decide(decide) if decide.name.starts_with("save-") => "Decide save",
+        Ask::Decide(_) => "Decide, other",
         Ask::News(_) => "News",
         Ask::Holders(_) => "Holders",
         Ask::Batch(_) => "Batch",
         Ask::Relay(_) => "Relay",
         Ask::TakeInventory(_) => "TakeInventory",
         Ask::CheckShards(_) => "CheckShards",
-        Ask::WhoStarted(_) => "WhoStarted",
-    }
-}
-
-/// What is decided, by the first part of its name.
-fn decided(decide: &wire::Decide) -> &'static str {
-    match decide.name.split('-').next().unwrap() {
-        "save" => "Decide save",
-        "inram" => "Decide inram",
-        "held" => "Decide held",
-        "ondisk" => "Decide ondisk",
-        "bye" => "Decide bye",
-        _ => "Decide, other",
+        _ => "other",
     }
 }
 

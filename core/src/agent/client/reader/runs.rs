@@ -3,10 +3,10 @@
 //! # Invariants
 //!
 //! - A name that fits the runs of several tenants or users is an error that names them.
-//! - Nothing is removed if any node reports that the run is in use, has it under an older agent, or has
-//!   another run under its path. If no node of its last job answers, a removal must be forced.
-//! - From before these checks until the end, the agents let no job start. Older agents and trainers cannot
-//!   be held, so their job may interrupt a removal. That is a failure of its own, never a refusal.
+//! - Nothing is removed if any node reports that the run is in use, or has another run under its path.
+//!   If no node of its last job answers, a removal must be forced.
+//! - From before these checks until the end, the agents let no job start. A node may miss that request,
+//!   so a job there may interrupt a removal. That is a failure of its own, never a refusal.
 
 mod all_tiers;
 mod local_removal;
@@ -35,7 +35,6 @@ use crate::{
     error::{Error, ErrorKind, Result},
     ids::Id,
     restore::cluster::unavailable,
-    tier::TierKind,
     util::umask::{self, Umask},
     util::{
         clock::{Clock, SystemClock},
@@ -159,13 +158,6 @@ impl Access {
                  delete one of them by hand"
             )));
         }
-        let holders = &inventory.nodes_with(TierKind::Ram) | &inventory.nodes_with(TierKind::Disk);
-        let older = names(holders.into_iter().filter(|node| !details.contains_key(*node)));
-        if !older.is_empty() {
-            return Err(Error::invalid(format!(
-                "the agents on {older} are too old to remove a run: upgrade them"
-            )));
-        }
         let [rams, disks] = PeersTier::both(&inventory);
         let mut attempts: BTreeSet<_> = Attempts::load(&[&disks, &rams])?.newest_first().collect();
         attempts
@@ -232,7 +224,7 @@ struct Hold {
 }
 
 impl Hold {
-    /// Leaves out older agents, and nodes that refuse or are silent: the checks that follow report those.
+    /// Leaves out nodes that refuse or are silent: the checks that follow report those.
     fn take(peers: &Peers, nodes: Vec<String>) -> Result<Self> {
         let id = Id::random()?;
         let answers = Query::Hold { id, is_on: true }.ask(peers, &nodes)?;
@@ -240,7 +232,7 @@ impl Hold {
         Ok(Self { peers: peers.clone(), locks: locks.collect(), id })
     }
 
-    /// A node for each folder with a lock that none of its agents has. If one is older, that is unknown.
+    /// A node for each folder with a lock that none of its agents has. If one was silent, that is unknown.
     fn users<'a>(&self, details: &'a BTreeMap<String, Details>) -> Vec<&'a String> {
         let mut folders = BTreeMap::<_, Vec<_>>::new();
         details.iter().for_each(|(node, it)| folders.entry(it.folder).or_default().push(node));

@@ -1,6 +1,4 @@
 //! What agents report for a check besides their files.
-//!
-//! The reports travel as JSON. An older agent refuses the request. Its shards count all the same.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,7 +6,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use tierkeep_proto::peer::{self as wire, reply::Answer};
+use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use super::{ANSWER_WITHIN, known_runs::RawLocation, run_id};
 use crate::{
@@ -18,19 +16,15 @@ use crate::{
     },
     cluster::{
         Network, Peers, RunLocation,
-        extension::Extension,
         inventory::{Inventory, PeersTier},
-        unexpected_answer,
+        json,
     },
-    error::{Error, ErrorKind, Result},
+    error::Result,
     format::{manifest::head::Head, paths::CheckpointKey},
     ids::Rank,
     tier::{Tier, TierKind, read_record},
     util::{failed_saves::FailedSaves, failed_saves::Stage, mount, sys},
 };
-
-/// The text of a request for a [`NodeReport`]. One for a [`RunReport`] has none.
-const NODE: &str = "node";
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -68,7 +62,8 @@ pub(super) struct Failure {
 
 impl RunReport {
     pub(super) fn collect(peers: &Peers, nodes: &[String]) -> Self {
-        let mut reports: Vec<Self> = ask(peers, nodes, None).flat_map(|(_, it)| it).collect();
+        let mut reports: Vec<Self> =
+            ask(peers, nodes, Ask::RunHealth(wire::RunHealth {})).flat_map(|(_, it)| it).collect();
         reports.sort_by_key(|report| report.started_unix_ms);
         let mut all = reports.pop().unwrap_or_default();
         for report in reports {
@@ -86,21 +81,13 @@ impl RunReport {
     }
 }
 
-fn ask<'a, T: DeserializeOwned + Default>(
+fn ask<'a, T: DeserializeOwned>(
     peers: &Peers,
     nodes: &'a [String],
-    text: Option<&str>,
+    ask: Ask,
 ) -> impl Iterator<Item = (String, Result<T>)> + use<'a, T> {
-    let ask = Extension::Health(text).encode(None);
     nodes.iter().zip(peers.ask_each(nodes, &ask, ANSWER_WITHIN)).map(|(node, answer)| {
-        let report = match answer {
-            Ok(Answer::Decided(wire::Decided { text: Some(text) })) => {
-                serde_json::from_str(&text).map_err(|_| unexpected_answer(node))
-            }
-            Err(e) if e.kind() == ErrorKind::Unavailable => Err(e),
-            _ => Ok(T::default()), // An older agent.
-        };
-        (node.clone(), report)
+        (node.clone(), answer.and_then(|answer| json::of_answer(node, answer)))
     })
 }
 
@@ -120,28 +107,18 @@ pub(super) fn ask_nodes(
         umask: Default::default(),
     };
     let peers = Peers { network: network.clone(), location, cluster: node.cluster.clone() };
-    ask(&peers, nodes, Some(NODE)).collect()
+    ask(&peers, nodes, Ask::NodeHealth(wire::NodeHealth {})).collect()
 }
 
-pub(in crate::agent::server) fn answer(
-    replicas: &Replicas,
-    run: LocalRun<'_>,
-    request: Option<&str>,
-) -> Result<String> {
-    let text = match request {
-        None => serde_json::to_string(&run_report(run)),
-        Some(NODE) => serde_json::to_string(&NodeReport {
-            certificate_expiry: run.node.network.get().and_then(|it| it.certificate_expiry()),
-            runs: known_locations(replicas).into_iter().map(RawLocation::of).collect(),
-        }),
-        Some(other) => {
-            return Err(Error::invalid(format!(
-                "another agent requested an unknown type of status report, {other:?}: run the \
-                 same version of tierkeep on all nodes"
-            )));
-        }
-    };
-    text.map_err(|e| Error::Bug(format!("health: {e}")))
+pub(in crate::agent::server) fn answer_for_run(run: LocalRun<'_>) -> Result<Answer> {
+    json::answer(&run_report(run))
+}
+
+pub(in crate::agent::server) fn answer_for_node(replicas: &Replicas) -> Result<Answer> {
+    json::answer(&NodeReport {
+        certificate_expiry: replicas.node.network.get().and_then(|it| it.certificate_expiry()),
+        runs: known_locations(replicas).into_iter().map(RawLocation::of).collect(),
+    })
 }
 
 /// The runs that this node has or had a part of.

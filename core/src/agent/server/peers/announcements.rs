@@ -6,25 +6,25 @@ use super::later_attempts::keep_rollback;
 use crate::{
     agent::{protocol::convert, server::local_run::LocalRun},
     catalog::attempt,
-    cluster::{extension::notice_in, notice::Notice, shared::LeaderInfo},
+    cluster::{notice::Notice, shared::LeaderInfo},
     error::{Error, Result},
 };
 
-/// Another agent has sent the attempt record of a run's leader, or a notice. The run may have ranks
-/// on this node.
-pub(super) fn receive(run: LocalRun<'_>, from: String, lead: wire::Lead) -> Result<Answer> {
-    if let Some(notice) = notice_in::<Notice>(&lead) {
-        notice.clone().receive(&run.node.cluster, run.location, (&run.ram_dir(), &run.home()))?;
-        if let Notice::Pointer(pointer) = &notice {
-            run.node.health.known.note_pointer(run.location, pointer);
-        }
-        if let Notice::Pin { key, is_pinned } = notice {
-            for hosted in run.ranks().iter().filter(|at| at.who.uid == run.location.uid) {
-                hosted.session.share_pin(key.step, Some(key.clone()), is_pinned)?;
-            }
-        }
-        return Ok(Answer::Done(wire::Done {}));
+pub(super) fn notice(run: LocalRun<'_>, notice: Notice) -> Result<Answer> {
+    notice.clone().receive(&run.node.cluster, run.location, (&run.ram_dir(), &run.home()))?;
+    if let Notice::Pointer(pointer) = &notice {
+        run.node.health.known.note_pointer(run.location, pointer);
     }
+    if let Notice::Pin { key, is_pinned } = notice {
+        for hosted in run.ranks().iter().filter(|at| at.who.uid == run.location.uid) {
+            hosted.session.share_pin(key.step, Some(key.clone()), is_pinned)?;
+        }
+    }
+    Ok(Answer::Done(wire::Done {}))
+}
+
+/// Another agent has sent the attempt record of a run's leader. The run may have ranks on this node.
+pub(super) fn receive(run: LocalRun<'_>, from: String, lead: wire::Lead) -> Result<Answer> {
     let record = convert::record_of(&lead.record)?;
     record.check_itself()?;
     run.check_same_run(&record)?;

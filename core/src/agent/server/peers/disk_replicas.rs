@@ -3,6 +3,8 @@
 
 use std::{path::PathBuf, sync::Arc};
 
+use tierkeep_proto::peer::reply::Answer;
+
 use crate::{
     agent::server::{AgentServer, NodeState},
     cluster::{Peers, RunLocation},
@@ -48,7 +50,7 @@ impl NodeState {
         location: &RunLocation,
         from: &str,
         request: &str,
-    ) -> Result<String> {
+    ) -> Result<Answer> {
         let run = self.disk_replicas_of(location).ok_or_else(|| {
             Error::invalid(format!(
                 "this agent keeps no disk replicas in {}",

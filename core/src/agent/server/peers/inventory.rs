@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
-use super::queries::add_details;
+use super::queries::details;
 use crate::{
     agent::{protocol::convert, server::local_run::LocalRun},
     catalog::availability::check_in,
     cluster::{
-        extension::Sign,
         inventory::{LiveLeader, check_reply, ranks_of, tier_report},
         key_of,
         relay::{RELAYED_MAX, may_relay},
@@ -22,29 +21,27 @@ use crate::{
 
 pub(super) fn take_inventory(run: LocalRun<'_>, is_for_reader: bool) -> Result<Answer> {
     // First, so that the answer has all that a leader has saved if it is not reported any more.
-    let leaders = run.live_ranks().into_iter().flat_map(|hosted| hosted.session.as_live_leader());
-    let mut signs: Vec<String> = leaders.map(LiveLeader::name).collect();
-    let mut deleted = deleted_after(&run.ram_dir(), &run.home());
-    signs.extend((!run.node.may_have_trainer(run.location)).then(|| Sign::NoTrainer.name().into()));
-    signs.extend((!run.live_ranks().is_empty()).then(|| Sign::Trainer.name().into()));
-    let mut tiers = Vec::new();
+    let mut inventory = wire::Inventory::default();
+    for leader in run.live_ranks().into_iter().flat_map(|hosted| hosted.session.as_live_leader()) {
+        match leader {
+            LiveLeader::Starting => inventory.is_starting = true,
+            LiveLeader::Running(number) => inventory.leads.push(number),
+        }
+    }
+    inventory.deleted_after = deleted_after(&run.ram_dir(), &run.home());
+    inventory.may_have_trainer = run.node.may_have_trainer(run.location);
+    inventory.has_trainer = !run.live_ranks().is_empty();
+    inventory.was_deleted = Origin::was_deleted(&run.ram_dir());
     for kind in [TierKind::Ram, TierKind::Disk] {
         let Some(tier) = run.tier(kind) else { continue };
-        let mut tier =
+        let report =
             wire::TierInventory { tier: convert::tier(kind).into(), ..tier_report(&*tier)? };
-        if kind == TierKind::Ram && Origin::was_deleted(&run.ram_dir()) {
-            tier.files.push(Sign::Deleted.name().into());
-        }
-        if kind == TierKind::Ram {
-            tier.files.append(&mut signs);
-        }
-        tier.files.extend(deleted.take().map(|attempt| Sign::DeletedAfter.with(attempt)));
-        tiers.push(tier);
+        inventory.tiers.push(report);
     }
-    if is_for_reader {
-        add_details(run, &mut tiers)?;
+    if is_for_reader && !inventory.tiers.is_empty() {
+        inventory.details = Some(details(run, &mut inventory.tiers)?);
     }
-    Ok(Answer::Inventory(wire::Inventory { tiers }))
+    Ok(Answer::Inventory(inventory))
 }
 
 pub(super) fn check_shards(run: LocalRun<'_>, check: &wire::CheckShards) -> Result<Answer> {

@@ -21,22 +21,17 @@ use crate::{
     session::{all_joined_name, start::KnownReplicas},
 };
 
-/// In a job of up to so many ranks, each claim is also a file, where release 0.1 looks for it. Each file
-/// costs two syncs.
+/// In a job of up to so many ranks, each claim is also a file, so that a leader that ends can name the ranks
+/// that it waits for. Each file costs two syncs.
 const CLAIM_FILES_MAX: u32 = 256;
 
-pub(super) fn admit(
-    run: LocalRun<'_>,
-    joins: &wire::Joins,
-    is_older: bool,
-) -> Result<wire::Admitted> {
+pub(super) fn admit(run: LocalRun<'_>, joins: &wire::Joins) -> Result<wire::Admitted> {
     let leader = Leader { run, attempt: &joins.attempt };
     let (hosted, record) = leader.find()?;
-    let is_leader_gone = hosted.trainer().is_none() || hosted.has_lost_trainer(&run.node.clock);
-    if is_leader_gone && !is_repeated(joins, &*leader.decisions()?)? {
-        return Err(Error::NotFound {
-            what: format!("a running lead rank (usually rank 0) of {}", joins.attempt),
-        });
+    if let Err(e) = probe_leader(run, &joins.attempt)
+        && !is_repeated(joins, &*leader.decisions()?)?
+    {
+        return Err(e);
     }
     let storage = &hosted.session.storage;
     let leading = hosted.session.leading();
@@ -52,7 +47,7 @@ pub(super) fn admit(
                 Rank(*rank)
             )));
         }
-        claims.push(Claim { rank: *rank, writer: convert::id(nonce)?, node, is_older });
+        claims.push(Claim { rank: *rank, writer: convert::id(nonce)?, node });
     }
     let check = |claim: &Claim<'_>, is_granted: bool| {
         let rank = Rank(claim.rank);
@@ -102,28 +97,20 @@ fn is_repeated(joins: &wire::Joins, decisions: &LocalDecisions) -> Result<bool> 
     Ok(!joins.claims.is_empty())
 }
 
-/// The same as [`admit`] for one rank, as agents of release 0.1 ask.
-pub(super) fn join(run: LocalRun<'_>, from: &str, join: wire::Join) -> Result<Answer> {
-    let wire::Join { attempt, rank, nonce, known } = join;
-    let claims = vec![wire::Claim { rank, nonce, node: from.into() }];
-    let wire::Admitted { records, fallback, mut ranks } =
-        admit(run, &wire::Joins { attempt, known, claims }, true)?;
-    let wire::Admission { failure, holders, .. } = ranks.pop().unwrap_or_default();
-    Ok(failure.map_or(Answer::Joined(wire::Joined { records, holders, fallback }), Answer::Failure))
+/// Fails unless the trainer that leads `attempt` is alive.
+pub(super) fn probe_leader(run: LocalRun<'_>, attempt: &str) -> Result<Answer> {
+    let (hosted, _) = Leader { run, attempt }.find()?;
+    if hosted.trainer().is_none() || hosted.has_lost_trainer(&run.node.clock) {
+        let what = format!("a running lead rank (usually rank 0) of {attempt}");
+        return Err(Error::NotFound { what });
+    }
+    Ok(Answer::Done(wire::Done {}))
 }
 
 pub(super) fn roster(run: LocalRun<'_>, roster: &wire::Roster) -> Result<Answer> {
     let leader = Leader { run, attempt: &roster.attempt };
     let (hosted, record) = leader.find()?;
-    let decisions = leader.decisions()?;
-    if roster.by_node {
-        return hosted.session.roster(record.attempt.number, &decisions).map(Answer::Ranks);
-    }
-    let mut ranks = Vec::new();
-    decisions.each_claim(|claim| {
-        ranks.push(wire::RankAt { rank: claim.rank, node: claim.node.into() })
-    })?;
-    Ok(Answer::Ranks(wire::Ranks { ranks, ..Default::default() }))
+    hosted.session.roster(record.attempt.number, &*leader.decisions()?).map(Answer::Ranks)
 }
 
 pub(super) fn holders(run: LocalRun<'_>, holders: &wire::Holders) -> Result<Answer> {

@@ -16,13 +16,12 @@ use crate::{
     },
     catalog::attempt::AttemptRecord,
     cluster::{
-        decisions::local::{DecisionUpdate, LocalDecisions, as_report},
+        decisions::local::{DecisionUpdate, LocalDecisions, is_report},
         inventory::numbers,
     },
     error::{Error, Result},
     format::paths::AttemptDir,
     ids::Id,
-    persist::earlier::progress::EarlierProgress,
 };
 
 /// How long one request may wait for new decisions.
@@ -70,32 +69,28 @@ impl Leader<'_> {
     }
 
     /// Reads, records or removes a decision. Returns the text that counts.
-    pub(super) fn decide(self, decide: &wire::Decide) -> Result<Option<String>> {
+    pub(super) fn decide(self, decide: &wire::Decide) -> Result<Answer> {
         let wire::Decide { name, text, remove, .. } = decide;
-        // An agent of release 0.1 sends each report as a decision.
-        if let Some(((topic, rank), text)) = as_report(name).zip(text.clone()) {
-            let entries = [wire::Reported { topic: topic.into(), text, ranks: rank.to_string() }];
-            self.report(&entries)?;
-            return Ok(decide.text.clone());
-        }
+        check_decision(name, text.as_deref())?;
         let decisions = self.decisions()?;
-        match (text, remove) {
+        let text = match (text, remove) {
             (_, true) => decisions.remove(name).map(|()| None),
             (Some(text), false) => decisions.record(name, text).map(Some),
             (None, false) => decisions.get(name),
-        }
+        }?;
+        Ok(Answer::Decided(wire::Decided { text }))
     }
 
-    pub(super) fn earlier_progress(self, step: u64) -> Result<EarlierProgress> {
+    pub(super) fn earlier_progress(self, step: u64) -> Result<Answer> {
         let running = self.find()?.0.session.running();
         let (_, persister) = running.ok_or_else(|| {
             Error::invalid("this job has ended, so its agent accepts no more requests for it")
         })?;
-        persister.earlier_progress(step)
+        persister.earlier_progress(step).map(Answer::EarlierProgress)
     }
 
     /// Another node needs the memory of a job that has ended, so its newest step goes to disk now.
-    pub(super) fn flush(self) -> Result<()> {
+    pub(super) fn flush(self) -> Result<Answer> {
         let (hosted, _) = self.find()?;
         // A flush would create the directory of a deleted run again.
         let has_ended = hosted.trainer().is_none() && self.run.home().exists();
@@ -107,7 +102,13 @@ impl Leader<'_> {
             )
         })?;
         persister.flush_now();
-        Ok(())
+        Ok(Answer::Done(wire::Done {}))
+    }
+
+    /// Another node is being drained, so the newest step is chosen for disk.
+    pub(super) fn drain(self) -> Result<Answer> {
+        self.find()?.0.flush_now();
+        Ok(Answer::Done(wire::Done {}))
     }
 
     pub(super) fn report(self, entries: &[wire::Reported]) -> Result<Answer> {
@@ -116,8 +117,7 @@ impl Leader<'_> {
         for wire::Reported { topic, text, ranks } in entries {
             check_decision(topic, Some(text))?;
             let ranks = numbers(ranks)?;
-            if as_report(&format!("{topic}-0")).is_none() || ranks.iter().any(|rank| *rank >= world)
-            {
+            if !is_report(topic) || ranks.iter().any(|rank| *rank >= world) {
                 return Err(Error::invalid(format!(
                     "another node sent the progress report {topic:?}, which is invalid for a job \
                      of {world} ranks"
@@ -173,7 +173,7 @@ fn update_answer(update: DecisionUpdate) -> Answer {
     })
 }
 
-pub(super) fn check_decision(name: &str, text: Option<&str>) -> Result<()> {
+fn check_decision(name: &str, text: Option<&str>) -> Result<()> {
     let good = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     let is_text = |text: &str| (1..=TEXT_BYTES_MAX).contains(&text.len()) && !text.contains('\0');
     if (1..=NAME_BYTES_MAX).contains(&name.len())

@@ -14,7 +14,7 @@ use tierkeep_proto::peer::{self as wire, reply::Answer};
 
 use crate::{
     agent::{
-        protocol::query::{Details, Query, RunOnNode, Scope, encode, folder_id},
+        protocol::query::{Details, Query, RunOnNode, Scope, folder_id},
         server::{
             health::nodes::known_locations,
             local_run::LocalRun,
@@ -30,10 +30,7 @@ use crate::{
         survey::survey,
         timeline,
     },
-    cluster::{
-        RunLocation,
-        extension::{Sign, text_answer},
-    },
+    cluster::{RunLocation, json},
     config::real,
     error::{Error, Result},
     format::paths::ATTEMPTS,
@@ -47,22 +44,21 @@ const SIZES_MAX: usize = 256;
 
 /// The calling thread acts as the agent.
 pub(super) fn answer(replicas: &Replicas, run: LocalRun<'_>, query: Query) -> Result<Answer> {
-    let text = match query {
-        Query::Runs { scope, named } => encode(&runs_in(replicas, &scope, named.as_deref()))?,
-        Query::Change(change) => encode(&run.as_owner(|| apply(run, change))?)?,
+    match query {
+        Query::Runs { scope, named } => json::answer(&runs_in(replicas, &scope, named.as_deref())),
+        Query::Change(change) => json::answer(&run.as_owner(|| apply(run, change))?),
         Query::Hold { id, is_on } => run.as_owner(|| {
             run.node.removals.hold_starts(run, id, is_on);
-            encode(&removal::held_locks(&run.home().join("_locks")))
-        })?,
+            json::answer(&removal::held_locks(&run.home().join("_locks")))
+        }),
         Query::Remove { removal, is_late } => {
-            encode(&run.node.removals.remove(replicas, run, &removal, is_late)?)?
+            json::answer(&run.node.removals.remove(replicas, run, &removal, is_late)?)
         }
-    };
-    Ok(text_answer(Some(text)))
+    }
 }
 
-/// Adds to an inventory what only a reader needs.
-pub(super) fn add_details(run: LocalRun<'_>, tiers: &mut [wire::TierInventory]) -> Result<()> {
+/// What only a reader needs: adds its files to `tiers`, and returns the [`Details`] as JSON.
+pub(super) fn details(run: LocalRun<'_>, tiers: &mut [wire::TierInventory]) -> Result<String> {
     let records = Attempts::load(&[&DiskTier::reader(&run.home())]).unwrap_or_default();
     let mut details = Details {
         run_id: records.newest().map(|record| record.run_id),
@@ -96,10 +92,7 @@ pub(super) fn add_details(run: LocalRun<'_>, tiers: &mut [wire::TierInventory]) 
             }
         }
     }
-    if let Some(first) = tiers.first_mut() {
-        first.files.push(Sign::Details.with(encode(&details)?));
-    }
-    Ok(())
+    json::encode(&details)
 }
 
 fn apply(run: LocalRun<'_>, change: Change) -> Result<()> {

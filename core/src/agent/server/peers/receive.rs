@@ -15,6 +15,7 @@ use crate::{
     catalog::attempt,
     cluster::{
         key_of, optional::NO_ROOM, parity, replica::OfferResult, replica_owner::ReplicaOwner,
+        send::Keep,
     },
     config::redundancy::Redundancy,
     error::{Error, Result},
@@ -52,11 +53,14 @@ fn take_offer(
 ) -> Result<Answer> {
     let key = key_of(offer.key.as_ref())?;
     let rank = Rank(offer.rank);
-    let keep: Vec<CheckpointKey> =
-        offer.keep.iter().map(|key| key_of(Some(key))).collect::<Result<_>>()?;
+    let keep = Keep {
+        needed: keys_of(&offer.keep)?,
+        spare: keys_of(&offer.spare)?,
+        has_one_slot: offer.has_one_slot,
+    };
     // Only the rank itself says which of its older shards may go. If another node offers this one,
     // all stay.
-    let keep = Some(&*keep).filter(|_| offer.owner.is_empty());
+    let keep = Some(&keep).filter(|_| offer.owner.is_empty());
     // A node that was cut off may send steps before it hears of the attempt that has replaced its own.
     if let Some(led) = run.node.cluster.led(run.location).filter(|_| offer.owner.is_empty())
         && led.record.attempt.number > offer.attempt
@@ -103,6 +107,10 @@ fn take_offer(
         }
     };
     Ok(Answer::Taken(wire::Taken { ticket, store }))
+}
+
+fn keys_of(keys: &[wire::Key]) -> Result<Vec<CheckpointKey>> {
+    keys.iter().map(|key| key_of(Some(key))).collect()
 }
 
 pub(super) fn finish(replicas: &Replicas, ticket: &[u8]) -> Result<Answer> {

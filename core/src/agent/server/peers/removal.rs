@@ -25,7 +25,7 @@ use tierkeep_proto::peer::request::Ask;
 
 use crate::{
     agent::{
-        protocol::query::{Query, Removal, decode, encode},
+        protocol::query::{Query, Removal},
         server::{NodeState, local_run::LocalRun, replicas::Replicas},
     },
     catalog::{attempt::Attempts, pointer::Pointer},
@@ -87,7 +87,9 @@ impl Removals {
     pub(super) fn keep_in(&self, dir: &Path) {
         let stored = fs::read(self.file.get_or_init(|| dir.join("removed"))).ok();
         locked(&self.known).extend(
-            stored.and_then(|bytes| decode::<Vec<RemovalRecord>>(&bytes).ok()).unwrap_or_default(),
+            stored
+                .and_then(|bytes| serde_json::from_slice::<Vec<RemovalRecord>>(&bytes).ok())
+                .unwrap_or_default(),
         );
     }
 
@@ -109,7 +111,8 @@ impl Removals {
             return Ok(());
         };
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).at("create", dir)?;
-        let text = encode(&*locked(&self.known))?;
+        let text =
+            serde_json::to_string(&*locked(&self.known)).map_err(|e| Error::Bug(e.to_string()))?;
         write_note(file, text.as_bytes())
     }
 

@@ -27,7 +27,7 @@ use crate::{
         Peers, RunLocation,
         replica::ReplicaStore,
         replica_owner::ReplicaOwner,
-        send::{Outbound, inform, send},
+        send::{Keep, Outbound, inform, send},
         shared::ask_who_leads,
     },
     error::Result,
@@ -209,10 +209,9 @@ impl Repairs {
         if savers == 1 || !self.holds_resumed(location, replica_store) {
             return false;
         }
-        let ask = Ask::Roster(wire::Roster { attempt: led.record.attempt.dir(), by_node: true });
+        let ask = Ask::Roster(wire::Roster { attempt: led.record.attempt.dir() });
         match peers.ask_leader(&led.node, ask) {
-            // An older agent names the node of each rank.
-            Ok(Answer::Ranks(joined)) => joined.nodes.is_empty() && joined.ranks.len() < savers,
+            Ok(Answer::Ranks(joined)) => joined.nodes.is_empty(),
             _ => true, // The attempt has ended, or its leader does not answer.
         }
     }
@@ -302,7 +301,7 @@ impl Repairs {
             attempt: owner.attempt,
             replicas: owner.replicas,
             owner: Some(&owner.node),
-            keep: &[],
+            keep: &Keep::default(),
             senders: 1,
         };
         send(peers, node, &outbound).map(drop)

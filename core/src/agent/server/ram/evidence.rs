@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
+use tierkeep_proto::peer::{self as wire, EarlierProgress, reply::Answer, request::Ask};
 
 use super::{
     RunMemory,
@@ -30,7 +30,6 @@ use crate::{
     cluster::{
         ANSWER_WITHIN, Peers, convert,
         decisions::{Decisions, local::LocalDecisions},
-        extension::{Extension, Sign},
         inventory::{Inventory, PeersTier, numbers},
         notice::delete_pointers,
         parity::Stem,
@@ -39,7 +38,6 @@ use crate::{
     error::{Error, Result},
     format::paths::CheckpointKey,
     ids::Rank,
-    persist::earlier::progress::EarlierProgress,
     restore::origin::Origin,
     tier::{Tier, TierKind, disk::DiskTier, memory::MemoryTier, object::address::is_url},
 };
@@ -186,7 +184,7 @@ impl Evidence {
             peers.cluster.led(&peers.location).filter(|led| led.record.attempt == newest.attempt);
         let leader = led.filter(|_| !ranks.is_empty())?.node.clone();
         let mut nodes = BTreeMap::from([(*newest.savers.first()?, leader.clone())]);
-        let ask = Ask::Roster(wire::Roster { attempt: newest.attempt.dir(), by_node: true });
+        let ask = Ask::Roster(wire::Roster { attempt: newest.attempt.dir() });
         if newest.savers.len() > 1
             && let Ok(Answer::Ranks(roster)) = peers.ask_within(&leader, ask, REQUEST_WITHIN)
         {
@@ -205,8 +203,11 @@ impl Evidence {
         let led =
             peers.cluster.led(&peers.location).filter(|led| led.record.attempt == newest.attempt);
         if let Some(led) = led {
-            return match ask_leader(peers, Extension::EarlierProgress(key.step.0))? {
-                Ok(decided) => Some(EarlierProgress::parse(&decided.text.unwrap_or_default())),
+            let step = key.step.0;
+            let ask = |attempt| Ask::EarlierProgress(wire::AskEarlierProgress { attempt, step });
+            return match ask_leader(peers, ask)? {
+                Ok(Answer::EarlierProgress(progress)) => Some(progress),
+                Ok(_) => None,
                 // A leader that has closed has freed its slots. Otherwise its agent is restarting.
                 Err(e) => (e.is_not_found()
                     && !self.has_in_ram(&led.node, *newest.savers.first()?))
@@ -262,28 +263,24 @@ impl Evidence {
 
     /// Asks the leader of the newest attempt to write its newest step to disk. False if it cannot be asked.
     pub(super) fn ask_to_flush(&self) -> bool {
-        let answer =
-            self.others.as_ref().and_then(|(peers, _)| ask_leader(peers, Extension::Flush));
+        let flush = |attempt| Ask::Flush(wire::Flush { attempt });
+        let answer = self.others.as_ref().and_then(|(peers, _)| ask_leader(peers, flush));
         answer.is_some_and(|answer| answer.is_ok())
     }
 
-    /// Whether `rank` may have a live trainer on `node`.
-    pub(super) fn may_be_alive(&self, node: &str, rank: u32) -> bool {
+    /// Whether the run may have a live trainer on `node`.
+    pub(super) fn may_be_alive(&self, node: &str) -> bool {
         let Some((peers, inventory)) = &self.others else { return true };
-        let has_answered = inventory.nodes().iter().any(|other| other == node);
-        // Older agents do not report their trainers. A live rank has a shard in RAM, unless it has
-        // resumed from a disk and saved nothing since.
-        let is_running = !inventory.live_leaders().is_empty() || self.has_in_ram(node, rank);
-        let may_train = is_running && !inventory.has_sign(node, Sign::NoTrainer);
-        peers.members().alive.contains(node) && (!has_answered || may_train)
+        peers.members().alive.contains(node) && inventory.may_have_trainer(node) != Some(false)
     }
 
     /// Whether the leader of the newest attempt may have a live trainer.
     pub(super) fn may_be_led(&self) -> bool {
         let Some((peers, inventory)) = &self.others else { return false };
-        peers.cluster.led(&peers.location).is_some_and(|led| {
-            inventory.nodes().contains(&led.node) && !inventory.has_sign(&led.node, Sign::NoTrainer)
-        })
+        peers
+            .cluster
+            .led(&peers.location)
+            .is_some_and(|led| inventory.may_have_trainer(&led.node) == Some(true))
     }
 
     fn has_in_ram(&self, node: &str, rank: u32) -> bool {
@@ -390,17 +387,13 @@ fn has_all_of_job(peers: &Peers, inventory: &Arc<Inventory>) -> Result<bool> {
     Ok(roster.is_some_and(|all| !all.missing(&answering).iter().any(|node| alive.contains(node))))
 }
 
-/// Sends `request` to the leader. `None`: no live node is known to lead.
-fn ask_leader(peers: &Peers, request: Extension<'_>) -> Option<Result<wire::Decided>> {
+/// Sends the leader a request that `ask` makes for its attempt. `None`: no live node is known to lead.
+fn ask_leader(peers: &Peers, ask: impl FnOnce(String) -> Ask) -> Option<Result<Answer>> {
     let led = peers
         .cluster
         .led(&peers.location)
         .filter(|led| peers.members().alive.contains(&led.node))?;
-    match peers.ask_within(&led.node, request.encode(Some(&led.record.attempt)), REQUEST_WITHIN) {
-        Ok(Answer::Decided(decided)) => Some(Ok(decided)),
-        Ok(_) => None,
-        Err(e) => Some(Err(e)),
-    }
+    Some(peers.ask_within(&led.node, ask(led.record.attempt.dir()), REQUEST_WITHIN))
 }
 
 /// The newest checkpoint of which `disks` have all shards. A disk that fails is no evidence.

@@ -185,7 +185,7 @@ impl RunMemory {
             let owner = store.owner();
             let source = store.source();
             let protects = |owner: &ReplicaOwner| {
-                is_current(owner) && (!live.is_empty() || evidence.may_be_alive(&owner.node, rank))
+                is_current(owner) && (!live.is_empty() || evidence.may_be_alive(&owner.node))
             };
             let is_live = owner.as_ref().is_some_and(protects);
             if is_live && !is_own {

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use tierkeep_proto::peer as wire;
+
 use super::Inventory;
-use crate::{catalog::nodes::ROSTER, cluster::extension::Sign, tier::TierKind};
+use crate::{catalog::nodes::ROSTER, tier::TierKind};
 
 /// A leader whose trainer is alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,24 +16,15 @@ pub(crate) enum LiveLeader {
     Running(u32),
 }
 
-impl LiveLeader {
-    /// The name in an inventory. No attempt has the number 0.
-    pub(crate) fn name(self) -> String {
-        match self {
-            Self::Starting => Sign::Leads.with(0),
-            Self::Running(number) => Sign::Leads.with(number),
-        }
-    }
-}
-
 impl Inventory {
     /// The leaders with a live trainer, each with its node.
     pub(crate) fn live_leaders(&self) -> Vec<(LiveLeader, &str)> {
-        let leader = |number: &str| match number.parse().ok()? {
-            0 => Some(LiveLeader::Starting),
-            number => Some(LiveLeader::Running(number)),
-        };
-        self.named(Sign::Leads).filter_map(|(number, node)| Some((leader(number)?, node))).collect()
+        let mut leaders = Vec::new();
+        for (node, state) in self.states() {
+            leaders.extend(state.is_starting.then_some((LiveLeader::Starting, node)));
+            leaders.extend(state.leads.iter().map(|number| (LiveLeader::Running(*number), node)));
+        }
+        leaders
     }
 
     /// The highest number of an attempt record on any node.
@@ -41,7 +34,7 @@ impl Inventory {
 
     /// The nodes that have seen the deletion of the run's records, each after its last attempt.
     pub(crate) fn deletions(&self) -> Vec<(&str, &str)> {
-        self.named(Sign::DeletedAfter).collect()
+        self.states().filter_map(|(node, it)| Some((it.deleted_after.as_deref()?, node))).collect()
     }
 
     /// The nodes that have one of these files beside the roster on their disks.
@@ -60,13 +53,13 @@ impl Inventory {
         records.chain(shards).flatten().map(|node| &self.nodes[*node]).collect()
     }
 
-    /// The values of `sign`, each with a node that has listed it.
-    pub(crate) fn named(&self, sign: Sign) -> impl Iterator<Item = (&str, &str)> {
-        let files = self.ram.files.iter().chain(&self.disk.files);
-        let named =
-            files.filter_map(move |(name, nodes)| Some((name.strip_prefix(sign.name())?, nodes)));
-        named.flat_map(move |(rest, nodes)| {
-            nodes.iter().map(move |node| (rest, self.nodes[*node].as_str()))
-        })
+    /// The nodes that answered, each with what it has reported besides its tiers.
+    pub(crate) fn states(&self) -> impl Iterator<Item = (&str, &wire::Inventory)> {
+        self.nodes.iter().map(String::as_str).zip(&self.states)
+    }
+
+    /// Whether a rank may have a live trainer on `node`. `None` if the node has not answered.
+    pub(crate) fn may_have_trainer(&self, node: &str) -> Option<bool> {
+        self.states().find(|(name, _)| *name == node).map(|(_, state)| state.may_have_trainer)
     }
 }
