@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
+from tierkeep._job import overrides
 from tierkeep._job.patches import replaced
 from tierkeep._state import _markers, _missing
 from tierkeep._state._paths import Keys
@@ -22,7 +23,6 @@ from tierkeep.lightning._hyperparameters import with_configs, without_code
 from tierkeep.lightning._loaders import Loaders
 from tierkeep.lightning._metrics import Metrics
 from tierkeep.torch._training import training_state, unwrapped
-from tierkeep.transformers import _overrides
 
 # What a `ModelCheckpoint` knows of its newest file, and does not save.
 _WRITTEN = (_compat.LAST_STEP, _compat.LAST_PATH, "tierkeep_step")
@@ -167,14 +167,14 @@ class LightningState:
         """The hooks that follow the last save, which `export` names."""
         trainer, module = self._trainer, self._trainer.lightning_module
         owners, pruning = [*trainer.callbacks, module], []
-        hooks = _overrides.names(owners, "on_train_end", "on_fit_end")
+        hooks = overrides.names(owners, "on_train_end", "on_fit_end")
         is_last = trainer.should_stop or trainer.global_step == trainer.max_steps
         if is_last and not self.at_epoch_start:
             pruning = [
                 f"{type(one).__name__}.on_train_epoch_end"
                 for one in _compat.pruning_callbacks(trainer)
             ]
-            hooks = pruning + _overrides.names(owners, "on_train_epoch_end") + hooks
+            hooks = pruning + overrides.names(owners, "on_train_epoch_end") + hooks
         return {"end_hooks": ", ".join(hooks)}
 
     def load_state_dict(self, tree: dict[str, Any]) -> None:

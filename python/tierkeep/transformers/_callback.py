@@ -38,7 +38,7 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 
 from tierkeep._advice import WayIn
 from tierkeep._checkpointer import Checkpointer, driver
-from tierkeep._job import arguments, best_model, job, launcher, unfinished
+from tierkeep._job import arguments, best_model, job, launcher, overrides, unfinished
 from tierkeep._job.carried_files import FILES
 from tierkeep._job.decisions import Action, Origin
 from tierkeep._job.edits import Effect
@@ -57,7 +57,7 @@ from tierkeep.accelerate import _common
 from tierkeep.accelerate._common import RankState, State
 from tierkeep.accelerate._compat import keep_epoch_when_skipping
 from tierkeep.errors import InvalidError
-from tierkeep.transformers import _best, _files, _loop, _native, _overrides, _own_weights
+from tierkeep.transformers import _best, _files, _loop, _native, _own_weights
 from tierkeep.transformers._compat import (
     LOAD_BEST,
     LOAD_MODEL,
@@ -454,8 +454,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         )
         handler = trainer.callback_handler
         self._cleanup.enter_context(wrapped(handler, "on_epoch_end", self._after_epoch_end))
-        loaders = _overrides.names([trainer] if args.load_best_model_at_end else [], LOAD_BEST)
-        hooks = _overrides.names(trainer.callback_handler.callbacks, "on_train_end")
+        loaders = overrides.names([trainer] if args.load_best_model_at_end else [], LOAD_BEST)
+        hooks = overrides.names(trainer.callback_handler.callbacks, "on_train_end")
         self._end_hooks = job.of_first_rank(ckpt, ", ".join(loaders + hooks))
         load = functools.partial(self._load_best, bool(loaders))
         self._cleanup.enter_context(wrapped(trainer, LOAD_BEST, load))

@@ -26,12 +26,12 @@ import transformers.trainer
 from accelerate.utils import gather_object
 from transformers.trainer import SCHEDULER_NAME, TRAINER_STATE_NAME, Trainer
 
-from tierkeep._job import carried_files
+from tierkeep._job import carried_files, overrides
 from tierkeep._job.patches import wrapped
 from tierkeep._state._trainer_log import plain
 from tierkeep._tierkeep import Found
 from tierkeep.accelerate import _common
-from tierkeep.transformers import _compat, _extra_checkpoint, _overrides
+from tierkeep.transformers import _compat, _extra_checkpoint
 
 logger = logging.getLogger("tierkeep")
 
@@ -68,8 +68,8 @@ _STATELESS = {
 def _is_overridden(trainer: Any, *names: str) -> bool:
     """Whether one of these methods has code that may keep state of its own."""
     for name in names:
-        for method in _overrides.of(trainer, name):
-            module = _overrides.module_of(method)
+        for method in overrides.of(trainer, name):
+            module = overrides.module_of(method)
             option = _STATELESS.get(module)
             if module not in _STATELESS or (option and getattr(trainer, option, False)):
                 return True
@@ -80,7 +80,7 @@ def _adds_files(trainer: Any, train_gets_path: bool) -> bool:
     """Whether `trainer` can add files to a checkpoint, and read them back."""
     reads_best = trainer.args.load_best_model_at_end and _is_overridden(trainer, _compat.LOAD_BEST)
     # Tracing libraries patch `Trainer.train`.
-    has_own_train = any(one is not Trainer.train for one in _overrides.of(trainer, "train"))
+    has_own_train = any(one is not Trainer.train for one in overrides.of(trainer, "train"))
     reads_model = reads_best or _is_overridden(trainer, _compat.LOAD_MODEL)
     if reads_model and _is_overridden(trainer, *_compat.MODEL_WRITERS):
         return True
