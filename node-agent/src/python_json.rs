@@ -3,12 +3,8 @@
 use jiter::{Jiter, serde::JiterDeserializer};
 use serde::de::DeserializeOwned;
 
-/// An editor on Windows may put this before the text.
-pub(crate) const BYTE_ORDER_MARK: char = '\u{feff}';
-
 /// In a `serde_json::Value`, the three words become strings. `None` if `text` is not a valid `T`.
 pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> Option<T> {
-    let text = text.trim_start_matches(BYTE_ORDER_MARK);
     let mut parser = JiterDeserializer::new(text.as_bytes()).with_allow_inf_nan();
     let value = T::deserialize(&mut parser).ok()?;
     parser.finish().ok().map(|()| value)
@@ -17,7 +13,7 @@ pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> Option<T> {
 /// Whether `text` is one complete value, even if no Rust type could hold it.
 pub(crate) fn is_complete(text: &str) -> bool {
     // Python writes a lone surrogate for each byte of a path that is not UTF-8, and jiter refuses it.
-    let text = text.trim_start_matches(BYTE_ORDER_MARK).replace(r"\ud", r"\u0");
+    let text = text.replace(r"\ud", r"\u0");
     let mut tokens = tokens(&text);
     tokens.next_skip().is_ok() && tokens.finish().is_ok()
 }

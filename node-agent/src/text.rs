@@ -10,29 +10,8 @@ pub(crate) use tierkeep::util::size::human as bytes;
 
 /// `2026-02-28 23:59:59` in UTC; `-` for 0.
 pub(crate) fn time(unix_ms: u64) -> String {
-    if unix_ms == 0 {
-        return "-".into();
-    }
-    let seconds = unix_ms / 1000;
-    let (year, month, day) = date(seconds / 86_400);
-    let hour = seconds / 3600 % 24;
-    let minute = seconds / 60 % 60;
-    let second = seconds % 60;
-    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}")
-}
-
-/// Converts days since 1970-01-01 to a date of the Gregorian calendar. Years are counted from March, so that
-/// the leap day is the last day of a year.
-fn date(days: u64) -> (u64, u64, u64) {
-    let days = days + 719_468; // 0000-03-01 to 1970-01-01
-    let era = days / 146_097;
-    let day = days % 146_097;
-    let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
-    let day = day - (365 * year + year / 4 - year / 100);
-    let month = (5 * day + 2) / 153;
-    let date = day - (153 * month + 2) / 5 + 1;
-    let year = year + era * 400 + u64::from(month >= 10);
-    (year, if month < 10 { month + 3 } else { month - 9 }, date)
+    let time = chrono::DateTime::from_timestamp((unix_ms / 1000).cast_signed(), 0);
+    time.filter(|_| unix_ms > 0).map_or_else(|| "-".into(), |time| time.naive_utc().to_string())
 }
 
 /// `loss=0.25 lr=1.5e-7`
@@ -170,17 +149,7 @@ mod tests {
 
     #[test]
     fn times_are_formatted_as_utc_dates() {
-        for (seconds, text) in [
-            (1, "1970-01-01 00:00:01"),
-            (951_782_399, "2000-02-28 23:59:59"),
-            (951_782_400, "2000-02-29 00:00:00"),
-            (1_709_164_800, "2024-02-29 00:00:00"),
-            (1_735_689_599, "2024-12-31 23:59:59"),
-            (1_772_323_200, "2026-03-01 00:00:00"),
-            (4_107_542_400, "2100-03-01 00:00:00"),
-        ] {
-            assert_eq!(time(seconds * 1000), text);
-        }
+        assert_eq!(time(1_735_689_599_999), "2024-12-31 23:59:59");
         assert_eq!(time(0), "-");
     }
 

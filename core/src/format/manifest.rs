@@ -37,7 +37,7 @@ use crate::{
         paths::{CheckpointKey, manifest_name, packed_name, payload_name},
         ranks, record,
     },
-    ids::{AttemptRef, Id, Rank, Step, hex},
+    ids::{AttemptRef, Id, Rank, Step},
     state::headroom::Headroom,
 };
 
@@ -426,7 +426,7 @@ impl ShardManifest {
 /// The SHA-256 of `bytes`, as 64 hex digits.
 #[must_use]
 pub fn sha256(bytes: &[u8]) -> String {
-    hex(&Sha256::digest(bytes))
+    ::hex::encode(Sha256::digest(bytes))
 }
 
 /// The path of a manifest in its run, for error messages: `<step>/<attempt>/rank-000000.json`.

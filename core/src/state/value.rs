@@ -264,8 +264,7 @@ impl Value {
     pub fn int(text: &str) -> Option<Self> {
         let digits = text.strip_prefix('-').unwrap_or(text);
         if let Some(hex) = digits.strip_prefix("0x") {
-            let canonical =
-                !hex.starts_with('0') && !hex.is_empty() && hex.bytes().all(is_hex_digit);
+            let canonical = !hex.starts_with('0') && !hex.is_empty() && crate::ids::is_hex(hex);
             return (canonical && !fits(text.starts_with('-'), hex))
                 .then(|| Self::BigInt(BigInt(text.into())));
         }
@@ -498,10 +497,6 @@ impl Value {
             | Self::Pickle(_) => Ok(()),
         }
     }
-}
-
-fn is_hex_digit(b: u8) -> bool {
-    b.is_ascii_digit() || (b'a'..=b'f').contains(&b)
 }
 
 /// True if the int with these hex digits fits into 64 bits. Such an int must be written in decimal.

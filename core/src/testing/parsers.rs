@@ -44,5 +44,5 @@ pub fn frame(bytes: &[u8]) {
 
 /// The bytes are a file of AWS profiles, in any encoding.
 pub fn profile(bytes: &[u8]) {
-    drop(decode(bytes).map(|text| crate::tier::object::profile::parse(&text)));
+    drop(crate::tier::object::profile::parse(&decode(bytes)));
 }

@@ -10,7 +10,13 @@ use std::{
 
 use jiter::{Jiter, JiterError, Peek};
 use serde_json::Value;
-use tierkeep::{state::dtype::Dtype, util::glob};
+use tierkeep::{
+    state::dtype::Dtype,
+    util::{
+        glob,
+        text::{decode, read_text},
+    },
+};
 
 use super::{
     folder::{Folder, failed},
@@ -19,7 +25,7 @@ use super::{
 };
 use crate::{
     exit::{FAILED, Failure, NOT_FOUND, print_line},
-    python_json::{self, BYTE_ORDER_MARK},
+    python_json,
 };
 
 pub(super) const CONFIG: &str = "config.json";
@@ -57,11 +63,7 @@ pub(super) fn files(folder: &Path) -> Result<Card, Failure> {
         let Some(path) = all.remove(&name) else { continue };
         if name.ends_with(CONFIG) || name.ends_with(".py") {
             let text = fs::read(&path).map_err(|e| failed("read", &path, e))?;
-            open.extend(
-                modules(&String::from_utf8_lossy(&text))
-                    .iter()
-                    .map(|module| format!("{module}.py")),
-            );
+            open.extend(modules(&decode(&text)).iter().map(|module| format!("{module}.py")));
         }
         card.insert(name, path);
     }
@@ -126,13 +128,13 @@ pub(super) fn write(
         }
     }
     for (name, text) in recorded.into_iter().flatten() {
-        match fs::read_to_string(folder.path.join(name)) {
+        match read_text(&folder.path.join(name)) {
             Ok(existing) => keep(&folder.path.join(name), &existing, text)?,
             Err(_) => drop(files.insert(name.clone(), text.clone().into_bytes())),
         }
     }
     if let Some(config) = files.get_mut(CONFIG) {
-        *config = with_dtype(&String::from_utf8_lossy(config), dtype)
+        *config = with_dtype(&decode(config), dtype)
             .map_err(|e| {
                 Failure::own(
                     FAILED,
@@ -180,7 +182,7 @@ fn keep(path: &Path, existing: &str, recorded: &str) -> Result<(), Failure> {
 /// The config with another `dtype`, which older releases of transformers call `torch_dtype`. All else stays
 /// as it is written.
 fn with_dtype(config: &str, dtype: Option<Dtype>) -> Result<String, String> {
-    let mut config = config.trim_start_matches(BYTE_ORDER_MARK).to_owned();
+    let mut config = config.to_owned();
     let mut tokens = python_json::tokens(&config);
     let mut ranges = Vec::new();
     // The first pass also limits the depth.

@@ -15,7 +15,10 @@ use std::{
 };
 
 use jsonwebtoken::jwk::{Jwk, JwkSet};
-use tierkeep::{Error, Result, util::files::write_note};
+use tierkeep::{
+    Error, Result,
+    util::{files::write_note, text::decode},
+};
 
 use crate::kubernetes;
 
@@ -141,7 +144,7 @@ fn read(path: &Path) -> io::Result<JwkSet> {
     use io::Read as _;
     let mut bytes = Vec::new();
     fs::File::open(path)?.take(BYTES_MAX).read_to_end(&mut bytes)?;
-    serde_json::from_slice(&bytes).map_err(io::Error::other)
+    serde_json::from_str(&decode(&bytes)).map_err(io::Error::other)
 }
 
 /// `api` is the directory with this pod's credentials, if `url` is on the API server of its cluster.

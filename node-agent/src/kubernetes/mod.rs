@@ -17,7 +17,6 @@ pub(crate) mod watch;
 
 use std::{
     collections::BTreeMap,
-    io,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -230,15 +229,16 @@ pub(crate) fn authority(dir: &Path) -> anyhow::Result<Vec<Certificate>> {
     // An error means that the program which embeds this crate has set another provider. Either can check
     // certificates.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    Ok(Certificate::from_pem_bundle(&read(&dir.join("ca.crt"))?)?)
+    Ok(Certificate::from_pem_bundle(read(&dir.join("ca.crt"))?.as_bytes())?)
 }
 
 /// The token that this pod sends to the server.
 pub(crate) fn token(dir: &Path) -> anyhow::Result<String> {
-    Ok(String::from_utf8(read(&dir.join("token"))?)?.trim().to_owned())
+    Ok(read(&dir.join("token"))?.trim().to_owned())
 }
 
-fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
-    let read: io::Result<Vec<u8>> = std::fs::read(path);
-    read.with_context(|| format!("could not read {}", path.display()))
+fn read(path: &Path) -> anyhow::Result<String> {
+    let bytes =
+        std::fs::read(path).with_context(|| format!("could not read {}", path.display()))?;
+    Ok(tierkeep::util::text::decode(&bytes).into_owned())
 }

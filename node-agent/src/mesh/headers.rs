@@ -63,7 +63,7 @@ pub(super) fn request(method: Method, ticket: &Ticket, chunk: usize, length: u64
         Method::Get => "GET",
         Method::Put => "PUT",
     };
-    let ticket: String = ticket.iter().map(|byte| format!("{byte:02x}")).collect();
+    let ticket = hex::encode(ticket);
     format!(
         "{method} /chunks/{ticket}/{chunk} HTTP/1.1\r\nhost: tierkeep\r\ncontent-length: {length}\r\n\r\n"
     )
@@ -141,18 +141,11 @@ fn length(headers: &[httparse::Header<'_>]) -> Result<Option<u64>, String> {
 
 /// Parses `/chunks/TICKET/NUMBER`.
 fn chunk_of(path: &str) -> Option<(Ticket, usize)> {
-    let (hex, number) = path.strip_prefix("/chunks/")?.split_once('/')?;
-    if hex.len() != 32
-        || !hex.bytes().all(|b| b.is_ascii_hexdigit())
-        || !number.bytes().all(|b| b.is_ascii_digit())
-    {
+    let (ticket, number) = path.strip_prefix("/chunks/")?.split_once('/')?;
+    if !number.bytes().all(|b| b.is_ascii_digit()) {
         return None;
     }
-    let mut ticket = [0; 16];
-    for (index, byte) in ticket.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(&hex[2 * index..2 * index + 2], 16).ok()?;
-    }
-    Some((ticket, number.parse().ok()?))
+    Some((hex::FromHex::from_hex(ticket).ok()?, number.parse().ok()?))
 }
 
 #[cfg(test)]

@@ -24,7 +24,6 @@ mod rate_limit;
 mod routes;
 mod serve;
 mod tls;
-mod expiry;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -15,12 +15,15 @@ use std::{
 };
 
 use rustls::{
-    ClientConfig, RootCertStore, ServerConfig,
+    CertificateError, ClientConfig, RootCertStore, ServerConfig,
     crypto::CryptoProvider,
-    pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
-    server::WebPkiClientVerifier,
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
+    server::{WebPkiClientVerifier, danger::ClientCertVerifier},
 };
-use tierkeep::util::clock::{Clock, SystemClock};
+use tierkeep::util::{
+    clock::{Clock, SystemClock},
+    text::decode,
+};
 
 /// Time between two checks whether the files have changed.
 const LOOK: Duration = Duration::from_secs(1);
@@ -133,15 +136,18 @@ impl Files {
 
     fn read(&self) -> Result<Loaded, String> {
         let at = |path: &Path, e: &dyn std::fmt::Display| format!("{}: {e}", path.display());
+        let pem = |path: &Path| match fs::read(path) {
+            Ok(bytes) => Ok(decode(&bytes).into_owned().into_bytes()),
+            Err(e) => Err(at(path, &e)),
+        };
         let certs = |path: &Path| -> Result<Vec<CertificateDer<'static>>, String> {
-            let all = CertificateDer::pem_file_iter(path).map_err(|e| at(path, &e))?;
-            let all: Vec<_> = all.collect::<Result<_, _>>().map_err(|e| at(path, &e))?;
+            let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem(path)?).collect();
+            let all = all.map_err(|e| at(path, &e))?;
             if all.is_empty() { Err(at(path, &"the file has no certificate")) } else { Ok(all) }
         };
         let chain = certs(&self.cert)?;
         let authorities = certs(&self.ca)?;
-        let expiry = chain.iter().filter_map(|der| super::expiry::not_after(der)).min();
-        let key = || PrivateKeyDer::from_pem_file(&self.key).map_err(|e| at(&self.key, &e));
+        let key = || PrivateKeyDer::from_pem_slice(&pem(&self.key)?).map_err(|e| at(&self.key, &e));
         let mut roots = RootCertStore::empty();
         for authority in authorities {
             roots.add(authority).map_err(|e| at(&self.ca, &e))?;
@@ -152,6 +158,7 @@ impl Files {
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
             .build()
             .map_err(|e| at(&self.ca, &e))?;
+        let expiry = chain.iter().filter_map(|one| expiry(&*verifier, one)).min();
         let server = ServerConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
             .map_err(|e| e.to_string())?
@@ -166,5 +173,49 @@ impl Files {
             .with_client_auth_cert(chain, key()?)
             .map_err(|e| at(&self.cert, &e))?;
         Ok(Loaded { server: Arc::new(server), client: Arc::new(client), expiry })
+    }
+}
+
+/// When `certificate` expires, in ms since 1970. rustls returns that date only for one that has expired.
+fn expiry(verifier: &dyn ClientCertVerifier, certificate: &CertificateDer<'_>) -> Option<u64> {
+    match verifier.verify_client_cert(certificate, &[], UnixTime::since_unix_epoch(Duration::MAX)) {
+        Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext {
+            not_after,
+            ..
+        })) => Some(not_after.as_secs() * 1000),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::disallowed_methods)] // Files of a test need not be durable.
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expiry_is_that_of_the_first_certificate_in_the_chain_to_expire() {
+        let dir = tempfile::tempdir().unwrap();
+        let [cert, key] = ["cert", "key"].map(|name| dir.path().join(name));
+        let pair = rcgen::KeyPair::generate().unwrap();
+        fs::write(&key, pair.serialize_pem()).unwrap();
+        let end_of = |year| rcgen::date_time_ymd(year, 12, 31);
+        let pem = |year, is_ca| {
+            let mut params = rcgen::CertificateParams::default();
+            params.not_after = end_of(year);
+            params.is_ca = is_ca;
+            params.self_signed(&pair).unwrap().pem()
+        };
+        for (own, issuer) in [(1999, 2031), (2050, 2049), (4096, 9999)] {
+            let ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+            fs::write(&cert, pem(own, rcgen::IsCa::NoCa) + &pem(issuer, ca)).unwrap();
+            let files = Files {
+                cert: cert.clone(),
+                key: key.clone(),
+                ca: cert.clone(),
+                name: "agent".into(),
+            };
+            let first = end_of(own.min(issuer)).unix_timestamp().cast_unsigned();
+            assert_eq!(Tls::load(files).unwrap().expiry(), Some(first * 1000));
+        }
     }
 }

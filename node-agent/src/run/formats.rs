@@ -8,9 +8,15 @@ use std::{
     path::Path,
 };
 
+use tierkeep::util::text::decode;
+use zip::{
+    ZipArchive,
+    read::{ArchiveOffset, Config},
+};
+
 use crate::python_json;
 
-/// The most that is read of a pickle, a zip directory or a safetensors header.
+/// The most that is read of a pickle or a safetensors header.
 const METADATA_BYTES_MAX: u64 = 256 << 20;
 const ZIP_START: &[u8] = b"PK\x03\x04";
 const ZIP_END: &[u8] = b"PK\x05\x06";
@@ -28,8 +34,8 @@ pub(super) fn is_complete(path: &Path) -> io::Result<Option<bool>> {
     let len = file.metadata()?.len();
     let head = read(&file, 0, 10)?;
     Ok(if head.starts_with(ZIP_START) {
-        Some(zip_entries(&file).is_some_and(|entries| {
-            has_all_storages(&file, &entries) && !ends_in_short_array(&file, &entries)
+        Some(last_zip(&file).is_some_and(|mut zip| {
+            has_all_storages(&mut zip) && !ends_in_short_array(&file, &mut zip)
         }))
     } else if head.starts_with(NPY) {
         npy_len(&file, 0).filter(|needed| *needed >= len).map(|needed| needed == len)
@@ -42,7 +48,7 @@ pub(super) fn is_complete(path: &Path) -> io::Result<Option<bool>> {
     } else if head.get(4..) == Some(b"\0\0\0\0{\"") {
         Some(safetensors_len(&file, &head).is_some_and(|needed| needed <= len))
     } else if path.extension().is_some_and(|extension| extension == "json") {
-        Some(python_json::is_complete(&String::from_utf8_lossy(&std::fs::read(path)?)))
+        Some(python_json::is_complete(&decode(&std::fs::read(path)?)))
     } else {
         (len == 0).then_some(false)
     })
@@ -52,13 +58,13 @@ pub(super) fn is_complete(path: &Path) -> io::Result<Option<bool>> {
 pub(super) fn pickled_number(path: &Path, key: &str) -> Option<u64> {
     let file = File::open(path).ok()?;
     let find = |bytes: Vec<u8>| after_string(&bytes, key).find_map(|rest| Some(integer(rest)?.0));
-    find(read(&file, 0, 512).ok()?).or_else(|| find(pickle(&file, &zip_entries(&file)?)?))
+    find(read(&file, 0, 512).ok()?).or_else(|| find(pickle(&mut last_zip(&file)?)?))
 }
 
 /// The names of the `.ckpt` files whose paths are in a file of `torch.save`.
 pub(super) fn pickled_checkpoints(path: &Path) -> Option<Vec<String>> {
     let file = File::open(path).ok()?;
-    let bytes = pickle(&file, &zip_entries(&file)?)?;
+    let bytes = pickle(&mut last_zip(&file)?)?;
     let text = String::from_utf8_lossy(&bytes);
     let paths = text.split_inclusive(".ckpt").filter(|part| part.ends_with(".ckpt"));
     let names = paths.filter_map(|path| Some(path.rsplit_once('/')?.1));
@@ -188,31 +194,21 @@ fn next_opcode(reader: &mut impl Read) -> Option<(u8, u64)> {
     Some((opcode, argument))
 }
 
-struct ZipEntry {
-    name: String,
-    size: u64,
-    header_at: u64,
-}
-
-impl ZipEntry {
-    fn content_at(&self, file: &File) -> Option<u64> {
-        let head = read(file, self.header_at, 30).ok().filter(|it| it.starts_with(b"PK"))?;
-        Some(self.header_at + 30 + little_endian(&head, 26, 2)? + little_endian(&head, 28, 2)?)
-    }
-}
+type Zip<'a> = ZipArchive<BufReader<&'a File>>;
 
 /// After an exception, `numpy.savez` ends its zip file properly in the middle of an array.
-fn ends_in_short_array(file: &File, entries: &[ZipEntry]) -> bool {
-    entries.last().filter(|last| last.name.ends_with(".npy")).is_some_and(|last| {
-        let needed = last.content_at(file).and_then(|at| npy_len(file, at)).unwrap_or(1);
-        last.size < needed.min(u32::MAX.into())
+fn ends_in_short_array(file: &File, zip: &mut Zip<'_>) -> bool {
+    zip.by_index_raw(zip.len().saturating_sub(1)).is_ok_and(|last| {
+        let needed = || last.data_start().and_then(|at| npy_len(file, at)).unwrap_or(1);
+        last.name().ends_with(".npy") && last.size() < needed()
     })
 }
 
-/// The directory at the end of a zip file. `None` if it is missing. Several calls of `torch.save` on one
-/// file, as DCP makes them, write several archives in a row: this is then the directory of the last.
-/// Like the readers of zip files, this ignores up to 64 KiB of other bytes at the end.
-fn zip_entries(file: &File) -> Option<Vec<ZipEntry>> {
+/// The archive at the end of a file, before up to 64 KiB of other bytes. `None` if it is unfinished.
+///
+/// Several calls of `torch.save` on one file, as DCP makes them, write several archives in a row. The
+/// library would search the whole file and accept an earlier one, so this finds where the last one starts.
+fn last_zip(file: &File) -> Option<Zip<'_>> {
     let tail_at = file.metadata().ok()?.len().saturating_sub(65 << 10);
     let tail = read(file, tail_at, 65 << 10).ok()?;
     let last = tail.len().checked_sub(ZIP_END_BYTES)?;
@@ -233,32 +229,23 @@ fn zip_entries(file: &File) -> Option<Vec<ZipEntry>> {
     if start > 0 && read(file, start.checked_sub(ZIP_END_BYTES as u64)?, 4).ok()? != ZIP_END {
         return None; // This archive is an entry of an unfinished one.
     }
-    let directory = read(file, start + at, size).ok()?;
-    let mut rest = &directory[..];
-    let mut entries = Vec::new();
-    while rest.starts_with(b"PK\x01\x02") {
-        let len = |at| Some(little_endian(rest, at, 2)? as usize);
-        let name = String::from_utf8_lossy(rest.get(46..46 + len(28)?)?);
-        let size = little_endian(rest, 24, 4)?;
-        let header_at = little_endian(rest, 42, 4)?;
-        entries.push(ZipEntry { name: name.into_owned(), size, header_at: start + header_at });
-        rest = rest.get(46 + len(28)? + len(30)? + len(32)?..)?;
-    }
-    rest.is_empty().then_some(entries)
+    let config = Config { archive_offset: ArchiveOffset::Known(start) };
+    ZipArchive::with_config(config, BufReader::new(file)).ok()
 }
 
 /// `torch.save` writes its pickle first, and does not compress it.
-fn pickle(file: &File, entries: &[ZipEntry]) -> Option<Vec<u8>> {
-    let first = entries.first().filter(|first| first.name.ends_with("/data.pkl"))?;
-    read(file, first.content_at(file)?, first.size).ok()
+fn pickle(zip: &mut Zip<'_>) -> Option<Vec<u8>> {
+    let first = zip.by_index_raw(0).ok().filter(|first| first.name().ends_with("/data.pkl"))?;
+    let mut bytes = Vec::new();
+    first.take(METADATA_BYTES_MAX).read_to_end(&mut bytes).ok().map(|_| bytes)
 }
 
 /// After an exception such as `KeyboardInterrupt`, `torch.save` still ends its zip file properly. Storages
 /// are numbered from 0, so such a file's pickle refers to the one after the last that was written.
-fn has_all_storages(file: &File, entries: &[ZipEntry]) -> bool {
-    let Some(pickle) = pickle(file, entries) else {
+fn has_all_storages(zip: &mut Zip<'_>) -> bool {
+    let Some(pickle) = pickle(zip) else {
         let trailer = ["/version", "/byteorder", "/serialization_id"];
-        return !entries.iter().all(|it| trailer.iter().any(|end| it.name.ends_with(end)));
+        return !zip.file_names().all(|name| trailer.iter().any(|end| name.ends_with(end)));
     };
     // The key is followed by the device, the size, TUPLE and BINPERSID.
     let ends_reference = |rest: &[u8]| {
@@ -272,7 +259,7 @@ fn has_all_storages(file: &File, entries: &[ZipEntry]) -> bool {
         let (_, rest) = integer(skip_memo(rest.get(device..)?))?;
         skip_memo(rest.strip_prefix(b"t")?).starts_with(b"Q").then_some(())
     };
-    let next = entries.iter().filter(|it| it.name.contains("/data/")).count().to_string();
+    let next = zip.file_names().filter(|name| name.contains("/data/")).count().to_string();
     after_string(&pickle, &next).find_map(ends_reference).is_none()
 }
 

@@ -1,8 +1,9 @@
 //! Reads the metric of `keep_best`, and the trainer's own best steps, from the files of a step.
 
-use std::{fs, path::Path};
+use std::path::Path;
 
 use serde_json::Value;
+use tierkeep::util::text::read_text;
 
 use super::{formats::pickled_checkpoints, listing::base_name};
 use crate::python_json;
@@ -10,7 +11,7 @@ use crate::python_json;
 fn trainer_state(step: &Path) -> Option<Value> {
     let path = step.join("trainer_state.json");
     let is_file = path.symlink_metadata().is_ok_and(|it| it.is_file());
-    let text = is_file.then(|| fs::read_to_string(&path).ok()).flatten();
+    let text = is_file.then(|| read_text(&path).ok()).flatten();
     python_json::parse(&text?)
 }
 
@@ -64,7 +65,7 @@ mod tests {
         let step = tempfile::tempdir().unwrap();
         let state = r#"{"global_step": 5, "best_metric": -Infinity, "log_history": [
             {"step": 5, "eval_Infinity-NaN_loss": 0.5, "eval_diverged": NaN}]}"#;
-        fs::write(step.path().join("trainer_state.json"), state).unwrap();
+        std::fs::write(step.path().join("trainer_state.json"), state).unwrap();
         assert_eq!(of_step(step.path(), "Infinity-NaN_loss"), Ok(Some(0.5)));
         assert_eq!(of_step(step.path(), "diverged"), Ok(None));
     }

@@ -7,7 +7,7 @@ use std::{
     path::Path,
 };
 
-use tierkeep::util::parse;
+use tierkeep::util::{parse, text::read_text};
 
 use super::given::{SettingValue, wrong};
 use crate::{
@@ -127,7 +127,10 @@ fn key(given: Option<&SettingValue>) -> Result<Key, Failure> {
             "give all agents the same file, made with `head -c 32 /dev/urandom | base64`",
         ));
     };
-    let bytes = std::fs::read(parse::path(&given.text)?).map_err(|e| {
+    let path = parse::path(&given.text)?;
+    // A key may also be random bytes, which are no text.
+    let bytes = read_text(&path).map(String::into_bytes).or_else(|_| std::fs::read(&path));
+    let bytes = bytes.map_err(|e| {
         wrong(
             "cluster_key",
             given,

@@ -81,8 +81,8 @@ def test_disabled_metadata_service_is_not_asked_for_missing_keys(store):
 
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("scheme", ["s3", "gs", "az"])
-@pytest.mark.parametrize("form", ['"{}"', "'{}'\n", " {} ", "{}\r\n"])
-def test_quotes_and_white_space_around_values_are_removed(store, monkeypatch, scheme, form):
+@pytest.mark.parametrize("form", ["{}\n", " {} ", "{}\r\n"])
+def test_white_space_around_values_is_removed(store, monkeypatch, scheme, form):
     for name, value in variables(store.url).items():
         monkeypatch.setenv(name, form.format(value))
     headers = first_request(store, scheme)

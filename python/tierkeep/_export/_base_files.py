@@ -69,7 +69,7 @@ def _files(base: Any) -> list[Path]:
         config = cached(base.name_or_path, "config.json", revision=revision)
         folder = Path(config).parent if isinstance(config, str) else folder
     try:
-        names = set(json.loads((folder / _INDEX).read_text("utf-8"))["weight_map"].values())
+        names = set(json.loads((folder / _INDEX).read_bytes())["weight_map"].values())
     except (OSError, ValueError, KeyError):
         names = {_FILE}
     files = (folder / name for name in sorted(names))

@@ -72,6 +72,5 @@ pub(crate) mod some {
 }
 
 fn parse_crc(text: &str) -> Option<u32> {
-    (text.len() == 8 && text.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b)))
-        .then(|| u32::from_str_radix(text, 16).ok())?
+    (text.len() == 8 && crate::ids::is_hex(text)).then(|| u32::from_str_radix(text, 16).ok())?
 }

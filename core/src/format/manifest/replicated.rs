@@ -18,7 +18,6 @@ use sha2::Digest as _;
 use super::{Identity, ShardManifest, TensorEntry, hex::some, tensors::check_box};
 use crate::{
     format::{paths::ranks as in_words, ranks::sets},
-    ids::hex,
     state::dtype::Dtype,
 };
 
@@ -152,8 +151,8 @@ fn all_words(replicated: &Replicated) -> serde_json::Result<String> {
             all.update(serde_json::to_vec(&line)?);
         }
         let list = sha2::Sha256::digest(serde_json::to_vec(ranks)?);
-        let list = hex(&list[..8]);
-        let all = hex(&all.finalize()[..16]);
+        let list = hex::encode(&list[..8]);
+        let all = hex::encode(&all.finalize()[..16]);
         words.push(format!("{}:{list}:{all}", ranks.len()));
     }
     Ok(words.join(" "))

@@ -25,10 +25,8 @@ use std::sync::Arc;
 use serde::de::{Deserialize, Deserializer, Error as _};
 use serde_json::Value as Json;
 
-use super::{
-    GlobalTensor, Lib, TensorRef, VALUE_DEPTH_MAX, Value, is_hex_digit, reference::reference,
-};
-use crate::state::dtype::Dtype;
+use super::{GlobalTensor, Lib, TensorRef, VALUE_DEPTH_MAX, Value, reference::reference};
+use crate::{ids::is_hex, state::dtype::Dtype};
 
 /// The JSON does not encode a value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -315,7 +313,7 @@ fn length(json: &Json) -> Result<u64> {
 fn float(json: &Json) -> Result<u64> {
     let text = text(json)?;
     let bits = if let Some(digits) = text.strip_prefix("nan:") {
-        let digits = Some(digits).filter(|d| d.len() == 16 && d.bytes().all(is_hex_digit));
+        let digits = Some(digits).filter(|d| d.len() == 16 && is_hex(d));
         let bits = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok());
         bits.filter(|bits| f64::from_bits(*bits).is_nan())
     } else {
@@ -325,14 +323,8 @@ fn float(json: &Json) -> Result<u64> {
 }
 
 fn hex(json: &Json) -> Result<Vec<u8>> {
-    let digit = |b: u8| match b {
-        b'0'..=b'9' => Some(b - b'0'),
-        b'a'..=b'f' => Some(b - b'a' + 10),
-        _ => None,
-    };
-    let (pairs, rest) = text(json)?.as_bytes().as_chunks::<2>();
-    let bytes = pairs.iter().map(|[high, low]| Some(digit(*high)? << 4 | digit(*low)?));
-    let bytes = bytes.collect::<Option<Vec<u8>>>().filter(|_| rest.is_empty());
+    let digits = text(json)?;
+    let bytes = hex::decode(digits).ok().filter(|_| is_hex(digits));
     bytes.ok_or_else(|| not("bytes as lower-case hex"))
 }
 

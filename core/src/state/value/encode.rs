@@ -104,8 +104,8 @@ impl Serialize for Checked<'_> {
             Value::Float(bits) => tagged(s, "float", &Float(*bits)),
             Value::Complex(re, im) => tagged(s, "complex", &(Float(*re), Float(*im))),
             Value::Str(text) => s.serialize_str(text),
-            Value::SurrogateStr(text) => tagged(s, "wtf8", &Hex(text.bytes())),
-            Value::Bytes(bytes) => tagged(s, "bytes", &Hex(bytes)),
+            Value::SurrogateStr(text) => tagged(s, "wtf8", &hex::encode(text.bytes())),
+            Value::Bytes(bytes) => tagged(s, "bytes", &hex::encode(bytes)),
             Value::List(items) => Rows(NO_HEAD, Body::Items(items)).serialize(s),
             Value::Tuple(items) => tagged(s, "tuple", &Rows(NO_HEAD, Body::Items(items))),
             Value::Dict(entries) => tagged(s, "dict", &Rows(NO_HEAD, Body::Entries(entries))),
@@ -132,14 +132,14 @@ impl Serialize for Checked<'_> {
                 Some(index) => tagged(s, "packed", &index),
                 None => tagged(s, "enum", &(type_name, name)),
             },
-            Value::NumpyScalar { dtype, bytes } => tagged(s, "numpy", &(dtype, Hex(bytes))),
+            Value::NumpyScalar { dtype, bytes } => tagged(s, "numpy", &(dtype, hex::encode(bytes))),
             Value::TorchDtype(name) => tagged(s, "torch.dtype", name),
             Value::TorchSize(dims) => tagged(s, "torch.Size", &Dims(dims)),
             Value::TorchDevice(name) => tagged(s, "torch.device", name),
             Value::Path(path) => tagged(s, "path", path),
             Value::Object(state) => tagged(s, "object", &Checked(state)),
             Value::Tensor(tensor) => tagged(s, "tensor", tensor),
-            Value::Pickle(bytes) => tagged(s, "pickle", &Hex(bytes)),
+            Value::Pickle(bytes) => tagged(s, "pickle", &hex::encode(bytes)),
         }
     }
 }
@@ -250,20 +250,5 @@ impl fmt::Display for Float {
 impl Serialize for Float {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
         s.collect_str(self)
-    }
-}
-
-struct Hex<'a>(&'a [u8]);
-
-impl Serialize for Hex<'_> {
-    fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
-        const DIGITS: [char; 16] =
-            ['0', '1', '2', '3', '4', '5', '6', '7', '8', '9', 'a', 'b', 'c', 'd', 'e', 'f'];
-        let mut text = String::with_capacity(self.0.len() * 2);
-        for byte in self.0 {
-            text.push(DIGITS[usize::from(byte >> 4)]);
-            text.push(DIGITS[usize::from(byte & 15)]);
-        }
-        s.serialize_str(&text)
     }
 }

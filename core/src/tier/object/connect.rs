@@ -6,7 +6,7 @@ use object_store::{
     BackoffConfig, Certificate, ClientOptions, RetryConfig, StaticCredentialProvider,
     aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredential},
     azure::MicrosoftAzureBuilder,
-    gcp::GoogleCloudStorageBuilder,
+    gcp::{GoogleCloudStorageBuilder, GoogleConfigKey},
 };
 
 use super::{
@@ -29,7 +29,10 @@ use super::{
     settings,
     upload::STALLED,
 };
-use crate::error::{Error, Result};
+use crate::{
+    error::{Error, Result},
+    util::text::read_text,
+};
 
 /// How the library retries after errors of the network or the server.
 fn retries() -> RetryConfig {
@@ -75,6 +78,19 @@ impl Address {
                 hands();
                 if let Some(credentials) = federated(&builder)? {
                     builder = builder.with_credentials(credentials);
+                }
+                // The library reads these files in `build`, and refuses a byte order mark.
+                let mut decoded = Vec::new();
+                for key in
+                    [GoogleConfigKey::ServiceAccount, GoogleConfigKey::ApplicationCredentials]
+                {
+                    if let Some(path) = builder.get_config_value(&key)
+                        && let Ok(text) = read_text(path.as_ref())
+                        && let Some((file, path)) = settings::in_memory(&text)
+                    {
+                        builder = builder.with_config(key, path);
+                        decoded.push(file);
+                    }
                 }
                 let builder = builder
                     .with_bucket_name(self.bucket())

@@ -9,7 +9,7 @@
 //! - The workload's token is read anew for each exchange, because it is short-lived.
 //! - No token goes to a server without TLS, except on this machine, and none appears in an error.
 
-use std::{collections::BTreeMap, fmt, fs, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use object_store::{
@@ -22,7 +22,10 @@ use serde::{Deserialize, de::DeserializeOwned};
 use super::http::client;
 use crate::{
     error::{Error, Result},
-    util::clock::{Clock, SystemClock},
+    util::{
+        clock::{Clock, SystemClock},
+        text::read_text,
+    },
 };
 
 const SCOPE: &str = "https://www.googleapis.com/auth/cloud-platform";
@@ -119,13 +122,13 @@ pub(super) fn federated(builder: &GoogleCloudStorageBuilder) -> Result<Option<Ar
         r#type: String,
     }
     // The library reads the other kinds, and reports a file that cannot be read.
-    let Ok(text) = fs::read(&file) else { return Ok(None) };
-    match serde_json::from_slice::<Kind>(&text) {
+    let Ok(text) = read_text(&file) else { return Ok(None) };
+    match serde_json::from_str::<Kind>(&text) {
         Ok(Kind { r#type }) if r#type == "external_account" => {}
         _ => return Ok(None),
     }
     let wrong = |why: String| Error::invalid(format!("{}: {why}", file.display()));
-    let account: Account = serde_json::from_slice(&text).map_err(|e| wrong(e.to_string()))?;
+    let account: Account = serde_json::from_str(&text).map_err(|e| wrong(e.to_string()))?;
     account.check().map_err(wrong)?;
     let http = client(&|key| setting(Key::Client(key)), None)?;
     Ok(Some(Arc::new(Federated { file, account, http, got: tokio::sync::Mutex::default() })))
@@ -174,9 +177,7 @@ impl Federated {
     async fn subject_token(&self) -> std::result::Result<String, String> {
         let source = &self.account.credential_source;
         let text = match (&source.file, &source.url) {
-            (Some(file), _) => {
-                fs::read_to_string(file).map_err(|e| format!("{}: {e}", file.display()))?
-            }
+            (Some(file), _) => read_text(file).map_err(|e| format!("{}: {e}", file.display()))?,
             (None, Some(url)) => {
                 let request = source
                     .headers
@@ -319,7 +320,7 @@ mod tests {
 
     fn file(dir: &tempfile::TempDir, text: &str) -> GoogleCloudStorageBuilder {
         let path = dir.path().join("credentials.json");
-        fs::write(&path, text).expect("write");
+        std::fs::write(&path, text).expect("write");
         GoogleCloudStorageBuilder::new()
             .with_application_credentials(path.to_str().expect("a path"))
             .with_config(GoogleConfigKey::Client("allow_http".parse().expect("key")), "true")
@@ -339,7 +340,7 @@ mod tests {
         hands();
         let dir = tempfile::tempdir().expect("directory");
         let token = dir.path().join("token");
-        fs::write(&token, "mine & only\n").expect("write");
+        std::fs::write(&token, "mine & only\n").expect("write");
         let (url, asked) = server(vec![
             r#"200 {"access_token": "pool's", "expires_in": 3600, "token_type": "Bearer"}"#,
             r#"200 {"accessToken": "account's", "expireTime": "2999-01-01T00:00:00Z"}"#,

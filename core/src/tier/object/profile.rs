@@ -1,9 +1,9 @@
 //! Profiles of the AWS tools: reads `~/.aws/config` and `~/.aws/credentials`, and chooses a profile.
 //!
-//! `object_store` reads only the environment. Two libraries read these files. `aws-config` brings 26 packages
-//! and a second HTTP client. `reqsign-aws-core` brings 13 packages and a second `quick-xml`; it also ignores
-//! region and endpoint, treats a missing profile as an empty one, and splits commands at spaces inside
-//! quotes. The format is simple, so this module parses it.
+//! `object_store` reads only the environment. Two libraries read these files. `aws-config` brings 30 packages,
+//! and refuses forms that the AWS command line accepts, such as `name: value`. `reqsign-aws-core` brings 13
+//! packages and a second `quick-xml`; it also ignores region and endpoint, treats a missing profile as an
+//! empty one, and splits commands at spaces inside quotes. The format is simple, so this module parses it.
 //!
 //! Not supported are single sign-on, and roles that are assumed with another profile's keys. Both
 //! need protocols and files of their own. The AWS command line supports them, and can pass the keys
@@ -18,7 +18,7 @@
 
 use std::{collections::BTreeMap, io, path::PathBuf};
 
-use super::{address::Options, settings::trimmed};
+use super::address::Options;
 use crate::{
     error::{Error, Result},
     util::text::read_text,
@@ -279,7 +279,6 @@ pub(crate) fn parse(text: &str) -> Result<BTreeMap<String, Settings>, usize> {
             above = if value.is_empty() { key.clone() } else { String::new() };
             last_indent = indent;
         }
-        let value = if key == "credential_process" { value } else { trimmed(value) };
         if !value.is_empty() {
             settings.insert(key, value.into());
         }
@@ -400,26 +399,6 @@ aws_access_key_id = K
         assert_eq!(parse("[a]\nx = 1\nsecret\n").expect_err("no setting"), 3);
         assert_eq!(parse("[a\n").expect_err("no heading"), 1);
         assert!(parse("stray\n\n[a]\n continued\n").is_ok());
-    }
-
-    #[test]
-    fn aws_files_with_windows_encodings_are_read() {
-        let (_dir, options) = files();
-        let config = &options["aws_config_file"];
-        let save = |bytes: &[u8]| {
-            std::io::Write::write_all(&mut std::fs::File::create(config).expect("file"), bytes)
-        };
-        let text = "# für alle\r\n[default]\r\nregion = eu-north-1\r\n";
-        let load = || Lookup::new(&options, &|_| None).load();
-        let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        let code_page: Vec<u8> = text.chars().map(|c| c as u8).collect();
-        for bytes in [[b"\xEF\xBB\xBF", text.as_bytes()].concat(), utf16, code_page] {
-            save(&bytes).expect("write");
-            assert_eq!(load().expect("load").region().expect("region"), "eu-north-1");
-        }
-        save(b"[default]\nregion = eu-n\xF6rth-1\n").expect("write");
-        let e = load().map(drop).expect_err("a value that cannot be read");
-        assert!(e.chain().contains("line 2 is not UTF-8: save the file as UTF-8"), "{}", e.chain());
     }
 
     #[test]

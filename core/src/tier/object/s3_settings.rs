@@ -1,7 +1,7 @@
 //! Settings of S3 that `object_store` applies to its own requests, for the requests that tierkeep makes: each
 //! option holds for every request, or is refused.
 
-use std::{fs::File, io::Write, os::fd::AsRawFd, path::Path, sync::OnceLock};
+use std::{fs::File, path::Path, sync::OnceLock};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use md5::{Digest, Md5};
@@ -9,10 +9,12 @@ use object_store::{
     aws::{AmazonS3Builder, AmazonS3ConfigKey as Key},
     signer::{HeaderName, HeaderValue},
 };
-use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::{address::Options, profile::Profile, settings};
-use crate::error::{Context, Error, Result};
+use crate::{
+    error::{Context, Error, Result},
+    util::text::decode,
+};
 
 /// Booleans as `object_store` reads them.
 pub(super) fn is_true(text: &str) -> bool {
@@ -20,21 +22,15 @@ pub(super) fn is_true(text: &str) -> bool {
 }
 
 /// Passes on the token for a container's credentials, which AWS CloudShell gives as text. The library reads
-/// it from a file, so this is one in memory, which no other user can open.
+/// it from a file.
 pub(super) fn with_container_token(builder: AmazonS3Builder, token: &str) -> AmazonS3Builder {
-    static FILE: OnceLock<Option<File>> = OnceLock::new();
+    static FILE: OnceLock<Option<(File, String)>> = OnceLock::new();
     let has_file = builder.get_config_value(&Key::ContainerAuthorizationTokenFile).is_some();
     if token.is_empty() || has_file {
         return builder;
     }
-    let file = FILE.get_or_init(|| {
-        let mut file = File::from(memfd_create("tierkeep-token", MemfdFlags::CLOEXEC).ok()?);
-        file.write_all(token.as_bytes()).ok()?;
-        Some(file)
-    });
-    let path = file.as_ref().map(|file| format!("/proc/self/fd/{}", file.as_raw_fd()));
-    match path {
-        Some(path) => builder.with_config(Key::ContainerAuthorizationTokenFile, path),
+    match FILE.get_or_init(|| settings::in_memory(token)) {
+        Some((_, path)) => builder.with_config(Key::ContainerAuthorizationTokenFile, path),
         None => builder,
     }
 }
@@ -76,7 +72,8 @@ pub(super) fn authorities(options: &Options, profile: &Profile) -> Result<Option
     let variable = || settings::variable("AWS_CA_BUNDLE");
     let named = options.get("aws_ca_bundle").cloned().or_else(variable);
     let Some(path) = named.or_else(|| profile.ca_bundle().cloned()) else { return Ok(None) };
-    std::fs::read(&path).at("read the CA bundle", Path::new(&path)).map(Some)
+    let bytes = std::fs::read(&path).at("read the CA bundle", Path::new(&path))?;
+    Ok(Some(decode(&bytes).into_owned().into()))
 }
 
 /// Puts the bucket before the host of the endpoint, if the store has a host for each bucket.

@@ -1,7 +1,7 @@
 //! Reads the settings of a store from the environment and the options, as people type them.
 //!
 //! `object_store` puts settings into URLs and headers unchecked, and panics if the result is invalid. Yet
-//! `docker --env-file` keeps quotes, and a Secret that was made with `echo` ends in a newline.
+//! a Secret that was made with `echo` ends in a newline.
 //!
 //! # Invariants
 //!
@@ -9,7 +9,9 @@
 //! - An empty value counts as not set. A value that another one overrides is not checked.
 //! - An error names the setting and never its value, which may be a secret.
 
-use std::{collections::BTreeMap, str::FromStr};
+use std::{collections::BTreeMap, fs::File, io::Write, os::fd::AsRawFd, str::FromStr};
+
+use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::address::Options;
 use crate::error::{Error, Result};
@@ -41,7 +43,7 @@ pub(super) fn read<K: FromStr + AsRef<str>>(
         let key: K = name.parse().map_err(&unknown)?;
         found.insert(key.as_ref().to_owned(), (key, format!("the option {name}"), value.clone()));
     }
-    found.retain(|_, (_, _, value)| !trimmed(value).is_empty());
+    found.retain(|_, (_, _, value)| !value.trim().is_empty());
     if found.contains_key("aws_endpoint_url_s3") {
         found.remove("aws_endpoint");
     }
@@ -53,19 +55,21 @@ pub(super) fn read<K: FromStr + AsRef<str>>(
 
 /// The trimmed value of an environment variable, unless it is empty.
 pub(super) fn variable(name: &str) -> Option<String> {
-    Some(trimmed(&std::env::var(name).ok()?).to_owned()).filter(|value| !value.is_empty())
+    Some(std::env::var(name).ok()?.trim().to_owned()).filter(|value| !value.is_empty())
 }
 
-/// Removes white space and one pair of quotes around a value.
-pub(super) fn trimmed(value: &str) -> &str {
-    let value = value.trim_start_matches('\u{FEFF}').trim();
-    let inside = |quote| value.strip_prefix(quote)?.strip_suffix(quote);
-    ['"', '\''].into_iter().find_map(inside).unwrap_or(value).trim()
+/// A file in memory with a secret, for a setting that takes a path. No other user can open it, and the path
+/// is valid while the file is open.
+pub(super) fn in_memory(secret: &str) -> Option<(File, String)> {
+    let mut file = File::from(memfd_create("tierkeep-secret", MemfdFlags::CLOEXEC).ok()?);
+    file.write_all(secret.as_bytes()).ok()?;
+    let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+    Some((file, path))
 }
 
 /// The value for the library's setting `key`. `source` says where the user has set it.
 pub(super) fn checked(key: &str, source: &str, value: &str) -> Result<String> {
-    let value = trimmed(value);
+    let value = value.trim();
     let refuse = |why: &str| Error::invalid(format!("{source} {why}"));
     let no_url = || refuse("is not a valid URL: write it as https://host or http://host:port");
     match key {

@@ -145,8 +145,7 @@ impl Name {
 }
 
 pub(super) fn hash(bytes: &[u8]) -> String {
-    let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
-    Vec::from_iter(digest.as_ref().iter().map(|byte| format!("{byte:02x}"))).concat()
+    hex::encode(ring::digest::digest(&ring::digest::SHA256, bytes))
 }
 
 /// Snapshots and trainers' folders from before `attempt` no longer belong to the run.
