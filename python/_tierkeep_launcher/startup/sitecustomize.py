@@ -31,9 +31,9 @@ def _wrap(owner: Any, method: str, adapter: str, function: str = "train") -> Non
     setattr(owner, method, attached)
 
 
-def _attach(module: str = "_attach") -> Any:
+def _attach(module: str = "_job.launcher") -> Any:
     try:
-        import_module("tierkeep._attach")
+        import_module("tierkeep._job.launcher")
     except Exception as error:
         raise RuntimeError(
             f"`tierkeep run` cannot load tierkeep in {sys.executable} ({error}): install the same "
@@ -56,31 +56,31 @@ def _watch_optimizers(module: Any) -> None:
 
 
 def _wrap_transformers(module: Any) -> None:
-    _wrap(module.Trainer, "train", "_attach.transformers")
+    _wrap(module.Trainer, "train", "transformers._attach")
 
 
 def _wrap_lightning(module: Any) -> None:
-    _wrap(module.Trainer, "fit", "_attach.lightning")
+    _wrap(module.Trainer, "fit", "lightning._attach")
 
 
 def _wrap_orbax(module: Any) -> None:
-    _wrap(module.CheckpointManager, "__init__", "_managers.orbax.v0", "construct")
+    _wrap(module.CheckpointManager, "__init__", "orbax._attach.v0", "construct")
 
 
 def _wrap_orbax_v1(module: Any) -> None:
-    _wrap(module.Checkpointer, "__init__", "_managers.orbax.v1", "construct")
+    _wrap(module.Checkpointer, "__init__", "orbax._attach.v1", "construct")
 
 
 def _wrap_maxtext(module: Any) -> None:
-    _attach("_managers.maxtext").patch()
+    _attach("_maxtext").patch()
 
 
 def _wrap_torchtitan(module: Any) -> None:
-    _attach("_managers.torchtitan").patch()
+    _attach("_torchtitan").patch()
 
 
 def _wrap_megatron(module: Any) -> None:
-    _attach("_managers.megatron").patch()
+    _attach("_megatron.trainer").patch()
 
 
 _HOOKS = {

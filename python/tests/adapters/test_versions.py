@@ -6,7 +6,6 @@ import re
 import subprocess
 import sys
 import tomllib
-from types import SimpleNamespace
 
 import pytest
 from processes import ended, python
@@ -44,14 +43,6 @@ def test_other_builds_of_a_supported_release_are_accepted(version, monkeypatch, 
     assert not caplog.records
 
 
-def test_untested_release_that_may_work_gets_one_warning(monkeypatch, caplog):
-    monkeypatch.setitem(sys.modules, "transformers", SimpleNamespace(__version__="4.50.3"))
-    for _ in range(2):
-        _versions.check("tierkeep.transformers", "transformers")
-    [message] = caplog.messages
-    assert "not tested with transformers 4.50.3: upgrade it to 4.57" in message
-
-
 #: The old library is a stand-in that has only a version. torch is real, with another version.
 TOO_OLD = """
     import importlib, sys, types
@@ -79,10 +70,10 @@ TOO_OLD = """
     [
         ("torch", "torch", "2.5.1"),
         ("accelerate", "torch", "2.5.1"),
-        ("transformers", "transformers", "4.40.2"),
-        ("lightning", "pytorch_lightning", "1.8.6"),
-        ("deepspeed", "deepspeed", "0.16.9"),
-        ("orbax", "orbax.checkpoint", "0.11.5"),
+        ("transformers", "transformers", "4.56.2"),
+        ("lightning", "pytorch_lightning", "2.4.0"),
+        ("deepspeed", "deepspeed", "0.17.1"),
+        ("orbax", "orbax.checkpoint", "0.11.13"),
     ],
 )
 def test_too_old_library_fails_only_its_adapter(run, adapter, module, version):
@@ -93,6 +84,13 @@ def test_too_old_library_fails_only_its_adapter(run, adapter, module, version):
         f"{package} {version} is too old for tierkeep.{adapter}: upgrade it with "
         f'pip install "{package}>={OLDEST[package]}"\n'
     )
+
+
+@pytest.mark.slow
+def test_lightning_adapter_needs_neither_transformers_nor_accelerate():
+    script = "import sys; sys.modules.update(transformers=None, accelerate=None)\n"
+    code, _, errors = ended(python(script + "import tierkeep.lightning"))
+    assert code == 0, errors
 
 
 MERELY_IMPORTED = """

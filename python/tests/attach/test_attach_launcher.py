@@ -14,7 +14,10 @@ import pytest
 from agents import COMMAND
 
 PYTHON = (sys.executable, "-c")
-TRAINS = "import os, signal, time\nfrom tierkeep import _attach\nwith _attach.training():\n    "
+TRAINS = """import os, signal, time
+from tierkeep._job import launcher
+with launcher.training():
+    """
 
 
 def start(*words: object, **variables: str) -> subprocess.Popen[str]:
@@ -41,7 +44,7 @@ def test_exit_code(run: Path, command: tuple[str, ...], code: int, message: str)
 
 
 def test_rollback_reaches_the_trainer_or_is_refused(run: Path) -> None:
-    command = ("--", *PYTHON, TRAINS + "print(_attach.rollback_to())")
+    command = ("--", *PYTHON, TRAINS + "print(launcher.rollback_to())")
     assert processes.ended(start(run, "--rollback-to=5:b", *command))[:2] == (0, "5:b\n")
     code, out, log = processes.ended(start(run, "--rollback-to=last", *command))
     assert code and not out and "must be a step" in log, log

@@ -553,8 +553,8 @@ def test_missing_metric_is_omitted_and_an_invalid_one_is_named(run: Path) -> Non
     assert info.metrics == {"loss": 0.5}
 
 
-def test_negative_checkpoint_count_raises_an_overflow_error(run: Path) -> None:
-    with pytest.raises(OverflowError, match="keep_last = -1"):
+def test_negative_checkpoint_count_is_refused(run: Path) -> None:
+    with pytest.raises(tierkeep.InvalidError, match="keep_last = -1"):
         tierkeep.Checkpointer(run, keep_last=-1)
 
 

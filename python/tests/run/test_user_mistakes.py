@@ -106,7 +106,7 @@ def test_checkpointer_cannot_be_copied_and_step_must_be_an_int(run: Path) -> Non
     for spread in (copy.deepcopy, pickle.dumps):
         with pytest.raises(TypeError, match="make one in each process"):
             spread({"mine": ckpt})
-    with pytest.raises(TypeError, match=r"step = 1\.5: must be a whole number"):
+    with pytest.raises(tierkeep.InvalidError, match=r"step = 1\.5: must be a whole number"):
         ckpt.step(1.5, job())
     ckpt.close()
 
@@ -456,7 +456,7 @@ def test_growing_array_does_not_trigger_the_unchanged_weights_warning(
 def test_argument_of_a_wrong_type_is_named_in_the_error(
     run: Path, given: dict[str, Any], message: str
 ) -> None:
-    with pytest.raises(TypeError, match=re.escape(message)):
+    with pytest.raises(tierkeep.InvalidError, match=re.escape(message)):
         tierkeep.Checkpointer(run, **given)
 
 

@@ -1,7 +1,7 @@
 """The part of `tierkeep run` without `--folder` that runs in the command's training processes.
 
 `_tierkeep_launcher/startup` calls the module `_attach` in a framework's folder in place of the
-trainer's own method (`tierkeep/_attach.py`). That module reports with empty files in a folder:
+trainer's own method. That module reports with empty files in a folder:
 
 | file | meaning |
 |---|---|

@@ -45,14 +45,6 @@ Judge = Callable[[list[Any]], Any]
 _Wait = Callable[[Callable[[], object], float], bool]
 
 
-class MissingRankError(DeadlineError, RuntimeError):
-    """A rank did not come. Released programs catch this as torch's `RuntimeError`."""
-
-
-class _LostGroupError(UnavailableError, RuntimeError):
-    """The store has ended. Released programs catch this as torch's `RuntimeError`."""
-
-
 def listed(items: list[Any]) -> str:
     """For messages: the first few items."""
     more = f" and {len(items) - 8} more" if len(items) > 8 else ""
@@ -147,12 +139,12 @@ class Group:
         except RuntimeError as error:
             if isinstance(error, TierkeepError):
                 raise
-            raise _LostGroupError(
+            raise UnavailableError(
                 f"rank {self.rank} has lost the process group while tierkeep was starting: see "
                 f"the log of rank 0 ({error})"
             ) from error
         if late := _late_ranks(answer):
-            raise MissingRankError(
+            raise DeadlineError(
                 f"tierkeep has waited {seconds:g} s for rank {late}. On several nodes, every rank "
                 "must create a Checkpointer and call restore, with no barrier in between, also "
                 "with ranks=[0]. If some ranks need longer, raise attempt_wait_s in timeouts_s="
@@ -264,7 +256,7 @@ def _decide_in_torch(
         seconds
     )
     if group is None:
-        raise MissingRankError(
+        raise DeadlineError(
             f"tierkeep has waited {seconds:g} s for the other ranks. Every rank must create its "
             "Checkpointer and resume, also with ranks=[0]"
         )

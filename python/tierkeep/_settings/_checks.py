@@ -22,14 +22,6 @@ _COUNTS = (
 _OF_32_BITS = ("rank", "world_size", "replicas", "attempt")
 
 
-class OutOfRangeError(InvalidError, OverflowError):
-    """A number does not fit its argument. Released programs catch this as `OverflowError`."""
-
-
-class NotIntegerError(InvalidError, TypeError):
-    """An argument is no whole number. Released programs catch this as `TypeError`."""
-
-
 def integer(name: str, value: Any) -> int:
     """A whole number, also if it is written as `3.0`, `1e5` or `"3"`."""
     number = value
@@ -38,7 +30,7 @@ def integer(name: str, value: Any) -> int:
             number = int(value) if value.strip().isdecimal() else float(value)
         is_integer_float = isinstance(number, float) and number.is_integer()
         return int(number) if is_integer_float else operator.index(number)
-    raise NotIntegerError(f"{name} = {value!r:.200}: must be a whole number")
+    raise InvalidError(f"{name} = {value!r:.200}: must be a whole number")
 
 
 def count(name: str, value: Any) -> int | None:
@@ -50,9 +42,9 @@ def unsigned(name: str, value: Any) -> int:
     """A whole number that fits an unsigned integer."""
     number = integer(name, value)
     if number < 0:
-        raise OutOfRangeError(f"{name} = {number}: must not be negative")
+        raise InvalidError(f"{name} = {number}: must not be negative")
     if number >> (bits := 32 if name in _OF_32_BITS else 64):
-        raise OutOfRangeError(f"{name} = {number}: must be less than 2**{bits}")
+        raise InvalidError(f"{name} = {number}: must be less than 2**{bits}")
     return number
 
 

@@ -7,7 +7,6 @@ Only adapters check versions, so a `Checkpointer` works beside any release.
 from __future__ import annotations
 
 import contextlib
-import functools
 import importlib
 import inspect
 import logging
@@ -33,17 +32,6 @@ OLDEST = {
     "jax": "0.6",
     "flax": "0.11",
     "orbax-checkpoint": "0.11.14",
-}
-
-#: Before these releases, a package lacks something that its adapter imports. Releases from here to
-#: `OLDEST` are not refused, because programs may work on them.
-_IMPORTABLE = {
-    "torch": "2.6",
-    "transformers": "4.41",
-    "lightning": "1.9",
-    "pytorch-lightning": "1.9",
-    "deepspeed": "0.17.1",
-    "orbax-checkpoint": "0.11.6",
 }
 
 _MODULES = {
@@ -95,20 +83,16 @@ def is_before(package: str, version: str) -> bool:
 def require(package: str, version: str, feature: str) -> None:
     """Raises if `package` is older than `version`, without which `feature` cannot work."""
     if is_before(package, version):
-        wanted = max(version, OLDEST[package], key=release)
         raise TooOldError(
             f"{package} {_installed(package)} is too old for {feature}: upgrade it with "
-            f'pip install "{package}>={wanted}"'
+            f'pip install "{package}>={version}"'
         )
 
 
 def check(adapter: str, *packages: str) -> None:
     """Called by an adapter before it imports anything from `packages`."""
     for package in packages:
-        require(package, _IMPORTABLE.get(package, "0"), adapter)
-    for package in packages:
-        if is_before(package, OLDEST[package]):
-            _warn_once(package)
+        require(package, OLDEST[package], adapter)
 
 
 @contextlib.contextmanager
@@ -164,12 +148,3 @@ def _missing_names(library: str, owner: object, names: tuple[str, ...]) -> str |
 def _has(owner: object, name: str) -> bool:
     """Does not run a property, which may fail before the training has begun."""
     return hasattr(type(owner), name) or hasattr(owner, name)
-
-
-@functools.cache
-def _warn_once(package: str) -> None:
-    logger.warning(
-        "tierkeep is not tested with %s %s: upgrade it to %s or newer, or check with `tierkeep "
-        "rehearse` that the script resumes exactly",
-        *(package, _installed(package), OLDEST[package]),
-    )

@@ -30,7 +30,6 @@ from tierkeep._state._script import split_record
 from tierkeep._tierkeep import Found
 from tierkeep._torch import _reach, _trained
 from tierkeep._torch._modules import is_partitioned
-from tierkeep.accelerate._compat import is_fsdp2
 from tierkeep.errors import InvalidError, TierkeepError
 from tierkeep.torch import OptimizerState
 from tierkeep.torch._training import unwrapped
@@ -59,7 +58,7 @@ def check(accelerator: Any) -> None:
     kind = accelerator.distributed_type.name
     if kind in _REFUSED:
         raise _refusal(_REFUSED[kind])
-    if kind == "FSDP" and not is_fsdp2(accelerator):
+    if kind == "FSDP" and not accelerator.is_fsdp2:
         raise _refusal("FSDP1 flattens parameters, unless you set fsdp_version=2")
 
 

@@ -41,11 +41,6 @@ def load_hooks(accelerator: Any) -> list[Callable[..., None]]:
     return list(accelerator._load_model_state_pre_hook.values())
 
 
-def is_fsdp2(accelerator: Any) -> bool:
-    """Whether the accelerator uses FSDP2. Before 1.6, there is only FSDP1."""
-    return bool(getattr(accelerator, "is_fsdp2", False))
-
-
 def keep_epoch_when_skipping(changes: Changes, module: Any) -> None:
     """Fixes the `skip_first_batches` that `module` has imported. In older releases its loader is at
     epoch 0, so a job that resumes within a later epoch would read its rows in the wrong order.

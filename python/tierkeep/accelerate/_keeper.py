@@ -32,7 +32,6 @@ from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
 from tierkeep._rng import Rng
 from tierkeep._run import _rollback
-from tierkeep._settings import _versions
 from tierkeep._settings._checks import flag, setting
 from tierkeep._settings._retention import keeping
 from tierkeep._state._missing import Framework
@@ -96,8 +95,6 @@ class Keeper:
     ) -> None:
         _common.check(accelerator)
         check_accelerator(accelerator)
-        if prepared(accelerator).loaders:
-            _versions.require("accelerate", "0.34", "a Keeper with data loaders")
         self.accelerator = accelerator
         project, is_auto = accelerator.project_configuration, setting("every", every, "") == "auto"
         if project.total_limit or (project.automatic_checkpoint_naming and not is_auto):

@@ -20,7 +20,7 @@ from tierkeep._job.patches import replaced, wrapped
 from tierkeep._job.stop_rules import ATTRIBUTE, StopRules, log_no_step_left
 from tierkeep._rng import Rng
 from tierkeep._run import _rollback
-from tierkeep._settings import _ignored, _versions
+from tierkeep._settings import _ignored
 from tierkeep._settings._checks import names
 from tierkeep._torch import _rates
 from tierkeep.errors import InvalidError
@@ -224,7 +224,6 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         """Restores the newest checkpoint, because Lightning has now created everything."""
         if trainer.fast_dev_run:
             return
-        _versions.require(_host.PACKAGE, "2.5", "tierkeep.lightning.CheckpointCallback")
         if self._options.get("resume_from") is not None:
             raise InvalidError("with Lightning, pass fit(ckpt_path=...) instead of resume_from")
         self._state, self._rest = state_of(
