@@ -87,10 +87,10 @@ def test_too_old_library_fails_only_its_adapter(run, adapter, module, version):
 
 
 @pytest.mark.slow
-def test_lightning_adapter_needs_neither_transformers_nor_accelerate():
-    script = "import sys; sys.modules.update(transformers=None, accelerate=None)\n"
-    code, _, errors = ended(python(script + "import tierkeep.lightning"))
+def test_lightning_adapter_imports_no_adapter_of_another_framework():
+    code, out, errors = ended(python("import sys, tierkeep.lightning; print(*sys.modules)"))
     assert code == 0, errors
+    assert not {"tierkeep.transformers", "tierkeep.accelerate"} & {*out.split()}
 
 
 MERELY_IMPORTED = """
