@@ -9,6 +9,7 @@ pub mod advice;
 
 use std::{io, path::PathBuf};
 
+use self::advice::Remedy;
 use crate::ids::{Rank, Step};
 
 /// The result of every fallible function of this crate.
@@ -104,6 +105,23 @@ pub enum Error {
         /// Names the owner and what it owns.
         why: String,
     },
+    /// The run belongs to another user.
+    #[error("{why}")]
+    OtherUser {
+        /// Names the run and its owner.
+        why: String,
+    },
+    /// A node cannot hold replicas that the job has not asked for.
+    #[error("a node has too little memory for the default replicas")]
+    NoRoomForReplicas,
+    /// A removal has stopped after it deleted a part of the run.
+    #[error("{message}")]
+    PartlyRemoved {
+        /// The kind of the error that has stopped it.
+        kind: ErrorKind,
+        /// That error, and how to finish.
+        message: String,
+    },
     /// A wait reached its deadline.
     #[error("timed out after {seconds:.1} s waiting for {what}{missing}")]
     Deadline {
@@ -139,7 +157,7 @@ pub enum Error {
         /// The object's type, and what to do about it.
         why: String,
     },
-    /// An error with a [`Hint`]: another request avoids it.
+    /// An error with a [`Hint`] or with remedies: another request avoids it.
     #[error(transparent)]
     Hinted(Hinted),
     /// An invariant of tierkeep does not hold.
@@ -185,16 +203,18 @@ pub enum Hint {
     Rollback,
 }
 
-/// An error and its hint. Message, kind and cause are those of the error.
+/// An error with its hint and its remedies. Kind and cause are those of the error.
 #[derive(Debug)]
 pub struct Hinted {
     error: Box<Error>,
-    hint: Hint,
+    hint: Option<Hint>,
+    remedies: Vec<Remedy>,
 }
 
 impl std::fmt::Display for Hinted {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.error.fmt(f)
+        self.error.fmt(f)?;
+        self.remedies.iter().try_for_each(|remedy| f.write_str(&remedy.spelt(advice::SCRIPT)))
     }
 }
 
@@ -225,10 +245,11 @@ impl Error {
             },
             Self::Damaged { .. } | Self::Lost { .. } | Self::Broken { .. } => ErrorKind::Corrupt,
             Self::NotFound { .. } => ErrorKind::NotFound,
-            Self::Fenced { .. } => ErrorKind::Fenced,
-            Self::Deadline { .. } | Self::Skipped { .. } | Self::Elsewhere { .. } => {
-                ErrorKind::Unavailable
-            }
+            Self::Fenced { .. } | Self::OtherUser { .. } => ErrorKind::Fenced,
+            Self::Deadline { .. }
+            | Self::Skipped { .. }
+            | Self::NoRoomForReplicas
+            | Self::Elsewhere { .. } => ErrorKind::Unavailable,
             Self::NewerFormat { .. }
             | Self::Budget { .. }
             | Self::BudgetPending { .. }
@@ -238,7 +259,7 @@ impl Error {
             | Self::Unstorable { .. } => ErrorKind::Invalid,
             Self::Bug(_) => ErrorKind::Bug,
             Self::Hinted(hinted) => hinted.error.kind(),
-            Self::Shared { kind, .. } => *kind,
+            Self::Shared { kind, .. } | Self::PartlyRemoved { kind, .. } => *kind,
         }
     }
 
@@ -259,13 +280,21 @@ impl Error {
     #[must_use]
     pub fn hint(&self) -> Option<Hint> {
         match self {
-            Self::Hinted(hinted) => Some(hinted.hint),
+            Self::Hinted(hinted) => hinted.hint,
             _ => None,
         }
     }
 
-    /// This error without its hint.
-    pub(crate) fn plain(&self) -> &Self {
+    pub(crate) fn remedies(&self) -> &[Remedy] {
+        match self {
+            Self::Hinted(hinted) => &hinted.remedies,
+            _ => &[],
+        }
+    }
+
+    /// This error without its hint and its remedies.
+    #[must_use]
+    pub fn plain(&self) -> &Self {
         match self {
             Self::Hinted(hinted) => &hinted.error,
             other => other,
@@ -273,13 +302,31 @@ impl Error {
     }
 
     pub(crate) fn with_hint(self, hint: Hint) -> Self {
-        Self::Hinted(Hinted { error: Box::new(self), hint })
+        Self::Hinted(Hinted { hint: Some(hint), ..self.hinted() })
     }
 
-    /// A copy of this error for another waiter: the same kind, and the whole chain as the message.
+    pub(crate) fn with_remedies(self, remedies: impl IntoIterator<Item = Remedy>) -> Self {
+        let remedies = Vec::from_iter(remedies);
+        if remedies.is_empty() { self } else { Self::Hinted(Hinted { remedies, ..self.hinted() }) }
+    }
+
+    fn hinted(self) -> Hinted {
+        match self {
+            Self::Hinted(hinted) => hinted,
+            plain => Hinted { error: Box::new(plain), hint: None, remedies: Vec::new() },
+        }
+    }
+
+    /// A copy of this error for another waiter: the same kind and remedies, and the whole chain as the
+    /// message.
     #[must_use]
     pub fn shared(&self) -> Self {
-        Self::Shared { kind: self.kind(), message: self.chain() }
+        match self.plain() {
+            Self::OtherUser { why } => Self::OtherUser { why: why.clone() },
+            Self::NoRoomForReplicas => Self::NoRoomForReplicas,
+            plain => Self::Shared { kind: plain.kind(), message: plain.chain() }
+                .with_remedies(self.remedies().to_vec()),
+        }
     }
 
     /// True if the run, step, tensor or file does not exist.

@@ -67,7 +67,7 @@ impl Failure {
     /// The reason, in one sentence.
     pub(crate) fn why(&self) -> String {
         match self {
-            Self::Core { error, .. } => advice::spell(&error.chain(), None),
+            Self::Core { error, .. } => advice::with_remedies(error, None),
             Self::Own { why, .. } => why.clone(),
             Self::Output(e) => format!("could not write to stdout: {e}"),
         }

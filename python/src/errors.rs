@@ -21,7 +21,7 @@ impl<T> Raise<T> for tierkeep::Result<T> {
 /// The name of the exception class in `tierkeep.errors`.
 fn class_of(error: &Error) -> &'static str {
     // These errors have classes of their own, so that callers can catch them.
-    match error {
+    match error.plain() {
         Error::Deadline { .. } => return "DeadlineError",
         Error::Mismatch(_) => return "MismatchError",
         Error::OldAgent { .. } => return "OldAgentError",
@@ -54,10 +54,10 @@ pub(crate) fn exception(py: Python<'_>, error: &Error) -> PyErr {
     make().map_or_else(|failure| failure, PyErr::from_value)
 }
 
-/// `text` with its remedies spelt for the user of `call`.
+/// How the user of `call` passes `request` as `rollback_to`.
 #[pyfunction]
-pub(crate) fn spell_advice(text: &str, call: Option<&str>) -> String {
-    advice::spell(text, call)
+pub(crate) fn spell_go_back(request: &str, call: Option<&str>) -> String {
+    advice::go_back(request, call)
 }
 
 /// An exception for arguments that cannot work.

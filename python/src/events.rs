@@ -6,8 +6,8 @@ use tierkeep::util::events::{EventLog, Severity};
 
 use crate::{log::flush_log, save::check_pid, wait};
 
-/// Severity (`info`, `warning` or `error`), kind, a sentence for people, and the step.
-type Event = (&'static str, String, String, Option<u64>);
+/// Severity (`info`, `warning` or `error`), kind, a sentence for people, the step, and the step to go back to.
+type Event = (&'static str, String, String, Option<u64>, Option<u64>);
 
 /// The event queue of one handle.
 #[pyclass(module = "tierkeep._tierkeep", frozen)]
@@ -24,7 +24,7 @@ impl Events {
 
 #[pymethods]
 impl Events {
-    /// Waits up to `timeout_s` seconds for the next event: (severity, kind, text, step), or `None`.
+    /// Waits up to `timeout_s` seconds for the next event: (severity, kind, text, step, go_back), or `None`.
     /// Raises `StopIteration` after the last event of a closed handle.
     fn next(&self, py: Python<'_>, timeout_s: f64) -> PyResult<Option<Event>> {
         check_pid(py, self.pid, "Checkpointer")?;
@@ -38,7 +38,7 @@ impl Events {
                 Severity::Warning => "warning",
                 Severity::Error => "error",
             };
-            (severity, event.kind.into_owned(), event.text, event.step)
+            (severity, event.kind.into_owned(), event.text, event.step, event.go_back)
         }))
     }
 }

@@ -340,8 +340,7 @@ impl Handle {
     /// Reports as an event which checkpoint the state was initialised from.
     fn report_init(&self, py: Python<'_>, text: String) -> PyResult<()> {
         self.check_pid(py)?;
-        let kind = "initialised".into();
-        self.core.event_log().report(Event { severity: Severity::Info, kind, text, step: Some(0) });
+        self.core.event_log().report(Event::new(Severity::Info, "initialised", Some(0), text));
         Ok(())
     }
 

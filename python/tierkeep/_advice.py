@@ -2,7 +2,7 @@
 
 A remedy is a set of arguments for `restore`. Each way in takes them in a call of its own, except
 `tierkeep run`, which has flags for a few of them. `core/src/error/advice.rs` has those flags, and
-decodes the remedies in messages of the core and of agents.
+spells the remedies of the core's errors.
 
 # Invariants
 
@@ -20,7 +20,7 @@ from collections.abc import Collection, Iterator
 from contextvars import ContextVar
 
 from tierkeep._notes import add_note
-from tierkeep._tierkeep import spell_advice
+from tierkeep._tierkeep import spell_go_back
 from tierkeep.errors import MismatchError
 
 _FOR_ONE_START = " for one start (remove it before the job restarts)"
@@ -60,12 +60,9 @@ class Advisor:
         with self.choosing:
             return (kind, step) in self.outdated
 
-    def spell(self, text: str) -> str:
-        """A message of the core, with its remedies spelt for this way in."""
-        for request in filter(str.isdecimal, list(self.used)):
-            again = unused_request(int(request), self.used)
-            text = text.replace(_encoded(request), _encoded(repr(again)))
-        return spell_advice(text, self.way_in.value)
+    def go_back(self, step: int) -> str:
+        """How to go back to `step`, for an event."""
+        return spell_go_back(_request(step, set(self.used)), self.way_in.value)
 
     @contextlib.contextmanager
     def applied(self) -> Iterator[None]:
@@ -115,12 +112,12 @@ def offer_exclusion(sentence: str, *paths: str | None, otherwise: str = "") -> s
 
 def go_back(request: int | str) -> str:
     """How to pass `request`, as it is written in Python, as `rollback_to`."""
-    return spell_advice(_encoded(request), current_call())
+    return spell_go_back(str(request), current_call())
 
 
-def _encoded(request: int | str) -> str:
-    """The form in which the core's messages carry this remedy."""
-    return WayIn.RESTORE.value.format(f"rollback_to={request}")
+def _request(step: int, used: Collection[str]) -> str:
+    """A request to go back to `step` that still has an effect, as it is written in Python."""
+    return repr(unused_request(step, used)) if str(step) in used else str(step)
 
 
 def unused_request(step: int, used: Collection[str]) -> str:
@@ -131,5 +128,4 @@ def unused_request(step: int, used: Collection[str]) -> str:
 
 def new_run(used: Collection[str] = ()) -> str:
     """How to train from step 0. `used` is `Advisor.used`."""
-    request = repr(unused_request(0, used)) if "0" in used else 0
-    return f"use another run path, or start over with {go_back(request)}"
+    return f"use another run path, or start over with {go_back(_request(0, used))}"

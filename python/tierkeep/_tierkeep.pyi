@@ -66,7 +66,7 @@ __all__ = [
     "size_in_bytes",
     "size_in_words",
     "slices_waited",
-    "spell_advice",
+    "spell_go_back",
     "split_path",
     "torch_dtypes",
     "view_folder",
@@ -335,8 +335,10 @@ class Events:
 
     def next(
         self, timeout_s: float
-    ) -> tuple[Literal["info", "warning", "error"], str, str, int | None] | None:
-        """The next event, waiting up to `timeout_s` seconds: (severity, kind, text, step).
+    ) -> tuple[Literal["info", "warning", "error"], str, str, int | None, int | None] | None:
+        """The next event, waiting up to `timeout_s` seconds: (severity, kind, text, step, go_back).
+
+        If `go_back` is a step, the remedy is a rollback to it, and `text` ends just before that.
 
         Raises:
             StopIteration: the handle is closed and all is told.
@@ -596,8 +598,8 @@ def split_path(path: str) -> list[Any]:
     of its typed JSON.
     """
 
-def spell_advice(text: str, call: str | None) -> str:
-    """`text` with its remedies spelt for the user of `call`, which is the value of a `WayIn`."""
+def spell_go_back(request: str, call: str | None) -> str:
+    """How the user of `call`, which is a `WayIn`'s value, passes `request` as `rollback_to`."""
 
 def flush_log() -> None:
     """Logs the core's warnings that belong to no handle."""

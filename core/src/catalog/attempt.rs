@@ -147,6 +147,11 @@ impl AttemptRecord {
         self.start.as_ref().is_some_and(|info| info.has_missed(attempt))
     }
 
+    /// Whether the run has a bucket that did not answer this start.
+    pub(crate) fn is_without_bucket(&self) -> bool {
+        self.start.as_ref().is_some_and(|info| info.without_bucket)
+    }
+
     /// Checks that the record is valid under its own number.
     pub(crate) fn check_itself(&self) -> Result<()> {
         let number = self.attempt.number;

@@ -14,7 +14,7 @@ use std::{
 };
 
 use crate::{
-    catalog::attempt::{AttemptRecord, Attempts, Lineage, Parent},
+    catalog::attempt::{Attempts, Lineage, Parent},
     error::{Error, ErrorKind, Hint, Result},
     format::paths::{ATTEMPTS, BAD, CheckpointKey},
     ids::{AttemptRef, Id, Step},
@@ -26,19 +26,10 @@ use super::{
     survey::{ALL_STEPS, CheckpointListing, Survey, bad_marks},
 };
 
-/// Part of the entry of [`ResumePoint::skipped`] for a tier that was skipped.
-#[doc(hidden)]
-pub const SILENT_TIER: &str = "tier, which does not answer";
-
 /// The sentence about a tier that a start skips. `node` is set if other nodes still have that tier.
 pub(crate) fn describe_silent(tier: TierKind, node: Option<&str>, error: &Error) -> String {
     let node = node.map(|node| format!(" on {node}")).unwrap_or_default();
-    format!("the {tier} {SILENT_TIER}{node}: {}", error.chain())
-}
-
-/// The tier that an attempt has begun without, and why. Records of all releases have only this sentence.
-pub(crate) fn skipped_tier(record: &AttemptRecord) -> Option<&String> {
-    record.skipped.iter().find(|why| why.contains(SILENT_TIER))
+    format!("the {tier} tier, which does not answer{node}: {}", error.chain())
 }
 
 /// What the caller asks for.
@@ -436,24 +427,5 @@ fn newest_steps(found: &[CheckpointListing], lineage: &Lineage) -> Option<String
         ([one], _) => Some(format!("the run has step {one}")),
         (_, ..=NAMED) => Some(format!("the run has steps {}", named.join(", "))),
         (_, all) => Some(format!("of its {all} steps the newest are {}", named.join(", "))),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::catalog::attempt::tests::record;
-
-    #[test]
-    fn skipped_tier_is_found_in_the_attempt_record() {
-        let mut record = record(1, None, false);
-        record.skipped.push("step 3 of attempt 1: rank 0 is damaged".into());
-        assert_eq!(skipped_tier(&record), None);
-        for node in [None, Some("b")] {
-            let why = describe_silent(TierKind::Disk, node, &Error::unavailable("timed out"));
-            assert!(why.starts_with("the disk tier, which does not answer"), "the released text");
-            record.skipped.insert(0, why.clone());
-            assert_eq!(skipped_tier(&record), Some(&why));
-        }
     }
 }

@@ -42,6 +42,8 @@ pub struct Victim {
     pub key: CheckpointKey,
     /// The reason, in one sentence.
     pub why: String,
+    /// Whether it is known to have a tombstone.
+    pub is_begun: bool,
 }
 
 /// The checkpoints without a hold. Also pinned ones with a tombstone, which [`collect`] removes.
@@ -65,7 +67,7 @@ pub(crate) fn victims(rules: &Rules, facts: &Facts<'_>, holds: &Holds) -> Vec<Vi
             _ if facts.failed.contains(&key) => "the copy to this tier failed".into(),
             _ => "it never became complete here".into(),
         };
-        Some(Victim { key, why })
+        Some(Victim { key, why, is_begun: found.deleted() })
     };
     facts.found.iter().filter_map(victim).collect()
 }
@@ -175,7 +177,7 @@ fn delete(
     in_grace: &mut InGrace,
 ) -> Result<Collected> {
     let key = &victim.key;
-    if victim.why == UNFINISHED && tier.kind() == TierKind::Object {
+    if victim.is_begun && tier.kind() == TierKind::Object {
         let listing = TierListing::of(tier, key)?;
         if listing.is_in_grace() {
             let begun = deleted_at(tier, key, grace)?;
@@ -195,7 +197,7 @@ fn delete(
     if !listing.manifests.is_empty() && pins(tier)?.contains(key) {
         return tier.delete(&key.file(TOMBSTONE)).map(|()| Collected::All);
     }
-    if victim.why != UNFINISHED {
+    if created == Created::New {
         tracing::info!("deleting {key}: {}", victim.why);
     }
     tier.delete_all(&[key.file(SEAL), key.file(COMPLETE_MARK)])?;

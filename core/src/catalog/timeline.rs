@@ -24,10 +24,11 @@ use serde::{Deserialize, Serialize};
 pub use self::split::{StartTimes, Times};
 use crate::{
     catalog::attempt::AttemptRecord,
-    error::{Error, Result, advice::Remedy},
+    error::{Error, Result},
     format::record,
     ids::Id,
     tier::{Tier, find_record},
+    util::events::Event,
 };
 
 pub(crate) const TIMELINE: &str = "_timeline";
@@ -241,13 +242,13 @@ pub(crate) fn files(tier: &dyn Tier) -> Result<Vec<String>> {
 
 /// What to do after several starts from `step`. `older` is the checkpoint before it.
 #[must_use]
-pub fn advice(starts: usize, step: u64, older: Option<u64>) -> String {
+pub fn advice(starts: usize, step: u64, older: Option<u64>) -> Event {
     let remedy = match older {
-        Some(older) => format!(
-            "If that checkpoint makes the job fail, try step {older} with {}",
-            Remedy::go_back(older)
-        ),
+        Some(older) => format!("If that checkpoint makes the job fail, try step {older} with"),
         None => "There is no older checkpoint to try: look for the cause in the job's log".into(),
     };
-    format!("{starts} starts in a row resumed from step {step} and saved no newer step. {remedy}")
+    let text = format!(
+        "{starts} starts in a row resumed from step {step} and saved no newer step. {remedy}"
+    );
+    Event { go_back: older, ..Event::warning("no_progress", Some(step), text) }
 }

@@ -116,9 +116,6 @@ impl Inner {
             tracing::debug!("this start will have no times in the report: {}", e.chain());
             Default::default()
         });
-        if let Some(text) = reply.advice {
-            context.event_log.warn("no_progress", running.record().parent.map(|it| it.step), text);
-        }
         let Some(file) = reply.file else { return };
         let ready = context.clock.monotonic();
         let now = context.clock.unix_ms();

@@ -6,12 +6,15 @@
 use prost::Message as _;
 use tierkeep_proto::{
     peer::{NodeList, NodeRanks},
-    trainer::{self as wire, failure},
+    trainer::{self as wire, failure, remedy},
 };
 
 use crate::{
     catalog::attempt::AttemptRecord,
-    error::{Context, Error, ErrorKind, Hint, Result},
+    error::{
+        Context, Error, ErrorKind, Hint, Result,
+        advice::{Action, Remedy},
+    },
     format::record,
     ids::{Id, Step},
     tier::TierKind,
@@ -40,6 +43,8 @@ pub(crate) fn failure(error: &Error) -> wire::Failure {
         Error::Skipped { step, why } => {
             Some(Detail::Skipped(wire::Skipped { step: step.0, why: why.clone() }))
         }
+        Error::OtherUser { .. } => Some(Detail::OtherUser(true)),
+        Error::NoRoomForReplicas => Some(Detail::NoRoomForReplicas(true)),
         _ => None,
     };
     let hint = error.hint().map(|hint| match hint {
@@ -48,7 +53,29 @@ pub(crate) fn failure(error: &Error) -> wire::Failure {
         Hint::RestoreFirst => WireHint::RestoreFirst(true),
         Hint::Rollback => WireHint::Rollback(true),
     });
-    wire::Failure { kind: kind.into(), message: error.chain(), detail, hint }
+    let remedies = error.remedies().iter().map(remedy).collect();
+    wire::Failure { kind: kind.into(), message: error.plain().chain(), detail, hint, remedies }
+}
+
+fn remedy(remedy: &Remedy) -> wire::Remedy {
+    let action = match remedy.action {
+        Action::Choose { step, attempt } => {
+            remedy::Action::Choose(remedy::Choose { step, attempt })
+        }
+        Action::Fresh => remedy::Action::Fresh(true),
+    };
+    wire::Remedy { intro: remedy.intro.clone(), action: Some(action) }
+}
+
+/// `None` for a remedy that only a newer agent knows.
+fn remedy_of(message: wire::Remedy) -> Option<Remedy> {
+    let action = match message.action? {
+        remedy::Action::Choose(remedy::Choose { step, attempt }) => {
+            Action::Choose { step, attempt }
+        }
+        remedy::Action::Fresh(_) => Action::Fresh,
+    };
+    Some(action.after(message.intro))
 }
 
 /// The error that the other side reported.
@@ -74,8 +101,11 @@ pub(crate) fn error(message: wire::Failure) -> Error {
         Some(Detail::Skipped(wire::Skipped { step, why })) => {
             Error::Skipped { step: Step(step), why }
         }
+        Some(Detail::OtherUser(_)) => Error::OtherUser { why: message.message },
+        Some(Detail::NoRoomForReplicas(_)) => Error::NoRoomForReplicas,
         None => Error::Shared { kind, message: message.message },
     };
+    let plain = plain.with_remedies(message.remedies.into_iter().filter_map(remedy_of));
     match message.hint {
         Some(WireHint::AcceptOlder(_)) => plain.with_hint(Hint::AcceptOlder),
         Some(WireHint::NameAttempt(number)) => plain.with_hint(Hint::NameAttempt(number)),

@@ -13,6 +13,7 @@
 //! - Two ranks that ask the same question get the same answer.
 //! - A job with a single rank records no decisions.
 
+mod cause;
 mod backlog;
 pub(crate) mod claims;
 pub(crate) mod heartbeats;
@@ -29,6 +30,8 @@ mod topology;
 
 use std::{path::Path, sync::Arc, time::Duration};
 
+pub use self::cause::Cause;
+pub(crate) use self::cause::CauseKind;
 use self::{
     backlog::Backlog,
     heartbeats::Heartbeats,
@@ -112,19 +115,19 @@ pub enum StepOutcome {
     /// The shards of all ranks were there, and their replicated tensors were equal.
     Complete,
     /// The step will not be complete there, for this reason.
-    GivenUp(String),
+    GivenUp(Cause),
 }
 
 impl StepOutcome {
     fn word(&self) -> String {
         match self {
             Self::Complete => COMPLETE.into(),
-            Self::GivenUp(why) => reason(why),
+            Self::GivenUp(why) => why.word(),
         }
     }
 
     fn of(word: &str) -> Self {
-        if word == COMPLETE { Self::Complete } else { Self::GivenUp(reason_in(word)) }
+        if word == COMPLETE { Self::Complete } else { Self::GivenUp(Cause::of_word(word)) }
     }
 }
 
@@ -335,8 +338,8 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn give_up(&self, step: u64, why: &str) -> Result<()> {
-        self.store.record(&Topic::FailedOnDisk.at(step), &reason(why)).map(drop)
+    pub fn give_up(&self, step: u64, why: &Cause) -> Result<()> {
+        self.store.record(&Topic::FailedOnDisk.at(step), &why.word()).map(drop)
     }
 
     /// For the leader: deletes the record that `step` failed on disk, so that it may be copied once more.
@@ -351,9 +354,9 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn gave_up(&self, step: u64) -> Result<Option<String>> {
+    pub fn gave_up(&self, step: u64) -> Result<Option<Cause>> {
         let found = self.store.get(&Topic::FailedOnDisk.at(step))?;
-        Ok(found.map(|text| reason_in(&text)))
+        Ok(found.map(|word| Cause::of_word(&word)))
     }
 
     /// For the leader: records that `step` is sent to other nodes next.
@@ -449,7 +452,7 @@ impl Decisions {
 
     /// Records why a saving rank leaves without having restored its state.
     pub(crate) fn refuse(&self, why: &str) -> Result<()> {
-        self.store.record(&Topic::Refusal.name(), &reason(why)).map(drop)
+        self.store.record(&Topic::Refusal.name(), &Cause::from(why).word()).map(drop)
     }
 
     /// The reason of the first rank that has done so.
@@ -483,11 +486,6 @@ impl Decisions {
 
 /// A sentence as the text of a decision. The text becomes the target of a symbolic link, which has at most
 /// one page and is never empty.
-fn reason(why: &str) -> String {
-    let why: String = why.chars().filter(|c| *c != '\0').take(500).collect();
-    format!("!{why}")
-}
-
 fn reason_in(text: &str) -> String {
     text.trim_start_matches('!').to_owned()
 }

@@ -11,9 +11,6 @@ use std::sync::Mutex;
 
 use crate::util::notify::locked;
 
-/// Why a step has no replicas, once they are given up. The ranks recognise this text.
-pub(crate) const NO_ROOM: &str = "a node has too little memory for the default replicas";
-
 /// Whether the jobs of one agent must have their replicas.
 #[derive(Debug, Default)]
 pub(crate) struct OptionalReplicas(Mutex<Need>);

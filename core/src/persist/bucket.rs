@@ -30,10 +30,7 @@ mod without_disk;
 use std::sync::{Arc, Mutex};
 
 pub use self::progress::ToBucket;
-use self::{
-    progress::{AGAIN, BucketProgress, BucketTransfer},
-    without_disk::OVERTAKEN,
-};
+use self::progress::{AGAIN, BucketProgress, BucketTransfer};
 use super::{
     activity,
     context::{PersistContext, Turn},
@@ -46,6 +43,7 @@ use super::{
 };
 use crate::{
     catalog::{commit::TierListing, survey::survey},
+    cluster::decisions::CauseKind,
     cluster::decisions::{Lane, RankProgress, StepOutcome},
     config::bucket::Bucket,
     error::{Error, ErrorKind, Result},
@@ -352,7 +350,7 @@ impl BucketLane {
             })
         } else if is_late {
             let why = format!("{} did not send its shard in time", ranks(&missing));
-            Ok(Some(StepOutcome::GivenUp(why)))
+            Ok(Some(StepOutcome::GivenUp(why.into())))
         } else {
             self.send_for_closed(step, &missing).map(|()| None)
         };
@@ -366,7 +364,7 @@ impl BucketLane {
             }
             Err(e) => {
                 let why = format!("tierkeep could not commit the checkpoint: {}", e.chain());
-                Ok(Some(StepOutcome::GivenUp(why)))
+                Ok(Some(StepOutcome::GivenUp(why.into())))
             }
         }
     }
@@ -376,9 +374,9 @@ impl BucketLane {
         match outcome {
             StepOutcome::Complete if self.context.config.leads() => {}
             StepOutcome::Complete => self.look_for_passed(),
-            StepOutcome::GivenUp(why) if why == OVERTAKEN => {}
+            StepOutcome::GivenUp(why) if why.kind == CauseKind::Overtaken => {}
             StepOutcome::GivenUp(why) => {
-                self.report_failure(step, &Level::Object.not_reached(step, why))
+                self.report_failure(step, &Level::Object.not_reached(step, &why.text))
             }
         }
         let save = {
@@ -405,7 +403,9 @@ impl BucketLane {
                 self.failures.end(&self.context.event_log, step, "in the bucket");
                 tracing::info!("{} is committed in the bucket", self.context.key_of(step));
             }
-            StepOutcome::GivenUp(why) if why == OVERTAKEN => add(&counters.object_passed_over, 1),
+            StepOutcome::GivenUp(why) if why.kind == CauseKind::Overtaken => {
+                add(&counters.object_passed_over, 1)
+            }
             StepOutcome::GivenUp(_) => add(&counters.object_failed, 1),
         }
         if let Some(save) = save {

@@ -23,18 +23,20 @@ use super::{
 };
 use crate::{
     catalog::attempt::AttemptRecord,
+    cluster::decisions::Cause,
     cluster::decisions::{Decisions, poll_interval},
     config::Config,
     error::{Error, Result},
     format::paths::CheckpointKey,
-    ids::Step,
+    ids::{Rank, Step},
     restore::priority::Resuming,
     tier::{Tier, disk::DiskTier},
+    util::failed_saves::Stage,
     util::{
         clock::{Deadline, SharedClock},
         events::EventLog,
         file_server::FileServer,
-        notify::Notifier,
+        notify::{Notifier, locked},
     },
 };
 
@@ -167,6 +169,12 @@ impl Turn {
 }
 
 impl PersistContext {
+    /// The cause to record for all ranks if `error` of this rank fails `step`.
+    pub(super) fn blame(&self, stage: Stage, step: u64, error: &Error) -> Cause {
+        locked(&self.event_log.failures).note_own(stage, step);
+        Cause::of_error(Rank(self.config.rank), error)
+    }
+
     /// Takes turns until the `Persister` is stopped. An error that persists is reported once, not at every
     /// turn.
     pub(super) fn run(

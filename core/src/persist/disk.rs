@@ -65,7 +65,7 @@ use crate::{
     ids::{Rank, Step},
     restore::priority::RESTORES,
     tier::{Access, Payload, fallback::is_broken, payload::ObservedPayload},
-    util::{clock::Deadline, events::add, failed_saves::blame, failures::Failures, notify::locked},
+    util::{clock::Deadline, events::add, failed_saves, failures::Failures, notify::locked},
 };
 
 /// How long a restore has the bandwidth of memory and disk to itself: the checkpoint that the trainer reads
@@ -300,12 +300,12 @@ impl DiskLane {
             // The next owner writes the shard again.
             Err(_) if self.context.lifecycle.is_handed_over() => return Ok(false),
             Err(e) => {
-                let why = blame(Rank(self.context.config.rank), &e);
+                let why = self.context.blame(failed_saves::Stage::Disk, step, &e);
                 // Record the failure for the other ranks if possible. Otherwise the leader notices it at its
                 // deadline.
                 let _ = self.context.decisions.give_up(step, &why);
                 if matches!(e, Error::Fenced { .. }) && self.context.lifecycle.has_ended() {
-                    self.leave_in_ram(step, &why);
+                    self.leave_in_ram(step, &why.text);
                 } else {
                     self.fail(step, &why);
                 }
@@ -404,7 +404,7 @@ impl DiskLane {
         let has_ended = match self.watch_seal(step) {
             // Otherwise every later round would fail in its place.
             Err(e) if is_broken(&e) && self.is_unreplicated(step) => {
-                self.give_up(step, &blame(Rank(self.context.config.rank), &e))?
+                self.give_up(step, &self.context.blame(failed_saves::Stage::Disk, step, &e))?
             }
             other => other?,
         };
@@ -449,9 +449,9 @@ impl DiskLane {
                 }
                 Ok(true)
             }
-            Gathered::Differ(list) => self.give_up(step, &differences_in_words(&list)),
+            Gathered::Differ(list) => self.give_up(step, &differences_in_words(&list).into()),
             Gathered::Deleted => {
-                self.fail(step, "the checkpoint is being deleted");
+                self.fail(step, &"the checkpoint is being deleted".into());
                 Ok(true)
             }
             Gathered::Missing(missing) => self.wait_for(step, &missing, &deadline),

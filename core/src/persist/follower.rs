@@ -112,7 +112,7 @@ impl Persister {
                 self.shards.set_newest(&mut self.shards.lock(), key);
                 return Ok(true);
             }
-            (Some(StepOutcome::GivenUp(why)), _) => why,
+            (Some(StepOutcome::GivenUp(why)), _) => why.text,
             (None, Some(newer)) => {
                 format!(
                     "{} no longer has its part of this step, and {} is complete",
@@ -150,8 +150,8 @@ impl Persister {
             return Ok(Outcome::Reached);
         }
         match self.context.decisions.gave_up(step)? {
-            Some(why) if save.is_due(Level::Object) => return Ok(Outcome::Bypassed(why)),
-            Some(why) => return Ok(Outcome::Failed(why)),
+            Some(why) if save.is_due(Level::Object) => return Ok(Outcome::Bypassed(why.text)),
+            Some(why) => return Ok(Outcome::Failed(why.text)),
             None => {}
         }
         if self.context.decisions.was_step_skipped(Lane::Disk, step)? {

@@ -82,8 +82,7 @@ use self::{
 use crate::{
     cluster::decisions::{Decisions, Lane, Saving, StepOutcome},
     error::{Error, ErrorKind, Result},
-    ids::Rank,
-    util::failed_saves::blame,
+    util::failed_saves::Stage,
 };
 
 /// What a `Persister` begins with.
@@ -368,7 +367,7 @@ impl Persister {
         // The tier has already retried. Training must not wait for a disk that does not answer. So this rank
         // fails the step, for all ranks if that can be recorded, and frees its slot.
         if let Some(step) = self.disk.now() {
-            let why = blame(Rank(self.context.config.rank), &error);
+            let why = self.context.blame(Stage::Disk, step, &error);
             let _ = self.context.decisions.give_up(step, &why);
             self.disk.fail(step, &why);
         }

@@ -43,7 +43,7 @@ impl Outcome<'_> {
     pub(super) fn of(step: u64, chosen: Option<u64>, recorded: Option<StepOutcome>) -> Self {
         match (recorded, chosen) {
             (Some(StepOutcome::Complete), _) => Self::Reached,
-            (Some(StepOutcome::GivenUp(why)), _) => Self::Failed(why),
+            (Some(StepOutcome::GivenUp(why)), _) => Self::Failed(why.text),
             (None, Some(newer)) if newer > step => Self::Passed(newer),
             (None, _) => Self::Pending,
         }

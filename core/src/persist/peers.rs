@@ -51,8 +51,8 @@ use crate::{
     catalog::nodes::{Roster, mark_on_peers, marked_on_peers},
     cluster::{
         Peers,
+        decisions::{Cause, CauseKind},
         decisions::{RankProgress, StepOutcome},
-        optional::NO_ROOM,
         send::{Outbound, PeerReceipt, inform, send},
         shared::LocalSavers,
     },
@@ -61,10 +61,9 @@ use crate::{
         manifest::{ShardManifest, decode, replicated::digests_match},
         paths::{CheckpointKey, ranks},
     },
-    ids::Rank,
     restore::priority::wait_within,
     util::{
-        clock::Deadline, events::add, failed_saves::blame, failures::Failures, notify::locked,
+        clock::Deadline, events::add, failed_saves::Stage, failures::Failures, notify::locked,
         parallel::parallel_map,
     },
 };
@@ -211,9 +210,10 @@ impl PeerLane {
         let has_reported = std::mem::replace(&mut locked(&self.state).has_reported_no_room, true);
         if self.context.config.leads() && !has_reported {
             let text = format!(
-                "{NO_ROOM}, so this job continues without them. Its newest step still survives a crash, \
+                "{}, so this job continues without them. Its newest step still survives a crash, \
                  but after the loss of a node it resumes from the shared folder. To keep the replicas, \
-                 give the nodes more memory or a larger /dev/shm"
+                 give the nodes more memory or a larger /dev/shm",
+                Error::NoRoomForReplicas
             );
             self.context.event_log.warn("replicas_do_not_fit", Some(step), text);
         }
@@ -323,7 +323,7 @@ impl PeerLane {
             (old, older.collect::<Vec<Save>>())
         };
         if let Some(old) = old {
-            self.fail(old.step, "the job moved on to a newer step");
+            self.fail(old.step, &"the job moved on to a newer step".into());
         }
         // Older steps cannot be chosen any more.
         for save in &older {
@@ -344,10 +344,9 @@ impl PeerLane {
         if self.context.resuming.delays(&*self.context.clock, wait_within(self.time_for(step))) {
             return Ok(false);
         }
-        let rank = self.context.config.rank;
         let decisions = &self.context.decisions;
         let sent = if self.has_given_up() {
-            Err(Error::unavailable(NO_ROOM))
+            Err(Error::NoRoomForReplicas)
         } else {
             self.protect(step, &deadline)
         };
@@ -370,7 +369,14 @@ impl PeerLane {
             }
             Err(_) if self.context.lifecycle.is_stopped() => {}
             Err(e) => {
-                let why = if self.has_given_up() { NO_ROOM.into() } else { blame(Rank(rank), &e) };
+                let why = if self.has_given_up() {
+                    Cause {
+                        kind: CauseKind::NoRoomForReplicas,
+                        text: Error::NoRoomForReplicas.to_string(),
+                    }
+                } else {
+                    self.context.blame(Stage::Peer, step, &e)
+                };
                 match decisions.on_peers(step, StepOutcome::GivenUp(why.clone())) {
                     // This rank had its replicas under an earlier agent.
                     Ok(StepOutcome::Complete) => self.was_completed_before(step),
@@ -404,7 +410,7 @@ impl PeerLane {
                     Ok(receipt) => receipts.push(receipt),
                     // This rank's own bytes are damaged, so another node would refuse them too.
                     Err(e @ Error::Damaged { .. }) => return Err(e),
-                    Err(e) if self.are_optional() && e.chain().contains(NO_ROOM) => {
+                    Err(e @ Error::NoRoomForReplicas) if self.are_optional() => {
                         self.give_up();
                         return Err(e);
                     }
@@ -550,7 +556,7 @@ impl PeerLane {
         let left = || activity::time_left(&self.context, step, RankProgress::Held, deadline);
         if judges && left().is_none() {
             let why = format!("{} did not send its shard in time", ranks(&missing));
-            return decisions.on_peers(step, StepOutcome::GivenUp(why)).map(Some);
+            return decisions.on_peers(step, StepOutcome::GivenUp(why.into())).map(Some);
         }
         self.shards.set_waiting_for(step, &missing);
         Ok(None)
@@ -621,22 +627,26 @@ impl PeerLane {
         }
     }
 
-    fn fail(&self, step: u64, why: &str) {
+    fn fail(&self, step: u64, why: &Cause) {
         self.set_trouble(true);
         locked(&self.state).now.take_if(|now| now.step == step);
         if self.context.config.redundancy != Default::default() {
             *locked(&self.node.protection) = None; // A new agent of the leader may have other groups.
         }
-        if why == NO_ROOM {
+        if why.kind == CauseKind::NoRoomForReplicas {
             self.give_up();
             self.report_no_room(step);
         } else {
-            let error = Level::Peer.not_reached(step, why).to_string();
+            let error = Level::Peer.not_reached(step, &why.text).to_string();
             add(&self.context.event_log.counters.peer_failed, 1);
             self.failures.report(&self.context.event_log, "peers_failed", Some(step), &error);
         }
         if let Some(shard) = self.shards.get(step) {
-            self.context.outcomes().set(&shard.save, Level::Peer, Outcome::Failed(why.into()));
+            self.context.outcomes().set(
+                &shard.save,
+                Level::Peer,
+                Outcome::Failed(why.text.clone()),
+            );
         }
         self.context.notifier.notify();
     }

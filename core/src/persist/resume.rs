@@ -47,7 +47,7 @@ impl Persister {
                 if is_complete { Outcome::Reached } else { Outcome::ShardArrived },
             );
             if let Some(StepOutcome::GivenUp(why)) = self.context.decisions.was_in_ram(step)? {
-                outcomes.set(save, Level::Ram, Outcome::Failed(why));
+                outcomes.set(save, Level::Ram, Outcome::Failed(why.text));
             }
             outcomes.set(save, Level::Disk, Outcome::of(step, chosen, None));
             self.context.notifier.notify();

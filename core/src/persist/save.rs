@@ -473,9 +473,14 @@ impl Save {
 
     /// Skips the step.
     pub(crate) fn skip(&self, why: &SkipReason) {
-        self.lock().alone |= !matches!(why, SkipReason::Agreed(_));
-        self.lock().skipped = Some(why.to_string());
-        let error = Error::Skipped { step: crate::ids::Step(self.step()), why: why.to_string() };
+        self.note_skip(why.to_string(), !matches!(why, SkipReason::Agreed(_)));
+    }
+
+    /// The same, as another process has reported it.
+    pub(crate) fn note_skip(&self, why: String, is_by_outage: bool) {
+        self.lock().alone |= is_by_outage;
+        self.lock().skipped = Some(why.clone());
+        let error = Error::Skipped { step: crate::ids::Step(self.step()), why };
         self.reach(Level::Staged, false);
         self.fail(Level::Ram, &error);
     }

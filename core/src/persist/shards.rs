@@ -209,7 +209,7 @@ impl RamShards {
         };
         for step in unrecorded {
             let why = format!("the save failed on rank {}", self.context.config.rank);
-            if let Err(e) = self.context.decisions.in_ram(step, StepOutcome::GivenUp(why)) {
+            if let Err(e) = self.context.decisions.in_ram(step, StepOutcome::GivenUp(why.into())) {
                 tracing::warn!("could not record that step {step} failed: {}", e.chain());
                 return; // The next turn tries again.
             }
@@ -258,7 +258,7 @@ impl RamShards {
         let has_any = self.newest().is_some();
         let way_out = if has_any { "" } else { ": call save on every rank, also with `ranks=[0]`" };
         let why = format!("{} did not save the step in time{way_out}", name_ranks(&missing));
-        let failed = StepOutcome::GivenUp(why.clone());
+        let failed = StepOutcome::GivenUp(why.as_str().into());
         if self.context.decisions.in_ram(shard.key.step.0, failed.clone())? != failed {
             return Ok(false); // Another rank recorded something else. The next turn reads it.
         }

@@ -229,7 +229,8 @@ impl Deletions {
     pub(crate) fn apply(self, root: &Path) -> Result<Collected> {
         let disk = DiskTier::reader(root);
         let here = self.victims.into_iter().filter(|(key, _)| root.join(key.dir()).exists());
-        let victims: Vec<Victim> = here.map(|(key, why)| Victim { key, why }).collect();
+        let victims: Vec<Victim> =
+            here.map(|(key, why)| Victim { key, why, is_begun: false }).collect();
         let has_room = disk.has_room()?;
         if !has_room {
             disk.drop_retired()?;

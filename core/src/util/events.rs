@@ -15,7 +15,7 @@ use std::{
 };
 
 use crate::{
-    util::clock::Clock, util::failed_saves::FailureLog, util::notify::Notifier,
+    error::advice, util::clock::Clock, util::failed_saves::FailureLog, util::notify::Notifier,
     util::notify::locked,
 };
 
@@ -42,6 +42,30 @@ pub struct Event {
     pub text: String,
     /// The step that the event is about.
     pub step: Option<u64>,
+    /// The remedy: a rollback to this step. `text` then ends with the words before it.
+    pub go_back: Option<u64>,
+}
+
+impl Event {
+    /// An event without a remedy.
+    pub fn new(
+        severity: Severity,
+        kind: &'static str,
+        step: Option<u64>,
+        text: impl Into<String>,
+    ) -> Self {
+        Self { severity, kind: kind.into(), text: text.into(), step, go_back: None }
+    }
+
+    pub(crate) fn warning(kind: &'static str, step: Option<u64>, text: impl Into<String>) -> Self {
+        Self::new(Severity::Warning, kind, step, text)
+    }
+
+    /// The text with its remedy, for the user of `call` (`error::advice`).
+    #[must_use]
+    pub fn message(&self, call: Option<&str>) -> String {
+        advice::with_way_back(&self.text, self.go_back, call)
+    }
 }
 
 /// Sums of bytes, nanoseconds and numbers since the handle was opened. They never decrease.
@@ -171,7 +195,12 @@ impl EventLog {
                 tracing::info!(kind = &*event.kind, step = event.step, "{}", event.text)
             }
             Severity::Warning => {
-                tracing::warn!(kind = &*event.kind, step = event.step, "{}", event.text);
+                tracing::warn!(
+                    kind = &*event.kind,
+                    step = event.step,
+                    "{}",
+                    event.message(advice::SCRIPT)
+                );
             }
             Severity::Error => {
                 tracing::error!(kind = &*event.kind, step = event.step, "{}", event.text);
@@ -191,25 +220,15 @@ impl EventLog {
     }
 
     pub(crate) fn info(&self, kind: &'static str, step: Option<u64>, text: impl Into<String>) {
-        self.report(Event { severity: Severity::Info, kind: kind.into(), text: text.into(), step });
+        self.report(Event::new(Severity::Info, kind, step, text));
     }
 
     pub(crate) fn warn(&self, kind: &'static str, step: Option<u64>, text: impl Into<String>) {
-        self.report(Event {
-            severity: Severity::Warning,
-            kind: kind.into(),
-            text: text.into(),
-            step,
-        });
+        self.report(Event::new(Severity::Warning, kind, step, text));
     }
 
     pub(crate) fn error(&self, kind: &'static str, step: Option<u64>, text: impl Into<String>) {
-        self.report(Event {
-            severity: Severity::Error,
-            kind: kind.into(),
-            text: text.into(),
-            step,
-        });
+        self.report(Event::new(Severity::Error, kind, step, text));
     }
 
     /// Takes the next event, and waits up to `timeout` for one. Returns `Err(())` after
@@ -237,6 +256,7 @@ impl EventLog {
                 kind: "events_lost".into(),
                 text,
                 step: None,
+                go_back: None,
             }));
         }
         match queue.events.pop_front() {

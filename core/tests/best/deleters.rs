@@ -53,7 +53,7 @@ fn collector_that_wakes_after_a_new_start_or_a_pin_deletes_nothing() {
             }
             Ok(())
         });
-        let victim = Victim { key: before[0].clone(), why: "it is old".into() };
+        let victim = Victim { key: before[0].clone(), why: "it is old".into(), is_begun: false };
         collect(&frozen, &[victim], 1, Grace::default()).unwrap();
         assert_eq!(visible(&places.destination()), before);
     }

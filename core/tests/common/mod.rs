@@ -343,7 +343,7 @@ pub fn flip(path: &Path, bit: u64) {
 pub fn events(c: &Checkpointer) -> Vec<String> {
     let mut v = vec![];
     while let Ok(Some(e)) = c.event_log().next(Duration::ZERO) {
-        v.push(format!("{}: {}", e.kind, e.text));
+        v.push(format!("{}: {}", e.kind, e.message(tierkeep::error::advice::SCRIPT)));
     }
     v
 }

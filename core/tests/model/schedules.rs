@@ -152,7 +152,8 @@ fn late_commit_never_revives_a_deleted_step_in_any_thread_interleaving() {
             let key = key.clone();
             thread::spawn(move || drop(seal(&*tier, &key))) // It may learn of the deletion.
         };
-        let victim = Victim { key: key.clone(), why: "a newer step is sealed".into() };
+        let victim =
+            Victim { key: key.clone(), why: "a newer step is sealed".into(), is_begun: false };
         collect(&*tier, &[victim], 1, Grace::default()).unwrap();
         sealing.join().unwrap();
         assert!(!TierListing::of(&*tier, &key).unwrap().sealed);

@@ -154,7 +154,10 @@ fn advise(
         return Ok(None);
     }
     let try_step = reader.step_before(key.step.0)?;
-    Ok(Some(Advice { try_step, text: advice(starts, key.step.0, try_step) }))
+    Ok(Some(Advice {
+        try_step,
+        text: advice(starts, key.step.0, try_step).message(tierkeep::error::advice::SCRIPT),
+    }))
 }
 
 fn notes(timeline: &Timeline) -> Vec<String> {

@@ -21,9 +21,6 @@ const TAINTS: [(&str, &str); 12] = [
     ("node.kubernetes.io/out-of-service", "it is out of service"),
 ];
 
-/// Why a node is leaving that has only been cordoned. Its pods may run on for days.
-pub(crate) const CORDONED: &str = "it is cordoned";
-
 /// What the kubelet says in the condition `Ready` while its host shuts down.
 const SHUTTING_DOWN: &str = "node is shutting down";
 
@@ -77,7 +74,8 @@ struct Taint {
 }
 
 impl Node {
-    /// Why the node is leaving the cluster; `None` if it stays. `more` has further taints that mean it.
+    /// Why the node is leaving the cluster; `None` if it stays or is only cordoned. `more` has further
+    /// taints that mean it.
     pub(crate) fn leaving(&self, more: &[String]) -> Option<String> {
         if self.metadata.deletion_timestamp.is_some() {
             return Some("its Node is being deleted".into());
@@ -91,10 +89,13 @@ impl Node {
             return Some(format!("it has the taint {key}"));
         }
         let conditions = || self.status.conditions.iter().flatten();
-        if conditions().any(|condition| condition.message.contains(SHUTTING_DOWN)) {
-            return Some("its host is shutting down".into());
-        }
-        self.spec.unschedulable.then(|| CORDONED.into())
+        conditions()
+            .any(|condition| condition.message.contains(SHUTTING_DOWN))
+            .then(|| "its host is shutting down".into())
+    }
+
+    pub(crate) fn is_cordoned(&self) -> bool {
+        self.spec.unschedulable
     }
 
     /// A number that grows with each change, if the server's versions are numbers.
@@ -148,7 +149,8 @@ mod tests {
             assert_eq!(node(spec.clone()).leaving(&[]), None, "{spec}");
         }
         let reason = |spec| node(spec).leaving(&["example.com/retire".into()]).unwrap();
-        assert_eq!(reason(json!({"unschedulable": true})), "it is cordoned");
+        let cordoned = node(json!({"unschedulable": true}));
+        assert_eq!((cordoned.leaving(&[]), cordoned.is_cordoned()), (None, true));
         assert!(reason(taint("karpenter.sh/disrupted")).starts_with("Karpenter takes it down"));
         assert!(
             reason(taint("ToBeDeletedByClusterAutoscaler")).starts_with("the cluster autoscaler")

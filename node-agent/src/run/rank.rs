@@ -12,7 +12,6 @@ use tierkeep::{
     Checkpointer, Config, Fallback, Hint, Level, Save, StartOptions,
     config::job::agent_dir,
     config::{bucket::Bucket, extra::ExtraConfig},
-    error::advice,
     ids::Step,
     restore::{fill::ShardRestore, shard::ShardReader},
     tier::object::address::parse_local,
@@ -182,9 +181,7 @@ impl Rank {
                     }
                     Some(event) if event.kind == "fresh" => {} // The rollback logs its own line.
                     Some(event) if event.severity == Severity::Error => error(event.text),
-                    Some(event) if event.severity == Severity::Warning => {
-                        warn(advice::spell(&event.text, None))
-                    }
+                    Some(event) if event.severity == Severity::Warning => warn(event.message(None)),
                     _ => {}
                 }
             }

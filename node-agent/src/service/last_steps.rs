@@ -13,8 +13,7 @@ use std::{sync::Arc, time::Duration};
 use tierkeep::agent::server::{AgentServer, RankView};
 use tokio::time::sleep;
 
-use super::blocking::BlockingCalls;
-use crate::kubernetes::node::CORDONED;
+use super::{blocking::BlockingCalls, leaving::Leaving};
 
 /// The kubelet stops pods and reports that its host is shutting down at the same moment. The report takes a
 /// little longer.
@@ -24,11 +23,14 @@ const LOOK: Duration = Duration::from_millis(200);
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 /// Returns when this agent may stop. `has_peers`: other agents are alive.
-pub(super) async fn bring_to_safety(host: &Arc<AgentServer>, has_peers: impl Fn() -> bool) {
+pub(super) async fn bring_to_safety(
+    host: &Arc<AgentServer>,
+    leaving: &Leaving,
+    has_peers: impl Fn() -> bool,
+) {
     let mut waited = Duration::ZERO;
     let why = loop {
-        // Trainers go on beside a cordon, perhaps for days.
-        match host.leaving().filter(|why| why != CORDONED) {
+        match leaving.for_certain().await {
             Some(why) => break why,
             None if waited >= NEWS_WITHIN => return,
             None => {

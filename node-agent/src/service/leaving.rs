@@ -18,6 +18,7 @@ use crate::cluster::Cluster;
 struct Reasons {
     notice: Option<String>,
     node: Option<String>,
+    is_cordoned: bool,
 }
 
 /// See the module's documentation.
@@ -32,14 +33,16 @@ impl Leaving {
         Self { host, cluster, reasons: Mutex::default() }
     }
 
-    /// Takes what the Node says: why it leaves, and where it is.
+    /// Takes what the Node says: why it leaves, whether it is cordoned, and where it is.
     pub(super) async fn by_node(
         &self,
         why: Option<String>,
+        is_cordoned: bool,
         places: Option<&BTreeMap<String, String>>,
     ) {
         let mut reasons = self.reasons.lock().await;
         reasons.node = why;
+        reasons.is_cordoned = is_cordoned;
         self.report(&reasons, places).await;
     }
 
@@ -50,18 +53,26 @@ impl Leaving {
         self.report(&reasons, None).await;
     }
 
+    /// Why the node leaves, unless it is only cordoned: trainers go on beside a cordon, perhaps for days.
+    pub(super) async fn for_certain(&self) -> Option<String> {
+        let reasons = self.reasons.lock().await;
+        let is_only_cordoned =
+            reasons.is_cordoned && reasons.notice.is_none() && reasons.node.is_none();
+        self.host.leaving().filter(|_| !is_only_cordoned)
+    }
+
     async fn report(&self, reasons: &Reasons, places: Option<&BTreeMap<String, String>>) {
         let before = self.host.leaving();
-        let now = reasons.notice.as_ref().or(reasons.node.as_ref());
+        let now = reasons.notice.as_deref().or(reasons.node.as_deref());
+        let now = now.or(reasons.is_cordoned.then_some("it is cordoned"));
         match now {
-            Some(why) if before.as_ref() != Some(why) => tracing::info!(
+            Some(why) if before.as_deref() != Some(why) => tracing::info!(
                 "this node is leaving the cluster: {why}; the agent writes the newest steps to \
                  disk and bucket now, and peers move its replicas to other nodes"
             ),
             None if before.is_some() => tracing::info!("this node stays in the cluster"),
             _ => {}
         }
-        let now = now.map(String::as_str);
         self.host.leave(now);
         if let Some(cluster) = &self.cluster {
             cluster.announce(now, places).await;

@@ -281,7 +281,7 @@ async fn attend(
     if settings.watching.is_some() || !settings.notices.is_empty() {
         let has_peers = || cluster.as_ref().is_some_and(|cluster| cluster.members().len() > 1);
         tokio::select! {
-            () = last_steps::bring_to_safety(host, has_peers) => {}
+            () = last_steps::bring_to_safety(host, &leaving, has_peers) => {}
             () = notices.watch(&leaving) => {}
             () = ends.come() => {} // A second signal.
         }

@@ -36,7 +36,6 @@ use tokio::{
 use super::{blocking::BlockingCalls, leaving::Leaving, node::NodeWatchSettings};
 use crate::kubernetes::{
     HELD, is_conflict,
-    node::CORDONED,
     watch::{NodeStatus, follow},
 };
 
@@ -123,7 +122,7 @@ impl Departure {
         let mut hold = Hold::new(self.watching.hold);
         tokio::select! {
             () = self.watch(&leaving) => {}
-            () = self.hold_on(&host, &asking, &mut hold) => {}
+            () = self.hold_on(&leaving, &asking, &mut hold) => {}
             () = ending => {}
         }
         self.following.abort();
@@ -159,13 +158,12 @@ impl Departure {
     }
 
     /// Checks after each change, and every [`LOOK`], whether autoscalers are to keep the node. Never returns.
-    async fn hold_on(&self, host: &AgentServer, asking: &BlockingCalls, hold: &mut Hold) {
+    async fn hold_on(&self, leaving: &Leaving, asking: &BlockingCalls, hold: &mut Hold) {
         let mut node_status = self.node_status.clone();
         loop {
             // The Node shows what is in force: an earlier agent may have set the annotation, and somebody may
             // have removed it.
-            let why =
-                if host.leaving().is_some_and(|why| why != CORDONED) { LEAVES } else { STAYS };
+            let why = if leaving.for_certain().await.is_some() { LEAVES } else { STAYS };
             if let NodeStatus::Is(node) = &*node_status.borrow_and_update() {
                 hold.is_asked = Some(node.annotation(HELD).is_some());
                 hold.is_outdated = node.annotation(HELD) != Some(why);
@@ -201,7 +199,8 @@ impl Departure {
         if let Some(places) = &places {
             self.keep(places);
         }
-        leaving.by_node(why, places.as_ref()).await;
+        let is_cordoned = matches!(node_status, NodeStatus::Is(node) if node.is_cordoned());
+        leaving.by_node(why, is_cordoned, places.as_ref()).await;
     }
 
     /// Saves the labels for the next agent. If this fails, that agent waits for the API server.

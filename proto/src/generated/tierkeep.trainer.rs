@@ -114,8 +114,11 @@ pub struct Failure {
     pub kind: i32,
     #[prost(string, tag = "2")]
     pub message: ::prost::alloc::string::String,
+    /// They follow the message, in this order.
+    #[prost(message, repeated, tag = "13")]
+    pub remedies: ::prost::alloc::vec::Vec<Remedy>,
     /// Errors that programs distinguish within a kind.
-    #[prost(oneof = "failure::Detail", tags = "3, 4, 5, 6")]
+    #[prost(oneof = "failure::Detail", tags = "3, 4, 5, 6, 11, 12")]
     pub detail: ::core::option::Option<failure::Detail>,
     /// What the trainer can request instead.
     #[prost(oneof = "failure::Hint", tags = "7, 8, 9, 10")]
@@ -188,6 +191,10 @@ pub mod failure {
         Budget(::prost::alloc::string::String),
         #[prost(message, tag = "6")]
         Skipped(super::Skipped),
+        #[prost(bool, tag = "11")]
+        OtherUser(bool),
+        #[prost(bool, tag = "12")]
+        NoRoomForReplicas(bool),
     }
     /// What the trainer can request instead.
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
@@ -200,6 +207,32 @@ pub mod failure {
         RestoreFirst(bool),
         #[prost(bool, tag = "10")]
         Rollback(bool),
+    }
+}
+/// A way for the next start to get past a refusal. The receiver spells it for its user.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Remedy {
+    /// The words before it.
+    #[prost(string, tag = "1")]
+    pub intro: ::prost::alloc::string::String,
+    #[prost(oneof = "remedy::Action", tags = "2, 3")]
+    pub action: ::core::option::Option<remedy::Action>,
+}
+/// Nested message and enum types in `Remedy`.
+pub mod remedy {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Choose {
+        #[prost(uint64, optional, tag = "1")]
+        pub step: ::core::option::Option<u64>,
+        #[prost(uint32, optional, tag = "2")]
+        pub attempt: ::core::option::Option<u32>,
+    }
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Action {
+        #[prost(message, tag = "2")]
+        Choose(Choose),
+        #[prost(bool, tag = "3")]
+        Fresh(bool),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -568,6 +601,9 @@ pub struct Leased {
     pub slot: u64,
     #[prost(string, tag = "2")]
     pub skipped: ::prost::alloc::string::String,
+    /// This rank has skipped the step by itself, because a tier or a node is away.
+    #[prost(bool, tag = "3")]
+    pub skipped_by_outage: bool,
 }
 /// The slot is filled. If the answer was lost, the trainer sends the request again and gets the same
 /// answer.
@@ -804,6 +840,8 @@ pub struct SaveState {
     pub object_bytes: u64,
     #[prost(bool, tag = "17")]
     pub due_for_object: bool,
+    #[prost(bool, tag = "18")]
+    pub skipped_by_outage: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Stage {
@@ -822,6 +860,9 @@ pub struct Event {
     pub text: ::prost::alloc::string::String,
     #[prost(uint64, optional, tag = "4")]
     pub step: ::core::option::Option<u64>,
+    /// The remedy: a rollback to this step. `text` ends with the words before it.
+    #[prost(uint64, optional, tag = "5")]
+    pub go_back: ::core::option::Option<u64>,
 }
 /// Nested message and enum types in `Event`.
 pub mod event {

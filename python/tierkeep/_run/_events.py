@@ -86,10 +86,11 @@ def _dispatch_all(
         except StopIteration:
             return
         if row is not None:
-            severity, kind, text, step = row
+            severity, kind, text, step, go_back = row
             if advisor.is_outdated(kind, step):
                 continue
-            text = advisor.spell(text)
+            if go_back is not None:
+                text = f"{text} {advisor.go_back(go_back)}"
             # A tier that keeps failing for the same reason is an error only the first time.
             is_repeated = severity == "info" and kind.endswith("_failed")
             level = logging.DEBUG if is_repeated else _LEVELS[severity]

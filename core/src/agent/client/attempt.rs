@@ -159,7 +159,7 @@ impl RunningAttempt for AgentAttempt {
             }
         };
         if leased.slot == 0 {
-            save.skip(&SkipReason::decode(&leased.skipped));
+            save.note_skip(leased.skipped, leased.skipped_by_outage);
             return Ok(None);
         }
         let slot = leased.slot;

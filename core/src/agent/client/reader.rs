@@ -31,7 +31,7 @@ use super::{Agent, default_sockets, find_agent};
 use crate::{
     agent::protocol::{
         operator_socket,
-        query::{Details, FolderId, OF_OTHER_USER, Query, folder_id},
+        query::{Details, FolderId, Query, folder_id},
     },
     catalog::{
         attempt::Attempts,
@@ -316,7 +316,7 @@ impl Cluster for Run {
 }
 
 fn is_of_other_user(error: &Error) -> bool {
-    error.kind() == ErrorKind::Fenced && error.chain().contains(OF_OTHER_USER)
+    matches!(error, Error::OtherUser { .. })
 }
 
 /// The error of a node that refuses this user or this protocol, or any error if no node has answered.

@@ -302,6 +302,7 @@ pub(crate) fn event(event: &Event) -> wire::Event {
         severity: severity.into(),
         kind: event.kind.to_string(),
         text: event.text.clone(),
+        go_back: event.go_back,
         step: event.step,
     }
 }
@@ -312,7 +313,13 @@ pub(crate) fn event_of(message: wire::Event) -> Event {
         wire::event::Severity::Warning => Severity::Warning,
         wire::event::Severity::Error => Severity::Error,
     };
-    Event { severity, kind: Cow::Owned(message.kind), text: message.text, step: message.step }
+    Event {
+        severity,
+        kind: Cow::Owned(message.kind),
+        text: message.text,
+        step: message.step,
+        go_back: message.go_back,
+    }
 }
 
 #[cfg(test)]

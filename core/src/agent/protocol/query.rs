@@ -21,9 +21,6 @@ use crate::{
 /// An agent sends the requests of its readers under this name, which no node can have.
 pub(crate) const READER: &str = "(a reader)";
 
-/// Ends the refusal of a folder that belongs to another user. Clients recognise the refusal by it.
-pub(crate) const OF_OTHER_USER: &str = "run this as that user or as root";
-
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Query {
     /// Asks for a [`RunOnNode`] of each run in `scope`. With `named`, only for runs that trainers call so.

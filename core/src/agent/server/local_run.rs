@@ -8,13 +8,12 @@ use std::{fs, os::unix::fs::MetadataExt, path::PathBuf, sync::Arc};
 
 use super::{NodeState, rank::HostedRank, users::on_own_thread};
 use crate::{
-    agent::protocol::query::OF_OTHER_USER,
     catalog::{
         attempt::{self, AttemptRecord},
         nodes::ROSTER,
     },
     cluster::{Peers, RunLocation},
-    error::{Error, ErrorKind, Result},
+    error::{Error, Result},
     format::paths::ATTEMPTS,
     restore::removal,
     tier::{Tier, TierKind, disk::DiskTier, fallback::FallbackTier, memory::MemoryTier},
@@ -121,7 +120,8 @@ impl LocalRun<'_> {
         if meta.mode() & if is_member { 0o020 } else { 0o002 } != 0 {
             return Ok(());
         }
-        let message = format!("{} belongs to user {}: {OF_OTHER_USER}", home.display(), meta.uid());
-        Err(Error::Shared { kind: ErrorKind::Fenced, message })
+        let (home, user) = (home.display(), meta.uid());
+        let why = format!("{home} belongs to user {user}: run this as that user or as root");
+        Err(Error::OtherUser { why })
     }
 }

@@ -429,14 +429,16 @@ impl Connection {
         hosted.session.storage.pool.allow_growth(false);
         let Some(filling) = filling? else {
             let skipped = save.progress().skipped.unwrap_or_default();
-            return Ok((Answer::Leased(wire::Leased { slot: 0, skipped }), Vec::new()));
+            let skipped_by_outage = save.is_skipped_by_outage();
+            let leased = wire::Leased { slot: 0, skipped, skipped_by_outage };
+            return Ok((Answer::Leased(leased), Vec::new()));
         };
         let slot = filling.slot().clone();
         // Before the slot is leased, because the trainer cannot use it without a descriptor.
         let fd = descriptor(&slot)?;
         let mapped = hosted.hand_out(self.id, LeasedSlot { filling, persister, save, since })?;
         let fds = if mapped { Vec::new() } else { vec![fd] };
-        let leased = wire::Leased { slot: slot.inode(), skipped: String::new() };
+        let leased = wire::Leased { slot: slot.inode(), ..Default::default() };
         Ok((Answer::Leased(leased), fds))
     }
 

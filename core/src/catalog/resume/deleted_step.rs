@@ -20,9 +20,10 @@ use crate::{
         seal_notes::{Absence, SealNotes},
         survey::{CheckpointListing, survey},
     },
-    error::{ErrorKind, Result, advice::Remedy},
+    error::{ErrorKind, Result},
     format::paths::{ATTEMPTS, CheckpointKey},
     tier::TierKind,
+    util::events::Event,
 };
 
 /// The newest step that was sealed on this node's disk, and that is now only elsewhere.
@@ -122,25 +123,27 @@ impl DeletedStep {
     }
 
     /// What a start that resumes from `parent` has done about the step.
-    pub(super) fn warning(&self, parent: &CheckpointKey) -> Option<String> {
+    pub(super) fn warning(&self, parent: &CheckpointKey) -> Option<Event> {
         let step = self.key.step;
         let resumed = parent.step;
         let path = self.home.display();
+        let warning = |text: String| Event::warning("deleted_step", Some(step.0), text);
         Some(match self.doubt {
-            None => format!(
+            None => warning(format!(
                 "{step} was deleted from {path}, so the run resumes from {resumed} and abandons the \
                  copy of {step} in memory"
-            ),
+            )),
             Some(_) if *parent < self.key => return None,
             Some(why) => {
-                let way_back = match &self.older {
-                    Some(older) => format!("To go back, use {}", Remedy::go_back(older.step.0)),
-                    None => format!("To start over at step 0, use {}", Remedy::go_back(0)),
+                let (purpose, older) = match &self.older {
+                    Some(older) => ("To go back", older.step.0),
+                    None => ("To start over at step 0", 0),
                 };
-                format!(
+                let text = format!(
                     "{step} is no longer in {path}, but the run resumes from {resumed}, because {why}. \
-                     {way_back}"
-                )
+                     {purpose}, use"
+                );
+                Event { go_back: Some(older), ..warning(text) }
             }
         })
     }

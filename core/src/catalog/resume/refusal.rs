@@ -6,13 +6,19 @@ use std::time::Duration;
 use super::{doubt::Risk, storage::RunBeside};
 use crate::{
     config::job::JobNames,
-    error::{Error, ErrorKind, Hint, advice::Remedy},
+    error::{
+        Error, ErrorKind, Hint,
+        advice::{Action, Remedy},
+    },
     format::paths::CheckpointKey,
     util::text::shell_word,
 };
 
 /// A checkpoint, and for messages its nodes.
 type Placed = (CheckpointKey, String);
+
+/// Resume from a step that the user has to name.
+const CHOOSE: Action = Action::Choose { step: None, attempt: None };
 
 #[derive(Debug)]
 pub(crate) enum Refusal {
@@ -70,19 +76,22 @@ impl Refusal {
     /// `wait` is how long a start waits for nodes.
     pub(crate) fn into_error(self, path: &str, wait: Duration) -> Error {
         let of_kind = |kind, message| Error::Shared { kind, message };
-        let start_over = format!(
-            "remove the run (`tierkeep rm --force {path}` on a node that has it; if the run is in a \
-             bucket, give its URL), or use {}",
-            Remedy::Fresh
-        );
+        let start_over = |purpose: &str| {
+            Action::Fresh.after(format!(
+                ". {purpose}, remove the run (`tierkeep rm --force {path}` on a node that has it; if the \
+                 run is in a bucket, give its URL), or use"
+            ))
+        };
+        let from_zero = || start_over("To start at step 0");
         let or_choose = |what_is_left: &str| {
-            format!(
-                "To start at step 0, run `tierkeep rm --yes {}`, or use {}. To resume from step N \
-                 {what_is_left}, which `tierkeep ls` lists, use {}",
-                shell_word(path),
-                Remedy::Fresh,
-                Remedy::choose(None, None)
-            )
+            let path = shell_word(path);
+            [
+                Action::Fresh
+                    .after(format!(". To start at step 0, run `tierkeep rm --yes {path}`, or use")),
+                CHOOSE.after(format!(
+                    ". To resume from step N {what_is_left}, which `tierkeep ls` lists, use"
+                )),
+            ]
         };
         match self {
             Self::NotNew => Error::invalid(format!(
@@ -97,13 +106,16 @@ impl Refusal {
             Self::OtherJob { jobs, stored, replaced } => other_job(path, &jobs, stored, replaced),
             Self::Histories(all) => Error::invalid(format!(
                 "{path} has {} histories (diverged series of checkpoints), because a job started while the \
-                 nodes of an earlier job were unreachable: {}. To keep one, move {path} aside on the nodes \
-                 of the others, or use {}. N is its step. If several have that step, run rank 0 on one of \
-                 its nodes. To abandon all, {start_over}",
+                 nodes of an earlier job were unreachable: {}",
                 all.len(),
                 all.join("; "),
-                Remedy::choose(None, None)
-            )),
+            ))
+            .with_remedies([
+                CHOOSE.after(format!(". To keep one, move {path} aside on the nodes of the others, or use")),
+                start_over(
+                    "N is its step. If several have that step, run rank 0 on one of its nodes. To abandon all",
+                ),
+            ]),
             Self::ForeignRecords => Error::invalid(format!(
                 "{path} still has records of a job that diverged from this run, in the bucket or on a node \
                  whose agent is too old or cannot write. To continue the bucket's run, move {path} aside on \
@@ -111,39 +123,37 @@ impl Refusal {
             )),
             Self::Overtaken { other, own } => Error::invalid(format!(
                 "{path} has 2 histories (diverged series of checkpoints), because attempt {} has saved steps \
-                 that a later start could not reach. {}. {}",
+                 that a later start could not reach",
                 other.0.attempt.number,
-                keep(&other),
-                own.as_ref().map_or(format!("To start at step 0, {start_over}"), keep),
-            )),
+            ))
+            .with_remedies([keep(&other), own.as_ref().map_or_else(from_zero, keep)]),
             Self::PartlyDeleted { nodes, away } => {
                 let (kind, doubt) = match away {
                     Some(who) => (ErrorKind::Unavailable, format!("there is no answer from {who}")),
                     None => (ErrorKind::Invalid, "other disks still have it".into()),
                 };
-                of_kind(kind, format!(
-                    "{path} was deleted on {nodes}, but {doubt}. To start at step 0, {start_over}. To resume \
-                     the old run from its newest step N, use {}",
-                    Remedy::choose(None, None)
-                ))
+                of_kind(kind, format!("{path} was deleted on {nodes}, but {doubt}")).with_remedies([
+                    from_zero(),
+                    CHOOSE.after(". To resume the old run from its newest step N, use"),
+                ])
             }
             Self::OtherStorage { nodes } => of_kind(ErrorKind::Unavailable, format!(
                 "{path} is empty{}{nodes}, and is on other storage than at the last start, whose \
                  checkpoints are still in memory. To continue the run, mount its storage and start the \
-                 job again. {}",
+                 job again",
                 if nodes.is_empty() { "" } else { " on " },
-                or_choose("in memory")
-            )),
-            Self::EmptyBucket { url, is_same_store: true } => Error::invalid(format!(
-                "{url} was deleted, but its local folder {path} still has checkpoints. {}",
-                or_choose("in that folder")
-            )),
+            ))
+            .with_remedies(or_choose("in memory")),
+            Self::EmptyBucket { url, is_same_store: true } => {
+                Error::invalid(format!("{url} was deleted, but its local folder {path} still has checkpoints"))
+                    .with_remedies(or_choose("in that folder"))
+            }
             Self::EmptyBucket { url, is_same_store: false } => of_kind(ErrorKind::Unavailable, format!(
                 "{url} is empty, and may lead to other storage than at the last start, whose checkpoints \
                  are still on the job's nodes. To continue the run, check the URL's endpoint or mount, \
-                 and start the job again. {}",
-                or_choose("on the nodes")
-            )),
+                 and start the job again"
+            ))
+            .with_remedies(or_choose("on the nodes")),
             Self::Beside(run) => beside(&run),
             Self::SilentTier { tier, has_older } => silent_tier(&tier, has_older),
             Self::MissingNodes { risk, older, has_waited } => {
@@ -155,10 +165,7 @@ impl Refusal {
                         "{who}{again}. The newest checkpoint that can be restored now is {older}, and a \
                          resume from it abandons {at_stake}"
                     ),
-                    None => format!(
-                        "{who}{again}. No older checkpoint can be restored. If {at_stake} is lost for good, \
-                         {start_over}"
-                    ),
+                    None => format!("{who}{again}. No older checkpoint can be restored"),
                 };
                 let error = match (has_waited, risk.may_appear) {
                     (true, _) => Error::Deadline {
@@ -169,12 +176,16 @@ impl Refusal {
                     (_, true) => of_kind(ErrorKind::Unavailable, format!("this job does not run on {text}")),
                     _ => Error::invalid(text),
                 };
-                if older.is_some() { error.with_hint(Hint::AcceptOlder) } else { error }
+                match older {
+                    Some(_) => error.with_hint(Hint::AcceptOlder),
+                    None => error.with_remedies([start_over(&format!("If {at_stake} is lost for good"))]),
+                }
             }
             Self::AllDamaged(why) => of_kind(ErrorKind::Corrupt, format!(
                 "the run has checkpoints, but none can be restored ({why}). Put good copies of these files \
-                 back and run `tierkeep verify`. To start at step 0, {start_over}"
-            )),
+                 back and run `tierkeep verify`"
+            ))
+            .with_remedies([from_zero()]),
         }
     }
 }
@@ -187,11 +198,9 @@ fn silent_tier(tier: &str, has_older: bool) -> Error {
     if has_older {
         return error("It may hold a newer one").with_hint(Hint::AcceptOlder);
     }
-    error(&format!(
-        "Start the job again when it is back. accept_older does not start at step 0 without that tier: \
-         to do that, set it and also use {}",
-        Remedy::Fresh
-    ))
+    error("Start the job again when it is back").with_remedies([Action::Fresh.after(
+        ". accept_older does not start at step 0 without that tier: to do that, set it and also use",
+    )])
 }
 
 fn beside(run: &RunBeside) -> Error {
@@ -205,15 +214,13 @@ fn beside(run: &RunBeside) -> Error {
              that run, pass the parent of {disk} as disk=, and end the URL with the run's name"
         ),
     };
-    Error::invalid(format!(
-        "this job would start at step 0 instead of resuming the run {mistake}. To start a new run, use {}",
-        Remedy::Fresh
-    ))
+    Error::invalid(format!("this job would start at step 0 instead of resuming the run {mistake}"))
+        .with_remedies([Action::Fresh.after(". To start a new run, use")])
 }
 
-fn keep((key, place): &Placed) -> String {
-    let remedy = Remedy::choose(Some(key.step.0), Some(key.attempt.number));
-    format!("To keep {key}{place}, use {remedy}")
+fn keep((key, place): &Placed) -> Remedy {
+    let choose = Action::Choose { step: Some(key.step.0), attempt: Some(key.attempt.number) };
+    choose.after(format!(". To keep {key}{place}, use"))
 }
 
 fn other_job(
@@ -223,22 +230,21 @@ fn other_job(
     replaced: Option<u32>,
 ) -> Error {
     let way_back = replaced.map(|attempt| {
-        format!(
-            " That job has started the run over. To go back to step N of this job, use {}.",
-            Remedy::choose(None, Some(attempt))
-        )
+        Action::Choose { step: None, attempt: Some(attempt) }
+            .after(". That job has started the run over. To go back to step N of this job, use")
     });
     let way_on = theirs.iter().next().map(|name| {
         format!(" If both are the same job, pass job={name:?} or set TIERKEEP_JOB to that name.")
     });
-    let fresh = Remedy::Fresh;
+    let fresh = Action::Fresh.after(format!(
+        ".{} Otherwise give this job a path of its own, or abandon the other job's steps with",
+        way_on.unwrap_or_default()
+    ));
     Error::invalid(format!(
-        "{path} has the run of {}{}, and this is {}.{}{} Otherwise give this job a path of its own, or \
-         abandon the other job's steps with {fresh}",
+        "{path} has the run of {}{}, and this is {}",
         theirs.describe(),
         stored.map(|stored| format!(" ({stored})")).unwrap_or_default(),
         own.describe(),
-        way_back.unwrap_or_default(),
-        way_on.unwrap_or_default(),
     ))
+    .with_remedies(way_back.into_iter().chain([fresh]))
 }

@@ -26,6 +26,7 @@ use crate::{
     catalog::{attempt::Parent, nodes::names, resume_point::BrokenStep},
     config::job::JobNames,
     format::paths::CheckpointKey,
+    util::events::Event,
 };
 
 pub(crate) enum Verdict {
@@ -50,7 +51,7 @@ pub(crate) struct Plan {
     /// What the start leaves behind, and why.
     pub(crate) skipped: Vec<Skipped>,
     /// Other things that the user may not expect: the kind of event, its step, and its text.
-    pub(crate) warnings: Vec<(&'static str, Option<u64>, String)>,
+    pub(crate) warnings: Vec<Event>,
     /// Nobody has chosen to give up a step.
     pub(crate) takes_newest: bool,
     /// The stop whose later saves are left behind.
@@ -269,10 +270,7 @@ impl<'a> Decision<'a> {
             self.plan.target = Target::Rollback(Named::of(older));
         }
         let resumed = self.checked(self.plan.target)?.key();
-        let text = resumed.and_then(|resumed| deleted.warning(&resumed));
-        self.plan
-            .warnings
-            .extend(text.map(|text| ("deleted_step", Some(deleted.key.step.0), text)));
+        self.plan.warnings.extend(resumed.and_then(|resumed| deleted.warning(&resumed)));
         Ok(())
     }
 
@@ -440,7 +438,9 @@ impl<'a> Decision<'a> {
             Ok((job, warning)) => {
                 let step = found.parent.map(|parent| parent.step);
                 let warning = warning.filter(|_| !nodes.answering.is_empty());
-                self.plan.warnings.extend(warning.map(|text| ("other_job", step, text)));
+                self.plan
+                    .warnings
+                    .extend(warning.map(|text| Event::warning("other_job", step, text)));
                 self.plan.job = job;
                 Ok(())
             }
@@ -497,7 +497,7 @@ impl<'a> Decision<'a> {
                 "the last start of {path} had a checkpoint, but no tier has it now, so training starts at \
                  step 0. It was deleted, or it was only in the RAM of nodes that have lost power or are away"
             );
-            plan.warnings.push(("no_checkpoint_left", None, text));
+            plan.warnings.push(Event::warning("no_checkpoint_left", None, text));
         }
         Ok(())
     }
@@ -601,7 +601,7 @@ impl<'a> Decision<'a> {
             self.plan.target = target;
             self.plan.found = finite.clone();
             self.plan.takes_newest = false;
-            self.plan.warnings.push(("went_back", Some(key.step.0), run.warning()));
+            self.plan.warnings.push(Event::warning("went_back", Some(key.step.0), run.warning()));
         }
         Ok(())
     }

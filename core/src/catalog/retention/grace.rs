@@ -31,7 +31,7 @@ impl InGrace {
     pub(crate) fn take_due(&mut self, unix_ms: u64) -> Vec<Victim> {
         let mut due = Vec::new();
         for (key, _) in self.0.iter().filter(|(_, until)| **until <= unix_ms) {
-            due.push(Victim { key: key.clone(), why: UNFINISHED.into() });
+            due.push(Victim { key: key.clone(), why: UNFINISHED.into(), is_begun: true });
         }
         self.0.retain(|_, until| *until > unix_ms);
         due

@@ -23,7 +23,7 @@ use crate::{
         Checkpointer, Inner, SaveRequest,
         snapshot::{CopyChecksums, Snapshot},
     },
-    error::{Error, Result, advice::Remedy},
+    error::{Error, Result},
     format::{
         manifest::{Meta, ShardManifest},
         paths::CheckpointKey,
@@ -33,6 +33,7 @@ use crate::{
     session::RunningAttempt,
     state::copy::floats::FloatClass,
     tier::{Tier, TierKind, fallback::read_error, read_manifest},
+    util::events::Event,
     util::notify::locked,
 };
 
@@ -385,8 +386,7 @@ impl Inner {
         };
         let way_out = match good {
             Some(good) => format!(
-                "tierkeep keeps step {good}, the newest without them; to go back to it, use {}",
-                Remedy::go_back(good)
+                "tierkeep keeps step {good}, the newest without them; to go back to it, use"
             ),
             None => {
                 "every step since the job started has them; `tierkeep ls` marks the older steps \
@@ -395,7 +395,8 @@ impl Inner {
             }
         };
         let text = format!("step {step} has NaN or infinity in {}{more}: {way_out}", tensors[0]);
-        self.context().event_log.warn("non_finite", Some(step), text);
+        let warning = Event::warning("non_finite", Some(step), text);
+        self.context().event_log.report(Event { go_back: good, ..warning });
     }
 
     /// Stores metrics and tags that came after the save. If a tier is slow, this

@@ -10,16 +10,17 @@
 
 use super::BucketLane;
 use crate::{
+    cluster::decisions::{Cause, CauseKind},
     config::SLOTS_TO_BUCKET,
     error::{Error, ErrorKind, Result},
     format::paths::CheckpointKey,
     ids::Rank,
     persist::ledger::Source,
     restore::{reader::Reader, shard::ShardReader, sources::MoreCopies},
+    util::failed_saves::Stage,
 };
 
-/// The outcome of a round whose step the disk has skipped too. That is no failure.
-pub(super) const OVERTAKEN: &str =
+const OVERTAKEN: &str =
     "the disk is slower than the saves, and a newer step replaced this one in RAM";
 
 impl BucketLane {
@@ -51,17 +52,19 @@ impl BucketLane {
     }
 
     /// The outcome to record if this rank's upload of `step` has failed with `error`.
-    pub(super) fn why_failed(&self, step: u64, error: &Error) -> String {
-        let rank = Rank(self.context.config.rank);
+    pub(super) fn why_failed(&self, step: u64, error: &Error) -> Cause {
+        let blame = |error: &Error| self.context.blame(Stage::Bucket, step, error);
         let has_left_slot = self.shards.get(step).is_none();
         let lacks_source = matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound);
         match self.source(step) {
-            Source::Slot if lacks_source && has_left_slot => OVERTAKEN.into(),
-            Source::Substitute if has_left_slot => format!(
-                "{rank}: it is not on disk, and a newer step replaced it in RAM (with \
+            Source::Slot if lacks_source && has_left_slot => {
+                Cause { kind: CauseKind::Overtaken, text: OVERTAKEN.into() }
+            }
+            Source::Substitute if has_left_slot => blame(&Error::unavailable(format!(
+                "it is not on disk, and a newer step replaced it in RAM (with \
                  slots={SLOTS_TO_BUCKET} a step stays in RAM until it is uploaded)"
-            ),
-            _ => format!("{rank}: {}", error.chain()),
+            ))),
+            _ => blame(error),
         }
     }
 

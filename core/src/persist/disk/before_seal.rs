@@ -36,9 +36,10 @@ impl DiskLane {
         self.shards.set_waiting_for(step, missing);
         match time_left(&self.context, step, RankProgress::OnDisk, deadline) {
             Some(_) => Ok(false),
-            None => {
-                self.give_up(step, &format!("{} did not write its shard in time", ranks(missing)))
-            }
+            None => self.give_up(
+                step,
+                &format!("{} did not write its shard in time", ranks(missing)).into(),
+            ),
         }
     }
 

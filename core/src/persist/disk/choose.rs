@@ -107,7 +107,7 @@ impl DiskLane {
             // The slot was reused at this very moment, because a newer step is complete. The other ranks
             // have not read the choice yet, or fail the step too.
             drop(shards);
-            decisions.give_up(step, "a newer step replaced it in RAM")?;
+            decisions.give_up(step, &"a newer step replaced it in RAM".into())?;
             return Ok(true);
         }
         // The leader chooses only complete steps, but this rank may not have seen yet that the step is

@@ -9,13 +9,14 @@
 use super::DiskLane;
 use crate::{
     cluster::decisions::Lane,
+    cluster::decisions::{Cause, CauseKind},
     error::Result,
     persist::{
         ledger::{Event, Source},
         outcome::Outcome,
         save::Level,
     },
-    util::{events::add, failed_saves::is_over_quota, notify::locked},
+    util::{events::add, notify::locked},
 };
 
 /// The decisions about so many failed steps stay, for ranks that are behind.
@@ -24,17 +25,17 @@ const FAILED_KEPT: usize = 64;
 impl DiskLane {
     /// Fails the copy of `step` on this rank, and deletes what older failed steps left on disk. What this
     /// step left stays while the step is the newest one in RAM: another try goes on from there.
-    pub(in crate::persist) fn fail(&self, step: u64, why: &str) {
+    pub(in crate::persist) fn fail(&self, step: u64, why: &Cause) {
         self.note_cause(step, why); // First, because a waiter may save again or close at once.
         if !locked(&self.state).retry.is_silent(step) {
-            self.fail_save(step, why);
+            self.fail_save(step, &why.text);
         }
         let mut state = locked(&self.state);
         state.now.take_if(|now| now.step == step);
         state.unreplicated.remove(&step);
         self.context.apply(Event::Failed(Level::Disk, step));
         state.has_leftovers = true;
-        if self.is_same_disk() && is_over_quota(why) {
+        if self.is_same_disk() && why.kind == CauseKind::OverQuota {
             state.room.note_full();
         }
         let old = self.failed_steps().into_iter().nth_back(FAILED_KEPT).map(|old| old.min(step));
@@ -92,7 +93,7 @@ impl DiskLane {
     }
 
     /// Records for all ranks that the copy of `step` failed, and fails it here.
-    pub(super) fn give_up(&self, step: u64, why: &str) -> Result<bool> {
+    pub(super) fn give_up(&self, step: u64, why: &Cause) -> Result<bool> {
         self.context.decisions.give_up(step, why)?;
         self.fail(step, why);
         Ok(true)
@@ -116,7 +117,7 @@ impl DiskLane {
     /// Why the copy of `step` failed: as recorded for all ranks or, if that was not possible, as known to
     /// this rank.
     pub(in crate::persist) fn why_failed(&self, step: u64) -> Result<Option<String>> {
-        let recorded = self.context.decisions.gave_up(step)?;
+        let recorded = self.context.decisions.gave_up(step)?.map(|why| why.text);
         let here = self.has_failed(step);
         Ok(recorded.or_else(|| here.then(|| "the disk did not answer".into())))
     }

@@ -9,9 +9,10 @@
 
 use super::DiskLane;
 use crate::{
+    cluster::decisions::Cause,
     error::Result,
     persist::{ledger::Event, save::Level},
-    util::{failed_saves::lacks_room, notify::locked},
+    util::notify::locked,
 };
 
 /// What the lane knows while the disk is full.
@@ -26,13 +27,13 @@ pub(super) struct FullDisk {
 
 impl DiskLane {
     /// Notes whether the round of `step` has failed for lack of room.
-    pub(super) fn note_cause(&self, step: u64, why: &str) {
+    pub(super) fn note_cause(&self, step: u64, why: &Cause) {
         if self.chosen() != Some(step) {
             return;
         }
-        let is_full = lacks_room(why);
+        let is_full = why.is_lack_of_disk_space();
         let full = &mut locked(&self.state).full;
-        full.cause = is_full.then(|| why.into());
+        full.cause = is_full.then(|| why.text.clone());
         if is_full {
             full.since.get_or_insert(self.context.clock.monotonic());
         }
@@ -55,12 +56,12 @@ impl DiskLane {
             return true;
         }
         // A record of less than 60 bytes needs no block of the disk.
-        let why = format!("the disk has no room for step {kept}");
+        let why = Cause::from(format!("the disk has no room for step {kept}"));
         for step in self.waiting_steps() {
             if let Err(e) = self.context.decisions.give_up(step, &why) {
                 tracing::debug!("could not record that step {step} has failed: {}", e.chain());
             }
-            self.fail_without_round(step, &why);
+            self.fail_without_round(step, &why.text);
         }
         true
     }
@@ -74,7 +75,7 @@ impl DiskLane {
         let mut has_moved = false;
         for step in self.waiting_steps() {
             if let Some(why) = self.context.decisions.gave_up(step)? {
-                self.fail_without_round(step, &why);
+                self.fail_without_round(step, &why.text);
                 has_moved = true;
             }
         }

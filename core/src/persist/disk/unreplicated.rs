@@ -150,7 +150,7 @@ impl DiskLane {
         // An earlier agent has written it, or the round has failed here since.
         if !is_written && !self.has_own_shards(&context.key_of(step))? {
             let why = format!("the disk of rank {} has lost its shard", context.config.rank);
-            return self.give_up(step, &why).map(drop);
+            return self.give_up(step, &why.into()).map(drop);
         }
         let mut shards = self.shards.lock();
         if let Some(save) = shards.take_for_disk(step).filter(|it| it.is_pending(Level::Disk)) {

@@ -2,7 +2,7 @@
 
 use tierkeep_proto::trainer as wire;
 
-use super::{Level, Save, SkipReason, Stage};
+use super::{Level, Save, Stage};
 use crate::cluster::convert;
 
 impl Save {
@@ -20,6 +20,7 @@ impl Save {
             object_bytes: at(Level::Object).bytes,
             waiting_for: stages.waiting_for.clone(),
             skipped: stages.skipped.clone().unwrap_or_default(),
+            skipped_by_outage: stages.alone,
             ..wire::SaveState::default()
         };
         for (level, own, stage) in stages_of(&mut state) {
@@ -62,7 +63,7 @@ impl Save {
         ];
         levels.iter().filter(|(_, is_due, _)| *is_due).for_each(|(level, ..)| self.set_due(*level));
         if !state.skipped.is_empty() {
-            self.skip(&SkipReason::decode(&state.skipped));
+            self.note_skip(std::mem::take(&mut state.skipped), state.skipped_by_outage);
         }
         self.set_waiting_for(std::mem::take(&mut state.waiting_for));
         let mut stages = self.lock();

@@ -72,7 +72,7 @@ impl RamShards {
         let missing = self.missing_in_ram(key)?;
         Ok(match self.outcome_in_ram(key, &missing)? {
             Some(StepOutcome::Complete) => Completeness::Complete,
-            Some(StepOutcome::GivenUp(why)) => Completeness::GivenUp(why),
+            Some(StepOutcome::GivenUp(why)) => Completeness::GivenUp(why.text),
             None => Completeness::Missing(missing),
         })
     }
@@ -89,7 +89,7 @@ impl RamShards {
             return Ok(Some(recorded));
         }
         if !missing.is_empty() || decisions.topology.relies_on_leader()? {
-            return Ok(decisions.refusal()?.map(StepOutcome::GivenUp));
+            return Ok(decisions.refusal()?.map(|why| StepOutcome::GivenUp(why.into())));
         }
         let mut seen = StepOutcome::Complete;
         if !self.has_equal_digests(key.step.0)? {
@@ -99,8 +99,10 @@ impl RamShards {
             }
             seen = match gather(&*self.context.ram, key, &self.context.config.savers) {
                 Ok(Gathered::Complete(_)) => seen,
-                Ok(Gathered::Differ(list)) => StepOutcome::GivenUp(differences_in_words(&list)),
-                Err(e @ Error::Damaged { .. }) => StepOutcome::GivenUp(e.chain()),
+                Ok(Gathered::Differ(list)) => {
+                    StepOutcome::GivenUp(differences_in_words(&list).into())
+                }
+                Err(e @ Error::Damaged { .. }) => StepOutcome::GivenUp(e.chain().into()),
                 // A slot was reused. The rank that reused it has recorded why it was allowed to.
                 Ok(Gathered::Missing(_) | Gathered::Deleted) => {
                     return decisions.was_in_ram(key.step.0);

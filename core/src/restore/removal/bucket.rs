@@ -323,7 +323,10 @@ impl<'a> BucketRun<'a> {
             "a job has just started on {}. {state}: stop the job, and run `tierkeep rm` again",
             self.url
         );
-        Error::Shared { kind: ErrorKind::Fenced, message }
+        match self.recorded {
+            Some(_) => Error::PartlyRemoved { kind: ErrorKind::Fenced, message },
+            None => Error::Shared { kind: ErrorKind::Fenced, message },
+        }
     }
 }
 

@@ -16,7 +16,6 @@ use super::LocalSession;
 use crate::{
     catalog::{
         attempt::AttemptRecord,
-        resume_point::skipped_tier,
         timeline::{End, Start, Timeline},
     },
     error::{Context, Result},
@@ -71,7 +70,7 @@ impl LocalSession {
     fn keeps_being_killed(&self, record: &AttemptRecord) -> bool {
         let first = record.attempt.number.saturating_sub(KILLED_STARTS);
         let is_stuck = !record.rollback && first > record.parent.map_or(0, |it| it.attempt.number);
-        let has_answered = skipped_tier(record).is_none();
+        let has_answered = !record.is_without_bucket();
         let bucket = self.storage.bucket.as_deref().filter(|_| is_stuck && has_answered);
         // The leader raises an exception if another rank is killed.
         let was_not_killed = |start: &Start| match start.end {

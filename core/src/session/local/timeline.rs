@@ -6,7 +6,6 @@ use super::LocalSession;
 use crate::{
     catalog::{
         attempt::{self, AttemptRecord},
-        resume_point::skipped_tier,
         timeline::{STUCK_STARTS, Timeline, advice},
     },
     error::Result,
@@ -15,7 +14,7 @@ use crate::{
     restore::{reader::Reader, shard::ShardReader},
     session::extension::Reply,
     tier::TierKind,
-    util::notify::locked,
+    util::{events::Event, notify::locked},
 };
 
 impl LocalSession {
@@ -54,12 +53,10 @@ impl LocalSession {
     pub(super) fn open_progress(&self, record: &AttemptRecord) -> Result<Reply> {
         let Some(recorder) = self.recorder() else { return Ok(Reply::default()) };
         let (file, tiers) = recorder.open_progress()?;
-        Ok(Reply {
-            file: Some(file),
-            tiers,
-            advice: self.advice(record, recorder.known()),
-            ..Reply::default()
-        })
+        if let Some(warning) = self.advice(record, recorder.known()) {
+            self.storage.event_log.report(warning);
+        }
+        Ok(Reply { file: Some(file), tiers, ..Reply::default() })
     }
 
     pub(super) fn flush_progress(&self) {
@@ -68,7 +65,7 @@ impl LocalSession {
         }
     }
 
-    fn advice(&self, record: &AttemptRecord, mut known: Timeline) -> Option<String> {
+    fn advice(&self, record: &AttemptRecord, mut known: Timeline) -> Option<Event> {
         let storage = &self.storage;
         let number = record.attempt.number;
         let parent = record.parent.filter(|_| storage.config.leads() && !record.rollback)?;
@@ -79,7 +76,7 @@ impl LocalSession {
         // Those starts may have run on other nodes.
         let read = |number| Some(attempt::read(&[&*storage.ram, &*storage.disk], number).ok()?.0);
         known.add_attempts(&between.filter_map(read).collect::<Vec<_>>());
-        if let Some(bucket) = storage.bucket.as_deref().filter(|_| skipped_tier(record).is_none()) {
+        if let Some(bucket) = storage.bucket.as_deref().filter(|_| !record.is_without_bucket()) {
             known.read(bucket).ok()?; // A new node does not know which of them had nothing left to train.
         }
         let starts = known.starts_from((parent.attempt.number, parent.step), number);
@@ -87,7 +84,7 @@ impl LocalSession {
             return None;
         }
         let mut tiers = self.tiers();
-        if skipped_tier(record).is_some() {
+        if record.is_without_bucket() {
             tiers.retain(|tier| tier.kind() != TierKind::Object);
         }
         Some(advice(starts, parent.step, Reader::of(tiers).step_before(parent.step).ok()?))

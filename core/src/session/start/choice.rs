@@ -33,6 +33,7 @@ use crate::{
     restore::{deleted::deleted_after, probe::filesystem},
     session::context::RankStorage,
     tier::{Tier, TierKind, fallback::read_error},
+    util::events::Event,
 };
 
 /// How often a start sets aside the records of other histories. A record that was on its way to a node may
@@ -93,7 +94,7 @@ pub(super) fn choose(
                 if wait_for_bucket_lease(storage, &sources, &facts.attempts, waiting.outage())? => {
             }
             Verdict::Start(mut plan) => {
-                plan.warnings.extend(doubt.map(|text| ("other_history", None, text)));
+                plan.warnings.extend(doubt.map(|text| Event::warning("other_history", None, text)));
                 return Ok(Ok(Choice { round, facts, plan, highest }));
             }
             Verdict::Wait { until, who } => waiting.pause(until, &who)?,

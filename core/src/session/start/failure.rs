@@ -12,7 +12,7 @@ use crate::{
     catalog::attempt::{Attempts, is_claimed},
     cluster::{Peers, convert, notice::Notice},
     config::Config,
-    error::{Error, Result},
+    error::{Error, Result, advice::Remedy},
     ids::{Id, Rank},
     session::context::RankStorage,
     util::{
@@ -22,6 +22,8 @@ use crate::{
 };
 
 const FAILED: &str = "failed-";
+/// The remedies of that error. They have a record of their own, because a record holds less than 1 KiB.
+const REMEDIES: &str = "remedies-";
 const WAITS: &str = "waits-";
 
 fn applies(storage: &RankStorage) -> bool {
@@ -37,6 +39,7 @@ pub(super) fn recording<T>(storage: &RankStorage, start: impl FnOnce() -> Result
         }
     };
     forget(FAILED);
+    forget(REMEDIES);
     let result = start();
     if let Err(e) = &result
         && (storage.peers.is_none() || storage.check_closed().is_ok())
@@ -56,9 +59,16 @@ pub(crate) fn report(config: &Config, peers: Option<&Peers>, start: Id, error: &
             Notice::failed(start, error).send(peers, &nodes);
         }
         None if config.attempt_id.is_some() => {
-            let text = format!("{} {:.900}", convert::failure(error).kind, error.chain());
-            let _ = Id::random()
-                .and_then(|id| messages(config).record(&format!("{FAILED}{start}-{id}"), &text));
+            let Ok(id) = Id::random() else { return };
+            let messages = messages(config);
+            let name = format!("{FAILED}{start}-{id}");
+            if !error.remedies().is_empty()
+                && let Ok(remedies) = serde_json::to_string(error.remedies())
+            {
+                let _ = messages.record(&format!("{REMEDIES}{name}"), &remedies);
+            }
+            let Failure { kind, message, .. } = convert::failure(error);
+            let _ = messages.record(&name, &format!("{kind} {message:.900}"));
         }
         None => {}
     }
@@ -98,7 +108,9 @@ pub(super) fn check(storage: &RankStorage) -> Result<()> {
             convert::error(Failure { kind: kind.parse().unwrap_or(0), ..Failure::default() })
                 .kind();
         let message = format!("rank {} could not start: {why}", storage.config.leader());
-        return Err(Error::Shared { kind, message });
+        let remedies = messages.get(&format!("{REMEDIES}{name}"))?.unwrap_or_default();
+        let remedies: Vec<Remedy> = serde_json::from_str(&remedies).unwrap_or_default();
+        return Err(Error::Shared { kind, message }.with_remedies(remedies));
     }
     Ok(())
 }

@@ -29,10 +29,7 @@ use crate::{
         survey::{InBucket, in_bucket, survey},
     },
     cluster::{ANSWER_WITHIN, inventory::Inventory, notice::delete_pointers},
-    error::{
-        Error, Result,
-        advice::{self, Remedy},
-    },
+    error::{Error, Result, advice},
     format::{
         paths::{CheckpointKey, ranks},
         record,
@@ -46,6 +43,7 @@ use crate::{
         object::identity::store_of,
         retry::RetryTier,
     },
+    util::events::Event,
     util::sys::host,
 };
 
@@ -223,8 +221,8 @@ fn create_record(
 /// Reports what the user may not expect of a start that is recorded.
 fn report(round: &Round<'_>, facts: &Facts, plan: &Plan) {
     let storage = round.storage;
-    for (kind, step, text) in &plan.warnings {
-        storage.event_log.warn(kind, *step, text.clone());
+    for warning in &plan.warnings {
+        storage.event_log.report(warning.clone());
     }
     if plan.is_deleted {
         let path = storage.config.destination.display();
@@ -381,7 +379,7 @@ fn report_parent(
         let text = format!(
             "the run starts over: step {step} and all older steps stay until `tierkeep gc \
              --abandoned`; to go back, use {}",
-            advice::copy(&step.to_string(), Some(&attempt.to_string()))
+            advice::copy(Some(step), Some(attempt))
         );
         storage.event_log.warn("fresh", Some(step), text);
         return Ok(());
@@ -397,12 +395,13 @@ fn report_parent(
         let is_complete = found.sealed() && !found.deleted() && !found.non_finite();
         found.key < key && is_complete && lineage.contains(&found.key)
     });
-    let way_out = good.map_or("all older steps have them too".into(), |good| {
-        let remedy = Remedy::go_back(good.key.step.0);
-        format!("to go back to the newest step without them, use {remedy}")
-    });
+    let go_back = good.map(|good| good.key.step.0);
+    let way_out = match go_back {
+        Some(_) => "to go back to the newest step without them, use",
+        None => "all older steps have them too",
+    };
     let text = format!("the run resumes from step {step}, which has NaN or infinity: {way_out}");
-    storage.event_log.warn("non_finite", Some(step), text);
+    storage.event_log.report(Event { go_back, ..Event::warning("non_finite", Some(step), text) });
     Ok(())
 }
 

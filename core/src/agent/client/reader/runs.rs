@@ -184,12 +184,8 @@ impl Access {
             }
             SystemClock.pause(Duration::from_millis(500));
         }
-        check_all(&format!("remove {path}"), &failures).map_err(|e| {
-            unavailable(format!(
-                "{}. The run is partly removed: run `tierkeep rm` again",
-                e.chain()
-            ))
-        })?;
+        check_all(&format!("remove {path}"), &failures)
+            .map_err(|e| all_tiers::unfinished(unavailable(e.chain())))?;
         let destination = peers.location.destination;
         Ok(Removed {
             destination,

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     catalog::pointer::Pointer, catalog::resume::Refusal, cluster::RunLocation,
-    format::paths::ranks, ids::Rank, util::failed_saves::Stage,
+    format::paths::ranks, util::failed_saves::Stage,
 };
 
 const MINUTE_MS: u64 = 60_000;
@@ -264,7 +264,7 @@ impl Situation<'_> {
             (
                 it.saves.is_current,
                 !it.saves.is_indirect,
-                it.saves.is_caused_by(Rank(it.rank)),
+                it.saves.is_own,
                 it.saves.step,
                 Reverse(it.rank),
             )

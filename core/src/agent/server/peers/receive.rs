@@ -13,10 +13,7 @@ use crate::{
         },
     },
     catalog::attempt,
-    cluster::{
-        key_of, optional::NO_ROOM, parity, replica::OfferResult, replica_owner::ReplicaOwner,
-        send::Keep,
-    },
+    cluster::{key_of, parity, replica::OfferResult, replica_owner::ReplicaOwner, send::Keep},
     config::redundancy::Redundancy,
     error::{Error, Result},
     format::{manifest::decode, paths::CheckpointKey},
@@ -42,7 +39,7 @@ pub(super) fn offer(
             answer => return answer,
         }
     }
-    Err(Error::unavailable(NO_ROOM))
+    Err(Error::NoRoomForReplicas)
 }
 
 fn take_offer(

@@ -344,7 +344,9 @@ impl Case {
     fn check_warnings(&self, plan: &Plan) -> Result<(), &'static str> {
         let step = plan.parent().map_or(0, |parent| parent.step);
         let mut texts = plan.reasons(ToString::to_string);
-        texts.extend(plan.warnings.iter().map(|warning| warning.2.clone()));
+        texts.extend(
+            plan.warnings.iter().map(|warning| warning.message(crate::error::advice::SCRIPT)),
+        );
         let text = texts.concat();
         match self.event {
             Event::Removed | Event::FoldersDeleted | Event::BucketDeleted => {

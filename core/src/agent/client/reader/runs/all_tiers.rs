@@ -299,10 +299,10 @@ fn no_run(url: &str, run: &BucketRun<'_>) -> Error {
     Error::NotFound { what: format!("run {url} ({detail})") }
 }
 
-fn unfinished(error: Error) -> Error {
-    if error.chain().contains("partly removed") {
+pub(super) fn unfinished(error: Error) -> Error {
+    if matches!(error, Error::PartlyRemoved { .. }) {
         return error;
     }
     let message = format!("{}. The run is partly removed: run `tierkeep rm` again", error.chain());
-    Error::Shared { kind: error.kind(), message }
+    Error::PartlyRemoved { kind: error.kind(), message }
 }
