@@ -1,6 +1,6 @@
 //! Profiles of the AWS tools: reads `~/.aws/config` and `~/.aws/credentials`, and chooses a profile.
 //!
-//! `object_store` reads only the environment. Two libraries read these files. `aws-config` brings 30 packages,
+//! `object_store` reads only the environment. Two libraries read the files. `aws-config` brings 30 packages,
 //! and refuses forms that the AWS command line accepts, such as `name: value`. `reqsign-aws-core` brings 13
 //! packages and a second `quick-xml`; it also ignores region and endpoint, treats a missing profile as an
 //! empty one, and splits commands at spaces inside quotes. The format is simple, so this module parses it.
