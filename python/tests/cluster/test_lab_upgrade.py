@@ -16,6 +16,7 @@ import lab_release
 import pytest
 from lab import COMMAND, Lab, Node
 from lab_job import expected
+from lab_jobs import copies
 from nodes_job import Job, agents, cluster
 from repository import last_release
 
@@ -53,11 +54,11 @@ class Upgrade:
         if all(node.program == COMMAND for node in self.nodes):
             self.lab.gathered(self.nodes)
 
-    def launch(self, *, is_old: bool) -> Job:
+    def launch(self, *, is_old: bool, nodes: list[Node] | None = None) -> Job:
         self.kill_job()
         package = str(lab_release.package(last_release()))
         variables = {"PYTHONPATH": package} if is_old else {}
-        self.job = Job(self.nodes, "upgrade_rank.py", **variables)
+        self.job = Job(nodes or self.nodes, "upgrade_rank.py", **variables)
         assert {path.startswith(package) for path in self.job.each("tierkeep.__file__")} == {is_old}
         return self.job
 
@@ -193,4 +194,22 @@ def test_new_job_is_refused_until_all_agents_are_upgraded(
     assert_errors_ask_for_an_upgrade(upgrade.launch(is_old=False), upgrade.restore)
     upgrade.kill_job()
     upgrade.install_new_agents([node for node in upgrade.nodes if node.program != COMMAND])
+    upgrade.assert_new_job_resumes()
+
+
+def test_new_job_does_not_skip_a_replica_that_an_old_agent_holds(upgrade: Upgrade) -> None:
+    """That agent's node has no rank, so only the other agents can notice it."""
+    upgrade.install_old_agents()
+    upgrade.train_old_job()
+    upgrade.crash()
+    lost, *others = upgrade.nodes
+    lost.replace()
+    (holder,) = [node for node in others if copies([node], NEWEST, WORLD)[0]]
+    (other,) = [node for node in others if node is not holder]
+    upgrade.lab.start_agents()
+    upgrade.install_new_agents([lost, other])
+    job = upgrade.launch(is_old=False, nodes=[lost, other, other])
+    assert_errors_ask_for_an_upgrade(job, upgrade.restore)
+    upgrade.kill_job()
+    upgrade.install_new_agents([holder])
     upgrade.assert_new_job_resumes()
