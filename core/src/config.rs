@@ -5,8 +5,6 @@ pub mod best;
 pub mod retention;
 pub mod bucket;
 #[doc(hidden)]
-pub mod extra;
-#[doc(hidden)]
 pub mod job;
 pub(crate) mod node_disk;
 pub mod redundancy;
@@ -25,6 +23,7 @@ use crate::{
     config::{
         best::{KeepBest, Mode},
         bucket::Bucket,
+        job::JobNames,
         redundancy::Redundancy,
     },
     error::{Error, Result},
@@ -34,7 +33,7 @@ use crate::{
     tier::object::address::{self, is_url},
     util::{
         env::{self, number, variable, word},
-        parse::absolute_path,
+        parse::{self, absolute_path},
     },
 };
 
@@ -56,6 +55,10 @@ pub struct Config {
     /// (`s3://bucket/root/run`); see [`home`](Self::home). If the directory belongs to another URL than
     /// that of `bucket`, the handle uses one beside it, and its `config` shows which.
     pub destination: PathBuf,
+    /// True if the ranks have agreed on `destination` already (`checkpointer::folder`).
+    pub is_folder_chosen: bool,
+    /// The names of the job. Only those of the leader count.
+    pub job: JobNames,
     /// The socket of the agent that owns the RAM tier and this rank. `None` if this process owns them.
     pub agent: Option<PathBuf>,
     /// The file with the token that identifies this process to an agent that serves several tenants.
@@ -86,6 +89,10 @@ pub struct Config {
     /// Slots for this rank: one more than the checkpoints that are copied to other tiers at the
     /// same time. With 1, a save waits until the last step is on disk. `TIERKEEP_SLOTS`.
     pub slots: usize,
+    /// True if a slow tier may get more slots than that.
+    pub allows_extra_slots: bool,
+    /// The NUMA node for the slots. `TIERKEEP_NUMA_NODE`.
+    pub numa_node: Option<u32>,
     /// Steps divisible by this number go to disk. `TIERKEEP_DISK_EVERY`.
     pub disk_every: u64,
     /// How many of the newest checkpoints stay on disk and in the bucket. For this and the other retention
@@ -119,6 +126,9 @@ pub struct Config {
     pub replicas: Option<u32>,
     /// Whether other nodes hold whole replicas or parity. `TIERKEEP_REDUNDANCY`.
     pub redundancy: Redundancy,
+    /// Whether another node's disk gets a copy of each shard that goes to disk. `None`: if the run has
+    /// replicas, and that disk has room. `TIERKEEP_DISK_REPLICAS`.
+    pub disk_replicas: Option<bool>,
     /// The bucket that checkpoints also go to, if there is one.
     pub bucket: Option<Bucket>,
     /// True if every save waits for a free slot. If this holds for rank 0, no rank asks it before a save
@@ -156,6 +166,8 @@ impl Config {
         let slots = if bucket.is_some() { SLOTS_TO_BUCKET } else { 2 };
         let mut config = Self {
             destination,
+            is_folder_chosen: false,
+            job: JobNames { given: word("TIERKEEP_JOB"), derived: None },
             agent: None,
             token_file: crate::config::token_file(),
             ram_root: absolute_path(default_ram_root())?,
@@ -167,6 +179,8 @@ impl Config {
             attempt_id: None,
             start: None,
             slots: number("TIERKEEP_SLOTS")?.unwrap_or(slots),
+            allows_extra_slots: false,
+            numa_node: number("TIERKEEP_NUMA_NODE")?,
             disk_every: number("TIERKEEP_DISK_EVERY")?.unwrap_or(1),
             keep_last: number("TIERKEEP_KEEP_LAST")?,
             default_keep_last: None,
@@ -186,6 +200,7 @@ impl Config {
                 .map(str::parse)
                 .transpose()?
                 .unwrap_or_default(),
+            disk_replicas: disk_replicas()?,
             bucket,
             never_skips: false,
             peer_wait: seconds(120),
@@ -202,6 +217,7 @@ impl Config {
     /// # Errors
     /// [`Error::Invalid`], which names the field.
     pub fn check(&self) -> Result<()> {
+        self.job.check()?;
         self.best()?;
         self.redundancy.check(self.replicas)?;
         let savers = &self.savers;
@@ -262,6 +278,11 @@ impl Config {
     /// The slots that each holder of replicas needs for this rank.
     pub(crate) fn replica_slots(&self) -> usize {
         self.slots.min(2)
+    }
+
+    /// Lets a slow tier get extra slots, unless `TIERKEEP_SLOTS` sets their number.
+    pub fn allow_extra_slots(&mut self) {
+        self.allows_extra_slots = word("TIERKEEP_SLOTS").is_none();
     }
 
     /// Whether progress extends [`slot_wait`](Self::slot_wait).
@@ -351,6 +372,13 @@ impl Config {
     pub fn ram_dir(&self) -> PathBuf {
         ram_dir(&self.ram_root, &self.destination)
     }
+}
+
+fn disk_replicas() -> Result<Option<bool>> {
+    let name = "TIERKEEP_DISK_REPLICAS";
+    let wrong = |text| Error::invalid(format!("{name} = {text:?}: it must be on, off or auto"));
+    let text = word(name).filter(|text| !text.trim().eq_ignore_ascii_case("auto"));
+    text.map(|text| parse::boolean(&text).ok_or_else(|| wrong(text))).transpose()
 }
 
 /// Resolves symbolic links, so that all paths to one destination give the same result.

@@ -181,11 +181,6 @@ pub enum Error {
     #[non_exhaustive]
     #[error("{what} is not complete here: {why}")]
     Elsewhere { what: String, why: String },
-    /// The node's agent does not know a setting.
-    #[doc(hidden)]
-    #[non_exhaustive]
-    #[error("{why}")]
-    OldAgent { why: &'static str },
 }
 
 /// What the caller can request instead. The core does not name the option, because it is a keyword
@@ -253,7 +248,6 @@ impl Error {
             Self::NewerFormat { .. }
             | Self::Budget { .. }
             | Self::BudgetPending { .. }
-            | Self::OldAgent { .. }
             | Self::Invalid { .. }
             | Self::Mismatch(_)
             | Self::Unstorable { .. } => ErrorKind::Invalid,

@@ -283,7 +283,7 @@ fn agent_changes_only_the_files_of_the_clients_rank_within_its_quota() {
     agent.host().limit(shares);
     let ckpt = agent.open("team-a/trainer", "/runs/gpt").unwrap();
     assert_eq!(resume(&ckpt), 0);
-    let files = ckpt.agent_files().unwrap().unwrap();
+    let files = ckpt.agent_files().unwrap();
     let run = agent.disk.path().join("team-a/trainer/runs/gpt");
     let refused = |done: tierkeep::Result<()>, why: &str| {
         let text = done.unwrap_err().chain();

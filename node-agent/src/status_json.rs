@@ -4,8 +4,8 @@
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use serde::Serialize;
-use tierkeep::agent::server::health::Health;
-use tierkeep_proto::control::{ClusterReply, Holding, Member, RunAcross, StatusReply, Without};
+use tierkeep::agent::server::health::{Health, RunHealth};
+use tierkeep_proto::control::{ClusterReply, Member, StatusReply};
 
 /// `data` with the members `health` and `health_error`, of which one is null.
 pub(crate) fn with_health(
@@ -20,40 +20,6 @@ pub(crate) fn with_health(
         health_error: Option<&'a String>,
     }
     WithHealth { data, health: health.as_deref().ok(), health_error: health.as_ref().err() }
-}
-
-/// Fills in `runs` from a health check, so that the nodes are not asked twice.
-pub(crate) fn add_runs(reply: &mut ClusterReply, health: &Health) {
-    for run in &health.runs {
-        let newest = run.survives.process.map(|newest| newest.step);
-        let mut held = Vec::new();
-        for place in &run.shards {
-            let node = &place.node;
-            let on_disk = place.on_disk;
-            let step = place.step;
-            held.extend(place.ranks.iter().map(|&rank| Holding {
-                rank,
-                node: node.clone(),
-                on_disk,
-                step,
-            }));
-        }
-        held.sort_by_key(|held| held.rank);
-        let without = |Member { name, .. }: &Member| Without {
-            node: name.clone(),
-            step: run.critical_nodes.get(name).copied().unwrap_or(newest),
-        };
-        let findings = run.findings.iter().chain(&health.findings);
-        let unknown = findings.filter(|it| matches!(&*it.kind, "no_answer" | "unchecked"));
-        reply.runs.push(RunAcross {
-            destination: run.run.clone().into(),
-            newest,
-            held,
-            without: reply.members.iter().map(without).collect(),
-            trouble: unknown.take(1).map(|finding| finding.text.clone()).collect(),
-        });
-    }
-    reply.runs.sort_by(|a, b| a.destination.cmp(&b.destination));
 }
 
 #[derive(Serialize)]
@@ -82,11 +48,11 @@ pub(crate) struct ClusterData<'a> {
 
 #[derive(Serialize)]
 struct RunData<'a> {
-    run: String,
+    run: &'a str,
     newest_step: Option<u64>,
     held: Vec<HeldData<'a>>,
     newest_step_without: BTreeMap<&'a str, Option<u64>>,
-    trouble: &'a [String],
+    trouble: Vec<&'a str>,
 }
 
 #[derive(Serialize)]
@@ -120,14 +86,21 @@ pub(crate) fn status<'a>(socket: &Path, status: &'a StatusReply) -> Data<'a> {
 }
 
 /// The live agents and their runs; `None` if this agent does not gossip.
-pub(crate) fn cluster(reply: &ClusterReply) -> Option<ClusterData<'_>> {
+pub(crate) fn cluster<'a>(
+    reply: &'a ClusterReply,
+    health: Option<&'a Health>,
+) -> Option<ClusterData<'a>> {
+    let runs_of =
+        |health: &'a Health| health.runs.iter().map(move |run| run_data(run, health, reply));
+    let mut runs = Vec::from_iter(health.into_iter().flat_map(runs_of));
+    runs.sort_by_key(|run| run.run);
     Some(ClusterData {
         cluster: reply.cluster.as_deref()?,
         node: &reply.node,
         replaced: reply.replaced,
         refused_packets: reply.refused,
         members: reply.members.iter().map(member_data).collect(),
-        runs: reply.runs.iter().map(run_data).collect(),
+        runs,
     })
 }
 
@@ -141,34 +114,30 @@ fn member_data(member: &Member) -> MemberData<'_> {
     }
 }
 
-fn run_data(run: &RunAcross) -> RunData<'_> {
-    let held = run.held.iter().map(|held| HeldData {
-        rank: held.rank,
-        node: &held.node,
-        tier: tier(held),
-        step: held.step,
-    });
-    RunData {
-        run: name(run),
-        newest_step: run.newest,
-        held: held.collect(),
-        newest_step_without: run.without.iter().map(|w| (w.node.as_str(), w.step)).collect(),
-        trouble: &run.trouble,
+fn run_data<'a>(run: &'a RunHealth, health: &'a Health, cluster: &'a ClusterReply) -> RunData<'a> {
+    let newest_step = run.survives.process.map(|newest| newest.step);
+    let mut held = Vec::new();
+    for place in &run.shards {
+        let (node, tier, step) = (&*place.node, tier_name(place.on_disk), place.step);
+        held.extend(place.ranks.iter().map(|&rank| HeldData { rank, node, tier, step }));
     }
-}
-
-/// The tier that holds a shard.
-pub(crate) fn tier(held: &Holding) -> &'static str {
-    tier_name(held.on_disk)
+    held.sort_by_key(|held| held.rank);
+    let without = |Member { name, .. }: &'a Member| {
+        (name.as_str(), run.critical_nodes.get(name).copied().unwrap_or(newest_step))
+    };
+    let findings = run.findings.iter().chain(&health.findings);
+    let unknown = findings.filter(|it| matches!(&*it.kind, "no_answer" | "unchecked"));
+    RunData {
+        run: &run.run,
+        newest_step,
+        held,
+        newest_step_without: cluster.members.iter().map(without).collect(),
+        trouble: unknown.take(1).map(|finding| finding.text.as_str()).collect(),
+    }
 }
 
 pub(crate) fn tier_name(is_disk: bool) -> &'static str {
     if is_disk { "disk" } else { "ram" }
-}
-
-/// The run's directory, for display.
-pub(crate) fn name(run: &RunAcross) -> String {
-    String::from_utf8_lossy(&run.destination).into_owned()
 }
 
 /// The labels of a member, such as where its node is.

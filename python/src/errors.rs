@@ -24,7 +24,6 @@ fn class_of(error: &Error) -> &'static str {
     match error.plain() {
         Error::Deadline { .. } => return "DeadlineError",
         Error::Mismatch(_) => return "MismatchError",
-        Error::OldAgent { .. } => return "OldAgentError",
         _ => {}
     }
     match error.kind() {

@@ -19,7 +19,7 @@ pub(crate) fn view_folder(
     settings: &Bound<'_, PyDict>,
     claims: bool,
 ) -> PyResult<String> {
-    let (mut config, _, requested_agent) = configured(&usual, settings)?;
+    let (mut config, requested_agent) = configured(&usual, settings)?;
     let view = wait::apart(py, move || {
         if let Agent::At { socket, .. } = agent_of(&config, requested_agent.as_deref())? {
             config.agent = Some(socket);
@@ -38,7 +38,7 @@ pub(crate) fn choose_folder(
     settings: &Bound<'_, PyDict>,
     views: Vec<String>,
 ) -> PyResult<(OsString, bool, Option<String>, Option<String>)> {
-    let (config, ..) = configured(&usual, settings)?;
+    let (config, _) = configured(&usual, settings)?;
     let views: Result<Vec<View>, _> = views.iter().map(|view| serde_json::from_str(view)).collect();
     let choice = folder::choose(&config, &views.map_err(|e| invalid(py, e.to_string()))?);
     py.detach(|| choice.bring_steps(&config));

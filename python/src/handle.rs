@@ -28,7 +28,7 @@ use tierkeep::{
     agent::client::reader::Access,
     catalog::resume_point::ResumeRequest,
     checkpointer::{Checkpointer, SaveRequest, device::DeviceCopier, idle::IdleCheck},
-    config::{extra::ExtraConfig, nearest_saver},
+    config::nearest_saver,
     each_counter,
     format::manifest::Meta,
     ids::Step,
@@ -66,7 +66,6 @@ const IDLE_POLL: Duration = Duration::from_millis(2);
 #[pyclass(module = "tierkeep._tierkeep", frozen)]
 pub(crate) struct Handle {
     core: ManuallyDrop<Checkpointer>,
-    extra: ExtraConfig,
     /// Resolved once, because that asks the run's file system.
     ram_dir: PathBuf,
     cache: Mutex<Cache>,
@@ -190,14 +189,11 @@ impl Handle {
         allow_pickle: HashSet<String>,
         stager: Py<PyAny>,
     ) -> PyResult<Self> {
-        let (config, extra, agent) = configured(&destination, settings)?;
-        let asked = extra.clone();
-        let core =
-            wait::apart(py, move || Checkpointer::find_with(config, asked, agent.as_deref()))?;
+        let (config, agent) = configured(&destination, settings)?;
+        let core = wait::apart(py, move || Checkpointer::find(config, agent.as_deref()))?;
         Ok(Self {
             ram_dir: core.config().ram_dir(),
             core: ManuallyDrop::new(core),
-            extra,
             cache: Mutex::default(),
             allow_pickle,
             stager,
@@ -210,7 +206,7 @@ impl Handle {
     /// The settings in force, as a dict.
     #[getter]
     fn settings<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
-        let settings = in_force(py, &self.core.config_in_force(), &self.extra, &self.ram_dir)?;
+        let settings = in_force(py, &self.core.config_in_force(), &self.ram_dir)?;
         settings.set_item("attempt_id", self.core.start_id().to_string())?;
         Ok(settings)
     }
@@ -516,8 +512,8 @@ impl Handle {
     }
 
     /// `stop_requested` for a caller that can save any step.
-    fn stop_requested_soon(&self, py: Python<'_>, step: u64, every: u64, asked: bool) -> bool {
-        py.detach(|| self.core.stop_requested_soon(step, every, asked))
+    fn stop_requested_soon(&self, py: Python<'_>, step: u64, asked: bool) -> bool {
+        py.detach(|| self.core.stop_requested_soon(step, asked))
     }
 
     /// Whether one of these three makes a plan at `step`.

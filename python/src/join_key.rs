@@ -36,7 +36,7 @@ impl JoinKey {
 impl JoinKey {
     #[new]
     fn new(destination: PathBuf, settings: &Bound<'_, PyDict>, is_shared: bool) -> PyResult<Self> {
-        let (config, ..) = configured(&destination, settings)?;
+        let (config, _) = configured(&destination, settings)?;
         let key = settings.py().detach(|| join_key::JoinKey::new(&config, is_shared));
         Ok(Self { config, is_required: key.is_required, place: key.place(), key: Mutex::new(key) })
     }

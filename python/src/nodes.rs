@@ -21,7 +21,7 @@ pub(crate) fn node_facts<'py>(
     destination: PathBuf,
     settings: &Bound<'py, PyDict>,
 ) -> PyResult<Bound<'py, PyDict>> {
-    let (config, ..) = configured(&destination, settings)?;
+    let (config, _) = configured(&destination, settings)?;
     let facts = PyDict::new(py);
     facts.set_item("home", config.home().as_os_str())?;
     facts.set_item("ram_root", config.ram_root.as_os_str())?;
@@ -40,7 +40,7 @@ pub(crate) fn check_bucket(
     destination: PathBuf,
     settings: &Bound<'_, PyDict>,
 ) -> PyResult<()> {
-    let (config, ..) = configured(&destination, settings)?;
+    let (config, _) = configured(&destination, settings)?;
     let (done, answer) = std::sync::mpsc::channel();
     let list = move || {
         let reader = Checkpointer::look_in_chosen_folder(&config)?;

@@ -14,7 +14,7 @@ use tierkeep::{
     agent::client::reader::Access,
     agent::client::{Agent, agent_of},
     checkpointer::Checkpointer,
-    config::{Config, best::Mode, bucket::Bucket, extra::ExtraConfig},
+    config::{Config, best::Mode, bucket::Bucket},
     ids::Id,
     state::replicated::Rule,
     tier::object::address::Options,
@@ -32,14 +32,14 @@ use crate::{
 pub(crate) fn configured(
     destination: &Path,
     settings: &Bound<'_, PyDict>,
-) -> PyResult<(Config, ExtraConfig, Option<OsString>)> {
+) -> PyResult<(Config, Option<OsString>)> {
     let py = settings.py();
     let mut config = Config::new(destination).raise(py)?;
-    let mut extra = ExtraConfig::from_env().raise(py)?;
-    extra.is_folder_chosen = true;
-    let agent = configure(&mut config, &mut extra, settings)?;
-    config.check().and_then(|()| extra.job.check()).raise(py)?;
-    Ok((config, extra, agent))
+    config.is_folder_chosen = true;
+    config.allow_extra_slots();
+    let agent = configure(&mut config, settings)?;
+    config.check().raise(py)?;
+    Ok((config, agent))
 }
 
 /// The settings that a rank would have, as a dict. The agent in it is the one that runs now.
@@ -49,7 +49,7 @@ pub(crate) fn settings_for<'py>(
     destination: PathBuf,
     settings: &Bound<'py, PyDict>,
 ) -> PyResult<Bound<'py, PyDict>> {
-    let (mut config, extra, requested_agent) = configured(&destination, settings)?;
+    let (mut config, requested_agent) = configured(&destination, settings)?;
     if config.destination.is_file() {
         let file = config.destination.display();
         return Err(invalid(
@@ -63,7 +63,7 @@ pub(crate) fn settings_for<'py>(
     {
         config.agent = Some(socket);
     }
-    let found = in_force(py, &config.in_force(None), &extra, &config.ram_dir())?;
+    let found = in_force(py, &config.in_force(None), &config.ram_dir())?;
     // This reports errors in a bucket's address or options now and not at the first save.
     wait::apart(py, {
         let config = config.clone();
@@ -81,7 +81,7 @@ pub(crate) fn reader_for(
     destination: PathBuf,
     settings: &Bound<'_, PyDict>,
 ) -> PyResult<Option<Reader>> {
-    let (config, _, requested_agent) = configured(&destination, settings)?;
+    let (config, requested_agent) = configured(&destination, settings)?;
     let look = move || {
         let has_agent = matches!(agent_of(&config, requested_agent.as_deref())?, Agent::At { .. });
         let access = Access::of(&config, requested_agent);
@@ -101,7 +101,6 @@ pub(crate) fn reader_for(
 pub(crate) fn in_force<'py>(
     py: Python<'py>,
     config: &Config,
-    extra: &ExtraConfig,
     ram_dir: &Path,
 ) -> PyResult<Bound<'py, PyDict>> {
     let settings = PyDict::new(py);
@@ -123,8 +122,8 @@ pub(crate) fn in_force<'py>(
     settings.set_item("mode", config.mode.map(Mode::name))?;
     settings.set_item("replicas", config.replicas)?;
     settings.set_item("redundancy", config.redundancy.to_string())?;
-    settings.set_item("disk_replicas", extra.disk_replicas)?;
-    settings.set_item("job", extra.job.given.as_ref().or(extra.job.derived.as_ref()))?;
+    settings.set_item("disk_replicas", config.disk_replicas)?;
+    settings.set_item("job", config.job.given.as_ref().or(config.job.derived.as_ref()))?;
     if let Some(bucket) = &config.bucket {
         settings.set_item("object", &bucket.url)?;
         settings.set_item("object_every", bucket.every)?;
@@ -140,11 +139,7 @@ pub(crate) fn in_force<'py>(
 
 /// Applies the settings from Python. They replace those from the environment and the defaults. Returns
 /// the agent that they ask for.
-fn configure(
-    config: &mut Config,
-    extra: &mut ExtraConfig,
-    settings: &Bound<'_, PyDict>,
-) -> PyResult<Option<OsString>> {
+fn configure(config: &mut Config, settings: &Bound<'_, PyDict>) -> PyResult<Option<OsString>> {
     let py = settings.py();
     let mut agent = None;
     let mut bucket = ForBucket::default();
@@ -174,7 +169,7 @@ fn configure(
             "ram_bytes_max" => config.ram_bytes_max = Some(value.extract()?),
             "slots" => {
                 config.slots = value.extract()?;
-                extra.further_slots = false;
+                config.allows_extra_slots = false;
             }
             "disk_every" => config.disk_every = value.extract()?,
             "keep_last" => config.keep_last = Some(value.extract()?),
@@ -188,13 +183,13 @@ fn configure(
             "lock_wait_s" => config.limit_lock_wait(seconds()?),
             "attempt_wait_s" => config.attempt_wait = seconds()?,
             "slot_wait_s" => config.limit_slot_wait(seconds()?),
-            "numa_node" => extra.numa_node = extra.numa_node.or(Some(value.extract()?)),
+            "numa_node" => config.numa_node = config.numa_node.or(Some(value.extract()?)),
             "disk_wait_s" => config.disk_wait = seconds()?,
             "replicas" => config.replicas = Some(value.extract()?),
             "redundancy" => config.redundancy = value.extract::<String>()?.parse().raise(py)?,
-            "disk_replicas" => extra.disk_replicas = Some(value.extract()?),
-            "job" => extra.job.given = Some(value.extract()?),
-            "derived_job" => extra.job.derived = Some(value.extract()?),
+            "disk_replicas" => config.disk_replicas = Some(value.extract()?),
+            "job" => config.job.given = Some(value.extract()?),
+            "derived_job" => config.job.derived = Some(value.extract()?),
             "never_skips" => config.never_skips = value.extract()?,
             "peer_wait_s" => config.peer_wait = seconds()?,
             "object" => bucket.url = Some(value.extract()?),

@@ -43,10 +43,6 @@ class InvalidError(TierkeepError, ValueError):
     """An argument, the state or the order of calls is wrong. The message explains how to fix it."""
 
 
-class OldAgentError(InvalidError):
-    """The node's agent is too old for `keep_best`. Not public: catch `InvalidError`."""
-
-
 class MismatchError(InvalidError):
     """The checkpoint does not match the state that you want to restore it into. Your state is left
     unchanged.

@@ -14,7 +14,6 @@
 //! - A missing agent delays saves by at most [`AWAY_MAX`] in one outage.
 
 mod attempt;
-mod begin;
 mod connection;
 mod open;
 mod discover;
@@ -50,9 +49,10 @@ use self::{attempt::AgentAttempt, connection::AgentConnection, tier::AgentTier};
 pub use crate::config::token_file;
 use crate::{
     agent::protocol::convert,
+    cluster::json::encode,
     catalog::attempt::AttemptRecord,
     catalog::resume,
-    config::{Config, extra::ExtraConfig},
+    config::Config,
     error::{Error, Result},
     format::{manifest::Meta, paths::CheckpointKey},
     ids::{Id, Rank},
@@ -125,8 +125,6 @@ struct State {
     /// before may be read after it, and must not let `close` return.
     busy_until: Option<Deadline>,
     fenced: Option<String>,
-    /// The current agent knows that it may add slots.
-    has_allowed_further: bool,
 }
 
 impl State {
@@ -145,8 +143,6 @@ struct Shared {
     slots_changed: Condvar,
     pin: OnceLock<Arc<dyn Pin>>,
     mapping: AtomicBool,
-    /// [`ExtraConfig::further_slots`].
-    further_slots: bool,
     /// A slot that a restore has mapped, with its id, until the agent passes it.
     resumed: Mutex<Option<(u64, Arc<SlotMap>)>>,
 }
@@ -223,7 +219,7 @@ impl Shared {
         }
     }
 
-    /// Notes how far a save is, if `answer` says that. An older agent only says that it is done.
+    /// Notes how far a save is, if `answer` says that.
     fn learn_from(&self, answer: Answer) {
         let Answer::Published(wire::Published { save: Some(published) }) = answer else { return };
         let save = locked(&self.state).saves.get(&published.step).cloned();
@@ -281,42 +277,20 @@ impl AgentSession {
     ///
     /// # Errors
     /// There is no agent, it speaks another protocol, or another live process has the rank.
-    pub(crate) fn open(mut config: Config, extra: ExtraConfig, socket: PathBuf) -> Result<Self> {
+    pub(crate) fn open(mut config: Config, socket: PathBuf) -> Result<Self> {
         config.check()?;
         let clock: SharedClock = Arc::new(SystemClock);
         let start = config.attempt_id.or(config.start).map_or_else(Id::random, Ok)?;
         let nonce = Id::random()?;
-        let open = convert::with_extra(convert::open(&config, start, nonce), &extra);
-        let connection = AgentConnection::new(
-            socket.clone(),
-            (open, extra.job.clone(), extra.numa_node),
-            config.token_file.clone(),
-            clock.clone(),
-        );
+        let open = convert::open(&config, start, nonce);
+        let connection =
+            AgentConnection::new(socket, open, config.token_file.clone(), clock.clone());
         // The agent's pod may be replaced at this moment, which can include pulling an image.
         let token = config.token_file.as_ref().filter(|file| file.exists());
         let is_pod = token.is_some() || discover::is_mounted_in_pod();
         let for_pod = if is_pod { config.attempt_wait } else { Duration::ZERO };
         let wait = config.agent_wait().max(for_pod);
-        let (stream, opened) = match (connection.first(wait), extra.disk_replicas) {
-            (Err(e), Some(false)) if convert::is_extra_refused(&e) => {
-                // That agent makes none anyway.
-                return Self::open(config, ExtraConfig { disk_replicas: None, ..extra }, socket);
-            }
-            (Err(e), Some(true)) if convert::is_extra_refused(&e) => {
-                return Err(Error::invalid(
-                    "disk_replicas: this node's agent is too old for this setting: upgrade the agent, or \
-                     remove disk_replicas",
-                ));
-            }
-            (opened, _) => opened?,
-        };
-        if config.keep_best.is_some() && !opened.keeps_best {
-            return Err(Error::OldAgent {
-                why: "keep_best: this node's agent is too old for this setting and would delete the \
-                 best checkpoints: upgrade the agent, or remove keep_best",
-            });
-        }
+        let (stream, opened) = connection.first(wait)?;
         config.ram_root = discover::ram_root(&opened, config.ram_root);
         let context = SessionContext {
             config,
@@ -336,7 +310,6 @@ impl AgentSession {
             slots_changed: Condvar::new(),
             pin: OnceLock::new(),
             mapping: AtomicBool::new(false),
-            further_slots: extra.further_slots,
             resumed: Mutex::default(),
         });
         let tier = |kind, address: &str| -> Arc<dyn Tier> {
@@ -385,6 +358,17 @@ impl AgentSession {
             return None;
         }
         config.agent_wait().min(AWAY_MAX).checked_sub(self.connection.away().unwrap_or_default())
+    }
+
+    fn ask_to_begin(&self, request: resume::Request) -> Result<(wire::Begun, AttemptRecord)> {
+        // The agent has shorter deadlines of its own, except when it fetches the shard from other nodes.
+        let away = self.shared.context.config.attempt_wait;
+        let call = Call::Begin(wire::Begin { request: encode(&request)? });
+        let (Answer::Begun(begun), _) = self.connection.ask_long(call, away + FETCH, away)? else {
+            return Err(connection::unexpected_answer("Begin"));
+        };
+        let record = convert::record_of(&begun.record)?;
+        Ok((begun, record))
     }
 
     fn repair_service(&self) -> Arc<dyn RepairService> {
@@ -453,8 +437,8 @@ impl Session for AgentSession {
     ) -> Result<Option<ShardReader>> {
         self.check_open(true)?;
         quiet()?;
-        let (begun, record) = begin::ask(&self.connection, &self.shared.context.config, request)
-            .inspect_err(|_| locked(&self.shared.state).begun = None)?;
+        let (begun, record) =
+            self.ask_to_begin(request).inspect_err(|_| locked(&self.shared.state).begun = None)?;
         forget();
         let mut state = locked(&self.shared.state);
         state.begun = None;
@@ -503,12 +487,12 @@ impl Session for AgentSession {
         self.tiers.clone()
     }
 
-    fn agent_files(&self) -> Result<Option<Arc<dyn Tier>>> {
+    fn agent_files(&self) -> Option<Arc<dyn Tier>> {
         let (kind, address) = match &self.shared.context.config.bucket {
             Some(bucket) => (TierKind::Object, bucket.url.clone()),
             None => (TierKind::Disk, self.tiers[1].address()),
         };
-        AgentTier::new(self.connection.clone(), kind, address).for_files()
+        Some(Arc::new(AgentTier::new(self.connection.clone(), kind, address).for_files()))
     }
 
     fn pin(&self, step: u64, pinned: bool) -> Result<()> {

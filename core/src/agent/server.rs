@@ -23,7 +23,6 @@ mod bucket_access;
 mod connection;
 mod damaged_chunks;
 mod drain;
-mod extension;
 mod files;
 mod handover;
 #[doc(hidden)]
@@ -95,7 +94,7 @@ pub use self::{
 pub use crate::persist::bucket::ToBucket;
 use crate::{
     cluster::{Network, Peers, RunLocation, shared::ClusterState},
-    config::{Config, extra::ExtraConfig},
+    config::Config,
     error::{Context, Error, Result},
     ids::Id,
     persist::disk_replicas::{DiskReplicaTarget, DiskReplicas},
@@ -344,13 +343,7 @@ impl AgentServer {
     }
 
     /// Opens a `LocalSession` for a rank that has none in this agent.
-    fn session(
-        &self,
-        (config, extra): (Config, ExtraConfig),
-        who: &UserIds,
-        start: Id,
-        nonce: Id,
-    ) -> Result<LocalSession> {
+    fn session(&self, config: Config, who: &UserIds, start: Id, nonce: Id) -> Result<LocalSession> {
         self.node.job.iter().try_for_each(|job| job.admit(&config))?;
         let bucket = bucket_access::open(&self.node, &config, who, config.leads())?;
         let location = who.run_at(&config.destination);
@@ -369,10 +362,10 @@ impl AgentServer {
         let place = (crate::config::real(&config.destination), config.rank);
         self.prefetcher.wait_for(&place, config.agent_wait());
         self.replicas.release(&config.ram_dir(), crate::ids::Rank(config.rank));
+        let setting = config.disk_replicas;
         // An older session of this rank has ended by now, so there is nothing to take over from.
         let mut session = LocalSession::open(config, ground, &|tier| tier, &|_| Ok(()))?;
-        session.storage.disk_replicas =
-            disk_replicas.map(|run| DiskReplicaTarget { run, setting: extra.disk_replicas });
+        session.storage.disk_replicas = disk_replicas.map(|run| DiskReplicaTarget { run, setting });
         Ok(session)
     }
 

@@ -35,7 +35,7 @@ use crate::{
     config::Config,
     error::{Error, ErrorKind, Result},
     persist::save::Save,
-    session::{RunningAttempt, context::SessionContext, extension::Request},
+    session::{RunningAttempt, context::SessionContext},
     util::notify::locked,
 };
 
@@ -51,8 +51,6 @@ enum Purpose {
     SavesAndStop,
     /// `every` is a number.
     Stop,
-    /// The same, but this node's agent is too old for plans.
-    Nothing,
 }
 
 /// The warnings that a start logs only once.
@@ -181,24 +179,18 @@ impl AutoSchedule {
             };
             proposal.save.take_if(|_| !may_save || self.saved.is_some_and(|it| it.0 >= step));
             proposal.stops = self.is_asked_to_stop;
-            match running.request(Request::Plan { proposal, intervals }) {
+            match running.plan(proposal, intervals) {
                 Ok(reply) => {
                     self.retry_at = None;
                     self.estimates.earlier = reply.experience;
                     self.estimates.has_spare_memory = reply.has_spare_memory;
                     self.planner.intervals = reply.intervals.or(self.planner.intervals);
                     self.planner.lost_work = reply.lost_work.unwrap_or(self.planner.lost_work);
-                    let plan = reply.plan.unwrap_or(proposal);
+                    let plan = reply.plan;
                     if !is_after_outage {
                         self.warn_if_behind(context, &plan, step);
                     }
                     self.follow(context, &*running, &plan, (step, now));
-                }
-                Err(e) if e.kind() == ErrorKind::Invalid && self.planner.number == 0 => {
-                    return Err(Error::invalid(
-                        "every=\"auto\": this node's agent is too old for this setting: upgrade the agent, \
-                         or give every= a number",
-                    ));
                 }
                 Err(e) if e.kind() == ErrorKind::Fenced => return Err(e),
                 Err(e) => self.postpone(context, &e, (step, now)),
@@ -284,7 +276,7 @@ impl Checkpointer {
     /// bucket's `every` must be 1.
     ///
     /// # Errors
-    /// The handle is closed or was taken over, or the agent is too old.
+    /// The handle is closed or was taken over.
     pub fn auto_is_due(&self, step: u64, bytes_per_day_max: [u64; 2]) -> Result<bool> {
         self.inner.context().check_pid()?;
         if locked(&self.inner.auto).is_none() {
@@ -303,17 +295,15 @@ impl Checkpointer {
     #[must_use]
     pub fn plans_at(&self, step: u64) -> bool {
         let context = self.inner.context();
-        let is_due = |auto: &AutoSchedule| {
-            auto.purpose != Purpose::Nothing
-                && auto.planner.needs_plan(&context.config, step, auto.now(context))
-        };
+        let is_due =
+            |auto: &AutoSchedule| auto.planner.needs_plan(&context.config, step, auto.now(context));
         context.is_ours() && locked(&self.inner.auto).as_ref().is_some_and(is_due)
     }
 
     /// Whether this rank could not read the last plan, so that other ranks may save or stop without it.
     #[must_use]
     pub fn misses_plans(&self) -> bool {
-        let misses = |it: &AutoSchedule| it.retry_at.is_some() && it.purpose != Purpose::Nothing;
+        let misses = |it: &AutoSchedule| it.retry_at.is_some();
         self.inner.context().is_ours() && locked(&self.inner.auto).as_ref().is_some_and(misses)
     }
 
@@ -321,12 +311,12 @@ impl Checkpointer {
     /// ranks call this before they save the step. `number` counts these calls.
     ///
     /// # Errors
-    /// The agent is too old, or the decision could not be recorded.
+    /// The decision could not be recorded.
     pub fn skip_last_tier(&self, number: u64, step: u64) -> Result<()> {
         let has_both = self.config().bucket.is_some() && !self.config().is_bucket_only();
         let save = Some(if has_both { Depth::Disk } else { Depth::Ram });
         let proposal = Plan { number, step, save, stops: false, next: step.saturating_add(1) };
-        self.running_attempt()?.request(Request::Plan { proposal, intervals: None }).map(drop)
+        self.running_attempt()?.plan(proposal, None).map(drop)
     }
 
     /// As [`stop_requested`](Self::stop_requested). Several ranks stop at one of the next two plans.
@@ -341,23 +331,15 @@ impl Checkpointer {
         auto.last_step.is_some()
     }
 
-    /// The same for a fixed schedule, if the caller can save any step. Only with an old agent does the stop
-    /// wait for a multiple of `every`.
+    /// The same for a fixed schedule, if the caller can save any step.
     #[must_use]
-    pub fn stop_requested_soon(&self, step: u64, every: u64, asked: bool) -> bool {
-        let has_others = !self.config().is_lone() && self.inner.context().is_ours();
-        if has_others
+    pub fn stop_requested_soon(&self, step: u64, asked: bool) -> bool {
+        if self.inner.context().is_ours()
             && let Some(auto) = &mut *locked(&self.inner.auto)
-            && auto.purpose != Purpose::Nothing
         {
             auto.purpose = Purpose::Stop;
-            auto.is_asked_to_stop = asked;
-            match auto.advance(&self.inner, step, false) {
-                Err(e) if e.kind() == ErrorKind::Invalid => auto.purpose = Purpose::Nothing,
-                _ => return auto.last_step.is_some(),
-            }
         }
-        self.stop_requested(step, every, asked)
+        self.auto_stop_requested(step, asked)
     }
 }
 
@@ -400,9 +382,7 @@ impl Inner {
             |it: &(u64, Depth)| it.1 < Depth::Bucket && only.is_none_or(|step| step == it.0);
         let Some((step, _)) = auto.saved.filter(is_meant) else { return };
         auto.saved = Some((step, Depth::Bucket));
-        if let Some(Err(e)) =
-            self.owner.running_attempt().map(|it| it.request(Request::Promote { step }))
-        {
+        if let Some(Err(e)) = self.owner.running_attempt().map(|it| it.promote(step)) {
             let text = format!("step {step} may not reach the disk or the bucket: {}", e.chain());
             self.context().event_log.warn("not_kept", Some(step), text);
         }

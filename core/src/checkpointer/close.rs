@@ -11,7 +11,7 @@ use crate::{
     catalog::timeline::End,
     error::Result,
     persist::save::Save,
-    session::{CloseMode, extension::Request},
+    session::CloseMode,
     util::{clock::Deadline, notify::locked},
 };
 
@@ -140,8 +140,7 @@ impl Inner {
             && let Some(running) = self.owner.running_attempt()
         {
             // After an error, the next start finds the progress in RAM.
-            let reply = running.request(Request::FlushProgress).unwrap_or_default();
-            if let (Some(advice), CloseMode::Done) = (reply.advice, how) {
+            if let (Ok(Some(advice)), CloseMode::Done) = (running.flush_progress(), how) {
                 self.context().event_log.info("not_freed", None, advice);
             }
         }

@@ -49,7 +49,7 @@ use crate::{
     catalog::attempt::{AttemptRecord, Parent},
     catalog::resume::Fallback,
     checkpointer::device::DeviceCopier,
-    config::{Config, extra::ExtraConfig, variables},
+    config::{Config, variables},
     error::{Error, Result},
     format::{layout::Layout, manifest::Meta},
     ids::Id,
@@ -186,30 +186,20 @@ impl Checkpointer {
     ///
     /// # Errors
     /// A directory cannot be used, or another live process has the rank.
-    pub fn open(config: Config) -> Result<Self> {
-        Self::open_with(config, ExtraConfig::with_fixed_slots()?)
-    }
-
-    /// The same as [`open`](Self::open), with further settings.
-    ///
-    /// # Errors
-    /// As [`open`](Self::open).
-    #[doc(hidden)]
-    pub fn open_with(mut config: Config, extra: ExtraConfig) -> Result<Self> {
-        extra.job.check()?;
+    pub fn open(mut config: Config) -> Result<Self> {
         if config.leads() {
             variables::warn_of_unknown();
         }
-        if !extra.is_folder_chosen {
+        if !config.is_folder_chosen {
             folder::choose(&config, &[folder::claim(&config)]).apply(&mut config);
         }
         let Some(socket) = config.agent.clone() else {
-            return Self::open_local(config, extra, &|tier| tier);
+            return Self::open_local(config, &|tier| tier);
         };
         let run = crate::config::real(&config.destination);
         let hosted = HandleKey::Agent(socket.clone(), run, config.rank);
         hosted.take_over()?;
-        Ok(Self::of(Arc::new(AgentSession::open(config, extra, socket)?), hosted))
+        Ok(Self::of(Arc::new(AgentSession::open(config, socket)?), hosted))
     }
 
     /// The same as [`open`](Self::open), with the node's agent if there is one (`find_agent`). A handle
@@ -218,25 +208,12 @@ impl Checkpointer {
     ///
     /// # Errors
     /// As [`open`](Self::open), or the agent that `requested` names does not answer.
-    pub fn find(config: Config, requested: Option<&OsStr>) -> Result<Self> {
-        Self::find_with(config, ExtraConfig::with_fixed_slots()?, requested)
-    }
-
-    /// The same as [`find`](Self::find), with further settings.
-    ///
-    /// # Errors
-    /// As [`find`](Self::find).
-    #[doc(hidden)]
-    pub fn find_with(
-        mut config: Config,
-        extra: ExtraConfig,
-        requested: Option<&OsStr>,
-    ) -> Result<Self> {
+    pub fn find(mut config: Config, requested: Option<&OsStr>) -> Result<Self> {
         let found = wait_for_agent_of(&config, requested)?;
         if let Agent::At { socket, .. } = &found {
             config.agent = Some(socket.clone());
         }
-        let handle = Self::open_with(config, extra)?;
+        let handle = Self::open(config)?;
         if matches!(found, Agent::None { .. }) {
             handle.inner.context().has_agent_now.get_or_init(|| has_default_agent);
         }
@@ -283,19 +260,13 @@ impl Checkpointer {
         wrap: &dyn Fn(Arc<dyn Tier>) -> Arc<dyn Tier>,
     ) -> Result<Self> {
         folder::choose(&config, &[folder::claim(&config)]).apply(&mut config);
-        Self::open_local(config, ExtraConfig::default(), wrap)
+        Self::open_local(config, wrap)
     }
 
-    fn open_local(
-        config: Config,
-        extra: ExtraConfig,
-        wrap: &dyn Fn(Arc<dyn Tier>) -> Arc<dyn Tier>,
-    ) -> Result<Self> {
+    fn open_local(config: Config, wrap: &dyn Fn(Arc<dyn Tier>) -> Arc<dyn Tier>) -> Result<Self> {
         let by_lock = |lock| HandleKey::Lock(lock).take_over();
-        let mut session = LocalSession::open(config, SessionMode::Trainer, wrap, &by_lock)?;
-        session.storage.job = extra.job;
-        session.storage.pool.place_on(extra.numa_node);
-        if extra.further_slots {
+        let session = LocalSession::open(config, SessionMode::Trainer, wrap, &by_lock)?;
+        if session.storage.config.allows_extra_slots {
             session.storage.pool.allow_further();
         }
         let hosted = HandleKey::Lock(session.id());
@@ -526,9 +497,10 @@ impl Checkpointer {
     }
 
     /// The run's last tier through the agent, which accepts writes of this rank's names below `_files/`.
-    /// `None` without an agent, or with one that is too old.
+    /// `None` without an agent.
     #[doc(hidden)]
-    pub fn agent_files(&self) -> Result<Option<Arc<dyn Tier>>> {
+    #[must_use]
+    pub fn agent_files(&self) -> Option<Arc<dyn Tier>> {
         self.inner.owner.agent_files()
     }
 

@@ -9,7 +9,7 @@
 use super::{Checkpointer, Inner};
 use crate::{
     agent::client::has_connected_agent,
-    session::{CloseMode, extension::Request, wait_for_late_ranks},
+    session::{CloseMode, wait_for_late_ranks},
     tier::TierKind,
     util::notify::locked,
 };
@@ -21,14 +21,14 @@ impl Checkpointer {
         *locked(&self.inner.refusal) = why;
     }
 
-    /// That text of a rank that has closed. `None` also if the agent is away, or too old to know.
+    /// That text of a rank that has closed. `None` also if the agent is away.
     #[doc(hidden)]
     #[must_use]
     pub fn refusal(&self) -> Option<String> {
         if self.config().is_lone() {
             return None;
         }
-        self.inner.owner.running_attempt()?.request(Request::Refusal).ok()?.refusal
+        self.inner.owner.running_attempt()?.find_refusal().ok()?
     }
 }
 
@@ -41,7 +41,7 @@ impl Inner {
         if context.config.is_lone() || !context.config.saves() {
             return;
         }
-        if let Err(e) = running.request(Request::Refuse { why }) {
+        if let Err(e) = running.refuse(why) {
             tracing::debug!(
                 "could not report the failed restore to the other ranks: {}",
                 e.chain()

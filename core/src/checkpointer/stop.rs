@@ -19,7 +19,6 @@ use super::Checkpointer;
 use crate::{
     error::{Error, Result},
     ids::AttemptRef,
-    session::extension::Request,
     util::{events::EventLog, notify::locked},
 };
 
@@ -109,7 +108,7 @@ impl Checkpointer {
     #[doc(hidden)]
     pub fn promote(&self, step: u64) -> Result<()> {
         let running = self.inner.owner.running_attempt();
-        running.map_or(Ok(()), |it| it.request(Request::Promote { step }).map(drop))
+        running.map_or(Ok(()), |it| it.promote(step))
     }
 }
 

@@ -10,7 +10,7 @@ use std::{fs::File, os::unix::fs::FileExt, time::Duration};
 use super::{Checkpointer, Inner};
 use crate::{
     catalog::timeline::{End, Start, Timeline},
-    session::extension::Request,
+    session::ProgressFile,
     util::{clock::Clock, notify::locked},
 };
 
@@ -112,17 +112,17 @@ impl Inner {
         let config = &self.context().config;
         let may_record = config.leads() || config.savers.last() == Some(&config.rank);
         let Some(running) = self.owner.running_attempt().filter(|_| may_record) else { return };
-        let reply = running.request(Request::OpenProgress).unwrap_or_else(|e| {
+        let opened = running.open_progress().unwrap_or_else(|e| {
             tracing::debug!("this start will have no times in the report: {}", e.chain());
-            Default::default()
+            None
         });
-        let Some(file) = reply.file else { return };
+        let Some(ProgressFile { file, tiers }) = opened else { return };
         let ready = context.clock.monotonic();
         let now = context.clock.unix_ms();
         let resume_us = micros(ready.saturating_sub(called));
         let mut record = Timeline::new(running.record().run_id);
         record.starts.push(Start {
-            tiers: reply.tiers,
+            tiers,
             leader: config.leads(),
             measured: true,
             exact: true,

@@ -33,7 +33,7 @@ use crate::{
         kept::{Reason, follows_schedule},
         save::{Level, Save},
     },
-    session::{RunningAttempt, extension::Request},
+    session::RunningAttempt,
     tier::{Tier, TierKind},
     util::notify::locked,
 };
@@ -257,7 +257,7 @@ impl Checkpointer {
         if running.record().parent.is_some() || self.config().bucket.is_some() {
             return None;
         }
-        running.request(Request::Capacity).ok()?.capacity
+        running.measure_disk().ok()?
     }
 
     /// Whether every step that this handle had to keep is in a durable tier. The answer is that of the last
@@ -283,12 +283,12 @@ impl Inner {
             }
             !std::mem::replace(&mut kept.has_retried, true)
         };
-        let Ok(reply) = running.request(Request::RetryDisk { begins }) else { return false };
+        let Ok((is_writing, sealed)) = running.retry_disk(begins) else { return false };
         // An agent reports nothing more about a save that has failed.
-        if let Some(save) = last.filter(|save| Some(save.step()) == reply.sealed) {
+        if let Some(save) = last.filter(|save| Some(save.step()) == sealed) {
             save.reach(Level::Disk, false);
         }
-        reply.is_writing
+        is_writing
     }
 
     /// Finds the answer of [`Checkpointer::check_stored`]. A newer start of the job answers for itself.
@@ -300,7 +300,7 @@ impl Inner {
         if is_blind || self.owner.check_open(false).is_err() {
             return;
         }
-        let deleted = running.request(Request::DeletedSteps).unwrap_or_default().deleted_steps;
+        let deleted = running.find_deleted_steps().unwrap_or_default();
         let mut kept = locked(&self.kept);
         kept.drop_abandoned(record);
         let missing = kept.missing(config, BTreeMap::new());

@@ -25,7 +25,6 @@ pub(crate) mod convert;
 pub mod decisions;
 #[cfg(test)]
 mod double;
-pub(crate) mod extension;
 pub(crate) mod fetch;
 pub(crate) mod inventory;
 pub(crate) mod json;

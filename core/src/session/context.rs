@@ -12,7 +12,7 @@ use std::{
 
 use crate::{
     cluster::Peers,
-    config::{Config, job::JobNames},
+    config::Config,
     error::{Error, Result},
     ids::Id,
     persist::disk_replicas::DiskReplicaTarget,
@@ -84,8 +84,6 @@ pub(crate) struct RankStorage {
     pub(crate) bucket: Option<Arc<dyn Tier>>,
     /// True in an agent. Its trainer reads shards through descriptors of files on this node.
     pub(crate) is_hosted: bool,
-    /// The trainer is of release 0.1, and has to read the attempt's record.
-    pub(crate) has_older_trainer: AtomicBool,
     /// This rank is the leader, and other nodes learn that it starts an attempt (`start::other_job`).
     pub(crate) is_starting: AtomicBool,
     pub(crate) pool: Arc<SlotPool>,
@@ -95,7 +93,6 @@ pub(crate) struct RankStorage {
     pub(crate) raised_failure: Mutex<Option<String>>,
     /// The agents of other nodes.
     pub(crate) peers: Option<Peers>,
-    pub(crate) job: JobNames,
     /// The job has started this agent for itself.
     pub(crate) has_job_agent: bool,
     pub(crate) disk_replicas: Option<DiskReplicaTarget>,

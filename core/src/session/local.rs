@@ -47,7 +47,7 @@ use crate::{
         Peers,
         decisions::{Decisions, remote::RemoteDecisions},
     },
-    config::{Config, job::JobNames},
+    config::Config,
     error::{Error, Result},
     format::chunk::CHUNK_BYTES,
     ids::{Id, Rank},
@@ -183,6 +183,7 @@ impl LocalSession {
             notifier.clone(),
             mapped,
         );
+        pool.place_on(config.numa_node);
         pool.adopt()?;
         let (closed, is_awaited, has_agent_now) = Default::default();
         let pid = std::process::id();
@@ -207,13 +208,11 @@ impl LocalSession {
             disk_limits,
             bucket,
             is_hosted,
-            has_older_trainer: false.into(),
             is_starting: false.into(),
             pool,
             fetched_into: Mutex::default(),
             raised_failure: Mutex::default(),
             peers,
-            job: JobNames::default(),
             has_job_agent: false,
             disk_replicas: None,
         };

@@ -12,23 +12,26 @@
 //! - Dropping a `SlotLease` returns its slot. By then the copy into the slot has ended.
 
 pub(crate) mod context;
-pub(crate) mod extension;
 pub(crate) mod last_copies;
 pub(crate) mod local;
 pub(crate) mod start;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, fs::File, sync::Arc, time::Duration};
+
+use serde::{Deserialize, Serialize};
 
 use crate::{
     catalog::attempt::{self, AttemptRecord},
     catalog::resume,
+    catalog::timeline::experience::{Experience, LostWork},
+    cluster::decisions::plans::{Intervals, Plan},
     error::{Error, Result},
     format::{
         manifest::{Identity, Meta, SlotDescription},
         paths::CheckpointKey,
     },
     ids::Rank,
-    persist::{save::Save, shards::absent::if_alone},
+    persist::{Capacity, save::Save, shards::absent::if_alone},
     restore::shard::ShardReader,
     session::context::SessionContext,
     tier::{
@@ -76,8 +79,8 @@ pub(crate) trait Session: Send + Sync {
     /// The tiers to read from, nearest first.
     fn tiers(&self) -> Vec<Arc<dyn Tier>>;
     /// See `Checkpointer::agent_files`.
-    fn agent_files(&self) -> Result<Option<Arc<dyn Tier>>> {
-        Ok(None)
+    fn agent_files(&self) -> Option<Arc<dyn Tier>> {
+        None
     }
     /// Pins a step, so that retention keeps it, or removes the pin.
     fn pin(&self, step: u64, pinned: bool) -> Result<()>;
@@ -193,8 +196,49 @@ pub(crate) trait RunningAttempt: Send + Sync {
     fn give_up(&self, failed: &[u64]);
     /// True until the newest step that can still reach disk is there or has failed.
     fn is_busy(&self) -> bool;
-    /// Answers a request that an older agent refuses with [`Error::Invalid`](crate::Error::Invalid).
-    fn request(&self, request: extension::Request) -> Result<extension::Reply>;
+    /// The next plan of the automatic schedule. The leader adds its intervals if they or the lost work have
+    /// changed, and both are then recorded for the other ranks.
+    fn plan(&self, proposal: Plan, intervals: Option<Intervals>) -> Result<Planned>;
+    /// Sends the newest step to the tiers that its plan has left out.
+    fn promote(&self, step: u64) -> Result<()>;
+    /// Opens the file in which the trainer records its progress. `None` if this rank records nothing.
+    fn open_progress(&self) -> Result<Option<ProgressFile>>;
+    /// The trainer has recorded its end in that file. Returns advice for the user.
+    fn flush_progress(&self) -> Result<Option<String>>;
+    /// Records that this rank closes after its restore has failed.
+    fn refuse(&self, why: String) -> Result<()>;
+    /// The reason that another rank has given to [`refuse`](Self::refuse).
+    fn find_refusal(&self) -> Result<Option<String>>;
+    /// Records that this rank's script has failed.
+    fn report_failure(&self) -> Result<()>;
+    /// What the job has lost, in words. Without an agent, the locks of `suspects` are checked.
+    fn find_loss(&self, suspects: Vec<u32>) -> Result<Option<String>>;
+    /// Whether a step is still on its way to disk, and the newest step there. With `begins`, a full disk
+    /// gets one more try.
+    fn retry_disk(&self, begins: bool) -> Result<(bool, Option<u64>)>;
+    /// How much this rank's disk can hold.
+    fn measure_disk(&self) -> Result<Option<Capacity>>;
+    /// The kept steps that were deleted with the run's folder, each in words.
+    fn find_deleted_steps(&self) -> Result<Vec<String>>;
+}
+
+/// The plan that counts, and the facts for the next proposal.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Planned {
+    pub(crate) plan: Plan,
+    /// For the other ranks: the leader's.
+    pub(crate) intervals: Option<Intervals>,
+    pub(crate) experience: Experience,
+    pub(crate) lost_work: Option<LostWork>,
+    /// A slow tier has an extra slot, or can expect one.
+    pub(crate) has_spare_memory: bool,
+}
+
+/// The file in which a trainer records its progress.
+pub(crate) struct ProgressFile {
+    pub(crate) file: File,
+    /// The tiers that this rank has restored from.
+    pub(crate) tiers: BTreeSet<String>,
 }
 
 /// A slot that is being filled.

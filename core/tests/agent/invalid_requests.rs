@@ -116,12 +116,23 @@ fn open(destination: &Path) -> Open {
     }
 }
 
+fn begin() -> Call {
+    Call::Begin(Begin { request: r#"{"target": "newest", "fallback": "never", "new": 1}"#.into() })
+}
+
 fn lease(step: u64) -> Call {
     Call::Lease(Lease { step, bytes: 5000, skip_if_busy: false })
 }
 
 fn publish(slot: u64, step: u64) -> Publish {
-    Publish { slot, step, bytes: 5000, chunks: vec![7], manifest: b"{}".to_vec(), words: None }
+    Publish {
+        slot,
+        step,
+        bytes: 5000,
+        chunks: vec![7],
+        manifest: b"{}".to_vec(),
+        words: "?".into(),
+    }
 }
 
 /// An honest trainer is served by the agent at `places`.
@@ -212,7 +223,7 @@ fn agent_rejects_invalid_buffer_ids_lengths_and_names() {
         client.refused(lease(1)).message,
         "the client must start or resume the run before this request"
     );
-    assert!(matches!(client.ask(Call::Begin(Begin::default())), Some((Answer::Begun(_), _))));
+    assert!(matches!(client.ask(begin()), Some((Answer::Begun(_), _))));
     let Some((Answer::Leased(leased), fds)) = client.ask(lease(1)) else { panic!("no slot") };
     assert_eq!(fds.len(), 1);
     let slot = leased.slot;
@@ -253,14 +264,14 @@ fn request_to_free_a_ram_buffer_is_ignored_if_it_names_another_step() {
     let mut client = Client::new(places.ram());
     client.greet();
     client.open(&places.destination());
-    client.ask(Call::Begin(Begin::default()));
+    client.ask(begin());
     let Some((Answer::Leased(leased), _)) = client.ask(lease(2)) else { panic!("no slot") };
     let slot = leased.slot;
-    client.ask(Call::Abandon(Abandon { slot, step: Some(1) }));
+    client.ask(Call::Abandon(Abandon { slot, step: 1 }));
     let answer = client.ask(Call::Publish(publish(slot, 2)));
     assert!(matches!(answer, Some((Answer::Published(_), _))), "{answer:?}");
     let Some((Answer::Leased(leased), _)) = client.ask(lease(3)) else { panic!("no slot") };
-    client.ask(Call::Abandon(Abandon { slot: leased.slot, step: Some(3) }));
+    client.ask(Call::Abandon(Abandon { slot: leased.slot, step: 3 }));
     let failure = client.refused(Call::Publish(publish(leased.slot, 3)));
     assert!(failure.message.contains("an unfinished save"), "{}", failure.message);
 }
@@ -272,7 +283,7 @@ fn truncated_ram_buffer_fails_the_step_without_crashing_the_agent() {
     let mut client = Client::new(places.ram());
     client.greet();
     client.open(&places.destination());
-    client.ask(Call::Begin(Begin::default()));
+    client.ask(begin());
     // Before it is published.
     let Some((Answer::Leased(leased), fds)) = client.ask(lease(1)) else { panic!("no slot") };
     let file = std::fs::File::from(fds.into_iter().next().unwrap());
@@ -314,7 +325,7 @@ fn agent_tolerates_a_client_disconnect_at_any_point() {
             match point {
                 0 => client.greet(),
                 1 => drop(client.open(&destination)),
-                2 => drop(client.ask(Call::Begin(Begin::default()))),
+                2 => drop(client.ask(begin())),
                 3 => drop(client.ask(Call::Prepare(Prepare { bytes: 5000 }))),
                 4 => drop(client.ask(Call::Slots(Slots {}))),
                 5 => match client.ask(lease(stop_after)) {
@@ -322,7 +333,7 @@ fn agent_tolerates_a_client_disconnect_at_any_point() {
                     other => panic!("{other:?}"),
                 },
                 6 => drop(client.ask(Call::Publish(publish(slot, stop_after)))),
-                7 => drop(client.ask(Call::Abandon(Abandon { slot: 12345, step: None }))),
+                7 => drop(client.ask(Call::Abandon(Abandon { slot: 12345, step: 1 }))),
                 _ => drop(client.ask(Call::Close(Close { clean: true }))),
             }
         }
@@ -345,7 +356,7 @@ fn client_with_too_many_concurrent_requests_gets_an_error() {
     let mut client = Client::new(places.ram());
     client.greet();
     client.open(&places.destination());
-    client.ask(Call::Begin(Begin::default()));
+    client.ask(begin());
     // Two slots are had, the others are waited for: more and more questions are open.
     for step in 1..=40 {
         client.send(Some(lease(step)));

@@ -12,7 +12,7 @@ use tierkeep::{
     agent::server::Shares,
     checkpointer::Checkpointer,
     config::retention::Policy,
-    config::{Config, best::Mode, extra::ExtraConfig, redundancy::Redundancy},
+    config::{Config, best::Mode, redundancy::Redundancy},
     ids::{Id, Step},
     persist::save::Level,
     restore::{gc, reader::Reader},
@@ -31,13 +31,12 @@ pub(super) const REPAIRED_WITHIN: Duration = Duration::from_secs(15);
 /// Starts one rank on each of `nodes`.
 fn open(world: &World, nodes: &[&str], setting: Option<bool>, change: impl Fn(&mut Config)) -> Job {
     let start = Id::random().unwrap();
-    let mut extra = ExtraConfig::default();
-    extra.disk_replicas = setting;
     let open = |(rank, node): (u32, &&str)| {
         let mut config = world.config(node, rank, u32::try_from(nodes.len()).unwrap(), 1);
         config.attempt_id = Some(start);
+        config.disk_replicas = setting;
         change(&mut config);
-        ((*node).to_owned(), Checkpointer::open_with(config, extra.clone()).unwrap())
+        ((*node).to_owned(), Checkpointer::open(config).unwrap())
     };
     Job { ckpts: (0..).zip(nodes).map(open).collect() }
 }

@@ -2,10 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tierkeep::{
-    Error, StartOptions, checkpointer::Checkpointer, config::extra::ExtraConfig, ids::Step,
-    persist::save::Level,
-};
+use tierkeep::{Error, StartOptions, checkpointer::Checkpointer, ids::Step, persist::save::Level};
 
 use crate::{
     common::time::simulated_time,
@@ -21,14 +18,13 @@ fn open(world: &World, node: &str, name: &str) -> Job {
 }
 
 fn open_rank(world: &World, node: &str, name: &str, (rank, ranks): (u32, u32)) -> Job {
-    let mut extra = ExtraConfig::default();
+    let mut config = tierkeep::Config { attempt_id: None, ..world.config(node, rank, ranks, 1) };
     match name {
         "" => {}
-        _ if name.contains(':') => extra.job.derived = Some(name.into()),
-        _ => extra.job.given = Some(name.into()),
+        _ if name.contains(':') => config.job.derived = Some(name.into()),
+        _ => config.job.given = Some(name.into()),
     }
-    let config = tierkeep::Config { attempt_id: None, ..world.config(node, rank, ranks, 1) };
-    let ckpt = Checkpointer::open_with(config, extra).unwrap();
+    let ckpt = Checkpointer::open(config).unwrap();
     Job { ckpts: vec![(node.into(), ckpt)] }
 }
 

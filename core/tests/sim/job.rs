@@ -8,7 +8,6 @@ use std::{
 use tierkeep::{
     Config, Fallback, StartOptions,
     checkpointer::Checkpointer,
-    config::extra::ExtraConfig,
     error::Hint,
     ids::{self, Id},
     persist::save::{Level, Save},
@@ -166,10 +165,9 @@ impl Job {
 
     /// Starts a rank on a node.
     pub fn add(&mut self, number: u32, node: usize) -> &Rank {
-        let config = self.config_of(number, node);
-        let mut extra = ExtraConfig::default();
-        extra.further_slots = config.slots > 1 && !self.has_fixed_slots;
-        let open = || Checkpointer::open_with(config, extra).map_err(|e| e.chain());
+        let mut config = self.config_of(number, node);
+        config.allows_extra_slots = config.slots > 1 && !self.has_fixed_slots;
+        let open = || Checkpointer::open(config).map_err(|e| e.chain());
         let trainer = Process::spawn(node, open);
         let bytes = self.shard_bytes;
         let last_save = Arc::default();

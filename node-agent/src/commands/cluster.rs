@@ -8,7 +8,7 @@ use tierkeep_proto::control::ClusterReply;
 use crate::{
     exit::{FAILED, Failure, OK, print_line},
     service::health::Checked,
-    status_json::{self, labels, name, tier_name},
+    status_json::{self, labels, tier_name},
     text,
 };
 
@@ -43,7 +43,9 @@ pub(super) fn print(
     json: bool,
     out: &mut dyn Write,
 ) -> Result<i32, Failure> {
-    let (Some(cluster), Some(data)) = (&reply.cluster, status_json::cluster(reply)) else {
+    let (Some(cluster), Some(data)) =
+        (&reply.cluster, status_json::cluster(reply, health.as_deref().ok()))
+    else {
         let hint = "start the agent with --gossip, --seeds and --cluster-key to connect it to \
                     others";
         return Err(Failure::own(
@@ -69,10 +71,6 @@ pub(super) fn print(
     }));
     text::table(out, "", &rows, &[])?;
     super::health::print(health, out, print_shards)?;
-    for run in reply.runs.iter().filter(|_| health.is_err()) {
-        let step = run.newest.map_or("nothing".into(), |step| format!("step {step}"));
-        writeln!(out, "{}: {step} can be restored", text::safe(&name(run)))?;
-    }
     if reply.replaced {
         print_line(&format!(
             "warning: another agent with the name {} started later: give each agent its own name \

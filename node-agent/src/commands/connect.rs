@@ -74,18 +74,13 @@ impl ControlConnection {
 
     /// The health of this node's runs, or of those of the whole `cluster`.
     pub(super) fn health(&self, cluster: bool) -> Checked {
-        self.health_if_supported(cluster).unwrap_or_else(older_agent)
-    }
-
-    pub(super) fn health_if_supported(&self, cluster: bool) -> Option<Checked> {
         self.runtime.block_on(health(&self.socket, HealthRequest { cluster, recent: false }))
     }
 
-    /// The live agents, and with `runs` what they hold.
-    pub(super) fn cluster(&mut self, runs: bool) -> Result<ClusterReply, Failure> {
+    /// The live agents.
+    pub(super) fn cluster(&mut self) -> Result<ClusterReply, Failure> {
         let Self { runtime, client, socket } = self;
-        // More time, because the agent asks all others.
-        let request = within(ClusterRequest { runs }, 3 * ANSWER_WITHIN);
+        let request = within(ClusterRequest {}, ANSWER_WITHIN);
         answered(runtime.block_on(client.cluster(request)), socket)
     }
 
@@ -129,7 +124,7 @@ impl ControlConnection {
             tokio::time::sleep(after).await;
             let health = health(socket, HealthRequest { cluster: false, recent: true }).await;
             let status = client.status(within(StatusRequest {}, ANSWER_WITHIN)).await;
-            answered(status, socket).map(|status| (status, health.unwrap_or_else(older_agent)))
+            answered(status, socket).map(|status| (status, health))
         };
         runtime.block_on(async {
             tokio::select! {
@@ -147,22 +142,11 @@ pub(super) struct Stops {
     term: Signal,
 }
 
-pub(super) fn older_agent() -> Checked {
-    Err("the agent is older than this command: upgrade it".into())
-}
-
-/// `None` from an agent of a release without health checks.
-async fn health(socket: &Path, request: HealthRequest) -> Option<Checked> {
-    let mut client = match control::connect_health(socket).await {
-        Ok(client) => client,
-        Err(e) => return Some(Err(e.chain())),
-    };
-    let parse = |json: &str| serde_json::from_str(json).map_err(|e| e.to_string());
-    match client.check(within(request, 2 * ANSWER_WITHIN)).await {
-        Ok(reply) => Some(parse(&reply.get_ref().json).map(std::sync::Arc::new)),
-        Err(status) if status.code() == tonic::Code::Unimplemented => None,
-        Err(status) => Some(Err(status.message().to_owned())),
-    }
+async fn health(socket: &Path, request: HealthRequest) -> Checked {
+    let mut client = control::connect_health(socket).await.map_err(|e| e.chain())?;
+    let reply = client.check(within(request, 2 * ANSWER_WITHIN)).await;
+    let reply = reply.map_err(|status| status.message().to_owned())?;
+    serde_json::from_str(&reply.get_ref().json).map(std::sync::Arc::new).map_err(|e| e.to_string())
 }
 
 fn within<T>(question: T, time: Duration) -> Request<T> {

@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use tierkeep::{
-    Checkpointer, Fallback, StartOptions, catalog::attempt::Attempts, config::extra::ExtraConfig,
-    restore::reader::Reader, util::text::shell_word,
+    Checkpointer, Fallback, StartOptions, catalog::attempt::Attempts, restore::reader::Reader,
+    util::text::shell_word,
 };
 
 use super::{Context, no_run};
@@ -28,7 +28,7 @@ pub(super) fn run(context: &mut Context<'_>, cli: &Cli, args: &Reset) -> Result<
         let hint = format!("to start it over, delete it with `tierkeep rm {run}`");
         return Err(Failure::own(USAGE, format!("{run} is not in a bucket"), hint));
     }
-    let handle = Checkpointer::find_with(config, ExtraConfig::from_env()?, None)?;
+    let handle = Checkpointer::find(config, None)?;
     let attempt = start_over(context, &handle);
     let closed = handle.close(CLOSE, false);
     let attempt = attempt?;
@@ -47,7 +47,7 @@ pub(super) fn run(context: &mut Context<'_>, cli: &Cli, args: &Reset) -> Result<
 
 /// Returns the number of the new attempt.
 fn start_over(context: &Context<'_>, handle: &Checkpointer) -> Result<u32, Failure> {
-    let reader = match handle.agent_files()? {
+    let reader = match handle.agent_files() {
         Some(bucket) => Reader::of(vec![bucket]),
         None => context.open()?,
     };

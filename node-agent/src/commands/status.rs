@@ -4,11 +4,7 @@ use std::{io::Write, time::Duration};
 
 use tierkeep_proto::control::{Peers, Rank, Share, StatusReply};
 
-use super::{
-    cluster,
-    connect::{ControlConnection, older_agent},
-    health,
-};
+use super::{cluster, connect::ControlConnection, health};
 use crate::{
     cli::Status,
     exit::{Failure, OK, print_line},
@@ -19,11 +15,7 @@ use crate::{
 pub(super) fn run(args: &Status, json: bool, out: &mut dyn Write) -> Result<i32, Failure> {
     let mut agent = ControlConnection::new(args.node.agent.as_deref())?;
     if args.cluster {
-        let health = agent.health_if_supported(true);
-        let mut reply = agent.cluster(health.is_none())?;
-        let health = health.unwrap_or_else(older_agent);
-        health.iter().for_each(|health| status_json::add_runs(&mut reply, health));
-        return cluster::print(&reply, &health, json, out);
+        return cluster::print(&agent.cluster()?, &agent.health(true), json, out);
     }
     let status = agent.status()?;
     if json {

@@ -10,8 +10,8 @@ use std::{
 
 use tierkeep::{
     Checkpointer, Config, Fallback, Hint, Level, Save, StartOptions,
+    config::bucket::Bucket,
     config::job::agent_dir,
-    config::{bucket::Bucket, extra::ExtraConfig},
     ids::Step,
     restore::{fill::ShardRestore, shard::ShardReader},
     tier::object::address::parse_local,
@@ -161,12 +161,10 @@ impl Rank {
         choose_folder(&group, &mut config, fallback)?;
         let mut planner =
             Planner::start(job.python.as_deref(), (&group, &position.coordinator), &mut config)?;
-        let mut extra = ExtraConfig::from_env()?;
-        extra.is_folder_chosen = true;
-        extra.further_slots = false; // The trainer does not wait for these saves.
-        extra.job.derived.clone_from(&job.derived_job);
+        config.is_folder_chosen = true;
+        config.job.derived.clone_from(&job.derived_job);
         let agent = config.agent.take().map(|agent| agent.into_os_string());
-        let handle = Checkpointer::find_with(config, extra, agent.as_deref());
+        let handle = Checkpointer::find(config, agent.as_deref());
         let handle = group.all_succeed(handle.map_err(Into::into))?;
         planner.iter_mut().for_each(|planner| planner.send("opened"));
         key.inspect(|key| key.keep(handle.config()));

@@ -5,8 +5,7 @@
 //! - Names are relative to the folder, which may be another one at each start.
 //! - Only a start that has succeeded stores a snapshot for its last step. All others are for the step after
 //!   the resumed one, so a finished job that is started again and killed keeps its results.
-//! - Beside an installed agent, a job needs no access to its run, so the files go through the agent. If that
-//!   is too old, a lack of access is only a warning.
+//! - Beside an installed agent, a job needs no access to its run, so the files go through the agent.
 //! - tierkeep leaves no note in the folder, because tools refuse or publish a folder with other files.
 //! - While the command runs, the folder gets only what the script itself wrote during training.
 
@@ -28,7 +27,7 @@ use super::{
     layout::Folder,
     listing::Entry,
     messages::{At, Result, error, failure, warn},
-    others::{Others, Output, Periods, Scope, Store, Withheld, has_installed_agent, put_back},
+    others::{Others, Output, Periods, Scope, Store, Withheld, put_back},
     rank::{CLOSE, real_home},
 };
 
@@ -149,10 +148,8 @@ pub(super) struct Results {
     config: Config,
     export: Export,
     started: Duration,
-    /// `None`: no trainer on this node has named a folder, or this process cannot reach the run.
+    /// `None`: no trainer on this node has named a folder.
     copy: Result<Option<Watched>>,
-    /// The store beside an old agent, if it has not accepted a write at the start.
-    unwritable: Option<Arc<Store>>,
     end: Option<End>,
 }
 
@@ -164,7 +161,6 @@ impl Results {
             export,
             started: SystemClock.monotonic(),
             copy: Ok(None),
-            unwritable: None,
             end: None,
         }
     }
@@ -201,10 +197,6 @@ impl Results {
             bucket.options = options.into_iter().collect();
         }
         let store = Arc::new(Store::of_launcher(&self.config)?);
-        if !store.exists() {
-            warn_of_no_access(&begin.folder);
-            return Ok(None);
-        }
         // The script may expect to create the folder itself.
         let nearest = begin.folder.ancestors().find(|it| it.exists());
         let Some(nearest) = nearest.filter(|it| it.is_dir()) else {
@@ -231,10 +223,6 @@ impl Results {
         }
         let mut output = begin.output.without_run_in(&begin.folder);
         output.after_training.withheld = withheld.names();
-        let has_old_agent = has_installed_agent(&self.config) && !store.is_through_agent;
-        if has_old_agent && !store.accepts_writes() {
-            self.unwritable = Some(store.clone());
-        }
         let scope = Scope {
             folder: Arc::new(folder),
             tiers: [
@@ -266,22 +254,10 @@ impl Results {
         if let Some(end) = end {
             watched.finish(end, &self.config);
         }
-        if self.unwritable.take().is_some_and(|store| !store.accepts_writes()) {
-            warn_of_no_access(&watched.scope.folder.path);
-            return Ok(());
-        }
         watched.others.save_last(watched.scope, has_succeeded.then_some(CLOSE))
     }
 }
 
 fn warn_of_no_restore(why: &str) {
     warn(format_args!("the files of earlier starts are NOT restored: {why}"));
-}
-
-fn warn_of_no_access(folder: &Path) {
-    warn(format_args!(
-        "{} is NOT stored, because only the agent can write to the run: keep that folder, get the \
-         model with `tierkeep export`, or upgrade the agent",
-        folder.display()
-    ));
 }

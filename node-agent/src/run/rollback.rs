@@ -138,9 +138,6 @@ impl Watcher<'_> {
         match missed {
             Some(step) if self.is_same_run() && self.rank.owns_folder() => {
                 self.move_steps_after(step, &self.own_steps(i64::MAX)?, has_checkpoint)?;
-                if !self.rank.store.exists() {
-                    return Ok(());
-                }
                 Rewind::of(&self.rank.store)?.drop_missed(&self.folder, &self.rank.directories())
             }
             _ => Ok(()),

@@ -136,10 +136,7 @@ impl Watcher<'_> {
             steps.pop();
         }
         for Sighting { step, .. } in steps {
-            if !self
-                .findings(&step.name, |_| self.rank.store.exists())?
-                .contains(&Finding::HalfWritten)
-            {
+            if !self.findings(&step.name, |_| true)?.contains(&Finding::HalfWritten) {
                 self.unsaved.pending.remove(&step.name);
                 self.unsaved.forget_deleted(|name| listed.contains(name));
             }

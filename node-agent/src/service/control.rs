@@ -62,9 +62,6 @@ const PREFETCHES_MAX: usize = 4;
 /// Time limit of a request that has no deadline. A drain or a prefetch gets this much on top of its deadline.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
-/// Time limit of a request that asks all other agents.
-const ACROSS_WITHIN: Duration = Duration::from_secs(25);
-
 /// The longest deadline of a drain. A longer one is taken for a typing error.
 const DRAIN_MAX: Duration = Duration::from_secs(24 * 3600);
 
@@ -238,11 +235,9 @@ impl Agent for Service {
 
     async fn cluster(
         &self,
-        request: Request<wire::ClusterRequest>,
+        _: Request<wire::ClusterRequest>,
     ) -> std::result::Result<Response<wire::ClusterReply>, Status> {
-        let runs = request.get_ref().runs;
-        let cluster = self.looking.cluster(runs, ACROSS_WITHIN).await;
-        Ok(Response::new(cluster.map_err(|e| refused(&e))?))
+        Ok(Response::new(self.looking.cluster()))
     }
 }
 

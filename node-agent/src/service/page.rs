@@ -67,13 +67,12 @@ impl Page {
     pub(super) async fn data(&self, within: Duration) -> Result<Value> {
         let health = self.health.get().await;
         let status = self.looking.status(within).await?;
-        let mut cluster = self.looking.cluster(false, within).await?;
-        health.iter().for_each(|health| status_json::add_runs(&mut cluster, health));
+        let cluster = self.looking.cluster();
         let history = self.history.lock().unwrap_or_else(|e| e.into_inner()).columns();
         Ok(json!({
             "at_unix_ms": SystemClock.unix_ms(),
             "status": status_json::with_health(status_json::status(&self.socket, &status), &health),
-            "cluster": status_json::cluster(&cluster),
+            "cluster": status_json::cluster(&cluster, health.as_deref().ok()),
             "cluster_trouble": health.as_ref().err(),
             "history": history,
         }))

@@ -5,7 +5,7 @@ use std::{os::unix::ffi::OsStrExt, sync::Arc, time::Duration};
 
 use tierkeep::{
     Result,
-    agent::server::{AgentServer, Held, PeersView, RankView, RunAcross, ShareView},
+    agent::server::{AgentServer, PeersView, RankView, ShareView},
     each_counter,
     tier::TierKind,
     util::clock::{Clock, SystemClock},
@@ -83,32 +83,9 @@ impl StatusReader {
         })
     }
 
-    /// All live agents. With `runs`, also all runs, for which every agent is asked. The reply has no cluster
-    /// name if this agent does not gossip.
-    pub(super) async fn cluster(&self, runs: bool, within: Duration) -> Result<wire::ClusterReply> {
-        let Some(cluster) = &self.cluster else { return Ok(wire::ClusterReply::default()) };
-        let mut reply = seen(cluster);
-        if runs {
-            let runs = self.asking.ask(within, AgentServer::across).await?;
-            reply.runs = runs.into_iter().map(across).collect();
-        }
-        Ok(reply)
-    }
-}
-
-fn across(run: RunAcross) -> wire::RunAcross {
-    let held = |held: Held| wire::Holding {
-        rank: held.rank,
-        node: held.node,
-        on_disk: held.tier == TierKind::Disk,
-        step: held.step,
-    };
-    wire::RunAcross {
-        destination: run.destination.as_os_str().as_bytes().to_vec(),
-        newest: run.newest,
-        held: run.held.into_iter().map(held).collect(),
-        without: run.without.into_iter().map(|(node, step)| wire::Without { node, step }).collect(),
-        trouble: run.trouble,
+    /// All live agents. The reply has no cluster name if this agent does not gossip.
+    pub(super) fn cluster(&self) -> wire::ClusterReply {
+        self.cluster.as_deref().map(seen).unwrap_or_default()
     }
 }
 

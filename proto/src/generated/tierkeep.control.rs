@@ -276,12 +276,7 @@ pub struct Prefetched {
     pub trouble: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ClusterRequest {
-    /// Also report which nodes hold what of the runs that this agent has a part of. For that, it asks every
-    /// live agent.
-    #[prost(bool, tag = "1")]
-    pub runs: bool,
-}
+pub struct ClusterRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClusterReply {
     /// The name of the cluster. Absent if the agent has none, because it was started without gossip.
@@ -299,46 +294,6 @@ pub struct ClusterReply {
     /// Packets that were refused, because they were damaged or not made with the key of the cluster.
     #[prost(uint64, tag = "5")]
     pub refused: u64,
-    #[prost(message, repeated, tag = "6")]
-    pub runs: ::prost::alloc::vec::Vec<RunAcross>,
-}
-/// What all nodes together hold of a run.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RunAcross {
-    #[prost(bytes = "vec", tag = "1")]
-    pub destination: ::prost::alloc::vec::Vec<u8>,
-    /// The newest checkpoint that could be restored from all nodes together.
-    #[prost(uint64, optional, tag = "2")]
-    pub newest: ::core::option::Option<u64>,
-    /// Sorted by rank.
-    #[prost(message, repeated, tag = "3")]
-    pub held: ::prost::alloc::vec::Vec<Holding>,
-    #[prost(message, repeated, tag = "4")]
-    pub without: ::prost::alloc::vec::Vec<Without>,
-    /// Why some of this is not known.
-    #[prost(string, repeated, tag = "5")]
-    pub trouble: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Holding {
-    #[prost(uint32, tag = "1")]
-    pub rank: u32,
-    #[prost(string, tag = "2")]
-    pub node: ::prost::alloc::string::String,
-    /// True: on the node's disk. False: in its RAM.
-    #[prost(bool, tag = "3")]
-    pub on_disk: bool,
-    /// The newest step of which the node has this rank's shard.
-    #[prost(uint64, tag = "4")]
-    pub step: u64,
-}
-/// The newest checkpoint that could be restored if this node was lost now.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Without {
-    #[prost(string, tag = "1")]
-    pub node: ::prost::alloc::string::String,
-    #[prost(uint64, optional, tag = "2")]
-    pub step: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Member {
@@ -862,7 +817,7 @@ pub mod health_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// On the same socket. An older agent answers UNIMPLEMENTED.
+    /// On the same socket.
     #[derive(Debug, Clone)]
     pub struct HealthClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -975,7 +930,7 @@ pub mod health_server {
             request: tonic::Request<super::HealthRequest>,
         ) -> std::result::Result<tonic::Response<super::HealthReply>, tonic::Status>;
     }
-    /// On the same socket. An older agent answers UNIMPLEMENTED.
+    /// On the same socket.
     #[derive(Debug)]
     pub struct HealthServer<T> {
         inner: Arc<T>,

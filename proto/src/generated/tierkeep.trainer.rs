@@ -5,7 +5,7 @@ pub struct Request {
     pub id: u64,
     #[prost(
         oneof = "request::Call",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39"
     )]
     pub call: ::core::option::Option<request::Call>,
 }
@@ -59,6 +59,37 @@ pub mod request {
         Note(super::Note),
         #[prost(message, tag = "24")]
         Due(super::Due),
+        #[prost(message, tag = "25")]
+        Plan(super::Plan),
+        #[prost(message, tag = "26")]
+        Promote(super::Promote),
+        #[prost(message, tag = "27")]
+        OpenProgress(super::OpenProgress),
+        #[prost(message, tag = "28")]
+        FlushProgress(super::FlushProgress),
+        #[prost(message, tag = "29")]
+        Refuse(super::Refuse),
+        #[prost(message, tag = "30")]
+        FindRefusal(super::FindRefusal),
+        #[prost(message, tag = "31")]
+        ReportFailure(super::ReportFailure),
+        #[prost(message, tag = "32")]
+        FindLoss(super::FindLoss),
+        #[prost(message, tag = "33")]
+        RetryDisk(super::RetryDisk),
+        #[prost(message, tag = "34")]
+        MeasureDisk(super::MeasureDisk),
+        #[prost(message, tag = "35")]
+        FindDeletedSteps(super::FindDeletedSteps),
+        /// Opens the files beside a run's steps, and takes no rank. Only `List` and the next three may follow.
+        #[prost(message, tag = "36")]
+        OpenFiles(super::Open),
+        #[prost(message, tag = "37")]
+        ReadFile(super::ReadFile),
+        #[prost(message, tag = "38")]
+        WriteFile(super::WriteFile),
+        #[prost(message, tag = "39")]
+        DeleteFiles(super::DeleteFiles),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -67,7 +98,7 @@ pub struct Reply {
     pub id: u64,
     #[prost(
         oneof = "reply::Answer",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22"
     )]
     pub answer: ::core::option::Option<reply::Answer>,
 }
@@ -103,6 +134,20 @@ pub mod reply {
         Published(super::Published),
         #[prost(message, tag = "15")]
         Shards(super::ShardList),
+        #[prost(message, tag = "16")]
+        Planned(super::Planned),
+        #[prost(message, tag = "17")]
+        ProgressFile(super::ProgressFile),
+        #[prost(message, tag = "18")]
+        Remark(super::Remark),
+        #[prost(message, tag = "19")]
+        DiskProgress(super::DiskProgress),
+        #[prost(message, tag = "20")]
+        DiskCapacity(super::DiskCapacity),
+        #[prost(message, tag = "21")]
+        DeletedSteps(super::Lines),
+        #[prost(bytes, tag = "22")]
+        FileContent(::prost::alloc::vec::Vec<u8>),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -256,6 +301,7 @@ pub struct Skipped {
     #[prost(string, tag = "2")]
     pub why: ::prost::alloc::string::String,
 }
+/// The first request on a connection.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Hello {
     #[prost(uint32, tag = "2")]
@@ -270,6 +316,14 @@ pub struct Hello {
     /// one: an agent in another pid namespace may have no other way to notice its death.
     #[prost(string, tag = "5")]
     pub process: ::prost::alloc::string::String,
+    #[prost(uint32, optional, tag = "6")]
+    pub umask: ::core::option::Option<u32>,
+    /// Asks for the names of all live agents.
+    #[prost(bool, tag = "7")]
+    pub all_nodes: bool,
+    /// The process is a reader: its next frames are `peer.ReaderRequest`.
+    #[prost(bool, tag = "8")]
+    pub reads: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Welcome {
@@ -277,54 +331,11 @@ pub struct Welcome {
     pub protocol: u32,
     #[prost(string, tag = "2")]
     pub program: ::prost::alloc::string::String,
+    /// The name of this agent and, with `all_nodes`, those of all live agents. Empty if it does not gossip.
+    #[prost(string, repeated, tag = "3")]
+    pub nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// The first frame of a trainer: a `Request` with `hello`, and fields that older agents skip.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Greeting {
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    #[prost(message, optional, tag = "2")]
-    pub hello: ::core::option::Option<Hello>,
-    /// The names of the job: the one that the user has given, and the one that its scheduler has for it.
-    #[prost(string, optional, tag = "1000")]
-    pub given_job: ::core::option::Option<::prost::alloc::string::String>,
-    #[prost(string, optional, tag = "1001")]
-    pub derived_job: ::core::option::Option<::prost::alloc::string::String>,
-    /// Asks for `nodes`: all of them if true, else only the first.
-    #[prost(bool, optional, tag = "1002")]
-    pub all_nodes: ::core::option::Option<bool>,
-    /// The process is a reader: its next frames are `peer.ReaderRequest`.
-    #[prost(bool, tag = "1003")]
-    pub reads: bool,
-    /// True if the trainer extends its map of a slot that has grown.
-    #[prost(bool, tag = "1004")]
-    pub grows_slots: bool,
-    /// The NUMA node for the trainer's slots.
-    #[prost(uint32, optional, tag = "1005")]
-    pub numa_node: ::core::option::Option<u32>,
-    /// The umask of the trainer.
-    #[prost(uint32, optional, tag = "1020")]
-    pub umask: ::core::option::Option<u32>,
-}
-/// The answer to it: a `Reply` with `failure` or `welcome`, and fields that older trainers skip.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct GreetingReply {
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    #[prost(message, optional, tag = "2")]
-    pub failure: ::core::option::Option<Failure>,
-    #[prost(message, optional, tag = "3")]
-    pub welcome: ::core::option::Option<Welcome>,
-    /// True if the agent checks the names of the job.
-    #[prost(bool, tag = "1000")]
-    pub checks_job: bool,
-    /// The name of this agent, and then those of all live agents. Empty if it does not gossip.
-    #[prost(message, optional, tag = "1001")]
-    pub nodes: ::core::option::Option<Lines>,
-    #[prost(bool, tag = "1002")]
-    pub serves_readers: bool,
-}
-/// Opens a rank of a run.
+/// Opens a rank of a run. Agents store this message (`Kept`), so no field ever changes its number.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Open {
     #[prost(bytes = "vec", tag = "1")]
@@ -381,9 +392,7 @@ pub struct Open {
     /// The run's bucket, if it has one.
     #[prost(message, optional, tag = "21")]
     pub bucket: ::core::option::Option<Bucket>,
-    /// Also keep the best checkpoints by a metric; `mode` is "min" or "max". An agent that supports this
-    /// says so in `Opened.keeps_best`. An older one would delete the best checkpoints, so the trainer does
-    /// not start with it.
+    /// Also keep the best checkpoints by a metric; `mode` is "min" or "max".
     #[prost(uint64, optional, tag = "22")]
     pub keep_best: ::core::option::Option<u64>,
     #[prost(string, optional, tag = "23")]
@@ -393,9 +402,23 @@ pub struct Open {
     /// Every save waits for a free slot.
     #[prost(bool, tag = "25")]
     pub never_skips: bool,
-    /// `copies` or `xor:8`. Absent: the trainer is of release 0.1, which has copies.
+    /// `copies`, which is the default, or `xor:8`.
     #[prost(string, optional, tag = "26")]
     pub redundancy: ::core::option::Option<::prost::alloc::string::String>,
+    /// Absent: the run has disk replicas if it has replicas, and the other disk has room.
+    #[prost(bool, optional, tag = "27")]
+    pub disk_replicas: ::core::option::Option<bool>,
+    /// The names of the job: the one that the user has given, and the one that its scheduler has for it.
+    #[prost(string, optional, tag = "28")]
+    pub given_job: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(string, optional, tag = "29")]
+    pub derived_job: ::core::option::Option<::prost::alloc::string::String>,
+    /// The NUMA node for the slots.
+    #[prost(uint32, optional, tag = "30")]
+    pub numa_node: ::core::option::Option<u32>,
+    /// A slow tier may get more slots than `slots`.
+    #[prost(bool, tag = "31")]
+    pub allows_extra_slots: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Bucket {
@@ -496,25 +519,13 @@ pub struct Opened {
     /// The slots of `Back.filling` that no longer exist.
     #[prost(uint64, repeated, tag = "5")]
     pub lost: ::prost::alloc::vec::Vec<u64>,
-    /// True if the agent keeps the best checkpoints when `Open` asks for it.
-    #[prost(bool, tag = "6")]
-    pub keeps_best: bool,
 }
 /// Decides which checkpoint this attempt starts from, and records the decision.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Begin {
-    #[prost(uint64, optional, tag = "1")]
-    pub step: ::core::option::Option<u64>,
-    #[prost(uint32, optional, tag = "2")]
-    pub attempt: ::core::option::Option<u32>,
-    #[prost(bool, tag = "3")]
-    pub accept_older: bool,
-    #[prost(bool, tag = "4")]
-    pub rollback: bool,
-    #[prost(bool, tag = "5")]
-    pub fresh: bool,
-    #[prost(bool, tag = "6")]
-    pub only_new: bool,
+    /// JSON: the checkpoint that the trainer wants, and what it accepts if a node or a tier is away.
+    #[prost(string, tag = "1")]
+    pub request: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Begun {
@@ -621,8 +632,8 @@ pub struct Publish {
     #[prost(bytes = "vec", tag = "5")]
     pub manifest: ::prost::alloc::vec::Vec<u8>,
     /// A digest of the rank's replicated tensors.
-    #[prost(string, optional, tag = "6")]
-    pub words: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(string, tag = "6")]
+    pub words: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Published {
@@ -634,10 +645,9 @@ pub struct Published {
 pub struct Abandon {
     #[prost(uint64, tag = "1")]
     pub slot: u64,
-    /// The step that the slot was leased for. By now the slot may be leased again, for a newer step. An
-    /// older trainer does not send this.
-    #[prost(uint64, optional, tag = "2")]
-    pub step: ::core::option::Option<u64>,
+    /// The step that the slot was leased for. By now the slot may be leased again, for a newer step.
+    #[prost(uint64, tag = "2")]
+    pub step: u64,
 }
 /// The trainer no longer waits for the answer to a `Lease`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -784,6 +794,161 @@ pub struct Shards {
 pub struct ShardList {
     #[prost(message, repeated, tag = "1")]
     pub shards: ::prost::alloc::vec::Vec<Shard>,
+}
+/// Proposes the next plan of the automatic schedule.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Plan {
+    /// JSON.
+    #[prost(string, tag = "1")]
+    pub proposal: ::prost::alloc::string::String,
+    /// From the leader, if they have changed: the seconds between two checkpoints in each tier.
+    #[prost(double, repeated, tag = "2")]
+    pub intervals: ::prost::alloc::vec::Vec<f64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Planned {
+    /// JSON: the plan that counts, and the facts for the next proposal.
+    #[prost(string, tag = "1")]
+    pub outcome: ::prost::alloc::string::String,
+}
+/// Sends a step to the tiers that its plan has left out. The answer is `Published`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Promote {
+    #[prost(uint64, tag = "1")]
+    pub step: u64,
+}
+/// Asks for the file in which the trainer records its progress.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OpenProgress {}
+/// The file's descriptor comes with this answer, unless the rank records nothing.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProgressFile {
+    /// The tiers that the rank has restored from.
+    #[prost(string, repeated, tag = "1")]
+    pub tiers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The trainer has recorded its end in that file. The answer is a `Remark` with advice for the user.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FlushProgress {}
+/// A text for people, if there is something to report.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Remark {
+    #[prost(string, optional, tag = "1")]
+    pub text: ::core::option::Option<::prost::alloc::string::String>,
+}
+/// This rank closes, and its restore has failed.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Refuse {
+    #[prost(string, tag = "1")]
+    pub why: ::prost::alloc::string::String,
+}
+/// Asks whether another rank has sent `Refuse`. The answer is a `Remark`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FindRefusal {}
+/// This rank's script has failed.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportFailure {}
+/// Asks whether the job has lost another rank. The answer is a `Remark`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FindLoss {
+    /// Ranks whose file locks reach this node.
+    #[prost(uint32, repeated, tag = "1")]
+    pub suspects: ::prost::alloc::vec::Vec<u32>,
+}
+/// This rank closes, and asks how far the disk is. With `begins`, a full disk gets one more try.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetryDisk {
+    #[prost(bool, tag = "1")]
+    pub begins: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiskProgress {
+    #[prost(bool, tag = "1")]
+    pub is_writing: bool,
+    /// The newest step on disk.
+    #[prost(uint64, optional, tag = "2")]
+    pub sealed: ::core::option::Option<u64>,
+}
+/// Asks how much this rank's disk can hold.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MeasureDisk {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiskCapacity {
+    /// Absent if the file system does not report its size.
+    #[prost(uint64, optional, tag = "1")]
+    pub bytes: ::core::option::Option<u64>,
+    /// The node that has the disk. Absent if all ranks share it.
+    #[prost(string, optional, tag = "2")]
+    pub node: ::core::option::Option<::prost::alloc::string::String>,
+    /// The disk of another node takes the shards that this one refuses.
+    #[prost(bool, tag = "3")]
+    pub has_stand_in: bool,
+}
+/// This rank closes, and asks which kept steps were deleted with the run's folder.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FindDeletedSteps {}
+/// Reads one of the files beside the steps, from the run's last tier.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadFile {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WriteFile {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(bytes = "vec", tag = "2")]
+    pub content: ::prost::alloc::vec::Vec<u8>,
+    #[prost(enumeration = "write_file::Access", tag = "3")]
+    pub access: i32,
+}
+/// Nested message and enum types in `WriteFile`.
+pub mod write_file {
+    /// Who may read the file.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Access {
+        Owner = 0,
+        Group = 1,
+        All = 2,
+    }
+    impl Access {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Owner => "OWNER",
+                Self::Group => "GROUP",
+                Self::All => "ALL",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "OWNER" => Some(Self::Owner),
+                "GROUP" => Some(Self::Group),
+                "ALL" => Some(Self::All),
+                _ => None,
+            }
+        }
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteFiles {
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// What has happened since the last message of this kind.
 #[derive(Clone, PartialEq, ::prost::Message)]

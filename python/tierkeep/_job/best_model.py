@@ -22,7 +22,7 @@ from tierkeep._job import carried_files
 from tierkeep._settings._checks import setting
 from tierkeep._settings._retention import Default
 from tierkeep._state._markers import BEST_FILES
-from tierkeep.errors import OldAgentError, TierkeepError
+from tierkeep.errors import TierkeepError
 
 logger = logging.getLogger("tierkeep")
 
@@ -37,21 +37,13 @@ def _is_chosen_by_user(options: Mapping[str, Any]) -> bool:
     return any(setting(name, options.get(name), "") != "" for name in ("keep_best", "metric"))
 
 
-def open_run(
-    options: Mapping[str, Any], metric: str | None, mode: str, state: Any = None
-) -> Checkpointer:
+def open_run(options: Mapping[str, Any], metric: str | None, mode: str) -> Checkpointer:
     """`Checkpointer(**options)`. By default it keeps the best step by `metric`, if there is one."""
     if metric is None or _is_chosen_by_user(options):
         return Checkpointer(**options)
     best: dict[str, Any] = {"keep_best": Default(1), "metric": metric, "mode": mode}
     ckpt = Checkpointer(**{**options, **best})
     driver(ckpt).best.may_be_misspelt = False
-    if state is not None:
-        driver(ckpt).place_near(state)
-    try:
-        driver(ckpt).reader()
-    except OldAgentError:  # An agent of release 0.1 refuses the setting.
-        return Checkpointer(**options)
     return ckpt
 
 

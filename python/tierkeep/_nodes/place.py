@@ -15,7 +15,7 @@ from tierkeep._settings._address import is_url
 from tierkeep._tierkeep import agent_peers, folder_of, node_facts, settings_for
 
 #: "lone" and "mesh" are installed agents, without and with gossip. "unknown" is one that is named
-#: but not there yet, or too old to say. "job": the user wants the job's own.
+#: but not there yet, or refuses this rank. "job": the user wants the job's own.
 AgentKind = Literal["off", "none", "lone", "mesh", "unknown", "job"]
 
 #: A file in the run's folder if its jobs start their own agents. It has a random id of the folder.

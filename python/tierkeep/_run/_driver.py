@@ -58,7 +58,6 @@ class Driver:
         #: Before slow preparations for a save, so that `every="auto"` knows their cost.
         self.begin_stall = saver.begin_stall
         #: Before the rank is taken: chooses the NUMA node for a state.
-        self.place_near = session.place_near
         #: What `keep_best` has seen.
         self.best = saver.best
         #: For patches that end with the Checkpointer.

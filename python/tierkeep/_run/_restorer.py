@@ -446,30 +446,22 @@ class Restorer:
             if how != "newest" or is_named:
                 self.script.record_rollbacks(_rollback.inherited(self._session))
             elif found is not None:
-                found = self._back_to_stop(found, accept_older)
+                self._warn_if_saved_after_stop(found)
             self.goes_back = False
             if rollback_to is not None:
                 found = self._go_back_once(rollback_to, found, accept_older)
         self._resume_from(found)
         return found
 
-    def _back_to_stop(self, found: Found, accept_older: bool | None) -> Found | None:
-        """The core skips a step that was saved after a stop, but agents up to 0.2.2 do not."""
-        session = self._session
+    def _warn_if_saved_after_stop(self, found: Found) -> None:
+        """The core resumes from such a step only if the step of the stop is gone."""
         stop = stopped_at(found.meta["tags"])
-        if stop is None:
-            return found
-        if session.handle.settings["agent"] is not None:
-            for info in session.reader().steps():
-                if info["complete"] and (info["step"], info["attempt"]) == (stop, found.attempt):
-                    return session.begin("rollback", stop, found.attempt, accept_older)
-        if session.rank == 0:
+        if stop is not None and self._session.rank == 0:
             logger.warning(
                 "the run resumes from step %d, which was saved after training had stopped at step "
                 "%d: check whether the steps in between were trained",
                 *(found.step, stop),
             )
-        return found
 
     def _go_back_once(
         self, request: _rollback.Rollback, newest: Found | None, accept_older: bool | None

@@ -517,7 +517,7 @@ class Saver:
         else:
             if self._session.world_size > 1:
                 self._wait_before_plan(step)
-            own = handle.stop_requested_soon(step, self._policy.every, asked)
+            own = handle.stop_requested_soon(step, asked)
         return self._agreement.stops(step, own, is_unsure=handle.misses_plans())
 
     def expect_unsaved_steps(self) -> None:

@@ -309,7 +309,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     def _open(self, trainer: Any) -> Checkpointer:
         options = {"destination": self._destination, **self._options}
-        ckpt = best_model.open_run(options, *_best.ranking_of(trainer), self._state)
+        ckpt = best_model.open_run(options, *_best.ranking_of(trainer))
         driver(ckpt).advisor.way_in = self._way_in
         driver(ckpt).missing.framework = framework_of(trainer)
         driver(ckpt).new_settings.is_tuned = self._is_tuned

@@ -9,16 +9,16 @@ use super::{
     connection::{self, AgentConnection},
 };
 use crate::{
-    agent::protocol::query::{decode, encode},
+    cluster::json::{decode, encode},
     catalog::attempt::AttemptRecord,
-    cluster::{decisions::plans::Depth, extension::trainer_request},
-    error::{Error, ErrorKind, Result},
+    cluster::decisions::plans::{Depth, Intervals, Plan},
+    error::{Error, Result},
     format::manifest::SlotDescription,
-    persist::save::{Level, Save, SkipReason},
-    session::{
-        CancelCheck, FilledSlot, RunningAttempt, SlotLease,
-        extension::{Reply, Request, StartRequest},
+    persist::{
+        Capacity,
+        save::{Level, Save, SkipReason},
     },
+    session::{CancelCheck, FilledSlot, Planned, ProgressFile, RunningAttempt, SlotLease},
     tier::memory::map::SlotMap,
     util::{events::add, notify::locked},
 };
@@ -37,19 +37,6 @@ pub(super) struct AgentAttempt {
 }
 
 impl AgentAttempt {
-    /// Tells each agent once that the user has not set `slots`.
-    fn allow_further_slots(&self, interrupted: CancelCheck<'_>) -> Result<()> {
-        let was_sent = std::mem::replace(&mut locked(&self.shared.state).has_allowed_further, true);
-        if was_sent || !self.shared.further_slots {
-            return Ok(());
-        }
-        let call = trainer_request(encode(&StartRequest::AllowFurtherSlots)?);
-        if let Err(e) = self.connection.ask_until(&call, SHORT, interrupted) {
-            tracing::debug!("the agent keeps the number of slots fixed: {}", e.chain());
-        }
-        Ok(())
-    }
-
     pub(super) fn new(
         shared: Arc<Shared>,
         connection: Arc<AgentConnection>,
@@ -73,6 +60,23 @@ impl AgentAttempt {
             self.connection.rest(LOOK);
         }
         Ok(true)
+    }
+
+    /// Asks about the schedule. Only these requests wait for a missing agent, as a save does.
+    fn ask_for_schedule(&self, call: &Call) -> Result<Answer> {
+        loop {
+            self.wait_for_agent(false, None)?;
+            if let Some((answer, _)) = self.connection.ask_until(call, SHORT, None)? {
+                return Ok(answer);
+            }
+        }
+    }
+
+    fn ask_for_remark(&self, call: Call) -> Result<Option<String>> {
+        match self.connection.ask_now(call, SHORT)? {
+            (Answer::Remark(remark), _) => Ok(remark.text),
+            _ => Err(connection::unexpected_answer("a request for a remark")),
+        }
     }
 
     /// True if no agent knows yet which saves failed here. The other ranks wait for those shards. This
@@ -150,7 +154,6 @@ impl RunningAttempt for AgentAttempt {
                 self.skip(save);
                 return Ok(None);
             }
-            self.allow_further_slots(interrupted)?;
             // Nobody would use a slot that arrives too late, so both sides compare their slots then.
             match self.connection.ask_or_reset(&call, within, interrupted)? {
                 Some((Answer::Leased(leased), fds)) => break (leased, fds),
@@ -183,14 +186,9 @@ impl RunningAttempt for AgentAttempt {
     }
 
     fn is_due(&self, step: u64, proposal: bool) -> Result<bool> {
-        match self.connection.ask_now(Call::Due(wire::Due { step, wish: proposal }), SHORT) {
-            Ok((Answer::Stopping(due), _)) => Ok(due.step.is_some()),
-            Ok(_) => Err(connection::unexpected_answer("Due")),
-            Err(e) if e.kind() == ErrorKind::Invalid => Err(Error::invalid(
-                "every_minutes: this node's agent is too old for this setting: upgrade the agent, \
-                 or use every=",
-            )),
-            Err(e) => Err(e),
+        match self.connection.ask_now(Call::Due(wire::Due { step, wish: proposal }), SHORT)? {
+            (Answer::Stopping(due), _) => Ok(due.step.is_some()),
+            _ => Err(connection::unexpected_answer("Due")),
         }
     }
 
@@ -242,37 +240,74 @@ impl RunningAttempt for AgentAttempt {
         self.shared.is_busy() || self.has_unreported()
     }
 
-    fn request(&self, request: Request) -> Result<Reply> {
-        let call = trainer_request(encode(&request)?);
-        let is_for_schedule = matches!(request, Request::Plan { .. } | Request::Promote { .. });
-        let is_optional = matches!(
-            request,
-            Request::ReportFailure
-                | Request::FindLoss { .. }
-                | Request::RetryDisk { .. }
-                | Request::Capacity
-                | Request::DeletedSteps
-        );
-        if is_optional && self.connection.away().is_some() {
-            return Err(self.connection.is_away()); // A restart must not wait for the agent.
-        }
-        let (answer, fds) = loop {
-            if !self.wait_for_agent(!is_for_schedule, None)? {
-                return Err(self.connection.is_away());
-            }
-            if let Some(response) = self.connection.ask_until(&call, SHORT, None)? {
-                break response;
-            }
+    fn plan(&self, proposal: Plan, intervals: Option<Intervals>) -> Result<Planned> {
+        let intervals = intervals.map(Vec::from).unwrap_or_default();
+        let call = Call::Plan(wire::Plan { proposal: encode(&proposal)?, intervals });
+        let Answer::Planned(answer) = self.ask_for_schedule(&call)? else {
+            return Err(connection::unexpected_answer("Plan"));
         };
-        let Answer::Text(text) = answer else {
-            self.shared.learn_from(answer); // The state of a promoted save.
-            return Ok(Reply::default());
-        };
-        let reply: Reply = decode(text.text.as_bytes())?;
-        if let Some(plan) = reply.plan.filter(|plan| plan.save == Some(Depth::Ram)) {
-            locked(&self.shared.state).only_in_ram = Some(plan.step);
+        let planned: Planned = decode(answer.outcome)?;
+        if planned.plan.save == Some(Depth::Ram) {
+            locked(&self.shared.state).only_in_ram = Some(planned.plan.step);
         }
-        Ok(Reply { file: fds.into_iter().next().map(Into::into), ..reply })
+        Ok(planned)
+    }
+
+    fn promote(&self, step: u64) -> Result<()> {
+        self.shared.learn_from(self.ask_for_schedule(&Call::Promote(wire::Promote { step }))?);
+        Ok(())
+    }
+
+    fn open_progress(&self) -> Result<Option<ProgressFile>> {
+        let call = Call::OpenProgress(wire::OpenProgress {});
+        let (Answer::ProgressFile(opened), mut fds) = self.connection.ask_now(call, SHORT)? else {
+            return Err(connection::unexpected_answer("OpenProgress"));
+        };
+        let tiers = opened.tiers.into_iter().collect();
+        Ok(fds.pop().map(|fd| ProgressFile { file: fd.into(), tiers }))
+    }
+
+    fn flush_progress(&self) -> Result<Option<String>> {
+        self.ask_for_remark(Call::FlushProgress(wire::FlushProgress {}))
+    }
+
+    fn refuse(&self, why: String) -> Result<()> {
+        self.connection.ask_now(Call::Refuse(wire::Refuse { why }), SHORT).map(drop)
+    }
+
+    fn find_refusal(&self) -> Result<Option<String>> {
+        self.ask_for_remark(Call::FindRefusal(wire::FindRefusal {}))
+    }
+
+    fn report_failure(&self) -> Result<()> {
+        self.connection.ask_now(Call::ReportFailure(wire::ReportFailure {}), SHORT).map(drop)
+    }
+
+    fn find_loss(&self, suspects: Vec<u32>) -> Result<Option<String>> {
+        self.ask_for_remark(Call::FindLoss(wire::FindLoss { suspects }))
+    }
+
+    fn retry_disk(&self, begins: bool) -> Result<(bool, Option<u64>)> {
+        match self.connection.ask_now(Call::RetryDisk(wire::RetryDisk { begins }), SHORT)? {
+            (Answer::DiskProgress(disk), _) => Ok((disk.is_writing, disk.sealed)),
+            _ => Err(connection::unexpected_answer("RetryDisk")),
+        }
+    }
+
+    fn measure_disk(&self) -> Result<Option<Capacity>> {
+        match self.connection.ask_now(Call::MeasureDisk(wire::MeasureDisk {}), SHORT)? {
+            (Answer::DiskCapacity(wire::DiskCapacity { bytes, node, has_stand_in }), _) => {
+                Ok(bytes.map(|bytes| Capacity { node, bytes, has_stand_in }))
+            }
+            _ => Err(connection::unexpected_answer("MeasureDisk")),
+        }
+    }
+
+    fn find_deleted_steps(&self) -> Result<Vec<String>> {
+        match self.connection.ask_now(Call::FindDeletedSteps(wire::FindDeletedSteps {}), SHORT)? {
+            (Answer::DeletedSteps(steps), _) => Ok(steps.lines),
+            _ => Err(connection::unexpected_answer("FindDeletedSteps")),
+        }
     }
 }
 
@@ -289,7 +324,7 @@ impl Drop for LeasedSlot {
             return; // Published.
         };
         // If there is no agent, the next one gets this request.
-        let abandon = wire::Abandon { slot: self.slot, step: Some(step) };
+        let abandon = wire::Abandon { slot: self.slot, step };
         let _ = self.connection.ask_until(&Call::Abandon(abandon), SHORT, None);
     }
 }
@@ -309,8 +344,7 @@ impl SlotLease for AgentLease {
         let FilledSlot { identity, len, described, save } = filled;
         let SlotDescription { manifest, chunks, words } = described;
         let step = identity.step;
-        let publish =
-            wire::Publish { slot: *slot, step, bytes: len, chunks, manifest, words: Some(words) };
+        let publish = wire::Publish { slot: *slot, step, bytes: len, chunks, manifest, words };
         // Note this before the request, so that the slot counts as filled whenever the agent goes away.
         let mut state = locked(&shared.state);
         state.filling.remove(slot);

@@ -23,20 +23,17 @@ use std::{
     time::Duration,
 };
 
-use prost::Message;
 use rustix::process::{PidfdFlags, getpid, pidfd_open};
 use tierkeep_proto::trainer::{
-    Greeting, Hello, Interrupt, Open, Opened, Reply, Request, reply::Answer, request::Call,
+    Hello, Interrupt, Open, Opened, Reply, Request, reply::Answer, request::Call,
 };
 
 use super::{NO_AGENT_ON_KUBERNETES, discover::is_mounted_in_pod};
 use crate::{
-    agent::protocol::{convert, query::encode, send},
-    cluster::extension::trainer_request,
-    config::job::JobNames,
+    agent::protocol::{convert, send},
     error::{Error, Result},
     ids::Id,
-    session::{CancelCheck, extension::StartRequest},
+    session::CancelCheck,
     util::{
         clock::{Deadline, SharedClock},
         lock::lease::NETWORK_LEASE,
@@ -79,8 +76,6 @@ struct State {
 pub(super) struct AgentConnection {
     path: PathBuf,
     open: Open,
-    job: JobNames,
-    numa_node: Option<u32>,
     /// The file with the token that identifies this process to an agent with tenants.
     token: Option<PathBuf>,
     clock: SharedClock,
@@ -103,15 +98,13 @@ pub(super) fn unexpected_answer(question: &str) -> Error {
 impl AgentConnection {
     pub(super) fn new(
         path: PathBuf,
-        (open, job, numa_node): (Open, JobNames, Option<u32>),
+        open: Open,
         token: Option<PathBuf>,
         clock: SharedClock,
     ) -> Arc<Self> {
         Arc::new(Self {
             path,
             open,
-            job,
-            numa_node,
             token,
             clock,
             state: Mutex::default(),
@@ -172,20 +165,14 @@ impl AgentConnection {
         self.greet(&Open { back: Some(back), ..self.open.clone() })
     }
 
-    /// Makes a connection that opens the run's files in place of its rank. `None`: the agent is too old.
-    pub(super) fn connect_for_files(&self) -> Result<Option<UnixStream>> {
+    /// Makes a connection that opens the run's files in place of its rank.
+    pub(super) fn connect_for_files(&self) -> Result<UnixStream> {
         let away = |source| self.unreachable(source);
         let socket = self.handshake()?;
-        let ask = |request: StartRequest| -> Result<Answer> {
-            self.send(&socket, 2, trainer_request(encode(&request)?)).map_err(away)?;
-            super::open::answer_to(&socket, 2).map_err(away)
-        };
-        if let Answer::Failure(_) = ask(StartRequest::CanStoreFiles)? {
-            return Ok(None);
-        }
-        answer((ask(StartRequest::OpenFiles(self.open.encode_to_vec()))?, Vec::new()))?;
+        self.send(&socket, 2, Call::OpenFiles(self.open.clone())).map_err(away)?;
+        answer((super::open::answer_to(&socket, 2).map_err(away)?, Vec::new()))?;
         socket.set_read_timeout(None).map_err(away)?;
-        Ok(Some(socket))
+        Ok(socket)
     }
 
     fn unreachable(&self, source: io::Error) -> Error {
@@ -193,21 +180,12 @@ impl AgentConnection {
     }
 
     fn handshake(&self) -> Result<UnixStream> {
-        let hello = Some(Hello { process: own_name()?, ..Default::default() });
-        let JobNames { given: given_job, derived: derived_job } = self.job.clone();
+        let umask = Some(crate::util::umask::current());
+        let hello = Hello { process: own_name()?, umask, ..Default::default() };
         let pidfd = pidfd_open(getpid(), PidfdFlags::empty()).ok(); // A filter of system calls may refuse it.
         let beside: Vec<_> = pidfd.iter().map(AsFd::as_fd).collect();
-        let greeting = Greeting {
-            hello,
-            given_job,
-            derived_job,
-            grows_slots: true,
-            numa_node: self.numa_node,
-            umask: Some(crate::util::umask::current()),
-            ..Default::default()
-        };
         let token = self.token.as_deref();
-        Ok(super::handshake::connect(&self.path, token, greeting, &beside, MESSAGE_WAIT)?.0)
+        Ok(super::handshake::connect(&self.path, token, hello, &beside, MESSAGE_WAIT)?.0)
     }
 
     fn greet(&self, open: &Open) -> Result<(UnixStream, Opened)> {

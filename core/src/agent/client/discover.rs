@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use tierkeep_proto::trainer::{Greeting, Opened};
+use tierkeep_proto::trainer::{Hello, Opened};
 
 use crate::{
     catalog::last_start::LastStart,
@@ -188,8 +188,8 @@ pub fn has_used_peers(config: &Config) -> bool {
 #[doc(hidden)]
 #[must_use]
 pub fn ask_for_peers(socket: &Path, token_file: Option<&Path>, all: bool) -> Option<Vec<String>> {
-    let greeting = Greeting { all_nodes: Some(all), ..Default::default() };
-    Some(super::handshake::connect(socket, token_file, greeting, &[], UPGRADE).ok()?.1.nodes?.lines)
+    let hello = Hello { all_nodes: all, ..Default::default() };
+    Some(super::handshake::connect(socket, token_file, hello, &[], UPGRADE).ok()?.1.nodes)
 }
 
 /// Whether this rank has an agent, and that agent gossips.

@@ -139,17 +139,10 @@ fn reconnect(
     opened: &Opened,
     reply: &wire::Back,
 ) {
-    if shared.context.config.keep_best.is_some() && !opened.keeps_best {
-        let text = "the agent that came back is too old for keep_best and deletes the best \
-                    checkpoints with the others: upgrade the agent, or keep a checkpoint with \
-                    `tierkeep pin`";
-        shared.context.event_log.error("agent_older", None, text);
-    }
     // Compare now, because from here on other threads reach the agent themselves.
     let late = late(shared, reply);
     let mut state = locked(&shared.state);
     state.busy = opened.busy;
-    state.has_allowed_further = false;
     for slot in &opened.lost {
         if let Some(lost) = state.unpublished.remove(slot) {
             let why = "the agent restarted, and the copy of this step in RAM was lost".into();
@@ -181,8 +174,7 @@ fn reconnect(
         }
         for wire::Filling { slot, step } in abandoned {
             // If the agent goes away again, the next one gets this request.
-            let _ =
-                connection.ask_now(Call::Abandon(wire::Abandon { slot, step: Some(step) }), SHORT);
+            let _ = connection.ask_now(Call::Abandon(wire::Abandon { slot, step }), SHORT);
         }
         for publish in publish {
             shared.republish(&connection, publish);

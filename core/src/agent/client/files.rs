@@ -10,7 +10,7 @@ use super::{connection::AgentConnection, tier::AgentTier};
 use crate::{
     agent::protocol::{convert, receive},
     cluster::convert::FRAME_BYTES_MAX,
-    config::{Config, job::JobNames},
+    config::Config,
     error::{Context, Error, ErrorKind, Result},
     ids::Id,
     tier::{Tier, TierKind},
@@ -19,23 +19,18 @@ use crate::{
 
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Like `Checkpointer::agent_files`, but takes no rank and begins no attempt. `None`: the agent is too old.
+/// Like `Checkpointer::agent_files`, but takes no rank and begins no attempt.
 ///
 /// # Errors
 /// The agent refuses this process or the run. If it is only away, requests wait for it.
 #[doc(hidden)]
-pub fn open_files(config: &Config, socket: &Path) -> Result<Option<Arc<dyn Tier>>> {
+pub fn open_files(config: &Config, socket: &Path) -> Result<Arc<dyn Tier>> {
     let open = convert::open(config, Id::random()?, Id::random()?);
-    let connection = AgentConnection::new(
-        socket.into(),
-        (open, JobNames::default(), None),
-        config.token_file.clone(),
-        Arc::new(SystemClock),
-    );
+    let connection =
+        AgentConnection::new(socket.into(), open, config.token_file.clone(), Arc::new(SystemClock));
     let first = match connection.connect_for_files() {
-        Ok(None) => return Ok(None),
         Err(e) if is_temporary(&e) => None,
-        other => other?,
+        other => Some(other?),
     };
     let shared = connection.clone();
     let thread = std::thread::Builder::new().name("tierkeep-files".into());
@@ -46,7 +41,7 @@ pub fn open_files(config: &Config, socket: &Path) -> Result<Option<Arc<dyn Tier>
         Some(bucket) => (TierKind::Object, bucket.url.clone()),
         None => (TierKind::Disk, config.destination.display().to_string()),
     };
-    Ok(Some(Arc::new(AgentTier::without_rank(connection, kind, address))))
+    Ok(Arc::new(AgentTier::without_rank(connection, kind, address)))
 }
 
 /// Whether the agent is busy or away. Then its socket may not exist.
@@ -62,13 +57,13 @@ fn stay_connected(connection: &AgentConnection, first: Option<UnixStream>) {
     while !connection.is_closed() {
         connection.rest(PAUSE);
         let why = match connection.connect_for_files() {
-            Ok(Some(stream)) => {
+            Ok(stream) => {
                 listen(connection, stream);
                 continue;
             }
             Err(e) if is_temporary(&e) => continue,
+            Err(e) if e.kind() == ErrorKind::Unsupported => return connection.give_up(&e.chain()),
             Err(e) => e.chain(),
-            Ok(None) => "it is too old: upgrade it".into(),
         };
         // Hours may remain until the job ends, so a renewed token or another agent gets its chance.
         if !std::mem::replace(&mut has_warned, true) {

@@ -9,7 +9,7 @@ use std::{
 
 use tierkeep_proto::{
     PROTOCOL,
-    trainer::{Greeting, GreetingReply, Hello},
+    trainer::{Hello, Reply, Request, Welcome, reply::Answer, request::Call},
 };
 
 use super::{connection::unexpected_answer, discover::check_host_of, token};
@@ -19,7 +19,7 @@ use crate::{
     error::{Context, Error, Result},
 };
 
-/// Connects and sends `greeting`, with this program's protocol and token. The socket keeps `wait` as its
+/// Connects and sends `hello`, with this program's protocol and token. The socket keeps `wait` as its
 /// time limit.
 ///
 /// # Errors
@@ -27,31 +27,27 @@ use crate::{
 pub(super) fn connect(
     path: &Path,
     token_file: Option<&Path>,
-    greeting: Greeting,
+    hello: Hello,
     fds: &[BorrowedFd<'_>],
     wait: Duration,
-) -> Result<(UnixStream, GreetingReply)> {
+) -> Result<(UnixStream, Welcome)> {
     let socket = UnixStream::connect(path).at("reach the agent at", path)?;
     check_host_of(&socket, path, token_file.is_some())?;
     let token = token::read(token_file)?;
-    let hello = Hello {
-        protocol: PROTOCOL,
-        program: program(),
-        token,
-        ..greeting.hello.unwrap_or_default()
-    };
-    let exchange = || -> io::Result<GreetingReply> {
+    let hello = Hello { protocol: PROTOCOL, program: program(), token, ..hello };
+    let exchange = || -> io::Result<Reply> {
         socket.set_write_timeout(Some(wait))?;
         socket.set_read_timeout(Some(wait))?;
-        send(&socket, &Greeting { id: 1, hello: Some(hello), ..greeting }, fds)?;
+        send(&socket, &Request { id: 1, call: Some(Call::Hello(hello)) }, fds)?;
         Ok(receive(&socket, FRAME_BYTES_MAX)?.ok_or(io::ErrorKind::UnexpectedEof)?.0)
     };
-    match exchange().at("reach the agent at", path)? {
-        GreetingReply { failure: Some(failure), .. } => Err(convert::error(failure)),
-        GreetingReply { welcome: None, .. } => Err(unexpected_answer("Hello")),
-        GreetingReply { welcome: Some(agent), .. } if agent.protocol != PROTOCOL => Err(
-            Error::unsupported(mismatch((&program(), PROTOCOL), (&agent.program, agent.protocol))),
-        ),
-        reply => Ok((socket, reply)),
+    match exchange().at("reach the agent at", path)?.answer {
+        Some(Answer::Welcome(agent)) if agent.protocol == PROTOCOL => Ok((socket, agent)),
+        Some(Answer::Welcome(agent)) => Err(Error::unsupported(mismatch(
+            (&program(), PROTOCOL),
+            (&agent.program, agent.protocol),
+        ))),
+        Some(Answer::Failure(failure)) => Err(convert::error(failure)),
+        _ => Err(unexpected_answer("Hello")),
     }
 }

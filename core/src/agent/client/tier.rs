@@ -13,7 +13,6 @@ use std::{
     time::Duration,
 };
 
-use base64::{Engine, prelude::BASE64_STANDARD};
 use tierkeep_proto::trainer::{self as wire, reply::Answer, request::Call};
 
 use super::{
@@ -21,12 +20,11 @@ use super::{
     connection::{self, AgentConnection},
 };
 use crate::{
-    agent::protocol::{convert, query::encode},
-    cluster::{extension::trainer_request, remote_tier::InlineFile},
-    error::{Error, ErrorKind, Result},
+    agent::protocol::convert,
+    cluster::remote_tier::InlineFile,
+    error::{Error, Result},
     format::paths::CheckpointKey,
     ids::Rank,
-    session::extension::{FileRequest, StartRequest},
     tier::{
         Access, CheckedShards, Created, Entry, Payload, Receipt, Source, Tier, TierKind, directory,
     },
@@ -74,33 +72,21 @@ impl AgentTier {
         Self { connection, kind, address, turns: Some(Default::default()), _closer: closer }
     }
 
-    /// The same tier for the files beside a trainer's steps. `None`: the agent is too old.
-    pub(super) fn for_files(self) -> Result<Option<Arc<dyn Tier>>> {
-        match self.ask(&StartRequest::CanStoreFiles) {
-            Ok(_) => Ok(Some(Arc::new(Self { turns: Some(Default::default()), ..self }))),
-            Err(e) if e.kind() == ErrorKind::Unavailable => Err(e),
-            Err(_) => Ok(None),
-        }
+    /// The same tier for the files beside a trainer's steps.
+    pub(super) fn for_files(self) -> Self {
+        Self { turns: Some(Default::default()), ..self }
     }
 
-    fn ask(&self, request: &StartRequest) -> Result<Answer> {
-        let call = trainer_request(encode(request)?);
+    fn ask_file(&self, call: Call) -> Result<Answer> {
+        let Some((next, locks)) = &self.turns else { return self.refused() };
+        let _turn = locked(&locks[next.fetch_add(1, Ordering::Relaxed) % FILES_AT_ONCE]);
         Ok(self.connection.ask_long(call, FETCH, WAIT)?.0)
     }
 
-    fn ask_file(&self, request: FileRequest) -> Result<Vec<u8>> {
-        let Some((next, locks)) = &self.turns else { return self.refused() };
-        let _turn = locked(&locks[next.fetch_add(1, Ordering::Relaxed) % FILES_AT_ONCE]);
-        let bytes = match self.ask(&StartRequest::File(request))? {
-            Answer::Text(answer) => BASE64_STANDARD.decode(answer.text).ok(),
-            _ => None,
-        };
-        bytes.ok_or_else(|| connection::unexpected_answer("File"))
-    }
-
     fn write(&self, name: &str, bytes: &[u8], access: Access) -> Result<()> {
-        let base64 = BASE64_STANDARD.encode(bytes);
-        self.ask_file(FileRequest::Write { name: name.into(), base64, access }).map(drop)
+        let access = convert::access(access).into();
+        let write = wire::WriteFile { name: name.into(), content: bytes.into(), access };
+        self.ask_file(Call::WriteFile(write)).map(drop)
     }
 
     fn refused<T>(&self) -> Result<T> {
@@ -132,8 +118,10 @@ impl Tier for AgentTier {
     }
     fn open(&self, name: &str) -> Result<Box<dyn Source>> {
         if self.turns.is_some() {
-            let bytes = self.ask_file(FileRequest::Read { name: name.into() })?;
-            return Ok(Box::new(InlineFile(bytes.into())));
+            return match self.ask_file(Call::ReadFile(wire::ReadFile { name: name.into() }))? {
+                Answer::FileContent(bytes) => Ok(Box::new(InlineFile(bytes.into()))),
+                _ => Err(connection::unexpected_answer("ReadFile")),
+            };
         }
         let read = wire::Read { tier: convert::tier(self.kind).into(), name: name.into() };
         let (answer, fds) = if self.kind == TierKind::Peer {
@@ -195,8 +183,8 @@ impl Tier for AgentTier {
     }
 
     fn delete_all(&self, names: &[String]) -> Result<()> {
-        let mut requests = names.chunks(1000).map(|it| FileRequest::Delete { names: it.into() });
-        requests.try_for_each(|request| self.ask_file(request).map(drop))
+        let mut requests = names.chunks(1000).map(|it| wire::DeleteFiles { names: it.into() });
+        requests.try_for_each(|request| self.ask_file(Call::DeleteFiles(request)).map(drop))
     }
 
     fn repair(&self, _name: &str, _offset: u64, _bytes: &[u8]) -> Result<()> {

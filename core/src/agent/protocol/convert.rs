@@ -13,12 +13,8 @@ use tierkeep_proto::trainer::{self as wire};
 
 pub(crate) use crate::cluster::convert::{error, failure, id, record_of, tier, tier_kind};
 use crate::{
-    catalog::{
-        copies::{BadCopy, ShardCopy},
-        resume::{Fallback, Request, Target},
-        resume_point::ResumeRequest,
-    },
-    config::{Config, bucket::Bucket, extra::ExtraConfig},
+    catalog::copies::{BadCopy, ShardCopy},
+    config::{Config, bucket::Bucket, job::JobNames},
     error::{Error, Result},
     format::{
         manifest::decode,
@@ -26,9 +22,8 @@ use crate::{
     },
     ids::{Id, Rank, Step},
     restore::{shard::ShardReader, sources::RepairService},
-    session::start::StartOptions,
     state::replicated::Rule,
-    tier::{Tier, object::address::is_url},
+    tier::{Access, Tier, object::address::is_url},
     util::events::{Event, EventLog, Severity},
 };
 
@@ -80,29 +75,12 @@ pub(crate) fn open(config: &Config, start: Id, nonce: Id) -> wire::Open {
         metric: config.metric.clone(),
         mode: config.mode.map(|mode| mode.name().into()),
         never_skips: config.never_skips,
+        disk_replicas: config.disk_replicas,
+        given_job: config.job.given.clone(),
+        derived_job: config.job.derived.clone(),
+        numa_node: config.numa_node,
+        allows_extra_slots: config.allows_extra_slots,
     }
-}
-
-/// `Open.redundancy` may end with this and `on` or `off`, because the released message cannot get new fields.
-const DISK_REPLICAS: &str = ";disk_replicas=";
-
-/// Adds the settings that `open` has no fields for. An agent that does not know them refuses the message.
-pub(crate) fn with_extra(mut open: wire::Open, extra: &ExtraConfig) -> wire::Open {
-    if let Some((text, is_on)) = open.redundancy.as_mut().zip(extra.disk_replicas) {
-        text.extend([DISK_REPLICAS, if is_on { "on" } else { "off" }]);
-    }
-    open
-}
-
-/// The settings that [`with_extra`] has added.
-pub(crate) fn extra(open: &wire::Open) -> ExtraConfig {
-    let setting = open.redundancy.as_ref().and_then(|text| text.split_once(DISK_REPLICAS));
-    ExtraConfig { disk_replicas: setting.map(|(_, value)| value == "on"), ..Default::default() }
-}
-
-/// Whether an agent has refused a message because of [`with_extra`]. Released agents only quote the text.
-pub(crate) fn is_extra_refused(error: &Error) -> bool {
-    error.chain().contains(DISK_REPLICAS)
 }
 
 /// The settings that a trainer has sent, with the agent's own `ram_root`.
@@ -119,11 +97,12 @@ pub(crate) fn config(open: &wire::Open, ram_root: PathBuf) -> Result<Config> {
     crate::format::paths::check_run_name(run)?;
     let count = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
     let length = |ms: u64, max_s: u64| Duration::from_millis(ms).min(Duration::from_secs(max_s));
-    let redundancy = open.redundancy.as_ref().and_then(|text| text.split(DISK_REPLICAS).next());
     let savers = open.savers.clone();
     let all = || vec![Rule { pattern: "*".into(), ranks: savers.clone() }];
     let config = Config {
         destination: crate::config::absolute(&destination)?,
+        is_folder_chosen: true,
+        job: JobNames { given: open.given_job.clone(), derived: open.derived_job.clone() },
         agent: None,
         token_file: None,
         ram_root,
@@ -136,6 +115,8 @@ pub(crate) fn config(open: &wire::Open, ram_root: PathBuf) -> Result<Config> {
         start: None,
         attempt_id: open.start_is_known.then(|| id(&open.start)).transpose()?,
         slots: usize::try_from(open.slots).unwrap_or(usize::MAX),
+        allows_extra_slots: open.allows_extra_slots,
+        numa_node: open.numa_node,
         disk_every: open.disk_every,
         keep_last: open.keep_last.map(count),
         default_keep_last: open.default_keep_last.map(count),
@@ -151,7 +132,8 @@ pub(crate) fn config(open: &wire::Open, ram_root: PathBuf) -> Result<Config> {
         disk_wait: length(open.disk_wait_ms, 86_400),
         stragglers_wait: length(open.stragglers_wait_ms, 86_400),
         replicas: open.replicas,
-        redundancy: redundancy.map(str::parse).transpose()?.unwrap_or_default(),
+        redundancy: open.redundancy.as_deref().map(str::parse).transpose()?.unwrap_or_default(),
+        disk_replicas: open.disk_replicas,
         never_skips: open.never_skips,
         peer_wait: length(open.peer_wait_ms, 86_400),
         bucket: open.bucket.as_ref().map(|bucket| Bucket {
@@ -191,30 +173,19 @@ const SLOTS_MAX: usize = 64;
 /// More replicas cost more than they save.
 const REPLICAS_MAX: u32 = 16;
 
-pub(crate) fn begin(Request { target, fallback }: Request) -> wire::Begin {
-    let (step, attempt) = match target {
-        Target::Step(named) | Target::Rollback(named) => (named.step, named.attempt),
-        Target::Replace(step) => (Some(step), None),
-        _ => (None, None),
-    };
-    wire::Begin {
-        step,
-        attempt,
-        accept_older: fallback >= Fallback::AnyStep,
-        rollback: matches!(target, Target::Rollback(_)),
-        fresh: target == Target::Fresh,
-        only_new: matches!(target, Target::New | Target::Replace(_)),
+pub(crate) fn access(access: Access) -> wire::write_file::Access {
+    match access {
+        Access::Owner => wire::write_file::Access::Owner,
+        Access::Group => wire::write_file::Access::Group,
+        Access::All => wire::write_file::Access::All,
     }
 }
 
-pub(crate) fn start_options_of(message: &wire::Begin) -> StartOptions {
-    let step = message.step.map(Step);
-    let attempt = message.attempt;
-    StartOptions {
-        wish: ResumeRequest { step, attempt, accept_older: message.accept_older },
-        rollback: message.rollback,
-        fresh: message.fresh,
-        only_new: message.only_new,
+pub(crate) fn access_of(access: wire::write_file::Access) -> Access {
+    match access {
+        wire::write_file::Access::Owner => Access::Owner,
+        wire::write_file::Access::Group => Access::Group,
+        wire::write_file::Access::All => Access::All,
     }
 }
 
@@ -319,22 +290,5 @@ pub(crate) fn event_of(message: wire::Event) -> Event {
         text: message.text,
         step: message.step,
         go_back: message.go_back,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::config::redundancy::Redundancy;
-
-    #[test]
-    fn old_agents_refusal_of_extra_settings_is_recognized() {
-        // Such an agent parses the complete text as the redundancy.
-        let refusal = |text: &str| error(failure(&text.parse::<Redundancy>().unwrap_err()));
-        let open = wire::Open { redundancy: Some("copies".into()), ..Default::default() };
-        let open =
-            with_extra(open, &ExtraConfig { disk_replicas: Some(true), ..Default::default() });
-        assert!(is_extra_refused(&refusal(&open.redundancy.unwrap())));
-        assert!(!is_extra_refused(&refusal("mirror")));
     }
 }

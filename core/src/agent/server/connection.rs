@@ -16,9 +16,7 @@ use std::{
 };
 
 use tierkeep_proto::PROTOCOL;
-use tierkeep_proto::trainer::{
-    Greeting, GreetingReply, Lines, Reply, Request, Welcome, reply::Answer, request::Call,
-};
+use tierkeep_proto::trainer::{Reply, Request, Welcome, reply::Answer, request::Call};
 
 use super::{
     AgentServer,
@@ -31,7 +29,7 @@ use super::{
 use crate::{
     agent::protocol::{GREETING_BYTES_MAX, convert, mismatch, program, receive, send},
     cluster::{convert::FRAME_BYTES_MAX, shared_fetch::SharedFetch},
-    config::{Config, job::JobNames},
+    config::Config,
     error::{Context, Error, Result},
     tier::Tier,
     util::{
@@ -57,12 +55,6 @@ pub(super) struct Connection {
     pub(super) peer: Arc<Peer>,
     /// The tenant that the process belongs to, if the agent serves tenants.
     pub(super) tenant: OnceLock<Tenant>,
-    /// The names of the job, from the greeting.
-    pub(super) job: OnceLock<JobNames>,
-    /// Whether the trainer extends its map of a slot that has grown.
-    pub(super) grows_slots: OnceLock<bool>,
-    /// The NUMA node for the trainer's slots.
-    pub(super) numa_node: OnceLock<Option<u32>>,
     pub(super) socket: UnixStream,
     /// The process has connected at the socket that only the agent's operators can open.
     pub(super) is_private: bool,
@@ -102,10 +94,7 @@ impl Connection {
             id,
             peer: Arc::new(peer),
             tenant: OnceLock::new(),
-            job: OnceLock::new(),
             is_private,
-            grows_slots: OnceLock::new(),
-            numa_node: OnceLock::new(),
             socket,
             writing: Mutex::default(),
             last_sent: Mutex::default(),
@@ -154,14 +143,14 @@ impl Connection {
 
     /// Returns false if the process disconnected, was refused, speaks another protocol, or was a reader.
     fn greet(&self) -> io::Result<bool> {
-        let Some((request, fds)) = receive::<Greeting>(&self.socket, GREETING_BYTES_MAX)? else {
+        let Some((request, fds)) = receive::<Request>(&self.socket, GREETING_BYTES_MAX)? else {
             return Ok(false);
         };
         let refused = |error: &Error| {
             self.answer(request.id, Answer::Failure(convert::failure(error)), &[]);
             Ok(false)
         };
-        let Some(hello) = request.hello else {
+        let Some(Call::Hello(hello)) = request.call else {
             return refused(&Error::invalid(
                 "protocol error: the client sent a request before the handshake",
             ));
@@ -173,13 +162,10 @@ impl Connection {
             return refused(&Error::Fenced { why });
         }
         self.peer.learn(&hello.process, fds);
-        if let Some(bits) = request.umask {
+        if let Some(bits) = hello.umask {
             self.peer.who.umask.set(bits, self.host.clock.unix_ms());
         }
-        self.grows_slots.get_or_init(|| request.grows_slots);
-        self.numa_node.get_or_init(|| request.numa_node);
-        let job = JobNames { given: request.given_job, derived: request.derived_job };
-        let known = if !request.reads {
+        let known = if !hello.reads {
             self.know(&hello.token)
         } else if self.is_private {
             Ok(())
@@ -187,29 +173,19 @@ impl Connection {
             // Each request of a reader gets a thread that acts as its user.
             super::users::on_own_thread(|| self.know(&hello.token))
         };
-        if let Err(e) = known.and_then(|()| self.job.get_or_init(|| job).check()) {
+        if let Err(e) = known {
             return refused(&e);
         }
-        let welcome = Some(Welcome { protocol: PROTOCOL, program: program() });
-        let nodes = request.all_nodes.map(|all| {
-            let network = self.host.node.network.get();
-            let live = network.filter(|_| all).into_iter().flat_map(|network| network.nodes());
-            let me = network.map(|network| network.me());
-            Lines { lines: me.into_iter().chain(live.map(|node| node.name)).collect() }
-        });
-        let reply = GreetingReply {
-            id: request.id,
-            failure: None,
-            welcome,
-            checks_job: true,
-            serves_readers: true,
-            nodes,
-        };
-        let is_greeted = send(&self.socket, &reply, &[]).is_ok();
-        if is_greeted && request.reads {
+        let network = self.host.node.network.get();
+        let live = network.filter(|_| hello.all_nodes).into_iter().flat_map(|it| it.nodes());
+        let me = network.map(|network| network.me());
+        let nodes = me.into_iter().chain(live.map(|node| node.name)).collect();
+        let welcome = Welcome { protocol: PROTOCOL, program: program(), nodes };
+        let is_greeted = self.answer(request.id, Answer::Welcome(welcome), &[]);
+        if is_greeted && hello.reads {
             self.serve_reader();
         }
-        Ok(is_greeted && !request.reads)
+        Ok(is_greeted && !hello.reads)
     }
 
     /// Finds out which user or tenant the process belongs to.

@@ -10,21 +10,14 @@
 
 use std::sync::Arc;
 
-use base64::{Engine, prelude::BASE64_STANDARD};
-use tierkeep_proto::trainer::{self as wire, reply::Answer};
+use tierkeep_proto::trainer::{self as wire};
 
-use super::{
-    bucket_access,
-    connection::{AnswerResult, Connection},
-    rank::HostedRank,
-    workers::OPEN_MAX,
-};
+use super::{bucket_access, connection::Connection, rank::HostedRank, workers::OPEN_MAX};
 use crate::{
     agent::protocol::convert,
     config::{Config, node_disk, real},
-    error::{Error, ErrorKind, Result},
+    error::{Error, Result},
     format::paths::{FILES, RESET},
-    session::extension::FileRequest,
     tier::{Entry, SlicePayload, Tier, disk::DiskTier, retry::RetryTier},
     util::{
         clock::{SharedClock, SystemClock},
@@ -61,6 +54,30 @@ impl<'a> RunFiles<'a> {
     pub(super) fn list(&self, dir: &str) -> Result<Vec<Entry>> {
         check_name(dir, dir.is_empty() || dir.split('/').all(is_plain))?;
         self.tier.list(dir)
+    }
+
+    pub(super) fn read(&self, name: &str) -> Result<Vec<u8>> {
+        check_name(name, name.split('/').all(is_plain))?;
+        let source = self.tier.open(name)?;
+        let mut bytes = vec![0; checked_len(name, source.len())?];
+        source.read_at(0, &mut bytes)?;
+        Ok(bytes)
+    }
+
+    pub(super) fn write(&self, file: &wire::WriteFile) -> Result<()> {
+        let wire::WriteFile { name, content, .. } = file;
+        check_name(name, self.is_own_reset(name)? || is_of_rank(name, self.rank))?;
+        // Quotas do not count empty files.
+        if checked_len(name, content.len() as u64)? == 0 {
+            return Err(Error::invalid(format!("{name} has no content")));
+        }
+        let access = convert::access_of(file.access());
+        self.tier.put(name, &access.payload(&SlicePayload(content))).map(drop)
+    }
+
+    pub(super) fn delete(&self, names: &[String]) -> Result<()> {
+        names.iter().try_for_each(|name| check_name(name, is_of_rank(name, self.rank)))?;
+        self.tier.delete_all(names)
     }
 
     /// Whether `name` records a reset by the connection's own attempt.
@@ -102,39 +119,12 @@ fn check_owner(from: &Connection, config: &Config) -> Result<()> {
     }
 }
 
-pub(super) fn answer(
-    from: &Connection,
-    files: &RunFiles<'_>,
-    request: FileRequest,
-) -> AnswerResult {
+/// Refuses a transfer while half of the connection's threads are busy.
+pub(super) fn check_load(from: &Connection) -> Result<()> {
     if locked(&from.open).len() > OPEN_MAX / 2 {
-        let message = "the agent is still busy with earlier files".into();
-        return Err(Error::Shared { kind: ErrorKind::Unavailable, message });
+        return Err(Error::unavailable("the agent is still busy with earlier files"));
     }
-    let RunFiles { tier, rank, .. } = *files;
-    let mut text = String::new();
-    match request {
-        FileRequest::Read { name } => {
-            check_name(&name, name.split('/').all(is_plain))?;
-            let source = tier.open(&name)?;
-            let mut bytes = vec![0; checked_len(&name, source.len())?];
-            source.read_at(0, &mut bytes)?;
-            text = BASE64_STANDARD.encode(bytes);
-        }
-        FileRequest::Write { name, base64, access } => {
-            check_name(&name, files.is_own_reset(&name)? || is_of_rank(&name, rank))?;
-            // Quotas do not count empty files.
-            let bytes = BASE64_STANDARD.decode(base64).ok().filter(|bytes| !bytes.is_empty());
-            let bytes = bytes.ok_or_else(|| Error::invalid(format!("{name} has no content")))?;
-            checked_len(&name, bytes.len() as u64)?;
-            drop(tier.put(&name, &access.payload(&SlicePayload(&bytes)))?);
-        }
-        FileRequest::Delete { names } => {
-            names.iter().try_for_each(|name| check_name(name, is_of_rank(name, rank)))?;
-            tier.delete_all(&names)?;
-        }
-    }
-    Ok((Answer::Text(wire::Text { text }), Vec::new()))
+    Ok(())
 }
 
 fn check_name(name: &str, is_allowed: bool) -> Result<()> {

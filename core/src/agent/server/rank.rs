@@ -8,7 +8,7 @@
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet, VecDeque},
-    sync::{Arc, Mutex, atomic::Ordering},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -98,7 +98,6 @@ impl HostedRank {
         connection: u64,
         peer: Arc<Peer>,
     ) -> Self {
-        session.storage.has_older_trainer.store(open.redundancy.is_none(), Ordering::Relaxed);
         let who = peer.who.clone();
         let open = wire::Open { back: None, ..open.clone() };
         let trainer = Trainer::Alive { connection, peer, hung_up: None };
@@ -461,17 +460,12 @@ impl HostedRank {
 
     /// Ends the lease of a slot, filled or not. Returns `None` if the slot is not leased, or for
     /// another step than `step`.
-    pub(super) fn take_back(
-        &self,
-        connection: u64,
-        slot: u64,
-        step: Option<u64>,
-    ) -> Option<LeasedSlot> {
+    pub(super) fn take_back(&self, connection: u64, slot: u64, step: u64) -> Option<LeasedSlot> {
         let mut state = locked(&self.state);
         if !state.speaks(connection) {
             return None; // The trainer has it through a newer connection.
         }
-        state.in_hand.get(&slot).filter(|h| step.is_none_or(|step| h.save.step() == step))?;
+        state.in_hand.get(&slot).filter(|h| h.save.step() == step)?;
         state.in_hand.remove(&slot)
     }
 

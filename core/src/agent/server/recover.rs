@@ -174,6 +174,7 @@ impl AgentServer {
                 "it is not a valid registration of a training process",
             ));
         };
+        let open = with_disk_replicas(open);
         let mut config = convert::config(&open, self.node.users.root_of(uid))?;
         config.lock_wait = Duration::ZERO;
         // The user can change the file, so the groups come from the agent's own list.
@@ -196,7 +197,7 @@ impl AgentServer {
         if taken.is_some() || read_words(file).ok() != Some(bytes) {
             return Ok(());
         }
-        let session = self.session((config, convert::extra(&open)), &who, start, nonce)?;
+        let session = self.session(config, &who, start, nonce)?;
         let disk = session.storage.disk.clone();
         let attempts = Attempts::load(&[&*disk, &*session.storage.ram])?;
         let newest = attempts.records().iter().rev().find(|record| {
@@ -228,6 +229,14 @@ impl AgentServer {
     }
 }
 
+/// The notes that agents of release 0.3.0 have stored have this setting at the end of `redundancy`.
+fn with_disk_replicas(open: wire::Open) -> wire::Open {
+    let Some((redundancy, value)) = open.redundancy().split_once(";disk_replicas=") else {
+        return open;
+    };
+    wire::Open { redundancy: Some(redundancy.into()), disk_replicas: Some(value == "on"), ..open }
+}
+
 /// Reads a file that may have been replaced. So this follows no link, and waits for no pipe.
 pub(super) fn read_words(file: &Path) -> io::Result<Vec<u8>> {
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
@@ -241,4 +250,25 @@ pub(super) fn read_words(file: &Path) -> io::Result<Vec<u8>> {
 pub(super) fn files_in(node: &NodeState, dir: &str) -> Vec<PathBuf> {
     let listings = node.run_dirs().into_iter().flat_map(|run| std::fs::read_dir(run.join(dir)));
     listings.flatten().flatten().map(|entry| entry.path()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{config::Config, ids::Id};
+
+    #[test]
+    fn stored_note_with_disk_replicas_in_its_redundancy_is_read() {
+        let new = convert::open(&Config::new(Path::new("/run")).unwrap(), Id([1; 16]), Id([2; 16]));
+        for (text, setting) in [
+            ("xor:8", None),
+            ("xor:8;disk_replicas=on", Some(true)),
+            ("xor:8;disk_replicas=off", Some(false)),
+        ] {
+            let stored = wire::Open { redundancy: Some(text.into()), ..new.clone() };
+            let config = convert::config(&with_disk_replicas(stored), "/ram".into()).unwrap();
+            assert_eq!(config.redundancy.to_string(), "xor:8");
+            assert_eq!(config.disk_replicas, setting);
+        }
+    }
 }

@@ -7,13 +7,11 @@
 
 use std::{os::fd::OwnedFd, sync::Arc, time::Duration};
 
-use prost::Message;
 use tierkeep_proto::trainer::{self as wire, reply::Answer, request::Call};
 
 use super::{
     connection::{AnswerResult, Connection},
     damaged_chunks::repair_shard,
-    extension::answer,
     files::{self, RunFiles},
     notify, other_ranks,
     rank::{HostedRank, LeasedSlot, is_busy},
@@ -21,20 +19,20 @@ use super::{
 use crate::{
     agent::protocol::convert,
     agent::protocol::program,
+    cluster::json::{decode, encode},
     catalog::attempt::AttemptRecord,
     catalog::resume,
-    cluster::extension::trainer_request_in,
     error::{Context, Error, Result},
     format::{
         chunk::{CHUNK_BYTES, chunk_count},
-        manifest::{Identity, SlotDescription, replicated::TOO_MUCH},
+        manifest::{Identity, SlotDescription},
         paths::CheckpointKey,
     },
     ids::Step,
-    persist::save::Save,
+    persist::{Capacity, save::Save},
     session::{
-        CloseMode, FilledSlot, RunningAttempt, Session, extension::StartRequest,
-        local::LocalAttempt, start::failure,
+        CloseMode, FilledSlot, ProgressFile, RunningAttempt, Session, local::LocalAttempt,
+        start::failure,
     },
     tier::{Entry, Tier, TierKind, disk::DiskTier, memory::slot::Slot},
     util::{
@@ -63,6 +61,14 @@ fn published(save: Option<&Save>) -> AnswerResult {
 
 fn done() -> AnswerResult {
     Ok((Answer::Done(wire::Done {}), Vec::new()))
+}
+
+fn remark(text: Option<String>) -> AnswerResult {
+    Ok((Answer::Remark(wire::Remark { text }), Vec::new()))
+}
+
+fn too_early() -> Error {
+    Error::invalid("the client sent a request before it opened a run")
 }
 
 fn entries(found: Vec<Entry>) -> (Answer, Vec<OwnedFd>) {
@@ -113,51 +119,58 @@ impl Connection {
             Call::Hello(_) => Err(Error::invalid("the client repeated the handshake")),
             Call::Interrupt(_) => done(), // `Connection::listen` has handled it.
             Call::Open(open) => self.open(&open),
-            other => match self.hosted() {
-                Some(hosted) => self.call_on(&hosted, id, other),
-                None => self.call_without_rank(other),
-            },
+            Call::OpenFiles(open) => self.open_files(&open),
+            Call::ReadFile(read) => {
+                let content = self.with_files(|files| files.read(&read.name))?;
+                Ok((Answer::FileContent(content), Vec::new()))
+            }
+            Call::WriteFile(file) => {
+                self.with_files(|files| files.write(&file)).and_then(|()| done())
+            }
+            Call::DeleteFiles(all) => {
+                self.with_files(|files| files.delete(&all.names)).and_then(|()| done())
+            }
+            Call::List(list) if let Some(files) = RunFiles::without_rank(self)? => {
+                Ok(entries(files.list(&list.dir)?))
+            }
+            other => self.call_on(&self.hosted().ok_or_else(too_early)?, id, other),
         }
     }
 
-    fn call_without_rank(&self, call: Call) -> AnswerResult {
-        let too_early = || Error::invalid("the client sent a request before it opened a run");
-        let Call::List(list) = call else { return Err(too_early()) };
-        let opened = || RunFiles::without_rank(self)?.ok_or_else(too_early);
-        let Some(json) = trainer_request_in(&list) else {
-            return Ok(entries(opened()?.list(&list.dir)?));
-        };
-        match serde_json::from_str(json) {
-            Ok(StartRequest::CanStoreFiles) => done(),
-            Ok(StartRequest::OpenFiles(bytes)) => {
-                let open = wire::Open::decode(&bytes[..]);
-                let open =
-                    open.map_err(|e| Error::invalid(format!("invalid settings of a run: {e}")))?;
-                self.files
-                    .set(files::open(self, &self.own(&open)?)?)
-                    .map_err(|_| opened_twice())?;
-                done()
-            }
-            Ok(StartRequest::File(request)) => files::answer(self, &opened()?, request),
-            _ => Err(too_early()),
+    fn open_files(&self, open: &wire::Open) -> AnswerResult {
+        if self.hosted().is_some() {
+            return Err(opened_twice());
+        }
+        self.files.set(files::open(self, &self.own(open)?)?).map_err(|_| opened_twice())?;
+        done()
+    }
+
+    fn with_files<T>(&self, transfer: impl FnOnce(RunFiles<'_>) -> Result<T>) -> Result<T> {
+        files::check_load(self)?;
+        match self.hosted() {
+            Some(hosted) => transfer(RunFiles::of_rank(&hosted)?),
+            None => transfer(RunFiles::without_rank(self)?.ok_or_else(too_early)?),
         }
     }
 
     fn call_on(self: &Arc<Self>, hosted: &Arc<HostedRank>, id: u64, call: Call) -> AnswerResult {
         let session = &hosted.session;
-        let begin = |request| {
-            *crate::util::notify::locked(&self.last_fetch) = None;
-            let begun = self.begin(hosted, request);
-            notify::send_now(self, hosted); // The warnings of a start come before its result.
-            begun
-        };
-        if matches!(call, Call::Restored(_) | Call::Lease(_)) {
+        if matches!(call, Call::Begin(_) | Call::Restored(_) | Call::Lease(_)) {
             *crate::util::notify::locked(&self.last_fetch) = None;
         }
         match call {
-            Call::Begin(how) => {
-                let options = convert::start_options_of(&how);
-                begin(options.request(options.fallback()))
+            Call::Begin(begin) => {
+                let begun = self.begin(hosted, decode(begin.request)?);
+                notify::send_now(self, hosted); // The warnings of a start come before its result.
+                begun
+            }
+            Call::OpenProgress(_) => {
+                let Some(ProgressFile { file, tiers }) = hosted.attempt()?.open_progress()? else {
+                    return Ok((Answer::ProgressFile(Default::default()), Vec::new()));
+                };
+                notify::send_now(self, hosted); // A trainer that crashes at once must get its warning.
+                let opened = wire::ProgressFile { tiers: tiers.into_iter().collect() };
+                Ok((Answer::ProgressFile(opened), vec![file.into()]))
             }
             Call::Prepare(prepare) => session.prepare(prepare.bytes).and_then(|()| done()),
             Call::Slots(_) => self.slots(hosted),
@@ -172,56 +185,11 @@ impl Connection {
                 drop(hosted.take_back(self.id, abandon.slot, abandon.step));
                 done()
             }
-            Call::Follow(follow) => {
-                hosted.attempt()?.follow(&hosted.follow_save(follow.step));
-                done()
-            }
-            Call::Stop(stop) => {
-                let step = hosted.attempt()?.stop(stop.wish)?;
-                Ok((Answer::Stopping(wire::Stopping { step }), Vec::new()))
-            }
-            Call::Due(due) => {
-                let saves = hosted.attempt()?.is_due(due.step, due.wish)?;
-                let step = saves.then_some(due.step);
-                Ok((Answer::Stopping(wire::Stopping { step }), Vec::new()))
-            }
-            Call::StopAfter(stop) => {
-                hosted.attempt()?.stop_after(stop.step);
-                published(hosted.save(stop.step).as_ref()) // It may be due for the bucket now.
-            }
-            Call::GiveUp(give_up) => {
-                hosted.attempt()?.give_up(&give_up.steps);
-                hosted.failed_in_trainer(&give_up.steps);
-                done()
-            }
-            Call::Init(init) => {
-                let text = hosted.attempt()?.init(&init.wish)?;
-                Ok((Answer::Text(wire::Text { text }), Vec::new()))
-            }
-            Call::Restored(_) => {
-                hosted.attempt()?.persister.was_read();
-                done()
-            }
             Call::Shards(shards) => {
                 other_ranks::shards(hosted, &hosted.attempt()?.record, &shards.ranks)
             }
             Call::Read(read) if convert::tier_kind(read.tier)? == TierKind::Peer => {
                 other_ranks::read(self, hosted, &hosted.attempt()?.record, &read.name)
-            }
-            Call::List(ref list) if let Some(json) = trainer_request_in(list) => {
-                match serde_json::from_str(json) {
-                    Ok(StartRequest::CanBegin | StartRequest::CanStoreFiles) => done(),
-                    Ok(StartRequest::File(request)) => {
-                        files::answer(self, &RunFiles::of_rank(hosted)?, request)
-                    }
-                    Ok(StartRequest::OpenFiles(_)) => Err(opened_twice()),
-                    Ok(StartRequest::AllowFurtherSlots) => {
-                        session.storage.pool.allow_further();
-                        done()
-                    }
-                    Ok(StartRequest::Begin(request)) => begin(request),
-                    Err(_) => answer(hosted, &hosted.attempt()?, json),
-                }
             }
             Call::List(list) => Ok(entries(tier(hosted, list.tier)?.list(&list.dir)?)),
             Call::Read(read) => {
@@ -251,9 +219,7 @@ impl Connection {
                 published(hosted.save(note.step).as_ref()) // It may be due for the bucket now.
             }
             Call::Close(close) => self.close(hosted, &close),
-            Call::Hello(_) | Call::Open(_) | Call::Interrupt(_) => {
-                Err(Error::Bug("a request reached the wrong handler in the agent".into()))
-            }
+            other => call_on_attempt(hosted, &hosted.attempt()?, other),
         }
     }
 
@@ -312,9 +278,7 @@ impl Connection {
                     // (`AgentServer::retire_or_recover`).
                     old.end(CloseMode::HandOver);
                 }
-                let mut session =
-                    host.session((config, convert::extra(open)), &self.peer.who, start, nonce)?;
-                session.storage.job = self.job.get().cloned().unwrap_or_default();
+                let mut session = host.session(config, &self.peer.who, start, nonce)?;
                 session.storage.has_job_agent = host.node.job.is_some();
                 let hosted = Arc::new(HostedRank::new(session, open, self.id, self.peer.clone()));
                 if let Some(back) = open.back.as_ref().filter(|back| !back.record.is_empty()) {
@@ -329,7 +293,6 @@ impl Connection {
                 hosted
             }
         };
-        hosted.session.storage.pool.place_on(self.numa_node.get().copied().flatten());
         let lost = match &open.back {
             Some(back) => reconnect(&hosted, self, back)?,
             None => Vec::new(),
@@ -346,7 +309,6 @@ impl Connection {
             disk_address: storage.disk.address(),
             busy: is_busy(&hosted),
             lost,
-            keeps_best: true,
         };
         Ok((Answer::Opened(opened), Vec::new()))
     }
@@ -424,7 +386,10 @@ impl Connection {
         let interrupted = || self.is_interrupted(id);
         let bytes = lease.bytes;
         let skip = lease.skip_if_busy;
-        hosted.session.storage.pool.allow_growth(self.grows_slots.get() == Some(&true));
+        if hosted.session.storage.config.allows_extra_slots {
+            hosted.session.storage.pool.allow_further();
+        }
+        hosted.session.storage.pool.allow_growth(true);
         let filling = hosted.session.lease(&save, bytes, skip, Some(&interrupted), &persister);
         hosted.session.storage.pool.allow_growth(false);
         let Some(filling) = filling? else {
@@ -516,7 +481,6 @@ impl Connection {
             rank: config.rank,
             savers: config.savers.clone(),
         };
-        let words = words.unwrap_or_else(|| TOO_MUCH.into());
         let described = SlotDescription { manifest, chunks, words };
         let filled = FilledSlot { identity, len: bytes, described, save: save.clone() };
         hosted.session.publish(filling, filled, &persister)?;
@@ -559,6 +523,75 @@ impl Connection {
             .forget(&(crate::config::real(&config.destination), config.rank), &rank_entry);
         self.host.node.changed.notify();
         done()
+    }
+}
+
+/// Answers the requests that need only the running attempt.
+fn call_on_attempt(hosted: &HostedRank, attempt: &LocalAttempt, call: Call) -> AnswerResult {
+    match call {
+        Call::Follow(follow) => {
+            attempt.follow(&hosted.follow_save(follow.step));
+            done()
+        }
+        Call::Stop(stop) => {
+            let step = attempt.stop(stop.wish)?;
+            Ok((Answer::Stopping(wire::Stopping { step }), Vec::new()))
+        }
+        Call::Due(due) => {
+            let saves = attempt.is_due(due.step, due.wish)?;
+            let step = saves.then_some(due.step);
+            Ok((Answer::Stopping(wire::Stopping { step }), Vec::new()))
+        }
+        Call::StopAfter(stop) => {
+            attempt.stop_after(stop.step);
+            published(hosted.save(stop.step).as_ref()) // It may be due for the bucket now.
+        }
+        Call::GiveUp(give_up) => {
+            attempt.give_up(&give_up.steps);
+            hosted.failed_in_trainer(&give_up.steps);
+            done()
+        }
+        Call::Init(init) => {
+            let text = attempt.init(&init.wish)?;
+            Ok((Answer::Text(wire::Text { text }), Vec::new()))
+        }
+        Call::Restored(_) => {
+            attempt.persister.was_read();
+            done()
+        }
+        Call::Plan(plan) => {
+            let proposal = decode(plan.proposal)?;
+            let outcome = encode(&attempt.plan(proposal, plan.intervals.try_into().ok())?)?;
+            Ok((Answer::Planned(wire::Planned { outcome }), Vec::new()))
+        }
+        Call::Promote(wire::Promote { step }) => {
+            // After a restart, this agent follows only the saves that were open.
+            if hosted.save(step).is_none() {
+                hosted.session.resume_waiting(&hosted.follow_save(step), &attempt.persister)?;
+            }
+            attempt.promote(step)?;
+            published(hosted.save(step).as_ref())
+        }
+        Call::FlushProgress(_) => remark(attempt.flush_progress()?),
+        Call::Refuse(refuse) => attempt.refuse(refuse.why).and_then(|()| done()),
+        Call::FindRefusal(_) => remark(attempt.find_refusal()?),
+        Call::ReportFailure(_) => attempt.report_failure().and_then(|()| done()),
+        Call::FindLoss(find) => remark(attempt.find_loss(find.suspects)?),
+        Call::RetryDisk(retry) => {
+            let (is_writing, sealed) = attempt.retry_disk(retry.begins)?;
+            Ok((Answer::DiskProgress(wire::DiskProgress { is_writing, sealed }), Vec::new()))
+        }
+        Call::MeasureDisk(_) => {
+            let disk = attempt.measure_disk()?.map(|Capacity { node, bytes, has_stand_in }| {
+                wire::DiskCapacity { bytes: Some(bytes), node, has_stand_in }
+            });
+            Ok((Answer::DiskCapacity(disk.unwrap_or_default()), Vec::new()))
+        }
+        Call::FindDeletedSteps(_) => {
+            let lines = attempt.find_deleted_steps()?;
+            Ok((Answer::DeletedSteps(wire::Lines { lines }), Vec::new()))
+        }
+        _ => Err(Error::Bug("a request reached the wrong handler in the agent".into())),
     }
 }
 

@@ -1,13 +1,11 @@
 //! How much a rank's disk could hold if it were empty. Unlike its free space, that does not change, so it
 //! shows that a checkpoint can never be stored.
 
-use serde::{Deserialize, Serialize};
-
 use super::DiskLane;
 use crate::util::file_server::call;
 
 /// The disk that a rank writes its shards to.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug)]
 pub struct Capacity {
     /// The node that has the disk. `None` if all ranks share it.
     pub node: Option<String>,

@@ -11,13 +11,11 @@ use crate::{
     error::{Error, Result},
     format::{manifest::Meta, paths::CheckpointKey},
     ids::{Rank, Step},
-    persist::{Persister, save::Save},
+    persist::{Capacity, Persister, save::Save},
     restore::shard::ShardReader,
     session::{
-        CancelCheck, CloseMode, FilledSlot, RunningAttempt, Session, SlotLease,
-        context::SessionContext,
-        extension::{Reply, Request},
-        start::failure,
+        CancelCheck, CloseMode, FilledSlot, Planned, ProgressFile, RunningAttempt, Session,
+        SlotLease, context::SessionContext, start::failure,
     },
     tier::{
         Tier,
@@ -110,33 +108,6 @@ pub(crate) struct LocalAttempt {
     pub(crate) persister: Arc<Persister>,
 }
 
-impl LocalAttempt {
-    fn plan(&self, proposal: Plan, intervals: Option<Intervals>) -> Result<Reply> {
-        let plans = &self.persister.decisions().plans;
-        let leads = self.session.storage.config.leads();
-        let recorder = self.session.recorder();
-        let lost_work = match self.record.parent {
-            Some(parent) if leads => recorder.as_ref().map(|it| it.lost_work(parent)),
-            Some(_) => plans.lost_work(),
-            None => None,
-        };
-        if let Some(intervals) = intervals {
-            plans.set_intervals(proposal.number, &intervals)?;
-            if let Some(lost) = lost_work.filter(|it| it.seconds > 0.0) {
-                plans.set_lost_work(proposal.number, &lost)?;
-            }
-        }
-        Ok(Reply {
-            plan: Some(self.persister.plan(proposal)?),
-            has_spare_memory: self.session.has_spare_memory(),
-            intervals: if leads { None } else { plans.intervals() },
-            experience: recorder.map(|it| it.experience()).unwrap_or_default(),
-            lost_work,
-            ..Reply::default()
-        })
-    }
-}
-
 impl RunningAttempt for LocalAttempt {
     fn record(&self) -> &AttemptRecord {
         &self.record
@@ -195,54 +166,86 @@ impl RunningAttempt for LocalAttempt {
         self.persister.is_busy()
     }
 
-    fn request(&self, request: Request) -> Result<Reply> {
-        let is_optional = match &request {
-            Request::Plan { proposal, .. } => !proposal.stops,
-            Request::ReportFailure | Request::FindLoss { .. } | Request::Capacity => true,
-            _ => false,
+    fn plan(&self, proposal: Plan, intervals: Option<Intervals>) -> Result<Planned> {
+        let _scope = self.persister.limit_calls(!proposal.stops);
+        let plans = &self.persister.decisions().plans;
+        let leads = self.session.storage.config.leads();
+        let recorder = self.session.recorder();
+        let lost_work = match self.record.parent {
+            Some(parent) if leads => recorder.as_ref().map(|it| it.lost_work(parent)),
+            Some(_) => plans.lost_work(),
+            None => None,
         };
-        let _scope = self.persister.limit_calls(is_optional);
-        match request {
-            Request::OpenProgress => return self.session.open_progress(&self.record),
-            Request::FlushProgress => {
-                self.session.flush_progress();
-                return Ok(Reply { advice: self.persister.closing_advice(), ..Reply::default() });
+        if let Some(intervals) = intervals {
+            plans.set_intervals(proposal.number, &intervals)?;
+            if let Some(lost) = lost_work.filter(|it| it.seconds > 0.0) {
+                plans.set_lost_work(proposal.number, &lost)?;
             }
-            Request::Promote { step } => self.persister.promote(step)?,
-            Request::Refuse { why } => {
-                self.persister.decisions().refuse(&why)?;
-                failure::report_refusal(&self.session.storage, why);
-            }
-            Request::Refusal => {
-                let refusal = self.persister.decisions().refusal()?;
-                return Ok(Reply { refusal, ..Reply::default() });
-            }
-            Request::ReportFailure => {
-                self.persister.decisions().record_loss(self.session.storage.config.rank)?;
-            }
-            Request::FindLoss { suspects } => {
-                let storage = &self.session.storage;
-                let loss = loss::find(storage, &self.record, &self.persister, &suspects)?;
-                return Ok(Reply { loss, ..Reply::default() });
-            }
-            Request::RetryDisk { begins } => {
-                let persister = &self.persister;
-                if begins {
-                    persister.retry_before_close();
-                }
-                let is_writing = persister.is_busy() && persister.is_carrying();
-                return Ok(Reply { is_writing, sealed: persister.sealed(), ..Reply::default() });
-            }
-            Request::DeletedSteps => {
-                let deleted_steps = self.persister.deleted_kept_steps();
-                return Ok(Reply { deleted_steps, ..Reply::default() });
-            }
-            Request::Capacity => {
-                return Ok(Reply { capacity: self.persister.capacity(), ..Reply::default() });
-            }
-            Request::Plan { proposal, intervals } => return self.plan(proposal, intervals),
         }
-        Ok(Reply::default())
+        Ok(Planned {
+            plan: self.persister.plan(proposal)?,
+            has_spare_memory: self.session.has_spare_memory(),
+            intervals: if leads { None } else { plans.intervals() },
+            experience: recorder.map(|it| it.experience()).unwrap_or_default(),
+            lost_work,
+        })
+    }
+
+    fn promote(&self, step: u64) -> Result<()> {
+        let _scope = self.persister.limit_calls(false);
+        self.persister.promote(step)
+    }
+
+    fn open_progress(&self) -> Result<Option<ProgressFile>> {
+        let _scope = self.persister.limit_calls(false);
+        self.session.open_progress(&self.record)
+    }
+
+    fn flush_progress(&self) -> Result<Option<String>> {
+        let _scope = self.persister.limit_calls(false);
+        self.session.flush_progress();
+        Ok(self.persister.closing_advice())
+    }
+
+    fn refuse(&self, why: String) -> Result<()> {
+        let _scope = self.persister.limit_calls(false);
+        self.persister.decisions().refuse(&why)?;
+        failure::report_refusal(&self.session.storage, why);
+        Ok(())
+    }
+
+    fn find_refusal(&self) -> Result<Option<String>> {
+        let _scope = self.persister.limit_calls(false);
+        self.persister.decisions().refusal()
+    }
+
+    fn report_failure(&self) -> Result<()> {
+        let _scope = self.persister.limit_calls(true);
+        self.persister.decisions().record_loss(self.session.storage.config.rank)
+    }
+
+    fn find_loss(&self, suspects: Vec<u32>) -> Result<Option<String>> {
+        let _scope = self.persister.limit_calls(true);
+        loss::find(&self.session.storage, &self.record, &self.persister, &suspects)
+    }
+
+    fn retry_disk(&self, begins: bool) -> Result<(bool, Option<u64>)> {
+        let persister = &self.persister;
+        let _scope = persister.limit_calls(false);
+        if begins {
+            persister.retry_before_close();
+        }
+        Ok((persister.is_busy() && persister.is_carrying(), persister.sealed()))
+    }
+
+    fn measure_disk(&self) -> Result<Option<Capacity>> {
+        let _scope = self.persister.limit_calls(true);
+        Ok(self.persister.capacity())
+    }
+
+    fn find_deleted_steps(&self) -> Result<Vec<String>> {
+        let _scope = self.persister.limit_calls(false);
+        Ok(self.persister.deleted_kept_steps())
     }
 }
 

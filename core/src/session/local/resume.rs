@@ -33,7 +33,7 @@ impl LocalSession {
         let tiers = [&*storage.disk, &*storage.ram];
         let (mut record, _) = attempt::read(&tiers, attempt.attempt.number)?;
         if record.retention.is_none() {
-            // An agent of an earlier release has recorded this start.
+            // The stored records of earlier releases may have none.
             let given = storage.config.retention();
             let has_disk = storage.config.keeps_steps_on_disk();
             record.retention =

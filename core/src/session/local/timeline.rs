@@ -12,7 +12,7 @@ use crate::{
     format::paths::CheckpointKey,
     persist::{Persister, timeline::Recorder},
     restore::{reader::Reader, shard::ShardReader},
-    session::extension::Reply,
+    session::ProgressFile,
     tier::TierKind,
     util::{events::Event, notify::locked},
 };
@@ -50,13 +50,13 @@ impl LocalSession {
         }
     }
 
-    pub(super) fn open_progress(&self, record: &AttemptRecord) -> Result<Reply> {
-        let Some(recorder) = self.recorder() else { return Ok(Reply::default()) };
+    pub(super) fn open_progress(&self, record: &AttemptRecord) -> Result<Option<ProgressFile>> {
+        let Some(recorder) = self.recorder() else { return Ok(None) };
         let (file, tiers) = recorder.open_progress()?;
         if let Some(warning) = self.advice(record, recorder.known()) {
             self.storage.event_log.report(warning);
         }
-        Ok(Reply { file: Some(file), tiers, ..Reply::default() })
+        Ok(Some(ProgressFile { file, tiers }))
     }
 
     pub(super) fn flush_progress(&self) {

@@ -205,7 +205,7 @@ impl<'a> Round<'a> {
 
 impl Starter for Round<'_> {
     fn job(&self) -> &JobNames {
-        &self.storage.job
+        &self.storage.config.job
     }
 
     fn config(&self) -> &Config {

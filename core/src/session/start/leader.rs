@@ -10,7 +10,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
 };
 
 use super::{
@@ -185,10 +185,8 @@ fn create_record(
         summary: None,
         start: None,
     };
-    // Release 0.1 refuses a run that has a summary.
     if attempts.is_summary_due()
         && facts.conflict.is_none()
-        && !storage.has_older_trainer.load(Ordering::Relaxed)
     {
         attempts.summarize(&survey(&sources.tiers)?, &mut draft);
     }

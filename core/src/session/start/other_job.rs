@@ -214,7 +214,7 @@ fn refusal(path: impl std::fmt::Display, node: &str) -> String {
 pub(super) fn check_leader(storage: &RankStorage, start: Option<&StartInfo>) -> Result<()> {
     // A rank that knows the id of its start finds no other leader than its own.
     let start = start.filter(|_| storage.config.attempt_id.is_none());
-    let Some(other) = start.filter(|start| storage.job.contradict(&start.job)) else {
+    let Some(other) = start.filter(|start| storage.config.job.contradict(&start.job)) else {
         return Ok(());
     };
     Err(Error::invalid(format!(
@@ -222,7 +222,7 @@ pub(super) fn check_leader(storage: &RankStorage, start: Option<&StartInfo>) -> 
          ranks of a job the same job= or TIERKEEP_JOB",
         storage.config.destination.display(),
         other.job.describe(),
-        storage.job.describe(),
+        storage.config.job.describe(),
     )))
 }
 

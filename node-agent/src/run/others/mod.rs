@@ -50,7 +50,7 @@ pub(super) use self::{
     restore::{restore, restore_unmarked},
     rewind::Rewind,
     select::{Scope, is_model},
-    store::{Store, Unmarked, has_installed_agent},
+    store::{Store, Unmarked},
     traffic::STALL,
     unmarked::UnmarkedStep,
 };
@@ -184,7 +184,7 @@ fn report(scope: &Scope, left: &[(String, LeftOut)], logged: &mut HashSet<String
     for (why, names) in lines {
         let line = format!("left out ({why}): {}", listed(names));
         match why {
-            LeftOut::NoTier | LeftOut::Unfinished(_) => warn(line),
+            LeftOut::Unfinished(_) => warn(line),
             LeftOut::Input if scope.output.is_none() => {
                 info(format_args!("unless you pass them to --include, these are {line}"));
             }

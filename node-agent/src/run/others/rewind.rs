@@ -128,6 +128,6 @@ impl<'a> Rewind<'a> {
     ) -> Result<()> {
         self.snapshot.start = None; // The folder may lack some of its files.
         self.snapshot.rollbacks.clone_from(rollbacks);
-        if self.store.exists() { self.store.publish(attempt, step, &self.snapshot) } else { Ok(()) }
+        self.store.publish(attempt, step, &self.snapshot)
     }
 }

@@ -153,7 +153,6 @@ pub(super) enum LeftOut {
     /// It belongs to a version of which this other file is unfinished.
     Unfinished(String),
     Unreadable,
-    NoTier,
     Limit(u64),
     /// A result of the command could not be saved.
     Failed(String),
@@ -161,10 +160,7 @@ pub(super) enum LeftOut {
 
 impl LeftOut {
     pub(super) fn is_lasting(&self) -> bool {
-        matches!(
-            self,
-            Self::Input | Self::Private | Self::Unreadable | Self::NoTier | Self::Limit(_)
-        )
+        matches!(self, Self::Input | Self::Private | Self::Unreadable | Self::Limit(_))
     }
 }
 
@@ -178,7 +174,6 @@ impl fmt::Display for LeftOut {
             Self::Temporary => "temporary",
             Self::Truncated => "truncated",
             Self::Unreadable => "unreadable",
-            Self::NoTier => "the agent stores only steps: keep the folder, and upgrade the agent",
             Self::Failed(why) => why,
             Self::Unfinished(file) => {
                 return write!(f, "saved together with {file}, which is unfinished");

@@ -195,10 +195,6 @@ impl Recorder {
         let copies = Copies::choose(scope, &last);
         let Selection { units, mut left, older_models, .. } =
             Selection::of(scope, &last, &copies.names, self.began_ns, &self.store.traffic);
-        if !self.store.exists() {
-            left.extend(units.into_iter().map(|(name, _)| (name, LeftOut::NoTier)));
-            return Ok(left);
-        }
         next.files = self.store_units(scope, &units, &mut last, &mut left)?;
         if scope.has_ended && !scope.has_succeeded && scope.output.is_none() {
             next.files.extend(self.store_unproven(scope, &copies, &mut last)?);

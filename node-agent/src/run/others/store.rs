@@ -26,7 +26,7 @@ use tierkeep::{
     tier::{Access, SlicePayload, Tier, TierKind, disk::DiskTier, label, read_record},
 };
 
-use super::traffic::{Traffic, unless_stalled};
+use super::traffic::Traffic;
 use crate::run::{
     listing::{Entry, is_below, is_users},
     messages::{Result, failure, warn},
@@ -156,14 +156,14 @@ pub(crate) fn record_reset(bucket: &dyn Tier, attempt: u32) -> tierkeep::Result<
 /// The snapshots of one node's folder.
 pub(in crate::run) struct Store {
     run: Reader,
-    /// The index of the run's tier that has them. `None`: this process can write to none.
+    /// The index of the run's tier that has them. `None`: the run is only in RAM.
     tier: Option<usize>,
     dir: String,
     /// Beside a job's bucket: the store that the run has used without one.
     on_disk: Option<Box<Store>>,
     /// The job's checkpoint and attempt, until the snapshots that are outdated for it have been dropped.
     resumed: Mutex<Option<(CheckpointKey, u32)>>,
-    pub(in crate::run) is_through_agent: bool,
+    is_through_agent: bool,
     pub(super) traffic: Traffic,
 }
 
@@ -181,7 +181,7 @@ impl Store {
 
     fn in_last_tier(handle: &Checkpointer, node: usize) -> Result<Self> {
         if has_installed_agent(handle.config())
-            && let Some(tier) = handle.agent_files()?
+            && let Some(tier) = handle.agent_files()
         {
             return Ok(Self::through_agent(tier, node));
         }
@@ -194,10 +194,8 @@ impl Store {
         let mut neutral = config.clone();
         neutral.slots = 3;
         neutral.disk_every = 1;
-        if let Some(socket) = config.agent.as_ref().filter(|_| has_installed_agent(config))
-            && let Some(tier) = open_files(&neutral, socket)?
-        {
-            return Ok(Self::through_agent(tier, 0));
+        if let Some(socket) = config.agent.as_ref().filter(|_| has_installed_agent(config)) {
+            return Ok(Self::through_agent(open_files(&neutral, socket)?, 0));
         }
         Self::without_agent(config, 0)
     }
@@ -206,23 +204,11 @@ impl Store {
         Self { is_through_agent: true, ..Self::new(Reader::of(vec![tier]), Some(0), node) }
     }
 
-    /// In the run's last tier, if this process has access to it.
+    /// In the run's last tier.
     fn without_agent(config: &Config, node: usize) -> Result<Self> {
-        let none = Self::new(Reader::of(Vec::new()), None, node);
-        let has_agent = has_installed_agent(config);
-        if has_agent && !may_have_access(config) {
-            return Ok(none);
-        }
-        let run = match Checkpointer::look_in_chosen_folder(config) {
-            Err(_) if has_agent => return Ok(none),
-            other => other?,
-        };
+        let run = Checkpointer::look_in_chosen_folder(config)?;
         let last = run.tiers().len() - 1;
-        let is_refused = |e: tierkeep::Error| e.kind() != ErrorKind::Unavailable;
-        let shared = run.clone();
-        let ask = move || shared.tiers()[last].list(FILES).is_err_and(is_refused);
-        let is_refused = has_agent && unless_stalled(ask) == Some(true);
-        Ok(if is_refused { none } else { Self::new(run, Some(last), node) })
+        Ok(Self::new(run, Some(last), node))
     }
 
     /// The store of each node that has one, with the node's number.
@@ -247,20 +233,6 @@ impl Store {
             is_through_agent: false,
             traffic: Traffic::default(),
         }
-    }
-
-    pub(in crate::run) fn exists(&self) -> bool {
-        self.tier.is_some()
-    }
-
-    /// Tries with a chunk that no snapshot needs, and that the next collection deletes.
-    pub(in crate::run) fn accepts_writes(self: &Arc<Self>) -> bool {
-        let store = self.clone();
-        let write = move || -> Result<()> {
-            let bytes = tierkeep::ids::Id::random()?.to_string().into_bytes();
-            store.put_chunk(&hash(&bytes), &bytes, Access::default())
-        };
-        matches!(unless_stalled(write), Some(Ok(())))
     }
 
     /// How many chunks to transfer at a time.
@@ -293,7 +265,8 @@ impl Store {
     }
 
     fn list(&self, dir: &str) -> Result<impl Iterator<Item = String> + use<>> {
-        let entries = if self.exists() { self.request(|tier| tier.list(dir))? } else { Vec::new() };
+        let entries =
+            if self.tier.is_some() { self.request(|tier| tier.list(dir))? } else { Vec::new() };
         Ok(entries.into_iter().map(|entry| entry.name))
     }
 
@@ -331,7 +304,7 @@ impl Store {
     /// The snapshot that goes with `step`.
     pub(super) fn snapshot(&self, step: u64) -> Result<Option<Snapshot>> {
         self.drop_outdated()?;
-        if let Some(disk) = self.on_disk.as_ref().filter(|_| self.exists()) {
+        if let Some(disk) = &self.on_disk {
             match disk.find(step) {
                 Ok(Some((name, bytes))) => self.adopt(disk, &name, decode(&bytes)?, step)?,
                 Ok(None) => {}
@@ -492,21 +465,8 @@ impl Store {
     }
 }
 
-pub(in crate::run) fn has_installed_agent(config: &Config) -> bool {
+fn has_installed_agent(config: &Config) -> bool {
     config.agent.as_ref().is_some_and(|socket| !socket.to_string_lossy().contains(AGENT_DIR_PREFIX))
-}
-
-/// Only beside an agent that does not store the files. A search for absent credentials would delay the start.
-fn may_have_access(config: &Config) -> bool {
-    let Some(bucket) = &config.bucket else { return config.home().join("_locks").exists() };
-    let prefix = match bucket.url.split_once("://") {
-        Some(("file", path)) => return Path::new(path).parent().is_some_and(Path::exists),
-        Some(("s3" | "s3a", _)) => "AWS_",
-        Some(("gs" | "gcs", _)) => "GOOGLE_",
-        _ => "AZURE_",
-    };
-    !bucket.options.is_empty()
-        || std::env::vars_os().any(|(name, _)| name.to_string_lossy().starts_with(prefix))
 }
 
 fn decode(bytes: &[u8]) -> Result<Snapshot> {

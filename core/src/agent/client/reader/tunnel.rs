@@ -17,7 +17,7 @@ use std::{
 use prost::Message;
 use tierkeep_proto::{
     peer::{self as wire, reply::Answer},
-    trainer::Greeting,
+    trainer::Hello,
 };
 
 use crate::{
@@ -75,9 +75,9 @@ impl Tunnel {
     }
 
     fn connect(&self) -> Result<UnixStream> {
-        let greeting = Greeting { reads: true, ..Default::default() };
+        let hello = Hello { reads: true, ..Default::default() };
         let token = self.token_file.as_deref();
-        let (stream, _) = handshake::connect(&self.socket, token, greeting, &[], ANSWER_WITHIN)?;
+        let (stream, _) = handshake::connect(&self.socket, token, hello, &[], ANSWER_WITHIN)?;
         stream.set_read_timeout(Some(REPLY_WITHIN)).at("reach the agent at", &self.socket)?;
         Ok(stream)
     }
