@@ -17,7 +17,7 @@ use std::{
 };
 
 use tierkeep::{
-    StartOptions,
+    Target,
     catalog::resume_point::ResumeRequest,
     checkpointer::{Checkpointer, SaveRequest},
     config::Config,
@@ -124,7 +124,7 @@ fn saved_run(dir: &Path, bytes: usize) -> (PathBuf, PathBuf) {
     let mut config = Config::new(&destination).unwrap();
     config.ram_root = ram.clone();
     let ckpt = Checkpointer::open(config).unwrap();
-    ckpt.begin(&StartOptions { fresh: true, ..StartOptions::default() }).unwrap();
+    ckpt.begin(&Target::Fresh.strict()).unwrap();
     let data = vec![0x5A_u8; bytes];
     let pieces = 256;
     let tensors = (0..pieces).map(|i| {

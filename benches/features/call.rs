@@ -5,7 +5,7 @@
 
 use std::{error::Error, path::Path, time::Instant};
 
-use tierkeep::{StartOptions, checkpointer::Checkpointer, config::Config};
+use tierkeep::{Target, checkpointer::Checkpointer, config::Config};
 
 fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().collect();
@@ -15,7 +15,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut config = Config::new(Path::new(destination))?;
     config.agent = Some(socket.into());
     let ckpt = Checkpointer::open(config)?;
-    ckpt.begin(&StartOptions::default())?;
+    ckpt.begin(&Target::Newest.strict())?;
     let call = || -> tierkeep::Result<f64> {
         let begun = Instant::now();
         ckpt.agree_on_init("nothing")?;

@@ -35,14 +35,14 @@ pub mod tier;
 pub mod util;
 
 #[doc(hidden)]
-pub use crate::{catalog::resume::Fallback, session::last_copies::store_last_step};
+pub use crate::session::last_copies::store_last_step;
 pub use crate::{
+    catalog::resume::{Fallback, Named, Request, Target},
     checkpointer::{Checkpointer, SaveRequest},
     config::Config,
     error::{Error, ErrorKind, Hint, Result},
     persist::save::{Level, Save},
     restore::reader::Reader,
-    session::start::StartOptions,
     state::State,
     tier::Tier,
 };

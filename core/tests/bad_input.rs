@@ -9,7 +9,7 @@ use crate::common::{
     self, Model, Places, SIZES, SMALL, close, files, mount::Mount, resume, train, wait,
 };
 use tierkeep::{
-    Error, ErrorKind, Hint, StartOptions,
+    Error, ErrorKind, Hint, Named, Target,
     catalog::resume_point::ResumeRequest,
     checkpointer::Checkpointer,
     config::Config,
@@ -415,8 +415,7 @@ fn corrupt_requested_step_error_names_checkpoint_and_rank() {
 fn rolled_back_step_is_readable_only_by_naming_the_job_launch_that_saved_it() {
     let places = two_steps();
     let ckpt = places.open();
-    let request = ResumeRequest { step: Some(Step(1)), ..ResumeRequest::default() };
-    ckpt.begin(&StartOptions { wish: request, rollback: true, ..StartOptions::default() }).unwrap();
+    ckpt.begin(&Target::Rollback(Named::step(1)).strict()).unwrap();
     let reader = Reader::open(&places.destination(), Some(places.ram())).unwrap();
     let mut request = ResumeRequest { step: Some(Step(2)), ..ResumeRequest::default() };
     let error = reader.choose(&request).unwrap_err();

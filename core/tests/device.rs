@@ -11,7 +11,7 @@ use std::{
 use crate::common::time::simulated_time;
 use crate::common::{self, Model, Places, close, events, read_all, resume, wait};
 use tierkeep::{
-    Error, Result, StartOptions,
+    Error, Result, Target,
     checkpointer::{
         Checkpointer, SaveRequest,
         device::{DeviceCopier, PendingCopy, Placement},
@@ -114,7 +114,7 @@ fn device_data_is_checksummed_in_host_memory() {
     }
     close(&ckpt);
     let ckpt = places.open();
-    let found = ckpt.begin(&StartOptions::default()).unwrap().unwrap();
+    let found = ckpt.begin(&Target::Newest.strict()).unwrap().unwrap();
     assert_eq!(found.step().0, 4);
     read_all(&found, &SIZES).unwrap();
 }
@@ -309,7 +309,7 @@ fn damaged_copy_read_in_several_parts_is_reported_once() {
     let in_ram = payload_in(places.ram());
     common::flip(&in_ram, 8 * (10 << 20)); // In the chunk that two parts share.
     let ckpt = places.open();
-    let found = ckpt.begin(&StartOptions::default()).unwrap().unwrap();
+    let found = ckpt.begin(&Target::Newest.strict()).unwrap().unwrap();
     let mut reading = ShardRestore::of(found.clone());
     let mut live = Model::new(0, &sizes);
     for (i, tensor) in live.tensors.iter_mut().enumerate() {

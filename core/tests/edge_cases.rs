@@ -13,10 +13,9 @@ use std::{
     time::Duration,
 };
 use tierkeep::{
-    Error, ErrorKind, StartOptions,
-    catalog::{resume_point::ResumeRequest, survey::survey},
+    Error, ErrorKind, Named, Target,
+    catalog::survey::survey,
     checkpointer::{Checkpointer, SaveRequest},
-    ids::Step,
     persist::save::Level,
     restore::reader::Reader,
     testing::hooked::{Call, Hooked, Op},
@@ -251,8 +250,7 @@ fn write_cancelled_by_a_restart_is_not_counted_as_a_failed_save() {
         std::thread::sleep(Duration::from_millis(300));
         gate.slow.store(false, Ordering::SeqCst);
     });
-    let request = ResumeRequest { step: Some(Step(1)), ..ResumeRequest::default() };
-    c.begin(&StartOptions { wish: request, rollback: true, ..StartOptions::default() }).unwrap();
+    c.begin(&Target::Rollback(Named::step(1)).strict()).unwrap();
     opens.join().unwrap();
     wait(&Model::at(0, &SMALL, 2).save(&c, 2).unwrap(), Level::Disk);
     let logged = events(&c);
@@ -359,7 +357,7 @@ fn unreachable_storage_does_not_mark_a_checkpoint_as_corrupt() {
         }))
     })
     .unwrap();
-    let found = c.begin(&StartOptions::default()).unwrap().unwrap();
+    let found = c.begin(&Target::Newest.strict()).unwrap().unwrap();
     f.store(true, Ordering::SeqCst);
     let mut m = Model::new(0, &SMALL);
     println!("{:?}", m.read(&found).map(|_| ()).map_err(|e| e.to_string()));
@@ -440,7 +438,7 @@ fn ram_buffers_of_a_larger_state_are_reused_for_a_smaller_one() {
     train(&ckpt, &large, [1, 2]);
     drop(ckpt);
     let ckpt = places.open();
-    ckpt.begin(&StartOptions { fresh: true, ..StartOptions::default() }).unwrap();
+    ckpt.begin(&Target::Fresh.strict()).unwrap();
     let small = Model::at(0, &SMALL, 1);
     ckpt.prepare(&small.state(1).tensors).unwrap();
     train(&ckpt, &SMALL, [1, 2, 3]);
@@ -485,10 +483,7 @@ fn rolls_back_beside_a_collector(dies: bool) {
         Arc::new(Hooked::after(tier, move |call| collects(call)))
     };
     let c = Checkpointer::open_wrapped(p.config(), &around).unwrap();
-    let request = ResumeRequest { step: Some(Step(2)), ..ResumeRequest::default() };
-    let error = c
-        .begin(&StartOptions { wish: request, rollback: true, ..StartOptions::default() })
-        .unwrap_err();
+    let error = c.begin(&Target::Rollback(Named::step(2)).strict()).unwrap_err();
     let withdrawn = |c: &Checkpointer| {
         events(c)
             .iter()

@@ -14,7 +14,7 @@ use crate::common::{
     self, Model, Places, SIZES, SMALL, close, files, flip, read_all, resume, train, wait,
 };
 use tierkeep::{
-    Error, ErrorKind, StartOptions,
+    Error, ErrorKind, Named, Target,
     catalog::resume_point::ResumeRequest,
     checkpointer::Checkpointer,
     config::{Config, bucket::Bucket},
@@ -181,7 +181,7 @@ fn run_whose_checkpoints_are_all_damaged_starts_at_step_0_only_with_fresh() {
             ["step 1", "tierkeep rm --force"].iter().all(|it| error.chain().contains(it)),
             "{error}"
         );
-        let fresh = StartOptions { fresh: true, ..StartOptions::default() };
+        let fresh = Target::Fresh.strict();
         assert!(places.open().begin(&fresh).unwrap().is_none());
     }
 }
@@ -274,7 +274,7 @@ fn no_call_blocks_forever() {
     let mut config = places.config_of(1, 2);
     config.attempt_wait = Duration::from_millis(300);
     let ckpt = Checkpointer::open(config).unwrap();
-    let error = ckpt.begin(&StartOptions::default()).unwrap_err();
+    let error = ckpt.begin(&Target::Newest.strict()).unwrap_err();
     assert!(matches!(error, Error::Deadline { .. }), "{error}");
     assert!(error.to_string().contains("rank 0"), "{error}");
 }
@@ -289,7 +289,7 @@ fn close_does_not_wait_for_an_open_restore_handle() {
     wait(&Model::at(0, &SMALL, 1).save(&ckpt, 1).unwrap(), Level::Ram);
     drop(ckpt); // Killed: only RAM has the step.
     let ckpt = open();
-    let held = ckpt.begin(&StartOptions::default()).unwrap();
+    let held = ckpt.begin(&Target::Newest.strict()).unwrap();
     assert_eq!(held.as_ref().map(|found| found.step().0), Some(1));
     close(&ckpt);
     drop(held);
@@ -354,11 +354,7 @@ fn resume_never_falls_back_to_a_rolled_back_checkpoint() {
     drop(ckpt);
     // Back to step 2 on purpose, and dead before the first save.
     let ckpt = places.open();
-    let request = ResumeRequest { step: Some(Step(2)), ..ResumeRequest::default() };
-    let found = ckpt
-        .begin(&StartOptions { wish: request, rollback: true, ..StartOptions::default() })
-        .unwrap()
-        .unwrap();
+    let found = ckpt.begin(&Target::Rollback(Named::step(2)).strict()).unwrap().unwrap();
     assert_eq!(found.step(), Step(2));
     drop((found, ckpt));
     let ckpt = places.open();
@@ -394,7 +390,7 @@ fn overwritten_step_keeps_its_old_data_until_the_new_save_completes() {
         drop(ckpt);
         let disk_every = if level == Some(Level::Disk) { 1 } else { 1000 };
         let ckpt = Checkpointer::open(Config { disk_every, ..places.alone() }).unwrap();
-        let before = ckpt.begin(&StartOptions::replacing(Step(2))).unwrap();
+        let before = ckpt.begin(&Target::Replace(2).strict()).unwrap();
         assert_eq!(before.map(|found| found.step()), (first == 1).then_some(Step(1)));
         if let Some(level) = level {
             wait(&Model::at(0, &SMALL, 2).save(&ckpt, 2).unwrap(), level);
@@ -523,7 +519,7 @@ fn background_writes_pause_while_their_process_is_restoring() {
             }))
         };
         let reader = Checkpointer::open_wrapped(restored.alone(), &hanging).unwrap();
-        let found = reader.begin(&StartOptions::default()).unwrap().unwrap();
+        let found = reader.begin(&Target::Newest.strict()).unwrap().unwrap();
         hangs.store(true, Ordering::SeqCst);
         let restore = std::thread::spawn(move || read_all(&found, &SIZES).unwrap());
         barrier.wait();

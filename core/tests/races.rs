@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 use tierkeep::{
-    StartOptions,
+    Fallback, Named, Target,
     catalog::{
         availability::{Availability, look},
         commit::TierListing,
@@ -214,14 +214,7 @@ fn failed_startup_loses_no_checkpoint() {
         wait(&s, Level::Ram);
     }
     println!("before {:#?}", files(p.ram()));
-    println!(
-        "{:?}",
-        c.begin(&StartOptions {
-            wish: ResumeRequest { step: Some(Step(99)), ..ResumeRequest::default() },
-            ..StartOptions::default()
-        })
-        .err()
-    );
+    println!("{:?}", c.begin(&Target::Step(Named::step(99)).strict()).err());
     println!("again: {:?}", resume(&c, &SMALL));
     println!("after {:#?}", files(p.ram()));
     for step in 3..=5 {
@@ -379,12 +372,12 @@ fn resumed_shard_is_verified_before_it_is_committed() {
     for i in 0..3 {
         let c = Checkpointer::open(cfg.clone()).unwrap();
         // Nobody reads it: it is on its way to disk at once.
-        drop(c.begin(&StartOptions::default()));
+        drop(c.begin(&Target::Newest.strict()));
         std::thread::sleep(Duration::from_millis(300));
         c.close(Duration::ZERO, true).unwrap();
         drop(c);
         let c = Checkpointer::open(cfg.clone()).unwrap();
-        let r = c.begin(&StartOptions::default()).map(|f| {
+        let r = c.begin(&Target::Newest.strict()).map(|f| {
             f.map(|f| {
                 let mut m = Model::new(0, &SMALL);
                 (f.step(), m.read(&f).map(|_| ()).map_err(|e| e.to_string()))
@@ -416,7 +409,7 @@ fn step_resumed_from_ram_is_written_to_disk_after_the_restore() {
     c.close(Duration::ZERO, true).unwrap();
     drop(c);
     let c = Checkpointer::open(cfg).unwrap();
-    let found = c.begin(&StartOptions::default()).unwrap().unwrap();
+    let found = c.begin(&Target::Newest.strict()).unwrap().unwrap();
     let on_disk = || {
         let all = files(&p.destination());
         all.iter().any(|f| f.to_string_lossy().ends_with("CHECKPOINT.json"))
@@ -441,8 +434,8 @@ fn ranks_wait_at_startup_until_rank_0_has_finished_registering_the_job() {
     let follower = Checkpointer::open(p.config_of(1, 2)).unwrap();
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
-        scope.spawn(|| leader.begin(&StartOptions::default()).map(drop).unwrap());
-        scope.spawn(|| sender.send(follower.begin(&StartOptions::default()).map(drop)).unwrap());
+        scope.spawn(|| leader.begin(&Target::Newest.strict()).map(drop).unwrap());
+        scope.spawn(|| sender.send(follower.begin(&Target::Newest.strict()).map(drop)).unwrap());
         let records = p.destination().join("attempts");
         while !records.join("00000001.json").exists() {
             std::thread::yield_now();
@@ -463,7 +456,7 @@ fn call_blocked_in_another_thread_fails_when_the_checkpointer_closes() {
     config.attempt_wait = Duration::from_secs(60);
     let follower = Checkpointer::open(config).unwrap();
     let left_behind = follower.clone();
-    let call = std::thread::spawn(move || left_behind.begin(&StartOptions::default()).map(drop));
+    let call = std::thread::spawn(move || left_behind.begin(&Target::Newest.strict()).map(drop));
     assert!(follower.close(Duration::from_secs(5), true).unwrap());
     let error = call.join().unwrap().unwrap_err();
     assert!(error.to_string().contains("closed"), "{error}");
@@ -496,14 +489,12 @@ fn resuming_from_an_older_step_requires_a_rollback() {
     close(&c);
     drop(c);
     let c = p.open();
-    let request = |step| ResumeRequest { step: Some(Step(step)), ..ResumeRequest::default() };
-    let error = c.begin(&StartOptions { wish: request(1), ..StartOptions::default() }).unwrap_err();
+    let error = c.begin(&Target::Step(Named::step(1)).strict()).unwrap_err();
     assert_eq!(error.hint(), Some(Hint::Rollback), "{error}");
     assert!(c.attempt().is_none(), "nothing was begun");
-    let newest =
-        c.begin(&StartOptions { wish: request(2), ..StartOptions::default() }).unwrap().unwrap();
+    let newest = c.begin(&Target::Step(Named::step(2)).strict()).unwrap().unwrap();
     assert_eq!(newest.step(), Step(2));
-    let back = StartOptions { wish: request(1), rollback: true, ..StartOptions::default() };
+    let back = Target::Rollback(Named::step(1)).strict();
     assert_eq!(c.begin(&back).unwrap().unwrap().step(), Step(1));
 }
 
@@ -521,8 +512,7 @@ fn rank_joins_a_rollback_that_rank_0_started_first() {
             .collect();
         saves.iter().for_each(|s| wait(s, Level::Disk));
     }
-    let request = ResumeRequest { step: Some(Step(1)), ..ResumeRequest::default() };
-    let back = StartOptions { wish: request, rollback: true, ..StartOptions::default() };
+    let back = Target::Rollback(Named::step(1)).strict();
     two[0].begin(&back).unwrap();
     let late = Model::at(1, &SMALL, 3).save(&two[1], 3).unwrap();
     let error = late.poll(Level::Ram, false, Duration::from_secs(10)).unwrap_err();
@@ -549,11 +539,9 @@ fn resume_skips_unreachable_storage_only_if_the_user_allows_an_older_step() {
     })
     .unwrap();
     silent.store(true, Ordering::SeqCst);
-    let error = c.begin(&StartOptions::default()).unwrap_err();
+    let error = c.begin(&Target::Newest.strict()).unwrap_err();
     assert_eq!(error.hint(), Some(Hint::AcceptOlder), "{error}");
-    let request = ResumeRequest { accept_older: true, ..ResumeRequest::default() };
-    let found =
-        c.begin(&StartOptions { wish: request, ..StartOptions::default() }).unwrap().unwrap();
+    let found = c.begin(&Target::Newest.with(Fallback::AnyStep)).unwrap().unwrap();
     assert_eq!(found.step(), Step(2));
     let mut model = Model::new(0, &SMALL);
     model.read(&found).unwrap();

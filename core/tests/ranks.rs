@@ -12,7 +12,7 @@ use std::{
 use crate::common::time::simulated_time;
 use crate::common::{Model, Places, SMALL, close, events, files, gate::Gate, resume, train, wait};
 use tierkeep::{
-    ErrorKind, StartOptions,
+    ErrorKind, Named, Target,
     catalog::resume_point::ResumeRequest,
     checkpointer::{Checkpointer, SaveRequest},
     format::manifest::Meta,
@@ -136,7 +136,7 @@ fn all_ranks_restore_the_step_rank_0_chose_even_if_a_newer_one_completes_meanwhi
     let [lead, late] = old;
     drop(lead);
     let new_lead = open(0);
-    let found = new_lead.begin(&StartOptions::default()).unwrap().unwrap();
+    let found = new_lead.begin(&Target::Newest.strict()).unwrap().unwrap();
     assert_eq!(found.step(), Step(1));
     let saved = Model::at(1, &SMALL, 2).save(&late, 2);
     match saved.and_then(|save| save.poll(Level::Ram, true, Duration::from_secs(5))) {
@@ -145,7 +145,7 @@ fn all_ranks_restore_the_step_rank_0_chose_even_if_a_newer_one_completes_meanwhi
     }
     drop(late);
     let other = open(1);
-    assert_eq!(other.begin(&StartOptions::default()).unwrap().unwrap().step(), Step(1));
+    assert_eq!(other.begin(&Target::Newest.strict()).unwrap().unwrap().step(), Step(1));
     assert_eq!(new_lead.attempt(), other.attempt());
 }
 
@@ -191,8 +191,7 @@ fn rollback_in_a_running_process_takes_effect_on_every_rank() {
             .collect();
         saves.iter().for_each(|s| wait(s, Level::Disk));
     }
-    let request = ResumeRequest { step: Some(Step(2)), ..ResumeRequest::default() };
-    let back = StartOptions { wish: request, rollback: true, ..StartOptions::default() };
+    let back = Target::Rollback(Named::step(2)).strict();
     for (rank, ckpt) in (0..).zip(&ranks) {
         let found = ckpt.begin(&back).unwrap().unwrap();
         let mut model = Model::new(rank, &SMALL);
@@ -337,14 +336,8 @@ fn rollback_clears_a_stop_request() {
             assert_eq!(ckpt.stop_requested(step, 1, rank == 0), step >= 3);
         }
     }
-    let request = ResumeRequest { step: Some(Step(4)), ..ResumeRequest::default() };
     for ckpt in &ranks {
-        ckpt.begin(&StartOptions {
-            wish: request.clone(),
-            rollback: true,
-            ..StartOptions::default()
-        })
-        .unwrap();
+        ckpt.begin(&Target::Rollback(Named::step(4)).strict()).unwrap();
     }
     assert!((5..20).all(|step| ranks.iter().all(|ckpt| !ckpt.stop_requested(step, 1, false))));
 }

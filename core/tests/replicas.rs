@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::common::{Model, Places, close, events, files, flip, overlap_save, verify_all, wait};
 use tierkeep::{
-    ErrorKind, StartOptions,
+    ErrorKind, Target,
     catalog::availability::Availability,
     checkpointer::Checkpointer,
     config::Config,
@@ -37,7 +37,7 @@ fn open(places: &Places, world: u32, rules: &[Rule]) -> Vec<Checkpointer> {
 }
 
 fn begin(ranks: &[Checkpointer]) -> Vec<Option<ShardReader>> {
-    ranks.iter().map(|ckpt| ckpt.begin(&StartOptions::default()).unwrap()).collect()
+    ranks.iter().map(|ckpt| ckpt.begin(&Target::Newest.strict()).unwrap()).collect()
 }
 
 /// All ranks save the model of `of(rank)`, then wait.
@@ -285,8 +285,8 @@ fn ranks_must_declare_the_same_replicated_tensors() {
         let rules = |declares: bool| if declares { vec![rule("*", &[0, 1])] } else { vec![] };
         let lead = Checkpointer::open(config(&places, 0, 2, &rules(leader))).unwrap();
         let rank = Checkpointer::open(config(&places, 1, 2, &rules(other))).unwrap();
-        lead.begin(&StartOptions::default()).unwrap();
-        let error = rank.begin(&StartOptions::default()).unwrap_err().to_string();
+        lead.begin(&Target::Newest.strict()).unwrap();
+        let error = rank.begin(&Target::Newest.strict()).unwrap_err().to_string();
         let (who, who_not) = if leader { (0, 1) } else { (1, 0) };
         assert_eq!(
             error,

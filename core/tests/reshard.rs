@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use crate::common::{Places, close, events, files, flip, wait};
 use tierkeep::{
-    Error, ErrorKind, Result, StartOptions,
+    Error, ErrorKind, Result, Target,
     checkpointer::{Checkpointer, SaveRequest},
     config::Config,
     format::manifest::Meta,
@@ -142,7 +142,7 @@ fn begin(ckpts: &[Checkpointer]) -> Vec<Option<ShardReader>> {
     std::thread::scope(|scope| {
         let begun: Vec<_> = ckpts
             .iter()
-            .map(|ckpt| scope.spawn(move || ckpt.begin(&StartOptions::default()).unwrap()))
+            .map(|ckpt| scope.spawn(move || ckpt.begin(&Target::Newest.strict()).unwrap()))
             .collect();
         begun.into_iter().map(|thread| thread.join().unwrap()).collect()
     })
@@ -251,7 +251,7 @@ fn resharding_reads_only_the_chunks_it_needs() {
         flip(&payload, at * 8);
     }
     let ckpt = Checkpointer::open(places.config_of(0, 1)).unwrap();
-    let found = ckpt.begin(&StartOptions::default()).unwrap().unwrap();
+    let found = ckpt.begin(&Target::Newest.strict()).unwrap().unwrap();
     let region = Region { offset: vec![290, 3, 5], shape: vec![100, 200, 20] };
     assert_eq!(read(&found, &region, 1).unwrap(), (true, vec![]));
     let error = read(&found, &Region::full(&SHAPE), 1).unwrap_err();
@@ -288,7 +288,7 @@ fn region_that_no_rank_saved_is_named_in_the_error() {
     drop((ckpts, saves));
     places.settle();
     let ckpt = Checkpointer::open(places.config_of(0, 1)).unwrap();
-    let found = ckpt.begin(&StartOptions::default()).unwrap().unwrap();
+    let found = ckpt.begin(&Target::Newest.strict()).unwrap().unwrap();
     let error = read(&found, &Region::full(&SHAPE), 1).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid);
     let text = error.to_string();

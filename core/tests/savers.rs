@@ -6,7 +6,7 @@ use crate::common::{
     self, Model, Places, SMALL, close, events, files, flip, gate::Gate, resume, train, wait,
 };
 use tierkeep::{
-    ErrorKind, StartOptions,
+    ErrorKind, Named, Target,
     checkpointer::{Checkpointer, SaveRequest},
     config::{Config, nearest_saver},
     format::manifest::Meta,
@@ -212,11 +212,11 @@ fn non_saving_rank_does_not_repair_or_invalidate_a_corrupt_shard_of_another_rank
     let damaged = std::fs::read(&in_ram).unwrap();
 
     let ranks = open_all(&places, 2, &[0]);
-    assert!(ranks[0].begin(&StartOptions::default()).unwrap().is_some()); // It has not read yet.
+    assert!(ranks[0].begin(&Target::Newest.strict()).unwrap().is_some()); // It has not read yet.
     assert_eq!(resume(&ranks[1], &SMALL).unwrap(), 1);
     assert!(std::fs::read(&in_ram).unwrap() == damaged, "it was mended by the wrong rank");
     flip(&on_disk, 8 * 20_000);
-    let back = StartOptions { rollback: true, ..StartOptions::default() };
+    let back = Target::Rollback(Named::default()).strict();
     assert!(ranks[0].begin(&back).unwrap().is_some());
     let error = resume(&ranks[1], &SMALL).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Corrupt, "{error}");
@@ -305,7 +305,7 @@ fn memory_of_a_rank_that_stops_saving_is_freed_once_unneeded() {
         assert!(of_rank_1());
     }
     let ranks = open(&[0]);
-    let fresh = StartOptions { fresh: true, ..StartOptions::default() };
+    let fresh = Target::Fresh.strict();
     for ckpt in &ranks {
         assert!(ckpt.begin(&fresh).unwrap().is_none());
     }

@@ -7,12 +7,10 @@ use std::{
 };
 
 use tierkeep::{
-    StartOptions,
+    Fallback, Named, Target,
     agent::server::AgentServer,
-    catalog::resume_point::ResumeRequest,
     checkpointer::Checkpointer,
     config::Config,
-    ids::Step,
     persist::save::{Level, Save},
     restore::reader::Reader,
     state::replicated::Rule,
@@ -277,8 +275,7 @@ fn a_rank_that_does_not_start_is_an_error_unless_an_older_step_is_accepted() {
     let ranks = cluster.open_with(&[0, 1], |c| c.attempt_wait = Duration::from_millis(50));
     let error = resume(&ranks[0], &SMALL).unwrap_err().to_string();
     assert!(error.contains("rank 1, whose node may have step 5"), "{error}");
-    let request = ResumeRequest { accept_older: true, ..ResumeRequest::default() };
-    let found = ranks[0].begin(&StartOptions { wish: request, ..StartOptions::default() }).unwrap();
+    let found = ranks[0].begin(&Target::Newest.with(Fallback::AnyStep)).unwrap();
     assert_eq!(found.unwrap().step().0, 3);
     assert_warned(&ranks[0], "step 5");
 }
@@ -289,8 +286,7 @@ fn a_running_job_rolls_back_to_a_step_in_the_ram_of_its_nodes() {
     let ranks = cluster.open(&[0, 1]);
     assert_eq!(resume_all(&ranks), 0);
     train(&ranks, 1..=5);
-    let request = ResumeRequest { step: Some(Step(4)), ..ResumeRequest::default() };
-    let options = StartOptions { wish: request, rollback: true, ..StartOptions::default() };
+    let options = Target::Rollback(Named::step(4)).strict();
     on_all(&ranks, |ckpt| {
         let found = ckpt.begin(&options).unwrap().unwrap();
         assert_eq!(found.step().0, 4);
@@ -382,7 +378,7 @@ fn all_ranks_raise_the_startup_error_of_rank_0_once() {
     cluster.kill_after(&[0, 1], 3);
     let ranks =
         cluster.open_with(&[0, 1], |config| config.attempt_id = Some(tierkeep::ids::Id([7; 16])));
-    let without_restore = StartOptions { only_new: true, ..StartOptions::default() };
+    let without_restore = Target::New.strict();
     for error in on_all(&ranks, |ckpt| ckpt.begin(&without_restore).map(drop).unwrap_err()) {
         assert!(error.chain().contains("already has checkpoints"), "{}", error.chain());
     }

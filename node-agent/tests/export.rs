@@ -8,7 +8,7 @@ use std::{
 use crate::common::{Place, TestTensor, flip, model, part, unsharded};
 use safetensors::SafeTensors;
 use tierkeep::{
-    StartOptions,
+    Target,
     state::{dtype::Dtype, replicated::Rule},
 };
 
@@ -28,7 +28,7 @@ fn sharded(rank: u32, step: u64) -> Vec<TestTensor> {
 
 fn run(make: fn(u32, u64) -> Vec<TestTensor>) -> Place {
     let place = Place::new();
-    place.train(2, &[5], &StartOptions::default(), make);
+    place.train(2, &[5], &Target::Newest.strict(), make);
     place
 }
 
@@ -118,7 +118,7 @@ fn stages(rank: u32, _: u64) -> Vec<TestTensor> {
 #[test]
 fn export_merges_pipeline_stages_and_strips_wrapper_prefixes() {
     let place = Place::new();
-    place.train(3, &[5], &StartOptions::default(), stages);
+    place.train(3, &[5], &Target::Newest.strict(), stages);
     let (path, to) = file(&place, "out.safetensors");
     let ran = place.on("export", &["--to", &to, "--prefix", "model", "--include", "*.*"]).ok();
     assert!(ran.err.contains("--keep-names"), "{ran:#?}");
@@ -276,7 +276,7 @@ torch.save(t, path + ".again")
 fn exported_file_loads_in_torch_without_running_code() {
     let python = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../.venv/bin/python");
     let place = Place::new();
-    place.train(1, &[5], &StartOptions::default(), of_all_types);
+    place.train(1, &[5], &Target::Newest.strict(), of_all_types);
     let (_, to) = file(&place, "out.pt");
     place.on("export", &["--to", &to, "--prefix", "model"]).ok();
     let loaded = Command::new(python).args(["-c", LOAD, &to]).output().unwrap();
@@ -287,7 +287,7 @@ fn exported_file_loads_in_torch_without_running_code() {
 fn export_reads_replicated_tensors_from_the_rank_that_stores_them() {
     let mut place = Place::new();
     place.replicated = vec![Rule { pattern: "model".into(), ranks: vec![0, 1] }];
-    place.train(2, &[5], &StartOptions::default(), |rank, _| {
+    place.train(2, &[5], &Target::Newest.strict(), |rank, _| {
         vec![
             unsharded("model/a", Dtype::U8, &[9], |i| i as u8),
             unsharded("model/b", Dtype::U8, &[9], |i| 2 * i as u8),

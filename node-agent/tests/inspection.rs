@@ -3,11 +3,11 @@
 use std::process::{Command, Stdio};
 
 use crate::common::{Place, flip, forge, model, replace};
-use tierkeep::{StartOptions, catalog::resume_point::ResumeRequest, ids::Step};
+use tierkeep::{Named, Target};
 
 fn two_ranks() -> Place {
     let place = Place::new();
-    place.train(2, &[10, 20, 30], &StartOptions::default(), model);
+    place.train(2, &[10, 20, 30], &Target::Newest.strict(), model);
     place
 }
 
@@ -104,13 +104,7 @@ fn wrong_paths_give_readable_errors() {
 #[test]
 fn rolled_back_step_is_found_with_the_flag_that_the_error_suggests() {
     let place = two_ranks();
-    let request = ResumeRequest { step: Some(Step(10)), ..ResumeRequest::default() };
-    place.train(
-        2,
-        &[11],
-        &StartOptions { wish: request, rollback: true, ..StartOptions::default() },
-        model,
-    );
+    place.train(2, &[11], &Target::Rollback(Named::step(10)).strict(), model);
     let ran = place.on("pin", &["30"]).fails(3, "attempt 1 has it, but a rollback");
     let ran = ran.hints("add `--attempt 1`");
     assert!(!ran.err.contains("attempt="), "{ran:?}");

@@ -7,18 +7,18 @@ use std::{
 
 use crate::common::{self, Place, find, flip, model};
 use tierkeep::{
-    StartOptions, catalog::resume_point::ResumeRequest, ids::Step, restore::reader::Reader,
+    Named, Request, Target, catalog::resume_point::ResumeRequest, ids::Step,
+    restore::reader::Reader,
 };
 
 fn two_ranks() -> Place {
     let place = Place::new();
-    place.train(2, &[10, 20, 30], &StartOptions::default(), model);
+    place.train(2, &[10, 20, 30], &Target::Newest.strict(), model);
     place
 }
 
-fn rollback_to(step: u64) -> StartOptions {
-    let request = ResumeRequest { step: Some(Step(step)), ..ResumeRequest::default() };
-    StartOptions { wish: request, rollback: true, ..StartOptions::default() }
+fn rollback_to(step: u64) -> Request {
+    Target::Rollback(Named::step(step)).strict()
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn verify_names_file_and_chunk_of_each_damage() {
 #[test]
 fn verify_finds_a_flipped_bit_anywhere_in_any_file() {
     let place = Place::new();
-    place.train(1, &[1], &StartOptions::default(), |_, _| {
+    place.train(1, &[1], &Target::Newest.strict(), |_, _| {
         vec![common::unsharded("model/w", tierkeep::state::dtype::Dtype::U8, &[500], |i| i as u8)]
     });
     place.wipe_ram();
@@ -226,7 +226,7 @@ fn restore_copies_a_checkpoint_that_a_job_can_resume_from() {
         config.savers = vec![0, 1];
         tierkeep::checkpointer::Checkpointer::open(config).unwrap()
     };
-    let found = ckpt.begin(&StartOptions::default()).unwrap().expect("a checkpoint");
+    let found = ckpt.begin(&Target::Newest.strict()).unwrap().expect("a checkpoint");
     assert_eq!(found.step(), Step(20));
     let ran = place.on("restore", &["--to", to_text]);
     ran.fails(5, "owned by live process");
@@ -324,7 +324,7 @@ fn gc_refuses_a_ram_directory_and_keeps_the_step_a_running_job_resumed_from() {
     place.tierkeep(&["gc", ram.to_str().unwrap()]).fails(1, "is a ram tier");
     let ranks = [place.open(0, 2), place.open(1, 2)];
     for ckpt in &ranks {
-        ckpt.begin(&StartOptions::default()).unwrap();
+        ckpt.begin(&Target::Newest.strict()).unwrap();
     }
     let json = place.on("gc", &["--keep-last", "1", "--json"]).ok().json();
     assert_eq!(json["live"], true);

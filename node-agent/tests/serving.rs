@@ -13,7 +13,7 @@ use std::{
 use crate::common::{Place, Ran, model, save};
 use serde_json::json;
 use tierkeep::{
-    ErrorKind, StartOptions,
+    ErrorKind, Target,
     agent::server::{AgentServer, Settings, Shares},
     checkpointer::Checkpointer,
     config::{Config, bucket::Bucket},
@@ -82,7 +82,7 @@ impl Serving {
         config.disk_every = disk_every;
         config.bucket = bucket;
         let trainer = Checkpointer::open(config).unwrap();
-        trainer.begin(&StartOptions::default()).unwrap();
+        trainer.begin(&Target::Newest.strict()).unwrap();
         trainer
     }
 

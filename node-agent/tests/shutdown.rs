@@ -11,7 +11,7 @@ use rustix::{
     fs::{CWD, RenameFlags, renameat_with},
     process::{Pid, Signal, kill_process},
 };
-use tierkeep::{StartOptions, checkpointer::Checkpointer, config::Config, persist::save::Level};
+use tierkeep::{Target, checkpointer::Checkpointer, config::Config, persist::save::Level};
 
 /// One that is ended by SIGTERM; what it said.
 fn ends(agent: Child) -> String {
@@ -37,7 +37,7 @@ fn trainer(place: &Place, socket: PathBuf) -> Checkpointer {
     config.agent = Some(socket);
     config.disk_every = 1_000_000;
     let trainer = Checkpointer::open(config).unwrap();
-    trainer.begin(&StartOptions::default()).unwrap();
+    trainer.begin(&Target::Newest.strict()).unwrap();
     trainer
 }
 

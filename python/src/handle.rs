@@ -24,14 +24,12 @@ use pyo3::{
     types::{PyDict, PyList},
 };
 use tierkeep::{
-    Fallback, StartOptions,
+    Fallback, Named, Target,
     agent::client::reader::Access,
-    catalog::resume_point::ResumeRequest,
     checkpointer::{Checkpointer, SaveRequest, device::DeviceCopier, idle::IdleCheck},
     config::nearest_saver,
     each_counter,
     format::manifest::Meta,
-    ids::Step,
     restore::reader::Reader as CoreReader,
     state::{State, Tensor},
     util::{
@@ -239,20 +237,18 @@ impl Handle {
         accept_older: Option<bool>,
     ) -> PyResult<Option<Found>> {
         self.check_pid(py)?;
-        let mut begin = StartOptions {
-            wish: ResumeRequest { step: step.map(Step), attempt, accept_older: false },
-            ..StartOptions::default()
-        };
-        match how {
-            "newest" => {}
-            "rollback" => begin.rollback = true,
-            "fresh" => begin.fresh = true,
-            "new" => begin.only_new = true,
-            "replace" => begin = StartOptions::replacing(Step(step.unwrap_or(0))),
+        let named = Named { step, attempt };
+        let target = match how {
+            "newest" if named == Named::default() => Target::Newest,
+            "newest" => Target::Step(named),
+            "rollback" => Target::Rollback(named),
+            "fresh" => Target::Fresh,
+            "new" => Target::New,
+            "replace" => Target::Replace(step.unwrap_or(0)),
             other => return Err(invalid(py, format!("how = {other:?}"))),
-        }
+        };
         let core = self.core();
-        let found = wait::apart(py, move || core.begin_with(&begin, Fallback::of(accept_older)?))?;
+        let found = wait::apart(py, move || core.begin(&target.with(Fallback::of(accept_older)?)))?;
         Ok(found.map(Found::new))
     }
 

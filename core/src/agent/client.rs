@@ -49,9 +49,9 @@ use self::{attempt::AgentAttempt, connection::AgentConnection, tier::AgentTier};
 pub use crate::config::token_file;
 use crate::{
     agent::protocol::convert,
-    cluster::json::encode,
     catalog::attempt::AttemptRecord,
     catalog::resume,
+    cluster::json::encode,
     config::Config,
     error::{Error, Result},
     format::{manifest::Meta, paths::CheckpointKey},

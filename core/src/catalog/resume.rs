@@ -23,13 +23,13 @@ mod storage;
 #[cfg(test)]
 mod tests;
 
-pub use self::request::Fallback;
+pub use self::request::{Fallback, Named, Request, Target};
 use self::rules::{Stop, decide};
 pub(crate) use self::{
     facts::{BY_RM, Checked, Facts, OTHER_STORAGE},
     histories::Conflict,
     refusal::Refusal,
-    request::{Named, Request, Target, Waited},
+    request::Waited,
     rules::{Plan, Verdict},
     sources::{NodeLiveness, OtherNodes, ReadRun, Sources, Starter},
 };

@@ -47,7 +47,7 @@ pub use self::save::Change;
 use crate::{
     agent::client::{Agent, AgentSession, has_default_agent, wait_for_agent_of},
     catalog::attempt::{AttemptRecord, Parent},
-    catalog::resume::Fallback,
+    catalog::resume::{Request, Target},
     checkpointer::device::DeviceCopier,
     config::{Config, variables},
     error::{Error, Result},
@@ -59,7 +59,6 @@ use crate::{
         RunningAttempt, Session,
         context::SessionContext,
         local::{LocalSession, SessionMode},
-        start::StartOptions,
     },
     state::{State, Tensor, TensorSpec},
     tier::{
@@ -302,23 +301,13 @@ impl Checkpointer {
     /// # Errors
     /// A tier did not answer, the leader's record did not appear in time, another process has claimed the
     /// rank, or no good copy of this rank's shard was found.
-    pub fn begin(&self, options: &StartOptions) -> Result<Option<ShardReader>> {
-        self.begin_with(options, options.fallback())
-    }
-
-    /// The same, with `fallback` in place of `options.wish.accept_older`.
-    #[doc(hidden)]
-    pub fn begin_with(
-        &self,
-        options: &StartOptions,
-        fallback: Fallback,
-    ) -> Result<Option<ShardReader>> {
+    pub fn begin(&self, request: &Request) -> Result<Option<ShardReader>> {
         let inner = &self.inner;
         let quiet = || inner.wait_for_copies(self.config().slot_wait);
         let called = inner.context().clock.monotonic();
         let found = inner
             .owner
-            .begin(options.request(fallback), &quiet, &|| locked(&inner.saves).clear())
+            .begin(*request, &quiet, &|| locked(&inner.saves).clear())
             .inspect_err(|_| folder::release(self.config()))?;
         self.set_refusal(None);
         inner.start_stopwatch(called);
@@ -441,7 +430,7 @@ impl Checkpointer {
             return Ok(running);
         }
         // The first save came without `restore`. That is right for a new run, and an error for any other.
-        self.begin(&StartOptions { only_new: true, ..StartOptions::default() })?;
+        self.begin(&Target::New.strict())?;
         self.inner.owner.running_attempt().ok_or_else(|| {
             Error::Bug("the Checkpointer has no open run right after it opened one".into())
         })

@@ -47,15 +47,14 @@ use crate::{
     catalog::{
         attempt::{self, AttemptRecord, Attempts, Durable},
         commit::TierListing,
-        resume::{Fallback, Named, Request, Target},
-        resume_point::ResumeRequest,
+        resume::{Fallback, Request},
         survey::{InBucket, in_bucket, lost_payloads},
     },
     cluster::inventory::Inventory,
     config::Config,
     error::{Error, ErrorKind, Result},
     format::paths::{AttemptDir, CheckpointKey},
-    ids::{Rank, Step},
+    ids::Rank,
     persist::{
         earlier::BacklogStep,
         shards::absent::{REPORT_AFTER, if_alone},
@@ -70,49 +69,6 @@ use crate::{
         sys::host,
     },
 };
-
-/// How an attempt is to start.
-#[derive(Clone, Debug, Default)]
-pub struct StartOptions {
-    /// Which checkpoint to resume from, if not the newest.
-    pub wish: ResumeRequest,
-    /// Abandon all checkpoints that are newer than the requested step.
-    pub rollback: bool,
-    /// Start at step 0 and abandon all existing checkpoints.
-    pub fresh: bool,
-    /// Start at step 0, and fail if the run has a history. A save without a restore before it uses
-    /// this. With `wish.step`, only that step must be new: see [`replacing`](Self::replacing).
-    pub only_new: bool,
-}
-
-impl StartOptions {
-    /// A start that saves `step` again. It goes on from the newest checkpoint before `step`, or from none.
-    /// Unlike a rollback it abandons nothing until its own first checkpoint is complete. So after a crash
-    /// the run resumes from the new `step`, or from the old one if a disk or the bucket has that.
-    #[must_use]
-    pub fn replacing(step: Step) -> Self {
-        // No field of its own: an agent of release 0.1 would ignore that, and it refuses this.
-        let request = ResumeRequest { step: Some(step), ..ResumeRequest::default() };
-        Self { wish: request, only_new: true, ..Self::default() }
-    }
-
-    /// The fallback that `wish.accept_older` stands for.
-    pub(crate) fn fallback(&self) -> Fallback {
-        if self.wish.accept_older { Fallback::AnyStep } else { Fallback::Never }
-    }
-
-    pub(crate) fn request(&self, fallback: Fallback) -> Request {
-        let named = Named { step: self.wish.step.map(|step| step.0), attempt: self.wish.attempt };
-        let target = match self {
-            Self { only_new: true, .. } => named.step.map_or(Target::New, Target::Replace),
-            Self { fresh: true, .. } => Target::Fresh,
-            Self { rollback: true, .. } => Target::Rollback(named),
-            _ if named == Named::default() => Target::Newest,
-            _ => Target::Step(named),
-        };
-        Request { target, fallback }
-    }
-}
 
 /// An attempt that has started.
 pub(crate) struct Started {

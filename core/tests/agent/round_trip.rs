@@ -1,6 +1,6 @@
 //! What works with an agent as it does without.
 
-use tierkeep::{StartOptions, checkpointer::Checkpointer, persist::save::Level, tier::TierKind};
+use tierkeep::{Named, Target, checkpointer::Checkpointer, persist::save::Level, tier::TierKind};
 
 use crate::{
     agent::world::{Hosted, far},
@@ -18,12 +18,7 @@ fn checkpoint_saved_through_an_agent_restores_with_or_without_it() {
     let reader = tierkeep::restore::reader::Reader::of(ckpt.tiers());
     assert_eq!(reader.steps().unwrap().last().unwrap().key.step.0, 5);
     // A rollback in the running process.
-    let options = StartOptions { rollback: true, ..StartOptions::default() };
-    let request = tierkeep::catalog::resume_point::ResumeRequest {
-        step: Some(tierkeep::ids::Step(4)),
-        ..options.wish
-    };
-    let found = ckpt.begin(&StartOptions { wish: request, ..options }).unwrap().unwrap();
+    let found = ckpt.begin(&Target::Rollback(Named::step(4)).strict()).unwrap().unwrap();
     read_all(&found, &SIZES).unwrap();
     assert_eq!(found.step().0, 4);
     train(&ckpt, &SIZES, 5..=6);
@@ -64,7 +59,7 @@ fn agent_repairs_a_damaged_copy() {
     };
     crate::common::flip(&payload(places.ram()), 8_000_001);
     let ckpt = open();
-    let found = ckpt.begin(&StartOptions::default()).unwrap().unwrap();
+    let found = ckpt.begin(&Target::Newest.strict()).unwrap().unwrap();
     let report = read_all(&found, &SIZES).unwrap();
     assert_eq!((report.damaged.len(), report.tier), (1, TierKind::Ram), "{report:?}");
     crate::agent::world::until("it is mended", || {

@@ -3,7 +3,7 @@
 use std::{path::Path, time::Duration};
 
 use tierkeep::{
-    StartOptions,
+    Target,
     checkpointer::Checkpointer,
     config::{Config, bucket::Bucket},
     persist::save::Level,
@@ -31,7 +31,7 @@ fn uploads(
         let config =
             Config { keep_best, metric, mode, bucket: Some(bucket), ..places.config_of(rank, 2) };
         let ckpt = Checkpointer::open(config).unwrap();
-        ckpt.begin(&StartOptions::default()).unwrap();
+        ckpt.begin(&Target::Newest.strict()).unwrap();
         for step in 1..=6 {
             wait(&Weights::of(step as f32).save(&ckpt, step, &[], &[]).unwrap(), Level::Disk);
             std::thread::sleep(Duration::from_secs(1));

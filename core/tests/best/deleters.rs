@@ -3,9 +3,8 @@
 use std::{fs, path::Path, sync::Arc};
 
 use tierkeep::{
-    Error, StartOptions,
+    Error, Named, Target,
     catalog::{
-        resume_point::ResumeRequest,
         retention::{Grace, Victim, collect, pin},
         survey::survey,
     },
@@ -86,10 +85,8 @@ fn step_that_the_bucket_is_deleting_is_restored_from_disk() {
     }
     close(&ckpt);
     assert!(root.join(visible(&places.destination())[0].file(TOMBSTONE)).exists());
-    let request = ResumeRequest { step: Some(Step(1)), ..ResumeRequest::default() };
     let ckpt = Checkpointer::open(config).unwrap();
-    let found =
-        ckpt.begin(&StartOptions { wish: request, rollback: true, ..StartOptions::default() });
+    let found = ckpt.begin(&Target::Rollback(Named::step(1)).strict());
     read_all(&found.unwrap().unwrap(), &SIZES).unwrap();
 }
 
@@ -122,7 +119,7 @@ fn step_with_an_unreadable_metric_stays_and_displaces_no_other() {
         let places = Places::new();
         let run = |steps: [u64; 2]| {
             let ckpt = Checkpointer::open(keeping_best(&places, 1, Mode::Min)).unwrap();
-            ckpt.begin(&StartOptions::default()).unwrap();
+            ckpt.begin(&Target::Newest.strict()).unwrap();
             for step in steps {
                 let save =
                     |metrics| Weights::of(step as f32).save(&ckpt, step, metrics, &[]).unwrap();

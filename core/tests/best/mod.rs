@@ -22,7 +22,7 @@ use crate::common::{
     wait,
 };
 use tierkeep::{
-    StartOptions,
+    Named, Target,
     checkpointer::{Checkpointer, SaveRequest},
     config::{Config, best::Mode},
     format::manifest::Meta,
@@ -112,7 +112,7 @@ fn keeping_best(places: &Places, count: usize, mode: Mode) -> Config {
 fn best_checkpoints_are_kept_in_addition_to_the_newest() {
     let places = Places::new();
     let ckpt = Checkpointer::open(keeping_best(&places, 2, Mode::Min)).unwrap();
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     let losses = [3.0, 1.0, f64::NAN, 2.0, 1.0, 9.0];
     for (step, loss) in (1..).zip(losses) {
         let save = Weights::of(step as f32).save(&ckpt, step, &[("loss", loss)], &[]).unwrap();
@@ -128,7 +128,7 @@ fn best_checkpoints_are_kept_in_addition_to_the_newest() {
 fn metrics_added_after_a_save_are_stored_and_used_to_pick_the_best_checkpoint() {
     let places = Places::new();
     let ckpt = Checkpointer::open(keeping_best(&places, 1, Mode::Max)).unwrap();
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     for step in 1..=4 {
         let weights = Weights::of(step as f32);
         wait(&weights.save(&ckpt, step, &[("lr", 0.1)], &["early"]).unwrap(), Level::Disk);
@@ -149,7 +149,7 @@ fn metrics_added_after_a_save_are_stored_and_used_to_pick_the_best_checkpoint() 
     assert_eq!(steps[0].metrics, [("loss".into(), 5.0), ("lr".into(), 0.1)].into());
     assert_eq!(steps[0].tags, ["early", "evaluated"]);
     let next = Checkpointer::open(places.config()).unwrap();
-    let found = next.begin(&StartOptions::default()).unwrap();
+    let found = next.begin(&Target::Newest.strict()).unwrap();
     assert_eq!(meta_of(&found.unwrap()).unwrap().tags, ["early", "evaluated"]);
 }
 
@@ -167,7 +167,7 @@ fn metrics_are_kept_while_storage_that_may_hold_their_step_is_unreachable() {
         }))
     };
     let ckpt = Checkpointer::open_wrapped(config, &hooked).unwrap();
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     for step in 1..=5 {
         wait(&Weights::of(step as f32).save(&ckpt, step, &[], &[]).unwrap(), Level::Disk);
     }
@@ -189,7 +189,7 @@ fn metrics_are_kept_while_storage_that_may_hold_their_step_is_unreachable() {
 fn saving_a_step_again_with_different_weights_is_reported_as_an_error() {
     let places = Places::new();
     let ckpt = places.open();
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     let mut weights = Weights::of(1.0);
     wait(&weights.save(&ckpt, 10, &[], &[]).unwrap(), Level::Disk);
     weights.save(&ckpt, 10, &[], &[]).unwrap();
@@ -210,7 +210,7 @@ fn checkpoints_with_nan_or_infinity_never_evict_the_last_finite_one() {
     let mut config = places.config();
     config.keep_last = Some(1);
     let ckpt = Checkpointer::open(config.clone()).unwrap();
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     for (step, value) in [(1, 1.0), (2, 2.0), (3, f32::INFINITY), (4, f32::NAN), (5, f32::NAN)] {
         wait(&Weights::of(value).save(&ckpt, step, &[], &[]).unwrap(), Level::Disk);
     }
@@ -228,11 +228,7 @@ fn checkpoints_with_nan_or_infinity_never_evict_the_last_finite_one() {
     assert_eq!(sealed(&places.destination(), places.ram()), [2, 5]);
     // The next attempt goes back, and what has gone bad goes as any other.
     let ckpt = Checkpointer::open(config).unwrap();
-    let request = tierkeep::catalog::resume_point::ResumeRequest {
-        step: Some(tierkeep::ids::Step(2)),
-        ..Default::default()
-    };
-    ckpt.begin(&StartOptions { wish: request, rollback: true, ..StartOptions::default() }).unwrap();
+    ckpt.begin(&Target::Rollback(Named::step(2)).strict()).unwrap();
     for step in 3..=4 {
         wait(&Weights::of(1.0).save(&ckpt, step, &[], &[]).unwrap(), Level::Disk);
     }
@@ -247,7 +243,7 @@ fn checkpoints_with_nan_or_infinity_never_evict_the_last_finite_one() {
 fn saves_with_unchanged_weights_warn_once() {
     let places = Places::new();
     let ckpt = Checkpointer::open(places.config()).unwrap();
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     // A warm-up from a rate of 0, then a training, then a cell that made a new model.
     for (step, value) in (1..).zip([0.0, 0.0, 0.0, 1.0, 2.0, 2.0, 2.0, 2.0, 2.0]) {
         Weights::of(value).save(&ckpt, step, &[], &[]).unwrap();
@@ -269,7 +265,7 @@ fn tagged_or_repeated_save_waits_for_a_free_buffer_instead_of_skipping() {
     let places = Places::new();
     let gate = Gate::default();
     let ckpt = Checkpointer::open_wrapped(places.alone(), &|tier| gate.around(tier)).unwrap();
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     let skipping = |step, tags: &[&str]| {
         let weights = Weights::of(1.0);
         let request = SaveRequest { skip_if_busy: true, ..weights.request(step, &[], tags) };

@@ -10,7 +10,7 @@ use std::{
 };
 
 use tierkeep::{
-    StartOptions,
+    Target,
     checkpointer::Checkpointer,
     config::retention::Policy,
     config::{Config, best::Mode, bucket::Bucket},
@@ -61,7 +61,7 @@ fn steps_after_a_kill(
                 let mut config = Config { agent: None, slots: 5, keep_last: Some(1), ..config };
                 configure(&places, &mut config);
                 let ckpt = Checkpointer::open_wrapped(config, &slowed).unwrap();
-                ckpt.begin(&StartOptions::default()).unwrap();
+                ckpt.begin(&Target::Newest.strict()).unwrap();
                 for step in steps.clone() {
                     let loss = [("loss", step.abs_diff(4) as f64)];
                     Weights::of(step as f32).save(&ckpt, step, &loss, &[]).unwrap();
@@ -156,7 +156,7 @@ fn resumed_step_to_keep_holds_its_slot_while_older_ones_are_written() {
             let config = places.config_of(rank, 2);
             let config = Config { agent: None, slots: 4, keep_every: Some(1), ..config };
             let ckpt = Checkpointer::open_wrapped(config, &slowed).unwrap();
-            ckpt.begin(&StartOptions::default()).unwrap();
+            ckpt.begin(&Target::Newest.strict()).unwrap();
             for step in steps.clone() {
                 Weights::of(step as f32).save(&ckpt, step, &[], &[]).unwrap();
                 std::thread::sleep(Duration::from_millis(200));
@@ -204,7 +204,7 @@ fn steps_after_a_stop(slow: TierKind, latency: Duration, beside: fn(&Path)) -> V
         let bucket = Some(Bucket { keep_every: Some(2), ..bucket(&places) });
         let config = Config { agent: None, keep_last: Some(1), bucket, ..places.config_of(0, 1) };
         let ckpt = Checkpointer::open_wrapped(config, &slowed).unwrap();
-        ckpt.begin(&StartOptions::default()).unwrap();
+        ckpt.begin(&Target::Newest.strict()).unwrap();
         for step in steps {
             assert_eq!(ckpt.stop_requested(step, 1, step == 9), step == 9);
             wait(&Weights::of(step as f32).save(&ckpt, step, &[], &[]).unwrap(), Level::Disk);
@@ -259,7 +259,7 @@ fn startup_does_not_wait_for_a_hanging_bucket_to_list_pinned_checkpoints() {
         }))
     };
     let second = Checkpointer::open_wrapped(config(), &slowed).unwrap();
-    assert!(second.begin(&StartOptions::default()).unwrap().is_some());
+    assert!(second.begin(&Target::Newest.strict()).unwrap().is_some());
     assert!(!has_answered.load(Ordering::SeqCst));
 }
 

@@ -12,7 +12,7 @@ use std::{
 
 use crate::common::time::simulated_time;
 use tierkeep::{
-    StartOptions,
+    Target,
     checkpointer::{Checkpointer, SaveRequest},
     config::{Config, best::Mode, bucket::Bucket},
     persist::save::Level,
@@ -108,7 +108,7 @@ impl Job {
             let mut config = self.config(rank);
             set(&mut config);
             let ckpt = Checkpointer::open_wrapped(config, &slowed).unwrap();
-            ckpt.begin(&StartOptions::default()).unwrap();
+            ckpt.begin(&Target::Newest.strict()).unwrap();
             train(&ckpt);
             close(&ckpt);
             events(&ckpt)

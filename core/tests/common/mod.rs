@@ -16,7 +16,7 @@ use std::{
 };
 
 use tierkeep::{
-    StartOptions,
+    Target,
     agent::server::{AgentServer, Settings},
     checkpointer::{Checkpointer, SaveRequest},
     cluster::{Broken, Chunks, IncomingChunk},
@@ -272,7 +272,7 @@ impl Model {
 
 /// Begins; the step that is resumed from, with its bits checked.
 pub fn resume(ckpt: &Checkpointer, sizes: &[usize]) -> tierkeep::Result<u64> {
-    let Some(found) = ckpt.begin(&StartOptions::default())? else { return Ok(0) };
+    let Some(found) = ckpt.begin(&Target::Newest.strict())? else { return Ok(0) };
     read_all(&found, sizes).map(|_| found.step().0)
 }
 

@@ -7,9 +7,7 @@ use std::{
 };
 
 use tierkeep::{
-    Checkpointer, Config, Level, Reader, Save, SaveRequest, StartOptions, State,
-    catalog::resume_point::ResumeRequest,
-    ids::Step,
+    Checkpointer, Config, Level, Named, Reader, Save, SaveRequest, State, Target,
     restore::{fill::ShardRestore, parts::Wanted, shard::ShardReader},
     state::{
         Memory, Tensor, TensorSpec,
@@ -82,12 +80,8 @@ impl<'a> Job<'a> {
     /// Starts all ranks, and checks that each restores what the model says.
     pub(crate) fn start(places: &'a Places, run: &Run, rollback: Option<u64>) -> Self {
         let Settings { ranks, disk_every, keep_last, keep_every } = run.settings;
-        let request = ResumeRequest { step: rollback.map(Step), ..ResumeRequest::default() };
-        let options = &StartOptions {
-            wish: request,
-            rollback: rollback.is_some(),
-            ..StartOptions::default()
-        };
+        let options =
+            &rollback.map_or(Target::Newest, |step| Target::Rollback(Named::step(step))).strict();
         let begin = |rank| {
             let config = places.config_of(rank, ranks);
             let config = Config {

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tierkeep::{StartOptions, checkpointer::Checkpointer, ids::Step, persist::save::Level};
+use tierkeep::{Fallback, Named, Target, checkpointer::Checkpointer, persist::save::Level};
 use tierkeep_test_os::disk::{self, Health};
 
 use crate::{
@@ -91,9 +91,8 @@ fn node_whose_disk_was_broken_at_startup_frees_its_ram_after_the_job_moves_away(
 #[test]
 fn rollback_or_starting_over_is_refused_while_the_disk_is_not_writable() {
     let Some(_time) = simulated_time() else { return };
-    let fresh = StartOptions { fresh: true, ..StartOptions::default() };
-    let mut rollback = StartOptions { rollback: true, ..StartOptions::default() };
-    rollback.wish.step = Some(Step(1));
+    let fresh = Target::Fresh.strict();
+    let rollback = Target::Rollback(Named::step(1)).strict();
     for (options, health, step) in [(fresh, Health::ReadOnly, 0), (rollback, Health::Full, 1)] {
         let world = World::new(&ALL);
         let job = start(&world, &["a"]);
@@ -216,8 +215,7 @@ fn job_restarts_beside_a_disk_that_cannot_be_read() {
             drop(job);
             job = start(&world, &NODES);
             job.each(|ckpt| {
-                let found =
-                    ckpt.begin_with(&Default::default(), Default::default()).unwrap().unwrap();
+                let found = ckpt.begin(&Target::Newest.with(Fallback::Automatic)).unwrap().unwrap();
                 assert_eq!(found.step().0, step);
                 crate::common::read_all(&found, &SMALL).unwrap();
             });
@@ -262,7 +260,7 @@ fn steps_stay_durable_on_other_disks_and_follow_retention() {
 
 fn resume_unattended(job: &Job) -> u64 {
     job.each(|ckpt| {
-        let found = ckpt.begin_with(&Default::default(), Default::default()).unwrap().unwrap();
+        let found = ckpt.begin(&Target::Newest.with(Fallback::Automatic)).unwrap().unwrap();
         common::read_all(&found, &SMALL).unwrap();
         found.step().0
     })[0]

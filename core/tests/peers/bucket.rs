@@ -92,7 +92,7 @@ fn data_shared_by_ranks_is_downloaded_from_the_bucket_once() {
         Job { ckpts: (0..3).map(open).collect() }
     };
     let job = start(&["a", "b", "c"]);
-    job.each(|ckpt| ckpt.begin(&tierkeep::StartOptions::default()).unwrap().is_none());
+    job.each(|ckpt| ckpt.begin(&tierkeep::Target::Newest.strict()).unwrap().is_none());
     let save = Model::at(0, &SIZES, 1).save(&job.ckpts[0].1, 1).unwrap();
     wait(&save, Level::Object);
     drop((job, save));
@@ -103,7 +103,7 @@ fn data_shared_by_ranks_is_downloaded_from_the_bucket_once() {
     ["d", "e", "f"].iter().for_each(|name| world.begin(name));
     let job = start(&["d", "e", "f"]);
     let steps = job.each(|ckpt| {
-        let found = ckpt.begin(&tierkeep::StartOptions::default()).unwrap().expect("a checkpoint");
+        let found = ckpt.begin(&tierkeep::Target::Newest.strict()).unwrap().expect("a checkpoint");
         common::read_all(&found, &SIZES).unwrap();
         found.step().0
     });
@@ -143,7 +143,7 @@ fn replicated_tensors_resume_from_the_bucket_after_all_nodes_are_lost() {
         world.lost.lock().unwrap().clear();
         nodes.iter().for_each(|name| world.begin(name));
         start(nodes).each(|ckpt| {
-            let found = ckpt.begin(&tierkeep::StartOptions::default()).unwrap().expect("step 1");
+            let found = ckpt.begin(&tierkeep::Target::Newest.strict()).unwrap().expect("step 1");
             let mut model = Model::new(0, &sizes);
             model.read(&found).unwrap();
             assert!(model.is_at(1));
@@ -232,7 +232,7 @@ fn corrupt_only_copy_in_the_bucket_fails_one_restart_and_the_next_uses_an_older_
     common::flip(&payload, 8 * (std::fs::metadata(&payload).unwrap().len() / 2));
     ["c", "d"].iter().for_each(|name| world.begin(name));
     let job = Job::start(&world, &["c", "d"], 2, 1);
-    let begun = job.each(|ckpt| ckpt.begin(&tierkeep::StartOptions::default()).map(drop));
+    let begun = job.each(|ckpt| ckpt.begin(&tierkeep::Target::Newest.strict()).map(drop));
     let e = begun[1].as_ref().expect_err("it is damaged");
     assert!(e.chain().contains("chunk"), "{}", e.chain());
     drop(job);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tierkeep::{StartOptions, agent::server::RankView, persist::save::Level};
+use tierkeep::{Target, agent::server::RankView, persist::save::Level};
 
 use crate::{
     common::{self, Model, SIZES, wait},
@@ -19,7 +19,7 @@ fn transfers_between_nodes_are_counted_on_both_sides() {
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     let rank = rank_at(&world, "a");
     assert_eq!((rank.on_peers, rank.copies_wanted, rank.copies_there), (None, 1, 0));
     for step in 1..=2 {

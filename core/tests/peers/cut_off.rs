@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tierkeep::{StartOptions, ids::Step, persist::save::Level};
+use tierkeep::{Named, Request, Target, persist::save::Level};
 
 use crate::{
     common::time::simulated_time,
@@ -20,16 +20,14 @@ fn train(world: &World, node: &str, from: u64, step: u64) -> Job {
     job
 }
 
-fn rollback(step: u64, attempt: u32) -> StartOptions {
-    let mut options = StartOptions { rollback: true, ..StartOptions::default() };
-    (options.wish.step, options.wish.attempt) = (Some(Step(step)), Some(attempt));
-    options
+fn rollback(step: u64, attempt: u32) -> Request {
+    Target::Rollback(Named { step: Some(step), attempt: Some(attempt) }).strict()
 }
 
 #[track_caller]
 fn assert_refused(world: &World, parts: &[&str]) {
     for node in ["a", "c"] {
-        let error = begin(leader(world, node, 1, 1), &StartOptions::default()).unwrap_err().chain();
+        let error = begin(leader(world, node, 1, 1), &Target::Newest.strict()).unwrap_err().chain();
         assert!(parts.iter().all(|part| error.contains(part)), "{error}");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tierkeep::{Hint, StartOptions, checkpointer::Checkpointer, ids::Step, persist::save::Level};
+use tierkeep::{Hint, Named, Target, checkpointer::Checkpointer, persist::save::Level};
 
 use crate::{
     common::{self, SMALL, time::simulated_time},
@@ -54,8 +54,7 @@ fn a_job_with_the_path_of_a_deleted_run_starts_at_step_0_and_then_resumes_its_ow
 fn step_of_a_deleted_run_can_be_restored_if_requested_explicitly() {
     let Some(_time) = simulated_time() else { return };
     let world = deleted(&["a"]);
-    let mut options = StartOptions::default();
-    options.wish.step = Some(Step(2));
+    let options = Target::Step(Named::step(2)).strict();
     let ckpt = world.open("a", 1);
     common::read_all(&ckpt.begin(&options).unwrap().unwrap(), &SMALL).unwrap();
 }
@@ -77,7 +76,7 @@ fn startup_is_refused_if_the_run_looks_deleted_but_one_of_its_nodes_is_down() {
     let world = deleted(&["a", "b"]);
     world.lose("b");
     let ckpt = Checkpointer::open(world.config("a", 0, 1, 1)).unwrap();
-    let error = ckpt.begin(&StartOptions::default()).unwrap_err();
+    let error = ckpt.begin(&Target::Newest.strict()).unwrap_err();
     assert!(error.chain().contains("tierkeep rm --force"), "{}", error.chain());
     assert_ne!(error.hint(), Some(Hint::AcceptOlder));
 }
@@ -88,7 +87,7 @@ fn startup_is_refused_if_the_run_was_deleted_locally_but_other_disks_have_replic
     let world = World::new(&NODES);
     train(&world, &["a"], 0);
     delete(&world, &["a"]);
-    let error = world.open("a", 1).begin(&StartOptions::default()).unwrap_err().chain();
+    let error = world.open("a", 1).begin(&Target::Newest.strict()).unwrap_err().chain();
     assert!(error.contains("was deleted on a, but other disks still have it"), "{error}");
 }
 

@@ -8,12 +8,12 @@ use std::{
 };
 
 use tierkeep::{
-    StartOptions,
+    Named, Target,
     agent::server::Shares,
     checkpointer::Checkpointer,
     config::retention::Policy,
     config::{Config, best::Mode, redundancy::Redundancy},
-    ids::{Id, Step},
+    ids::Id,
     persist::save::Level,
     restore::{gc, reader::Reader},
 };
@@ -172,8 +172,7 @@ fn long_term_checkpoints_survive_losing_the_disk_of_rank_0_and_the_next_cleanup(
     std::thread::sleep(REPAIRED_WITHIN);
     assert_two_copies(&world, 3, &[2, 3, 5, 9]);
     cut_power(&world, Some(job), &["b"]);
-    let mut options = StartOptions { rollback: true, ..StartOptions::default() };
-    options.wish.step = Some(Step(3));
+    let options = Target::Rollback(Named::step(3)).strict();
     open(&world, &["c", "spare"], None, keep_some).each(|ckpt| {
         let found = ckpt.begin(&options).unwrap().unwrap();
         assert_eq!(found.step().0, 3);
@@ -330,8 +329,7 @@ fn gc_on_one_node_deletes_both_copies_of_an_abandoned_step() {
     let world = World::new(&NODES);
     let job = start(&world, &["a"], 0, |config| config.keep_last = Some(5));
     train(&job, 1..=3, Level::Disk);
-    let mut options = StartOptions { rollback: true, ..StartOptions::default() };
-    options.wish.step = Some(Step(2));
+    let options = Target::Rollback(Named::step(2)).strict();
     job.each(|ckpt| read_all(&ckpt.begin(&options).unwrap().unwrap(), &SMALL).unwrap());
     train(&job, [4], Level::Disk);
     job.each(common::close);
@@ -443,7 +441,7 @@ fn disk_replicas_protect_against_node_loss_even_with_ram_replicas_disabled() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = open(&world, &["a"], Some(true), |config| config.replicas = Some(0));
-    job.each(|ckpt| ckpt.begin(&StartOptions::default()).unwrap());
+    job.each(|ckpt| ckpt.begin(&Target::Newest.strict()).unwrap());
     train(&job, [1], Level::Disk);
     cut_power(&world, Some(job), &["a"]);
     start(&world, &["b"], 1, |_| ());
@@ -467,7 +465,7 @@ fn hanging_replica_node_delays_no_save() {
     let world = World::new(&["a", "b"]);
     let job = open(&world, &["a"], Some(true), |config| config.replicas = Some(0));
     let ckpt = &job.ckpts[0].1;
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     world.hanging.lock().unwrap().insert("b".into());
     let first = Model::at(0, &SMALL, 1).save(ckpt, 1).unwrap();
     assert!(first.poll(Level::Disk, true, Duration::from_secs(5)).unwrap());
@@ -491,7 +489,7 @@ fn reason_for_missing_disk_replicas_is_logged_once() {
             _ => {}
         }
         let job = open(&world, &["a", "a"], (why == "is False").then_some(false), |_| ());
-        job.each(|ckpt| ckpt.begin(&StartOptions::default()).unwrap());
+        job.each(|ckpt| ckpt.begin(&Target::Newest.strict()).unwrap());
         train(&job, 1..=3, Level::Disk);
         let lines = messages(&job);
         assert!(lines.len() == 1 && lines[0].contains(why), "{why}: {lines:?}");
@@ -576,7 +574,7 @@ fn resumed_step_reaches_a_shared_folder_after_a_second_node_is_lost() {
         world.lose("c");
         drop(job);
         let job = open(&world, nodes, None, |_| ());
-        let mut found = job.each(|ckpt| ckpt.begin(&Default::default()).unwrap().unwrap());
+        let mut found = job.each(|ckpt| ckpt.begin(&Target::Newest.strict()).unwrap().unwrap());
         assert!(found.iter().all(|it| it.step().0 == 11));
         // A rank copies nothing while its trainer reads.
         let reading = found.remove(nodes.iter().position(|node| *node == "d").unwrap());

@@ -4,8 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::time::simulated_time;
 use tierkeep::{
-    StartOptions, checkpointer::Checkpointer, ids::Id, persist::save::Level,
-    restore::reader::Reader,
+    Target, checkpointer::Checkpointer, ids::Id, persist::save::Level, restore::reader::Reader,
 };
 
 use crate::{
@@ -37,7 +36,7 @@ fn draining_node_hands_off_its_replicas_and_receives_no_new_ones() {
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SMALL);
     let ckpt = world.open("a", 1);
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     wait(&train(&ckpt, &mut model, 1), Level::Peer);
     let leaves = holder(&world, 1);
     let stays = if leaves == "b" { "c" } else { "b" };
@@ -50,7 +49,7 @@ fn draining_node_hands_off_its_replicas_and_receives_no_new_ones() {
     let lost = world.open(stays, 1);
     drop(ckpt);
     world.lose("a");
-    let found = lost.begin(&StartOptions::default()).unwrap().expect("a checkpoint");
+    let found = lost.begin(&Target::Newest.strict()).unwrap().expect("a checkpoint");
     assert_eq!(found.step().0, 2);
 }
 
@@ -61,7 +60,7 @@ fn draining_node_holds_replicas_if_no_other_node_can() {
     world.leave("b");
     let mut model = Model::new(0, &SMALL);
     let ckpt = world.open("a", 1);
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     wait(&train(&ckpt, &mut model, 1), Level::Peer);
     assert_eq!(holder(&world, 1), "b");
 }

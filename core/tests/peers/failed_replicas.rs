@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use tierkeep::{StartOptions, persist::save::Level};
+use tierkeep::{Fallback, Target, persist::save::Level};
 
 use crate::{
     common::{self, Model, SMALL, time::simulated_time},
@@ -58,8 +58,7 @@ fn train_grown(job: &Job, steps: impl IntoIterator<Item = u64>) {
 fn left_on_b(world: &World, job: Job) -> u64 {
     world.lose("a");
     drop(job);
-    let mut options = StartOptions::default();
-    options.wish.accept_older = true;
+    let options = Target::Newest.with(Fallback::AnyStep);
     let steps = start(world, &["b", "b"], 1).each(|ckpt| {
         let found = ckpt.begin(&options).unwrap().expect("a checkpoint");
         let has_grown = ckpt.config().leads() && found.step().0 > 3;
@@ -100,7 +99,7 @@ fn last_replicated_step_survives_job_and_agent_restarts() {
     train_grown(&job, 4..=6);
     drop(job);
     let job = start(&world, &NODES, 1);
-    job.each(|ckpt| assert_eq!(ckpt.begin(&StartOptions::default()).unwrap().unwrap().step().0, 6));
+    job.each(|ckpt| assert_eq!(ckpt.begin(&Target::Newest.strict()).unwrap().unwrap().step().0, 6));
     train_grown(&job, 7..=8);
     world.restart("a", |_| ());
     train_grown(&job, 9..=11);

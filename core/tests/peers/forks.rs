@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tierkeep::{StartOptions, ids::Step, persist::save::Level};
+use tierkeep::{Named, Request, Target, persist::save::Level};
 
 use crate::{
     common::time::simulated_time,
@@ -36,15 +36,13 @@ pub(super) fn forked(starts: &[&[u64]]) -> Arc<World> {
     world
 }
 
-pub(super) fn rollback(step: u64) -> StartOptions {
-    let mut options = StartOptions { rollback: true, ..StartOptions::default() };
-    options.wish.step = Some(Step(step));
-    options
+pub(super) fn rollback(step: u64) -> Request {
+    Target::Rollback(Named::step(step)).strict()
 }
 
 /// Starts on `node`, which must restore `from`, and saves `step`. A restart on any node resumes from that.
 #[track_caller]
-fn go_on(world: &World, node: &str, options: &StartOptions, from: Option<u64>, step: u64) {
+fn go_on(world: &World, node: &str, options: &Request, from: Option<u64>, step: u64) {
     let job = Job::start(world, &[node], 1, 0);
     assert_eq!(job.each(|ckpt| ckpt.begin(options).unwrap().map(|found| found.step().0)), [from]);
     job.train([step], Level::Disk);
@@ -57,18 +55,18 @@ fn go_on(world: &World, node: &str, options: &StartOptions, from: Option<u64>, s
 #[test]
 fn diverged_run_needs_a_user_choice_even_if_one_branch_has_more_restarts() {
     let Some(_time) = simulated_time() else { return };
-    let fresh = StartOptions { fresh: true, ..StartOptions::default() };
+    let fresh = Target::Fresh.strict();
     let cases: [(&[u64], _); 4] = [(&[], Some(4)), (&[], Some(5)), (&[], None), (&[3], Some(5))];
     for (first, choice) in cases {
         let world = forked(&[first, &[4]]);
         for node in ["a", "b", "c"] {
-            let error = begin(leader(&world, node, 1, 0), &StartOptions::default());
+            let error = begin(leader(&world, node, 1, 0), &Target::Newest.strict());
             let error = error.unwrap_err().chain();
             for part in ["2 histories", "step 4 of attempt 3 on b", "step 5 of attempt 2 on c"] {
                 assert!(error.contains(part), "{error}");
             }
         }
-        go_on(&world, "a", &choice.map_or(fresh.clone(), rollback), choice, 6);
+        go_on(&world, "a", &choice.map_or(fresh, rollback), choice, 6);
     }
 }
 
@@ -76,6 +74,6 @@ fn diverged_run_needs_a_user_choice_even_if_one_branch_has_more_restarts() {
 fn diverged_run_resumes_from_the_only_branch_that_has_checkpoints() {
     let Some(_time) = simulated_time() else { return };
     let world = forked(&[&[], &[]]);
-    go_on(&world, "c", &StartOptions::default(), Some(5), 6);
+    go_on(&world, "c", &Target::Newest.strict(), Some(5), 6);
     go_on(&world, "c", &rollback(5), Some(5), 7);
 }

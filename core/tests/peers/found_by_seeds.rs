@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use tierkeep::{StartOptions, persist::save::Level};
+use tierkeep::{Target, persist::save::Level};
 use tierkeep_proto::peer::{self as wire, request::Ask};
 
 use crate::{
@@ -46,7 +46,7 @@ fn after_starting_over_without_its_lost_nodes_a_job_no_longer_waits_for_them() {
     drop(job);
     ["b", "c", "d", "e"].into_iter().for_each(|node| world.lose(node));
     world.begin("f");
-    let options = StartOptions { fresh: true, ..StartOptions::default() };
+    let options = Target::Fresh.strict();
     Job::start(&world, &["a", "f"], 4, 1)
         .each(|ckpt| assert!(ckpt.begin(&options).unwrap().is_none()));
     assert_eq!(Job::start(&world, &["a", "f"], 4, 1).resume(), 0);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tierkeep::{
-    StartOptions,
+    Target,
     cluster::placement::{Node, Shard, place},
     persist::save::Level,
 };
@@ -31,7 +31,7 @@ fn full_replica_node_reports_the_needed_size_and_keeps_existing_replicas() {
     let mut config = world.config("a", 0, 1, 1);
     (config.peer_wait, config.disk_every) = (Duration::from_secs(1), 1000);
     let ckpt = tierkeep::checkpointer::Checkpointer::open(config).unwrap();
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     let mut model = Model::new(0, &SIZES);
     for step in 1..=2 {
         wait(&train(&ckpt, &mut model, step), Level::Peer);
@@ -65,7 +65,7 @@ fn a_copy_that_one_node_has_no_room_for_goes_to_another() {
         world.begin_with(&node.name, (index == first).then_some(1 << 20));
     }
     let ckpt = world.open("a", 1);
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     wait(&train(&ckpt, &mut Model::new(0, &SIZES), 1), Level::Peer);
     let other = &nodes[3 - first].name;
     assert_eq!(world.holders(1), ["a", other]);
@@ -90,7 +90,7 @@ fn replica_repair_does_not_evict_existing_replicas() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let ckpt = world.open("a", 1);
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     let mut model = Model::new(0, &SIZES);
     for step in 1..=2 {
         wait(&train(&ckpt, &mut model, step), Level::Peer);

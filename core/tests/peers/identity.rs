@@ -2,7 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tierkeep::{Error, StartOptions, checkpointer::Checkpointer, ids::Step, persist::save::Level};
+use tierkeep::{
+    Error, Fallback, Named, Request, Target, checkpointer::Checkpointer, persist::save::Level,
+};
 
 use crate::{
     common::time::simulated_time,
@@ -28,7 +30,7 @@ fn open_rank(world: &World, node: &str, name: &str, (rank, ranks): (u32, u32)) -
     Job { ckpts: vec![(node.into(), ckpt)] }
 }
 
-fn begin(job: &Job, options: &StartOptions) -> Result<Option<u64>, Error> {
+fn begin(job: &Job, options: &Request) -> Result<Option<u64>, Error> {
     Ok(job.ckpts[0].1.begin(options)?.map(|found| found.step().0))
 }
 
@@ -42,7 +44,7 @@ fn trained(name: &str) -> Arc<World> {
 
 #[track_caller]
 fn assert_refused(world: &World, node: &str, name: &str, parts: &[&str]) {
-    let error = begin(&open(world, node, name), &StartOptions::default()).unwrap_err().chain();
+    let error = begin(&open(world, node, name), &Target::Newest.strict()).unwrap_err().chain();
     assert!(parts.iter().all(|part| error.contains(part)), "on {node}: {error}");
 }
 
@@ -144,13 +146,12 @@ fn job_whose_path_was_reused_by_another_job_resumes_only_by_an_explicit_rollback
     for (other, steps) in [("slurm:two", &[5][..]), ("", &[5]), ("slurm:two", &[])] {
         let world = trained("slurm:one");
         let job = open(&world, "c", other);
-        let fresh = StartOptions { fresh: true, ..StartOptions::default() };
+        let fresh = Target::Fresh.strict();
         assert_eq!(begin(&job, &fresh).unwrap(), None);
         job.train(steps.iter().copied(), Level::Disk);
         drop(job);
         assert_refused(&world, "a", "slurm:one", &["attempt=1, rollback=True"]);
-        let mut options = StartOptions { rollback: true, ..StartOptions::default() };
-        (options.wish.step, options.wish.attempt) = (Some(Step(2)), Some(1));
+        let options = Target::Rollback(Named { step: Some(2), attempt: Some(1) }).strict();
         assert_eq!(begin(&open(&world, "a", "slurm:one"), &options).unwrap(), Some(2));
     }
 }
@@ -160,7 +161,7 @@ fn rank_does_not_join_rank_0_of_another_job() {
     let Some(_time) = simulated_time() else { return };
     for (first, second) in [("one", "two"), ("slurm:sweep[1]", "slurm:sweep[2]")] {
         let world = World::new(&ALL);
-        let options = StartOptions::default();
+        let options = Target::Newest.strict();
         let leader = open_rank(&world, "a", first, (0, 2));
         assert_eq!(begin(&leader, &options).unwrap(), None);
         let error = begin(&open_rank(&world, "c", second, (1, 2)), &options).unwrap_err().chain();
@@ -176,7 +177,7 @@ fn renamed_job_resumes_if_any_of_its_ranks_is_on_a_node_of_the_run() {
         let world = trained("slurm:one");
         let _other = open_rank(&world, node, "slurm:two", (1, 2));
         let leader = open_rank(&world, "spare", "slurm:two", (0, 2));
-        let found = leader.ckpts[0].1.begin_with(&StartOptions::default(), Default::default());
+        let found = leader.ckpts[0].1.begin(&Target::Newest.with(Fallback::Automatic));
         assert_eq!(found.ok().map(|found| found.unwrap().step().0), step);
     }
 }

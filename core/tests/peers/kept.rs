@@ -1,7 +1,7 @@
 //! Steps that should stay reach the disk of every node, although only the leader knows their metrics.
 
 use tierkeep::{
-    StartOptions,
+    Target,
     checkpointer::Checkpointer,
     config::best::Mode,
     ids::{Id, Rank},
@@ -30,7 +30,7 @@ fn every_node_writes_the_best_and_the_long_term_checkpoints_to_disk() {
     };
     let job = Job { ckpts: (0..).zip(nodes).map(open).collect() };
     job.each(|ckpt| {
-        ckpt.begin(&StartOptions::default()).unwrap();
+        ckpt.begin(&Target::Newest.strict()).unwrap();
         for step in 1..=32 {
             let model = Model::at(ckpt.config().rank, &SMALL, step);
             let mut request = model.request(step);

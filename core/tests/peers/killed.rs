@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tierkeep::{ErrorKind, StartOptions, persist::save::Level};
+use tierkeep::{ErrorKind, Target, persist::save::Level};
 
 use crate::{
     common::{self, Model, SMALL, time::simulated_time, wait},
@@ -31,7 +31,7 @@ fn sender_lost_mid_transfer_leaves_no_partial_replica() {
         let world = World::new(&["a", "b", "c"]);
         let mut model = Model::new(0, &SIZES);
         let ckpt = world.open("a", 1);
-        ckpt.begin(&StartOptions::default()).unwrap();
+        ckpt.begin(&Target::Newest.strict()).unwrap();
         wait(&train(&ckpt, &mut model, 1), Level::Peer);
         let first = world.holders(1).into_iter().find(|node| node != "a").unwrap();
         *world.aim.lock().unwrap() = Some((chunks, "a".into()));
@@ -56,7 +56,7 @@ fn receiver_lost_mid_transfer_is_replaced_by_another_node() {
         let world = World::new(&["a", "b", "c"]);
         let mut model = Model::new(0, &SIZES);
         let ckpt = world.open("a", 1);
-        ckpt.begin(&StartOptions::default()).unwrap();
+        ckpt.begin(&Target::Newest.strict()).unwrap();
         wait(&train(&ckpt, &mut model, 1), Level::Peer);
         let first = world.holders(1).into_iter().find(|node| node != "a").unwrap();
         let other = if first == "b" { "c" } else { "b" };
@@ -78,7 +78,7 @@ fn fetch_continues_from_another_replica_if_one_node_is_lost() {
         let world = World::new(&["a", "b", "c"]);
         let mut model = Model::new(0, &SIZES);
         let ckpt = world.open("a", 2);
-        ckpt.begin(&StartOptions::default()).unwrap();
+        ckpt.begin(&Target::Newest.strict()).unwrap();
         wait(&train(&ckpt, &mut model, 1), Level::Peer);
         world.lose("a");
         drop(ckpt);
@@ -101,7 +101,7 @@ fn resume_step_is_chosen_again_if_a_node_fails_during_the_choice() {
         let world = World::new(&["a", "b", "c"]);
         let mut model = Model::new(0, &SMALL);
         let ckpt = world.open("a", 2);
-        ckpt.begin(&StartOptions::default()).unwrap();
+        ckpt.begin(&Target::Newest.strict()).unwrap();
         wait(&train(&ckpt, &mut model, 1), Level::Peer);
         world.lose("a");
         drop(ckpt);
@@ -123,13 +123,13 @@ fn node_that_lists_files_but_cannot_serve_them_is_named_in_the_resume_error() {
     let world = World::new(&["a", "b"]);
     let mut model = Model::new(0, &SMALL);
     let ckpt = world.open("a", 1);
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     wait(&train(&ckpt, &mut model, 1), Level::Peer);
     world.lose("a");
     drop(ckpt);
     world.begin("c");
     world.only_names.lock().unwrap().insert("b".into());
-    let error = world.open("c", 1).begin(&StartOptions::default()).unwrap_err();
+    let error = world.open("c", 1).begin(&Target::Newest.strict()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(error.chain().contains("reach b"), "{}", error.chain());
     // It was no decision: nothing has begun.

@@ -3,7 +3,7 @@
 use std::{path::Path, time::Duration};
 
 use tierkeep::{
-    Config, StartOptions, config::bucket::Bucket, persist::save::Level, restore::reader::Reader,
+    Config, Target, config::bucket::Bucket, persist::save::Level, restore::reader::Reader,
 };
 use tierkeep_test_os::disk::{self, Health};
 
@@ -83,7 +83,7 @@ fn restore_fails_rather_than_evict_a_long_term_checkpoint_while_the_disk_is_full
         (config.disk_every, config.keep_every, config.replicas) = (KEPT, Some(KEPT), Some(0));
     });
     disk::set_health(disk, Health::Full);
-    let error = job.ckpts[0].1.begin(&StartOptions::default()).unwrap_err().chain();
+    let error = job.ckpts[0].1.begin(&Target::Newest.strict()).unwrap_err().chain();
     for part in ["keeps rank 1's shard of step 3 of ", "kept step", "No space left"] {
         assert!(error.contains(part), "{error}");
     }
@@ -130,7 +130,7 @@ fn replicas_of_a_restoring_job_are_written_to_disk_before_another_job_evicts_the
     let world = cluster(&["a", "b"], 20);
     resume_and_train(&start(&world, "run", &["a"], |_| ()), 0, Level::Peer);
     let job = start(&world, "run", &["a"], |_| ());
-    let reading = job.ckpts[0].1.begin(&StartOptions::default()).unwrap();
+    let reading = job.ckpts[0].1.begin(&Target::Newest.strict()).unwrap();
     settle();
     let other = start(&world, "other", &["b"], |config| config.replicas = Some(0));
     assert_eq!(common::resume(&other.ckpts[0].1, &STATE).unwrap(), 0);

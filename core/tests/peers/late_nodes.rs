@@ -3,10 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use tierkeep::{
-    Error, Hint, StartOptions,
+    Error, Fallback, Hint, Named, Request, Target,
     checkpointer::Checkpointer,
     config::{Config, redundancy::Redundancy},
-    ids::Step,
     persist::save::Level,
 };
 
@@ -51,20 +50,18 @@ pub(super) fn leader(world: &World, node: &str, ranks: u32, replicas: u32) -> Co
     Config { attempt_wait: Duration::from_millis(300), ..world.config(node, 0, ranks, replicas) }
 }
 
-pub(super) fn begin(config: Config, options: &StartOptions) -> Result<Option<u64>, Error> {
+pub(super) fn begin(config: Config, options: &Request) -> Result<Option<u64>, Error> {
     Ok(Checkpointer::open(config).unwrap().begin(options)?.map(|found| found.step().0))
 }
 
-pub(super) fn accept_older() -> StartOptions {
-    let mut options = StartOptions::default();
-    options.wish.accept_older = true;
-    options
+pub(super) fn accept_older() -> Request {
+    Target::Newest.with(Fallback::AnyStep)
 }
 
 /// Checks that the start fails with or without `accept_older`, for this reason.
 #[track_caller]
 pub(super) fn assert_needs_fresh(config: &Config, why: &str) {
-    for options in [StartOptions::default(), accept_older()] {
+    for options in [Target::Newest.strict(), accept_older()] {
         let error = begin(config.clone(), &options).unwrap_err().chain();
         assert!(error.contains(why) && error.contains("step 2"), "{error}");
         assert!(error.contains("tierkeep rm --force"), "{error}");
@@ -112,9 +109,9 @@ fn without_replicas_a_missing_node_blocks_a_resume_but_not_a_fresh_start() {
     world.lose("a");
     let config = leader(&world, "spare", 3, 0);
     assert_needs_fresh(&config, "a (needed for step 2 ");
-    let fresh = StartOptions { fresh: true, ..StartOptions::default() };
+    let fresh = Target::Fresh.strict();
     assert_eq!(begin(config.clone(), &fresh).unwrap(), None);
-    assert_eq!(begin(config, &StartOptions::default()).unwrap(), None);
+    assert_eq!(begin(config, &Target::Newest.strict()).unwrap(), None);
 }
 
 #[test]
@@ -125,7 +122,7 @@ fn error_gives_the_same_advice_if_more_nodes_are_missing_than_replicas_exist() {
     disconnect(&world, &["b", "c"]);
     let config = leader(&world, "a", 3, 1);
     assert_needs_fresh(&config, "b, c (");
-    let fresh = StartOptions { fresh: true, ..StartOptions::default() };
+    let fresh = Target::Fresh.strict();
     assert_eq!(begin(config, &fresh).unwrap(), None);
 }
 
@@ -145,15 +142,14 @@ fn permission_to_resume_from_an_older_step_in_the_bucket_is_needed_only_once() {
     cut_power(&world);
     world.lose("c");
     let config = leader(&world, "a", 3, 1);
-    let mut by_number = StartOptions::default();
-    by_number.wish.step = Some(Step(1));
-    for options in [StartOptions::default(), by_number] {
+    let by_number = Target::Step(Named::step(1)).strict();
+    for options in [Target::Newest.strict(), by_number] {
         let error = begin(config.clone(), &options).unwrap_err();
         assert_eq!(error.hint(), Some(Hint::AcceptOlder));
         assert!(error.chain().contains("c (needed for step 2 "), "{}", error.chain());
     }
     assert_eq!(begin(config.clone(), &accept_older()).unwrap(), Some(1));
-    assert_eq!(begin(config, &StartOptions::default()).unwrap(), Some(1));
+    assert_eq!(begin(config, &Target::Newest.strict()).unwrap(), Some(1));
 }
 
 #[test]
@@ -197,7 +193,7 @@ fn job_refuses_to_start_over_while_the_node_of_its_only_saving_rank_is_down() {
         (config.redundancy, config.disk_every) = (Redundancy::Copies, 1);
     });
     job.each(|ckpt| {
-        assert!(ckpt.begin(&StartOptions::default()).unwrap().is_none());
+        assert!(ckpt.begin(&Target::Newest.strict()).unwrap().is_none());
         wait(&Model::at(0, &SMALL, 2).save(ckpt, 2).unwrap(), Level::Disk);
     });
     drop(job);
@@ -228,7 +224,7 @@ fn lost_node_blocks_a_resume_only_if_a_committed_step_has_no_replica() {
             std::fs::copy(ram.path().join(manifest), dir.join("rank-000000.json")).unwrap();
             std::fs::write(dir.join("_whole"), b"").unwrap();
         }
-        match begin(leader(&world, "a", 3, 1), &StartOptions::default()) {
+        match begin(leader(&world, "a", 3, 1), &Target::Newest.strict()) {
             Ok(step) => assert!(step == Some(1) && lag == 0, "{step:?} with a lag of {lag}"),
             Err(e) => assert!(lag > 0 && e.hint() == Some(Hint::AcceptOlder), "{}", e.chain()),
         }
@@ -248,9 +244,9 @@ fn node_that_has_a_checkpoint_refuses_to_join_a_job_that_started_over_without_it
         ..world.config(node, rank, 2, 1)
     };
     let leader = Checkpointer::open(config("spare", 0)).unwrap();
-    assert!(leader.begin(&StartOptions::default()).unwrap().is_none(), "it knows of no other node");
+    assert!(leader.begin(&Target::Newest.strict()).unwrap().is_none(), "it knows of no other node");
     world.cut.lock().unwrap().clear();
-    let error = begin(config("a", 1), &StartOptions::default()).unwrap_err().chain();
+    let error = begin(config("a", 1), &Target::Newest.strict()).unwrap_err().chain();
     assert!(error.contains("this node has step 2") && error.contains("the job again"), "{error}");
 
     // The other history has no checkpoint, so it gives way, also on the node of rank 0.
@@ -267,7 +263,7 @@ fn start_at_step_0_warns_if_most_nodes_are_lost() {
     world.lose("a");
     world.lose("b");
     let ckpt = world.open("c", 0);
-    assert!(ckpt.begin(&Default::default()).unwrap().is_none());
+    assert!(ckpt.begin(&Target::Newest.strict()).unwrap().is_none());
     let skipped = ckpt.attempt().unwrap().skipped;
     assert!(skipped.iter().any(|why| why.contains("b (lost)")), "{skipped:?}");
 }

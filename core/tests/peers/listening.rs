@@ -1,6 +1,6 @@
 //! How agents learn what the ranks of a job have decided.
 
-use tierkeep::{StartOptions, persist::save::Level};
+use tierkeep::{Target, persist::save::Level};
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use crate::{
@@ -24,7 +24,7 @@ fn long_poll_returns_the_next_update_without_holding_a_thread() {
             wait(&model.save(ckpt, step).unwrap(), Level::Disk);
         });
     };
-    job.each(|ckpt| assert!(ckpt.begin(&StartOptions::default()).unwrap().is_none()));
+    job.each(|ckpt| assert!(ckpt.begin(&Target::Newest.strict()).unwrap().is_none()));
     save(1);
     let a = world.machine("a");
     let location = wire::Site {

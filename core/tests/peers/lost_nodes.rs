@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tierkeep::{
-    Hint, StartOptions, checkpointer::Checkpointer, format::paths::parse_manifest_name, ids::Id,
-    persist::save::Level,
+    Fallback, Hint, Target, checkpointer::Checkpointer, format::paths::parse_manifest_name,
+    ids::Id, persist::save::Level,
 };
 
 use crate::{
@@ -64,8 +64,8 @@ fn lead(world: &World, node: &str, accept_older: bool) -> (tierkeep::Result<Opti
     config.attempt_id = Some(Id::random().unwrap());
     config.attempt_wait = Duration::from_secs(2);
     let ckpt = Checkpointer::open(config).unwrap();
-    let mut options = StartOptions::default();
-    options.wish.accept_older = accept_older;
+    let options =
+        Target::Newest.with(if accept_older { Fallback::AnyStep } else { Fallback::Never });
     let begun = ckpt.begin(&options).map(|found| found.map(|found| found.step().0));
     (begun, common::events(&ckpt).join("\n"))
 }

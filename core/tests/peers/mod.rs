@@ -60,7 +60,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use crate::common::time::simulated_time;
 use crate::common::{self, Model, SIZES, SMALL, read_all, wait};
-use tierkeep::{StartOptions, checkpointer::Checkpointer, persist::save::Level};
+use tierkeep::{Target, checkpointer::Checkpointer, persist::save::Level};
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 use world::{Job, World};
 
@@ -78,7 +78,7 @@ fn rank_of_a_lost_node_resumes_elsewhere_from_the_newest_replica() {
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     for step in 1..=5 {
         wait(&train(&ckpt, &mut model, step), Level::Peer);
     }
@@ -90,7 +90,7 @@ fn rank_of_a_lost_node_resumes_elsewhere_from_the_newest_replica() {
     // Where nothing of it is.
     let other = if held[0] == "b" { "c" } else { "b" };
     let ckpt = world.open(other, 1);
-    let found = ckpt.begin(&StartOptions::default()).unwrap().expect("a checkpoint");
+    let found = ckpt.begin(&Target::Newest.strict()).unwrap().expect("a checkpoint");
     assert_eq!(found.step().0, 5);
     read_all(&found, &SIZES).unwrap();
     let next = train(&ckpt, &mut model, 6);
@@ -101,7 +101,7 @@ fn rank_of_a_lost_node_resumes_elsewhere_from_the_newest_replica() {
     world.lose(other);
     drop(ckpt);
     let ckpt = world.open("a", 1);
-    let found = ckpt.begin(&StartOptions::default()).unwrap().expect("a checkpoint");
+    let found = ckpt.begin(&Target::Newest.strict()).unwrap().expect("a checkpoint");
     assert_eq!((found.step().0, found.key.attempt.number), (6, 2));
 }
 
@@ -151,7 +151,7 @@ fn data_corrupted_between_nodes_is_detected_and_transferred_again() {
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     world.flips.store(3, Ordering::Relaxed);
     wait(&train(&ckpt, &mut model, 1), Level::Peer);
     assert_eq!(world.flips.load(Ordering::Relaxed), 0, "bits were flipped");
@@ -170,7 +170,7 @@ fn replica_with_a_flipped_bit_is_fetched_from_another_node() {
     let world = World::without_disk_replicas(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 2);
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     wait(&train(&ckpt, &mut model, 1), Level::Peer);
     world.lose("a");
     drop(ckpt);
@@ -193,7 +193,7 @@ fn replica_with_a_flipped_bit_is_fetched_from_another_node() {
     spoil("c", 100);
     world.begin("e");
     let ckpt = world.open("e", 2);
-    let error = ckpt.begin(&StartOptions::default()).unwrap_err().chain();
+    let error = ckpt.begin(&Target::Newest.strict()).unwrap_err().chain();
     assert!(error.contains("could not fetch"), "{error}");
 }
 
@@ -203,7 +203,7 @@ fn wait_for_replicas_times_out_with_too_few_nodes_and_fails_at_once_if_disabled(
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 2);
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     wait(&train(&ckpt, &mut model, 1), Level::Peer);
     world.lose("c");
     let save = train(&ckpt, &mut model, 2);
@@ -215,7 +215,7 @@ fn wait_for_replicas_times_out_with_too_few_nodes_and_fails_at_once_if_disabled(
     wait(&train(&ckpt, &mut model, 3), Level::Peer);
     drop(ckpt);
     let ckpt = world.open("b", 0);
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     let save = train(&ckpt, &mut model, 4);
     let error = save.poll(Level::Peer, false, PATIENCE).unwrap_err().chain();
     assert!(error.contains("replicas = 0"), "{error}");
@@ -229,7 +229,7 @@ fn unknown_requests_from_a_newer_agent_are_rejected_and_unknown_fields_ignored()
     let world = World::new(&["a", "b"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     wait(&train(&ckpt, &mut model, 1), Level::Peer);
     let a = world.machine("a");
     let b = world.machine("b");
@@ -260,7 +260,7 @@ fn invalid_request_to_store_a_replica_is_rejected() {
     let world = World::new(&["a", "b"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     wait(&train(&ckpt, &mut model, 1), Level::Peer);
     let a = world.machine("a");
     let b = world.machine("b");
@@ -370,7 +370,7 @@ fn non_saving_rank_fetches_the_saved_shard_from_another_node() {
         Job { ckpts: vec![open(0), open(1)] }
     };
     let job = start(["a", "b"]);
-    job.each(|ckpt| assert!(ckpt.begin(&StartOptions::default()).unwrap().is_none()));
+    job.each(|ckpt| assert!(ckpt.begin(&Target::Newest.strict()).unwrap().is_none()));
     job.each(|ckpt| wait(&Model::at(0, &SIZES, 1).save(ckpt, 1).unwrap(), Level::Disk));
     drop(job);
     let job = start(["a", "c"]);

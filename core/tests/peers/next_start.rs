@@ -6,7 +6,7 @@ use std::{
 };
 
 use crate::common::time::simulated_time;
-use tierkeep::{StartOptions, ids::Step, persist::save::Level};
+use tierkeep::{Fallback, Target, persist::save::Level};
 
 use crate::{
     common::{self, SMALL, read_all},
@@ -73,8 +73,7 @@ fn all_ranks_resume_from_an_older_step_if_the_user_allows_it() {
         nodes.iter_mut().filter(|at| **at == node).for_each(|at| *at = new);
     }
     let job = Job::start_within(&world, &nodes, 4, 1, Duration::from_secs(6));
-    let mut options = StartOptions::default();
-    options.wish.accept_older = true;
+    let options = Target::Newest.with(Fallback::AnyStep);
     let steps =
         job.each(|ckpt| ckpt.begin(&options).map(|found| found.map(|found| found.step().0)));
     let steps: Vec<_> = steps.into_iter().map(Result::unwrap).collect();
@@ -108,7 +107,7 @@ fn a_rank_resumes_from_a_checkpoint_that_its_node_has_begun_to_delete() {
     job.train(1..=3, Level::Peer);
     drop(job);
     let job = Job::start(&world, &["b", "a"], 2, 1);
-    let found = job.ckpts[0].1.begin(&StartOptions::default()).unwrap().expect("a checkpoint");
+    let found = job.ckpts[0].1.begin(&Target::Newest.strict()).unwrap().expect("a checkpoint");
     read_all(&found, &SMALL).unwrap();
     let on_disk = world.machine("a").destination().join(found.key.dir());
     let mark = on_disk.join("DELETED.json");
@@ -130,7 +129,7 @@ fn step_of_a_multi_node_job_can_be_overwritten_and_then_survives_a_node_loss() {
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);
     job.train(1..=2, Level::Disk);
-    let again = StartOptions::replacing(Step(2));
+    let again = Target::Replace(2).strict();
     assert_eq!(job.each(|ckpt| ckpt.begin(&again).unwrap().unwrap().step().0), [1, 1]);
     job.train([2], Level::Peer);
     world.lose("b");

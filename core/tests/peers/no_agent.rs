@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tierkeep::{Config, Hint, StartOptions, persist::save::Level};
+use tierkeep::{Config, Hint, Target, persist::save::Level};
 
 use crate::{
     common::{self, time::simulated_time},
@@ -56,12 +56,12 @@ fn restart_without_an_agent_does_not_discard_progress_made_on_other_nodes() {
     let Some(_time) = simulated_time() else { return };
     for replicas in [0, 1] {
         let (config, _disk) = moved(&["a", "b"], replicas);
-        let error = begin(config.clone(), &StartOptions::default()).unwrap_err();
+        let error = begin(config.clone(), &Target::Newest.strict()).unwrap_err();
         assert!(error.chain().contains("start the agents before the job"), "{}", error.chain());
         assert_eq!(error.hint(), Some(Hint::AcceptOlder));
         let accepted = begin(config.clone(), &accept_older()).unwrap();
         assert!(accepted.is_some());
-        assert_eq!(begin(config, &StartOptions::default()).unwrap(), accepted);
+        assert_eq!(begin(config, &Target::Newest.strict()).unwrap(), accepted);
     }
 }
 
@@ -69,7 +69,7 @@ fn restart_without_an_agent_does_not_discard_progress_made_on_other_nodes() {
 fn restart_without_an_agent_resumes_if_the_job_last_ran_on_this_node() {
     let Some(_time) = simulated_time() else { return };
     let (config, _disk) = moved(&["a", "b", "a"], 1);
-    assert_eq!(begin(config, &StartOptions::default()).unwrap(), Some(3));
+    assert_eq!(begin(config, &Target::Newest.strict()).unwrap(), Some(3));
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn restart_without_an_agent_fails_if_the_job_last_ran_on_another_node() {
         cut_power(&world);
     }
     let (config, _disk) = without_agent(&world, "a");
-    let error = begin(config, &StartOptions::default()).unwrap_err().chain();
+    let error = begin(config, &Target::Newest.strict()).unwrap_err().chain();
     assert!(error.contains("b (needed for step 2 "), "{error}");
 }
 
@@ -94,7 +94,7 @@ fn restart_without_an_agent_does_not_start_over_while_other_nodes_have_replicas(
     let world = World::new(&ALL);
     resume_and_train(&start(&world, "run", &["a"], |_| ()), 0, Level::Peer);
     let (config, _disk) = without_agent(&world, "a");
-    let error = begin(config, &StartOptions::default()).unwrap_err().chain();
+    let error = begin(config, &Target::Newest.strict()).unwrap_err().chain();
     assert!(
         error.contains("replicas of the last start") && error.contains("tierkeep rm --force"),
         "{error}"

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tierkeep::{
-    Config, StartOptions,
+    Config, Named, Target,
     agent::server::health::{self, Scope},
     checkpointer::Checkpointer,
     config::bucket::Bucket,
@@ -54,7 +54,7 @@ fn run_that_is_only_in_ram_does_not_start_over_while_its_node_is_away() {
     let world = World::new(&ALL);
     drop(train_in_ram(&world));
     disconnect(&world, &["a"]);
-    let error = begin(leader(&world, "b", 1, 0), &StartOptions::default()).unwrap_err().chain();
+    let error = begin(leader(&world, "b", 1, 0), &Target::Newest.strict()).unwrap_err().chain();
     assert!(error.contains("a (where the run had steps in RAM)"), "{error}");
     assert!(error.contains("tierkeep rm --force"), "{error}");
     world.cut.lock().unwrap().clear();
@@ -71,7 +71,7 @@ fn run_whose_first_write_to_disk_failed_does_not_start_over_while_its_node_is_aw
     let save = Model::at(0, &SMALL, 1).save(&job.ckpts[0].1, 1).unwrap();
     save.poll(Level::Disk, false, Duration::from_secs(60)).unwrap_err();
     disconnect(&world, &["a"]);
-    let error = begin(leader(&world, "b", 1, 0), &StartOptions::default()).unwrap_err().chain();
+    let error = begin(leader(&world, "b", 1, 0), &Target::Newest.strict()).unwrap_err().chain();
     assert!(error.contains("a (where the run had steps in RAM)"), "{error}");
 }
 
@@ -154,7 +154,7 @@ fn node_that_was_away_learns_that_the_run_has_gone_on_elsewhere() {
         world.cut.lock().unwrap().clear();
         std::thread::sleep(Duration::from_secs(5));
         world.lose("b");
-        let error = begin(leader(&world, "a", 1, 0), &StartOptions::default()).unwrap_err();
+        let error = begin(leader(&world, "a", 1, 0), &Target::Newest.strict()).unwrap_err();
         assert_eq!(error.hint(), Some(tierkeep::Hint::AcceptOlder), "{}", error.chain());
     }
 }
@@ -162,9 +162,8 @@ fn node_that_was_away_learns_that_the_run_has_gone_on_elsewhere() {
 #[test]
 fn rollback_or_fresh_start_on_other_nodes_holds_after_those_are_lost() {
     let Some(_time) = simulated_time() else { return };
-    let mut rollback = StartOptions { rollback: true, ..StartOptions::default() };
-    rollback.wish.step = Some(tierkeep::ids::Step(2));
-    let fresh = StartOptions { fresh: true, ..StartOptions::default() };
+    let rollback = Target::Rollback(Named::step(2)).strict();
+    let fresh = Target::Fresh.strict();
     for (options, step) in [(rollback, Some(2)), (fresh, None)] {
         let world = World::without_disk_replicas(&ALL);
         let job = Job::start(&world, &["a"], 1, 0);
@@ -178,7 +177,7 @@ fn rollback_or_fresh_start_on_other_nodes_holds_after_those_are_lost() {
         assert_eq!(begin(leader(&world, "b", 1, 0), &options).unwrap(), step);
         std::thread::sleep(Duration::from_millis(100));
         world.lose("b");
-        assert_eq!(begin(leader(&world, "a", 1, 0), &StartOptions::default()).unwrap(), step);
+        assert_eq!(begin(leader(&world, "a", 1, 0), &Target::Newest.strict()).unwrap(), step);
     }
 }
 
@@ -189,7 +188,7 @@ fn run_that_was_only_in_ram_starts_over_after_a_power_cut() {
     let job = train_in_ram(&world);
     cut_power(&world);
     drop(job);
-    assert_eq!(begin(leader(&world, "b", 1, 0), &StartOptions::default()).unwrap(), None);
+    assert_eq!(begin(leader(&world, "b", 1, 0), &Target::Newest.strict()).unwrap(), None);
 }
 
 #[test]
@@ -237,7 +236,7 @@ fn status_reports_that_a_run_in_a_shared_folder_would_wait_for_its_lost_nodes() 
     );
     let mut config = leader(&world, "b", 1, 0);
     shared(&mut config);
-    let error = begin(config, &StartOptions::default()).unwrap_err();
+    let error = begin(config, &Target::Newest.strict()).unwrap_err();
     assert_eq!(error.hint(), Some(tierkeep::Hint::AcceptOlder), "{}", error.chain());
 }
 
@@ -249,7 +248,7 @@ fn node_that_was_away_learns_of_a_fresh_start() {
     disconnect(&world, &["a"]);
     let job =
         Job { ckpts: vec![("b".into(), Checkpointer::open(leader(&world, "b", 1, 0)).unwrap())] };
-    job.ckpts[0].1.begin(&StartOptions { fresh: true, ..StartOptions::default() }).unwrap();
+    job.ckpts[0].1.begin(&Target::Fresh.strict()).unwrap();
     job.train([1], Level::Disk);
     drop(job);
     std::thread::sleep(Duration::from_secs(5));
@@ -307,9 +306,9 @@ fn steps_on_the_lost_nodes_of_a_moved_job_are_reported_by_the_status_and_the_nex
         let first = findings().remove(0);
         assert!(first.text.ends_with("cannot be restored without b"), "{first:?}");
         assert!(first.advice.contains("resume from step 2"), "{first:?}");
-        let error = begin(leader(&world, "a", 1, 0), &StartOptions::default()).unwrap_err();
+        let error = begin(leader(&world, "a", 1, 0), &Target::Newest.strict()).unwrap_err();
         assert_eq!(error.hint(), Some(tierkeep::Hint::AcceptOlder), "{}", error.chain());
-        for options in [accept_older(), StartOptions::default()] {
+        for options in [accept_older(), Target::Newest.strict()] {
             assert_eq!(begin(leader(&world, "a", 1, 0), &options).unwrap(), Some(2));
         }
         assert!(findings().iter().all(|it| it.kind != "unrestorable"), "{:?}", findings());
@@ -340,7 +339,7 @@ fn new_job_removes_the_metadata_that_a_deleted_run_left_on_other_nodes() {
     let world = World::new(&ALL);
     train(&world);
     world.machine("a").delete_run();
-    assert_eq!(begin(leader(&world, "b", 1, 0), &StartOptions::default()).unwrap(), None);
+    assert_eq!(begin(leader(&world, "b", 1, 0), &Target::Newest.strict()).unwrap(), None);
     assert_eq!(count(&world), 0);
 }
 
@@ -355,7 +354,7 @@ fn an_empty_disk_after_a_power_cut_is_not_taken_for_a_deleted_run() {
         assert_needs_fresh(&leader(&world, node, 1, 0), "the disks of those nodes are mounted");
     }
     for fresh in [true, false] {
-        let options = StartOptions { fresh, ..StartOptions::default() };
+        let options = if fresh { Target::Fresh } else { Target::Newest }.strict();
         assert_eq!(begin(leader(&world, "a", 1, 0), &options).unwrap(), None);
     }
 }
@@ -394,7 +393,7 @@ fn error_names_the_unreachable_nodes_that_the_job_moved_to() {
     }
     disconnect(&world, &["c", "spare"]);
     let job = Job::start(&world, &["a", "b"], 2, 0);
-    for error in job.each(|ckpt| ckpt.begin(&StartOptions::default()).map(drop).unwrap_err()) {
+    for error in job.each(|ckpt| ckpt.begin(&Target::Newest.strict()).map(drop).unwrap_err()) {
         let error = error.chain();
         assert!(
             error.contains("c, spare (needed for step 2 ") && error.contains("again when"),

@@ -2,7 +2,7 @@
 
 use std::{path::Path, sync::atomic::Ordering, time::Duration};
 
-use tierkeep::{StartOptions, ids::Rank, persist::save::Level, restore::reader::Reader};
+use tierkeep::{Target, ids::Rank, persist::save::Level, restore::reader::Reader};
 
 use crate::{
     common::{Model, SIZES, files, flip, read_all, time::simulated_time, wait},
@@ -56,7 +56,7 @@ fn prefetched_shard_is_verified_on_restore() {
     flip(&a.ram.path().join(here[0]), 4096 * 8);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     let read = job.each(|ckpt| {
-        let found = ckpt.begin(&StartOptions::default()).unwrap().unwrap();
+        let found = ckpt.begin(&Target::Newest.strict()).unwrap().unwrap();
         let report = read_all(&found, &SIZES).unwrap();
         (found.key.clone(), report.damaged.len())
     });
@@ -76,7 +76,7 @@ fn prefetch_reports_a_missing_or_already_local_shard() {
     let nothing = a.host.prefetch(&a.destination(), None, &[0], WITHIN).unwrap();
     assert!(nothing.step.is_none() && nothing.ranks.is_empty());
     let ckpt = world.open("b", 1);
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     wait(&Model::at(0, &SIZES, 1).save(&ckpt, 1).unwrap(), Level::Peer);
     let came = a.host.prefetch(&a.destination(), None, &[0, 7], WITHIN).unwrap();
     assert_eq!(came.ranks[0].bytes, 0, "it holds the copy of rank 0");
@@ -101,7 +101,7 @@ fn damaged_replica_is_repaired_even_if_the_rank_reading_it_did_not_save_it() {
     };
     flip(&ram.join(files(&ram).into_iter().find(is_replica).unwrap()), 4096 * 8);
     let damaged = Job::start(&world, &["a", "b"], 2, 1).each(|ckpt| {
-        let own = ckpt.begin(&StartOptions::default()).unwrap().unwrap();
+        let own = ckpt.begin(&Target::Newest.strict()).unwrap().unwrap();
         let others = own.find_rest(&[Rank(1 - own.rank.0)]).unwrap();
         read_all(&others[0], &SIZES).unwrap().damaged.len()
     });

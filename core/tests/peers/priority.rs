@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::time::simulated_time;
 use tierkeep::{
-    StartOptions,
+    Target,
     config::{bucket::Bucket, redundancy::Redundancy},
     persist::save::Level,
 };
@@ -19,7 +19,7 @@ use crate::{
 };
 
 fn is_sent_only_after_the_read(job: &Job, is_sent: impl Fn() -> bool) {
-    let found = job.ckpts[0].1.begin(&StartOptions::default()).unwrap().unwrap();
+    let found = job.ckpts[0].1.begin(&Target::Newest.strict()).unwrap().unwrap();
     std::thread::sleep(Duration::from_secs(1));
     assert!(!is_sent(), "the agent did not wait");
     read_all(&found, &SIZES).unwrap();

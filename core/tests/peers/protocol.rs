@@ -22,7 +22,7 @@ fn start_is_refused_until_all_agents_speak_one_protocol_and_loses_nothing() {
     train_to_step_3(&world);
     world.other_protocol.lock().unwrap().insert("c".into());
     let leader = Checkpointer::open(world.config("a", 0, 4, 1)).unwrap();
-    let error = leader.begin(&Default::default()).unwrap_err();
+    let error = leader.begin(&tierkeep::Target::Newest.strict()).unwrap_err();
     assert_eq!(
         (error.kind(), error.chain()),
         (ErrorKind::Unsupported, "c has another protocol".into())

@@ -6,8 +6,8 @@ use std::{
 };
 
 use tierkeep::{
-    StartOptions,
     agent::client::reader::Access,
+    catalog::resume_point::ResumeRequest,
     config::retention::Policy,
     ids::Step,
     persist::save::Level,
@@ -59,7 +59,7 @@ fn older_step_is_not_deleted_or_read_by_default_while_the_newest_is_unreachable(
     }
     disconnect(&world, &["c"]);
     let reader = open(&world, "a");
-    let mut request = StartOptions::default().wish;
+    let mut request = ResumeRequest::default();
     let error = reader.choose(&request).unwrap_err().chain();
     assert!(error.contains("no answer from c") && error.contains("--step 1"), "{error}");
     assert_eq!(reader.latest_step().unwrap(), Some(Step(2)));
@@ -76,8 +76,7 @@ fn single_node_reader_explains_how_to_get_shards_from_other_nodes() {
     let world = trained(1);
     let copy = tempfile::tempdir().unwrap();
     let no_ram = tempfile::tempdir().unwrap();
-    let mut request = StartOptions::default().wish;
-    request.step = Some(Step(2));
+    let request = ResumeRequest { step: Some(Step(2)), ..Default::default() };
     let choose = |run: &Path| Reader::open(run, Some(no_ram.path())).unwrap().choose(&request);
     let own = world.machine("a").destination();
     let error = choose(&own).unwrap_err().chain();

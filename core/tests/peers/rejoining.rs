@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use crate::common::time::simulated_time;
 use tierkeep::{
-    StartOptions, checkpointer::Checkpointer, config::Config, error::Error, ids::Id,
-    persist::save::Level,
+    Target, checkpointer::Checkpointer, config::Config, error::Error, ids::Id, persist::save::Level,
 };
 
 use crate::{
@@ -31,13 +30,13 @@ fn rank_that_restarts_before_rank_0_waits_for_the_new_rank_0() {
     // It is started again, and finds the record of the leader that has not ended yet.
     let second = unnamed(&world, 1, "b");
     let second = std::thread::spawn(move || {
-        let begun = second.begin(&StartOptions::default()).map(|found| found.is_none());
+        let begun = second.begin(&Target::Newest.strict()).map(|found| found.is_none());
         (second, begun)
     });
     std::thread::sleep(Duration::from_secs(1));
     assert!(!second.is_finished(), "{:?}", second.join().unwrap().1);
     let leader = unnamed(&world, 0, "a");
-    leader.begin(&StartOptions::default()).unwrap();
+    leader.begin(&Target::Newest.strict()).unwrap();
     let (second, begun) = second.join().unwrap();
     assert!(begun.unwrap());
     let number = |ckpt: &Checkpointer| ckpt.attempt().unwrap().attempt.number;
@@ -89,7 +88,7 @@ fn training_continues_with_too_few_nodes_for_its_replicas() {
         ..world.config("a", 0, 1, 1)
     };
     let ckpt = Checkpointer::open(config).unwrap();
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     let mut model = Model::new(0, &SIZES);
     let mut save = |step| -> Result<(), Error> {
         model.train_to(step);

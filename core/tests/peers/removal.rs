@@ -3,7 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use tierkeep::{
-    ErrorKind, Result, persist::save::Level, restore::copy::copy_out, restore::reader::Purpose,
+    ErrorKind, Result, Target, persist::save::Level, restore::copy::copy_out,
+    restore::reader::Purpose,
 };
 
 use crate::{
@@ -127,7 +128,7 @@ fn rm_does_not_delete_user_files_or_a_different_run_at_the_same_path() {
     let ram = crate::common::ram();
     let alone =
         tierkeep::Checkpointer::open(crate::common::config(&other, ram.path(), 0, 1)).unwrap();
-    alone.begin(&Default::default()).unwrap();
+    alone.begin(&Target::Newest.strict()).unwrap();
     drop(alone);
     let error = remove(&world).unwrap_err().chain();
     assert!(error.contains("on e is a different run"), "{error}");
@@ -176,7 +177,7 @@ fn job_without_an_agent_waits_for_rm_and_starts_at_step_0() {
     let config = crate::common::config(&world.machine("b").destination(), ram.path(), 0, 1);
     let start = || {
         let alone = tierkeep::Checkpointer::open(config).unwrap();
-        assert!(alone.begin(&Default::default()).unwrap().is_none());
+        assert!(alone.begin(&Target::Newest.strict()).unwrap().is_none());
         alone
     };
     remove_during(&world, 1500, start).unwrap();

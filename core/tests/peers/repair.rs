@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::common::time::simulated_time;
-use tierkeep::{StartOptions, persist::save::Level};
+use tierkeep::{Target, persist::save::Level};
 
 use crate::{
     common::{self, Model, SIZES, read_all, wait},
@@ -39,7 +39,7 @@ fn replicas_of_a_lost_node_are_recreated_without_a_running_job() {
     let world = World::new(&["a", "b", "c", "d"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     for step in 1..=3 {
         wait(&train(&ckpt, &mut model, step), Level::Peer);
     }
@@ -52,7 +52,7 @@ fn replicas_of_a_lost_node_are_recreated_without_a_running_job() {
     let second = held.iter().find(|node| **node != first).unwrap();
     let last = ["b", "c", "d"].into_iter().find(|n| *n != first && n != second).unwrap();
     let ckpt = world.open(last, 1);
-    let found = ckpt.begin(&StartOptions { ..Default::default() }).unwrap().expect("a checkpoint");
+    let found = ckpt.begin(&Target::Newest.strict()).unwrap().expect("a checkpoint");
     assert_eq!(found.step().0, 3);
     read_all(&found, &SIZES).unwrap();
     // What the attempt that goes on saves counts here too.
@@ -65,7 +65,7 @@ fn lost_replica_node_is_replaced_between_saves() {
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     wait(&train(&ckpt, &mut model, 1), Level::Peer);
     let first = world.holders(1).into_iter().find(|node| node != "a").unwrap();
     world.lose(&first);
@@ -79,7 +79,7 @@ fn older_replica_is_deleted_only_after_the_newer_one_is_confirmed() {
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     let holds = |node: &str, step| world.holders(step).iter().any(|holder| holder == node);
     wait(&train(&ckpt, &mut model, 1), Level::Peer);
     let first = world.holders(1).into_iter().find(|node| node != "a").unwrap();
@@ -123,7 +123,7 @@ fn restarted_agent_recreates_the_replicas_of_a_lost_node() {
     let world = World::new(&["a", "b"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     for step in 1..=2 {
         wait(&train(&ckpt, &mut model, step), Level::Peer);
     }
@@ -144,7 +144,7 @@ fn restarted_agent_recreates_the_replicas_of_a_lost_node() {
     assert_eq!(notes(&world.machine("c")).len(), 1);
     world.lose("b");
     let ckpt = world.open("c", 1);
-    let found = ckpt.begin(&StartOptions::default()).unwrap().expect("a checkpoint");
+    let found = ckpt.begin(&Target::Newest.strict()).unwrap().expect("a checkpoint");
     assert_eq!(found.step().0, 3);
     read_all(&found, &SIZES).unwrap();
     assert!(notes(&world.machine("c")).is_empty(), "the rank is here itself");

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tierkeep::{Config, StartOptions, persist::save::Level};
+use tierkeep::{Config, Target, persist::save::Level};
 
 use crate::{
     common::{self, SMALL, time::simulated_time},
@@ -261,7 +261,7 @@ fn a_rank_that_no_longer_saves_does_not_free_the_only_copy_of_its_shard_when_it_
     drop(job);
     let job = start(&[0]);
     // The leader copies nothing while it reads.
-    let reading = job.each(|ckpt| ckpt.begin(&StartOptions::default()).unwrap());
+    let reading = job.each(|ckpt| ckpt.begin(&Target::Newest.strict()).unwrap());
     common::close(&job.ckpts[1].1);
     drop(reading);
     common::close(&job.ckpts[0].1);

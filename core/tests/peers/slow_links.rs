@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tierkeep::{StartOptions, config::redundancy::Redundancy, ids::Rank, persist::save::Level};
+use tierkeep::{Target, config::redundancy::Redundancy, ids::Rank, persist::save::Level};
 
 use crate::{
     common::{self, Model, time::simulated_time},
@@ -100,7 +100,7 @@ fn shard_needed_by_several_ranks_of_a_node_is_downloaded_once_when_resharding() 
     save(&start(&world, &["a", "b"], 2)).into_iter().for_each(|saved| assert!(saved.unwrap()));
     world.begin("c");
     let job = start(&world, &["a", "b", "c", "c"], 2);
-    let found = job.each(|ckpt| ckpt.begin(&StartOptions::default()).unwrap().unwrap());
+    let found = job.each(|ckpt| ckpt.begin(&Target::Newest.strict()).unwrap().unwrap());
     let before = world.fetched.load(Ordering::Relaxed);
     for own in &found[2..] {
         common::read_all(&own.find_rest(&[Rank(0)]).unwrap()[0], &LARGE).unwrap();

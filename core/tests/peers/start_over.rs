@@ -3,10 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use tierkeep::{
-    Hint, StartOptions,
+    Hint, Named, Request, Target,
     checkpointer::Checkpointer,
     config::{Config, redundancy::Redundancy},
-    ids::Step,
     persist::save::Level,
 };
 
@@ -22,8 +21,8 @@ use crate::{
     },
 };
 
-fn fresh() -> StartOptions {
-    StartOptions { fresh: true, ..StartOptions::default() }
+fn fresh() -> Request {
+    Target::Fresh.strict()
 }
 
 fn reconnect(world: &World) {
@@ -32,7 +31,7 @@ fn reconnect(world: &World) {
 
 /// What each rank's start fails with.
 fn errors(job: &Job) -> Vec<tierkeep::Error> {
-    job.each(|ckpt| ckpt.begin(&StartOptions::default()).map(drop).unwrap_err())
+    job.each(|ckpt| ckpt.begin(&Target::Newest.strict()).map(drop).unwrap_err())
 }
 
 /// Saves step 2 to disk on `nodes`, and cuts the power.
@@ -56,7 +55,7 @@ fn job_on_spare_nodes_does_not_start_over_while_its_old_nodes_are_down() {
         assert_needs_fresh(&leader(&world, "spare", 1, 0), &away);
         reconnect(&world);
         assert_eq!(
-            begin(leader(&world, "spare", 1, 0), &StartOptions::default()).unwrap(),
+            begin(leader(&world, "spare", 1, 0), &Target::Newest.strict()).unwrap(),
             Some(2)
         );
     }
@@ -94,7 +93,7 @@ fn conflicting_run_histories_block_a_resume_until_one_is_chosen() {
     let Some(_time) = simulated_time() else { return };
     for (choice, ranks) in [(Some(2), 3), (Some(1), 1), (None, 2)] {
         let world = two_histories();
-        for (node, options) in [("a", StartOptions::default()), ("spare", accept_older())] {
+        for (node, options) in [("a", Target::Newest.strict()), ("spare", accept_older())] {
             let error = begin(leader(&world, node, 1, 0), &options).unwrap_err().chain();
             for part in
                 ["step 2 of attempt 1 on a, b, c", "step 1 of attempt 1 on spare", "rollback"]
@@ -102,9 +101,8 @@ fn conflicting_run_histories_block_a_resume_until_one_is_chosen() {
                 assert!(error.contains(part), "{error}");
             }
         }
-        let mut options =
-            StartOptions { rollback: choice.is_some(), fresh: choice.is_none(), ..fresh() };
-        options.wish.step = choice.map(Step);
+        let options =
+            choice.map_or(Target::Fresh, |step| Target::Rollback(Named::step(step))).strict();
         let job = Job::start(&world, &["b", "spare", "c"], ranks, 0);
         let steps = job.each(|ckpt| ckpt.begin(&options).unwrap().map(|found| found.step().0));
         assert!(steps.iter().all(|step| *step == choice), "{steps:?}");
@@ -129,7 +127,7 @@ fn diverged_histories_of_one_run_block_a_resume() {
         drop(job);
         reconnect(&world);
     }
-    let error = begin(leader(&world, "a", 1, 0), &StartOptions::default()).unwrap_err().chain();
+    let error = begin(leader(&world, "a", 1, 0), &Target::Newest.strict()).unwrap_err().chain();
     assert!(error.contains("step 3 of attempt 2 on b"), "{error}");
     assert!(error.contains("step 4 of attempt 2 on c"), "{error}");
 }
@@ -182,15 +180,14 @@ fn restarting_rank_does_not_mistake_a_dead_rank_0_for_a_running_one() {
     let Some(_time) = simulated_time() else { return };
     let world = trained(0);
     // This leader fails, but only after the dead start's agent has lost its trainer.
-    let mut options = StartOptions::default();
-    options.wish.step = Some(Step(1));
+    let options = Target::Step(Named::step(1)).strict();
     assert_eq!(
         begin(leader(&world, "a", 2, 0), &options).unwrap_err().hint(),
         Some(Hint::Rollback)
     );
     let attempt_wait = Duration::from_millis(600);
     let config = Config { attempt_id: None, attempt_wait, ..world.config("b", 1, 2, 0) };
-    let error = begin(config, &StartOptions::default()).unwrap_err().chain();
+    let error = begin(config, &Target::Newest.strict()).unwrap_err().chain();
     assert!(!error.contains("the same list") && !error.contains("running lead rank"), "{error}");
 }
 
@@ -199,7 +196,7 @@ fn unresponsive_idle_node_does_not_block_a_new_run() {
     let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&ALL);
     world.hanging.lock().unwrap().insert("spare".into());
-    assert_eq!(begin(leader(&world, "a", 1, 0), &StartOptions::default()).unwrap(), None);
+    assert_eq!(begin(leader(&world, "a", 1, 0), &Target::Newest.strict()).unwrap(), None);
 }
 
 #[test]
@@ -219,7 +216,7 @@ fn node_loss_right_after_a_commit_loses_no_step() {
     *world.bucket.lock().unwrap() = Some(format!("file://{}/run", bucket.path().display()));
     let config = world.config("a", 0, 1, 1);
     let ckpt = Checkpointer::open(config).unwrap();
-    assert!(ckpt.begin(&StartOptions::default()).unwrap().is_none());
+    assert!(ckpt.begin(&Target::Newest.strict()).unwrap().is_none());
     wait(&Model::at(0, &SMALL, 1).save(&ckpt, 1).unwrap(), Level::Disk);
     // The replica of step 2 is slower than the disk: no holder answers for a while.
     world.hanging.lock().unwrap().extend(["b", "c", "spare"].map(String::from));

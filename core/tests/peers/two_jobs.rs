@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tierkeep::{
-    Config, Error, ErrorKind, StartOptions, checkpointer::Checkpointer, ids::Id,
+    Config, Error, ErrorKind, Request, Target, checkpointer::Checkpointer, ids::Id,
     persist::save::Level,
 };
 
@@ -24,7 +24,7 @@ fn open(world: &World, nodes: &[&str], attempt_id: Option<Id>) -> Job {
     Job { ckpts: (0..).zip(nodes).map(open).collect() }
 }
 
-fn begin(job: &Job, options: &StartOptions) -> Vec<Result<Option<u64>, Error>> {
+fn begin(job: &Job, options: &Request) -> Vec<Result<Option<u64>, Error>> {
     job.each(|ckpt| Ok(ckpt.begin(options)?.map(|found| found.step().0)))
 }
 
@@ -62,7 +62,7 @@ fn second_job_is_refused_on_every_rank_and_the_first_continues() {
         let first = trained(&world, nodes);
         for (fresh, attempt_id) in [(false, Some(Id::random().unwrap())), (true, None)] {
             let second = open(&world, others, attempt_id);
-            let options = StartOptions { fresh, ..StartOptions::default() };
+            let options = if fresh { Target::Fresh } else { Target::Newest }.strict();
             begin(&second, &options).iter().for_each(|outcome| assert_refused(outcome, "a"));
         }
         first.train([3], Level::Peer);
@@ -84,7 +84,7 @@ fn failed_restore_of_any_rank_reaches_the_other_node_and_no_later_start() {
         let own = &job.ckpts[refusing].1;
         let other = &job.ckpts[1 - refusing].1;
         if is_other_late {
-            own.begin(&StartOptions::default()).unwrap();
+            own.begin(&Target::Newest.strict()).unwrap();
         } else {
             assert_eq!(job.resume(), 2);
         }
@@ -94,7 +94,7 @@ fn failed_restore_of_any_rank_reaches_the_other_node_and_no_later_start() {
             own.close(wait, true).unwrap();
         }
         let text = if is_other_late {
-            match other.begin(&StartOptions::default()) {
+            match other.begin(&Target::Newest.strict()) {
                 Ok(_) => other.refusal().unwrap(),
                 Err(e) => e.chain(),
             }
@@ -114,7 +114,7 @@ fn only_one_of_two_simultaneously_started_jobs_runs() {
     world.hanging.lock().unwrap().insert("d".into());
     let both = Job { ckpts: ["a", "b"].map(|node| (node.into(), world.open(node, 1))).into() };
     let outcomes = std::thread::scope(|scope| {
-        let starts = scope.spawn(|| begin(&both, &StartOptions::default()));
+        let starts = scope.spawn(|| begin(&both, &Target::Newest.strict()));
         std::thread::sleep(Duration::from_millis(100));
         world.hanging.lock().unwrap().clear();
         starts.join().unwrap()

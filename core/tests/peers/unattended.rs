@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tierkeep::{
-    Checkpointer, Fallback, Reader, StartOptions,
+    Checkpointer, Fallback, Reader, Target,
     catalog::resume_point::ResumeRequest,
     ids::{Rank, Step},
     persist::save::Level,
@@ -22,7 +22,7 @@ use crate::{
 /// The step of a start on `node`, and what it has left behind.
 fn start(world: &World, node: &str, fallback: Fallback) -> tierkeep::Result<(u64, String)> {
     let ckpt = Checkpointer::open(world.config(node, 0, 1, 0))?;
-    let found = ckpt.begin_with(&StartOptions::default(), fallback)?.expect("a checkpoint");
+    let found = ckpt.begin(&Target::Newest.with(fallback))?.expect("a checkpoint");
     common::read_all(&found, &SMALL)?;
     Ok((found.step().0, ckpt.attempt().unwrap().skipped.join("\n")))
 }
@@ -83,7 +83,7 @@ fn step_that_was_left_behind_counts_again_if_the_fallback_has_lost_its_own() {
     let world = moved_on(105);
     let config = tierkeep::Config { disk_every: 1000, ..world.config("c", 0, 1, 1) };
     let job = Job { ckpts: vec![("c".into(), Checkpointer::open(config).unwrap())] };
-    job.each(|ckpt| drop(ckpt.begin_with(&StartOptions::default(), Fallback::Automatic).unwrap()));
+    job.each(|ckpt| drop(ckpt.begin(&Target::Newest.with(Fallback::Automatic)).unwrap()));
     job.train([101], Level::Peer);
     disconnect(&world, &ALL);
     let disk = world.machine("c").disk.clone();

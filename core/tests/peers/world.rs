@@ -11,7 +11,7 @@ use std::{
 };
 
 use tierkeep::{
-    Error, Result, StartOptions,
+    Error, Result, Target,
     agent::server::{AgentServer, Settings},
     checkpointer::Checkpointer,
     cluster::{ChunkSink, Chunks, Network, Ticket, placement::Node},
@@ -541,7 +541,7 @@ impl Job {
     /// Where all ranks resume, every bit checked.
     pub(crate) fn resume(&self) -> u64 {
         let steps = self.each(|ckpt| {
-            let Some(found) = ckpt.begin(&StartOptions::default()).unwrap() else { return 0 };
+            let Some(found) = ckpt.begin(&Target::Newest.strict()).unwrap() else { return 0 };
             let is_large = found.manifest().payload.length > CHUNK_BYTES;
             let sizes: &[usize] = if is_large { &SIZES } else { &SMALL };
             common::read_all(&found, sizes).unwrap();

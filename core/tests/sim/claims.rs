@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use tierkeep::{
-    StartOptions,
+    Fallback, Target,
     agent::server::health::{Level, RunHealth, Scope, Survivor},
 };
 
@@ -71,13 +71,15 @@ fn live(trial: &mut Trial) -> Outcome<()> {
     }
     trial.run.nodes = trial.any_nodes(trial.run.nodes.len());
     os::sleep(GOSSIP);
-    let mut options = StartOptions::default();
-    options.wish.accept_older = trial.setup.is_strict;
+    let mut options = Target::Newest.strict();
+    if trial.setup.is_strict {
+        options.fallback = Fallback::AnyStep;
+    }
     let mut found = trial.run.try_start(&options, None)?;
     if !trial.setup.is_strict && found.as_ref().is_err_and(|e| e.contains("TIERKEEP_ACCEPT_OLDER"))
     {
         happens!("NeedsAcceptOlder");
-        options.wish.accept_older = true;
+        options.fallback = Fallback::AnyStep;
         found = trial.run.try_start(&options, None)?;
     }
     let found = match found {
@@ -93,8 +95,11 @@ fn live(trial: &mut Trial) -> Outcome<()> {
         return Ok(());
     }
     if trial.run.job.is_alive() {
-        let permission =
-            if options.wish.accept_older { Permission::AcceptOlder } else { Permission::None };
+        let permission = if options.fallback == Fallback::AnyStep {
+            Permission::AcceptOlder
+        } else {
+            Permission::None
+        };
         // If the oracle objects to this start, it also objects to the one that checks for lost data.
         let _ = trial.run.oracle.resumes(found, permission, &Nodes::new());
     }

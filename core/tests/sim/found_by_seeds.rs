@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use tierkeep::{StartOptions, config::redundancy::Redundancy, ids::Rank, persist::save::Level};
+use tierkeep::{Target, config::redundancy::Redundancy, ids::Rank, persist::save::Level};
 
 use crate::{
     claims,
@@ -140,7 +140,7 @@ fn trainer_killed_during_a_restore_delays_no_disk_write_of_other_processes() {
         trial.run.job.kill();
         let mut smaller = trial.setup.job(cluster, &trial.run.name, 1);
         let restore = smaller.add(0, 3).call(move |ckpt| {
-            let found = ckpt.begin(&StartOptions::default())?.expect("a step");
+            let found = ckpt.begin(&Target::Newest.strict())?.expect("a step");
             let rest = found.find_rest(&[Rank(1)])?;
             cluster.state().weather.delay_ms = 1_000_000;
             job::read(&rest[0])
@@ -174,7 +174,7 @@ fn idle_agents_free_replicas_although_another_history_has_the_same_attempt_numbe
         }
         cluster.start_agent(3);
         trial.run.nodes = vec![3, trial.add_node(), trial.add_node()];
-        let fresh = StartOptions { fresh: true, ..StartOptions::default() };
+        let fresh = Target::Fresh.strict();
         assert_eq!(trial.run.try_start(&fresh, None)?, Ok(0));
         let number = trial.run.job.ranks[0].call(|ckpt| Ok(ckpt.attempt().unwrap().attempt.number));
         assert_eq!(number.until(NEVER), Some(Ok(2)));

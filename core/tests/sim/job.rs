@@ -6,7 +6,7 @@ use std::{
 };
 
 use tierkeep::{
-    Config, Fallback, StartOptions,
+    Config, Fallback, Request, Target,
     checkpointer::Checkpointer,
     error::Hint,
     ids::{self, Id},
@@ -105,18 +105,15 @@ impl Rank {
     }
 
     /// Restores, allocates the slots and returns the step. A smaller job reads all shards.
-    pub fn begin(&self, options: StartOptions) -> Pending<Outcome<u64>> {
+    pub fn begin(&self, mut options: Request) -> Pending<Outcome<u64>> {
         let bytes = self.bytes;
-        let is_default = !self.is_strict && !options.wish.accept_older;
+        if !self.is_strict {
+            options.fallback = options.fallback.max(Fallback::Automatic);
+        }
         self.call(move |ckpt| {
             let &Config { rank, world, .. } = ckpt.config();
             let mut step = 0;
-            let found = if is_default {
-                ckpt.begin_with(&options, Fallback::Automatic)
-            } else {
-                ckpt.begin(&options)
-            };
-            if let Some(found) = found? {
+            if let Some(found) = ckpt.begin(&options)? {
                 read(&found)?;
                 let saved = found.manifest().identity.savers.len() as u32;
                 for other in (rank + world..saved).step_by(world as usize) {
@@ -190,7 +187,7 @@ impl Job {
     }
 
     pub fn resume(&self) -> Calls<u64> {
-        Calls(self.ranks.iter().map(|rank| rank.begin(StartOptions::default())).collect())
+        Calls(self.ranks.iter().map(|rank| rank.begin(Target::Newest.strict())).collect())
     }
 
     /// Saves a step. Each rank returns whether the step has reached `level` within `time`.

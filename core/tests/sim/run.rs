@@ -7,8 +7,7 @@ use std::{
 };
 
 use tierkeep::{
-    StartOptions,
-    ids::Step,
+    Fallback, Named, Request, Target,
     persist::save::Level,
     util::events::{Event, Severity},
 };
@@ -94,7 +93,7 @@ impl Run {
     }
 
     /// Starts the ranks in any order, and returns their calls of `restore`. Rank 0's is the first.
-    pub fn launch(&mut self, options: &StartOptions, late: Option<Late>) -> Calls<u64> {
+    pub fn launch(&mut self, options: &Request, late: Option<Late>) -> Calls<u64> {
         note!("{} starts on nodes {:?}", self.name, self.nodes);
         self.job = self.setup.job(self.cluster, &self.name, self.nodes.len());
         (self.lacks_disk_replica, self.oracle.has_warned) = (false, false);
@@ -112,9 +111,7 @@ impl Run {
         for (time, rank) in BTreeSet::from_iter(ranks.chain(boot)) {
             os::sleep((begun + time).saturating_sub(os::now()));
             match rank {
-                Some(rank) => {
-                    calls.push((rank, self.job.add(rank, node_of(rank)).begin(options.clone())))
-                }
+                Some(rank) => calls.push((rank, self.job.add(rank, node_of(rank)).begin(*options))),
                 None => {
                     note!("node {} boots", late.unwrap().node);
                     self.cluster.start_agent(late.unwrap().node);
@@ -128,11 +125,7 @@ impl Run {
     }
 
     /// One start. As a launcher does, it kills all ranks if one fails. The inner error is that rank's.
-    pub fn try_start(
-        &mut self,
-        options: &StartOptions,
-        late: Option<Late>,
-    ) -> Outcome<Outcome<u64>> {
+    pub fn try_start(&mut self, options: &Request, late: Option<Late>) -> Outcome<Outcome<u64>> {
         let deadline = os::now() + START_WITHIN;
         let result =
             |call: &os::process::Pending<_>| call.until(deadline).unwrap_or(Err(NO_ANSWER.into()));
@@ -146,7 +139,7 @@ impl Run {
             Err(e) if e == NO_ANSWER => Err("a start neither succeeds nor fails".into()),
             Err(e) if e.contains("memory budget") => Err(format!("a start does not fit: {e}")),
             Err(e) if e.contains("cannot record that") => {
-                if !(options.fresh || options.rollback || options.wish.accept_older) {
+                if !(options.target != Target::Newest || options.fallback == Fallback::AnyStep) {
                     return Err(format!("a broken disk stops an ordinary start: {e}"));
                 }
                 note!("the user repairs the disk");
@@ -173,9 +166,11 @@ impl Run {
         let mut permission = Permission::None;
         let mut away = away.clone();
         loop {
-            let mut options =
-                StartOptions { fresh: permission == Permission::Fresh, ..StartOptions::default() };
-            options.wish.accept_older = permission == Permission::AcceptOlder;
+            let options = match permission {
+                Permission::None => Target::Newest.strict(),
+                Permission::AcceptOlder => Target::Newest.with(Fallback::AnyStep),
+                Permission::Fresh => Target::Fresh.strict(),
+            };
             let error = match self.try_start(&options, late)? {
                 Ok(step) => {
                     self.has_started(number);
@@ -214,8 +209,7 @@ impl Run {
 
     /// Starts the job from a kept step.
     pub fn roll_back(&mut self, number: u64, step: u64) -> Outcome<()> {
-        let mut options = StartOptions { rollback: true, ..StartOptions::default() };
-        options.wish.step = Some(Step(step));
+        let options = Target::Rollback(Named::step(step)).strict();
         match self.try_start(&options, None)? {
             Ok(found) if found == step => self.oracle.rolls_back(step),
             other => return Err(format!("the kept step {step} is lost: {other:?}")),

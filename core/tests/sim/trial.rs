@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, mem, time::Duration};
 
-use tierkeep::{StartOptions, persist::save::Level};
+use tierkeep::{Target, persist::save::Level};
 
 use crate::{
     cluster::{self, Cluster, GOSSIP, NEVER},
@@ -379,7 +379,7 @@ impl Trial {
         self.zombies = Some((mem::replace(&mut self.run.job, idle), step));
         if self.late.is_none() && self.dice.once_in(8) {
             happens!("StartKilled");
-            self.run.launch(&StartOptions::default(), None);
+            self.run.launch(&Target::Newest.strict(), None);
             self.pause(Duration::from_millis(60));
             self.run.job.kill();
         }
@@ -477,7 +477,7 @@ impl Trial {
         os::sleep(GOSSIP);
         let mut second = Run::new(self.cluster, self.setup, &self.run.name, nodes);
         (second.is_disturbed, self.run.is_disturbed) = (true, true);
-        let options = StartOptions { fresh: self.dice.once_in(3), ..StartOptions::default() };
+        let options = if self.dice.once_in(3) { Target::Fresh } else { Target::Newest }.strict();
         let names_a_node =
             |e: &str| self.run.nodes.iter().any(|node| e.contains(&cluster::name(*node)));
         match second.try_start(&options, None)? {

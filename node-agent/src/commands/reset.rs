@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use tierkeep::{
-    Checkpointer, Fallback, StartOptions, catalog::attempt::Attempts, restore::reader::Reader,
+    Checkpointer, Target, catalog::attempt::Attempts, restore::reader::Reader,
     util::text::shell_word,
 };
 
@@ -52,7 +52,7 @@ fn start_over(context: &Context<'_>, handle: &Checkpointer) -> Result<u32, Failu
         None => context.open()?,
     };
     reader.attempts()?.newest().ok_or_else(|| no_run(context.dest))?;
-    handle.begin_with(&StartOptions { fresh: true, ..StartOptions::default() }, Fallback::Never)?;
+    handle.begin(&Target::Fresh.strict())?;
     let begun = handle.attempt().map(|record| record.attempt);
     let stored = Attempts::load(&[reader.home()])?.newest().map(|record| record.attempt);
     let attempt = begun.filter(|_| begun == stored).ok_or_else(|| {

@@ -6,7 +6,7 @@
 use std::{io::Write, sync::Arc, time::Duration};
 
 use tierkeep::{
-    Checkpointer, Config, Level, SaveRequest, StartOptions, State,
+    Checkpointer, Config, Level, SaveRequest, State, Target,
     agent::client::reader::Access,
     format::manifest::Meta,
     state::{
@@ -29,7 +29,7 @@ const WAIT: Duration = Duration::from_secs(60);
 
 pub(crate) fn run(args: &SelfTest, out: &mut dyn Write) -> Result<i32, Failure> {
     let saver = open(args, args.index)?;
-    saver.begin(&StartOptions { only_new: true, ..StartOptions::default() })?;
+    saver.begin(&Target::New.strict())?;
     let bytes = pattern(args.index);
     // SAFETY: without overlap, `bytes` is read only during the call.
     let save = unsafe { saver.save(request(&bytes)) }?;
@@ -46,7 +46,7 @@ pub(crate) fn run(args: &SelfTest, out: &mut dyn Write) -> Result<i32, Failure> 
 
     let rank = (args.index + 1) % args.pods;
     let restorer = open(args, rank)?;
-    let shard = restorer.begin(&StartOptions::default())?;
+    let shard = restorer.begin(&Target::Newest.strict())?;
     let shard = shard.ok_or_else(|| failed("the restart did not find the saved step"))?;
     if !shard.tensors().all(|t| t.dtype == "U8" && t.shape == [TENSOR_BYTES as u64]) {
         return Err(failed("the restart found other tensors than were saved"));

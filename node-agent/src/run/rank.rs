@@ -9,10 +9,9 @@ use std::{
 };
 
 use tierkeep::{
-    Checkpointer, Config, Fallback, Hint, Level, Save, StartOptions,
+    Checkpointer, Config, Fallback, Hint, Level, Named, Save, Target,
     config::bucket::Bucket,
     config::job::agent_dir,
-    ids::Step,
     restore::{fill::ShardRestore, shard::ShardReader},
     tier::object::address::parse_local,
     util::files::write_note,
@@ -231,7 +230,7 @@ impl Rank {
 
     /// Begins an attempt. Returns this node's shard of the newest checkpoint.
     pub(super) fn resume(&mut self) -> Result<Option<ShardReader>> {
-        let found = self.begin(&StartOptions::default(), self.fallback)?;
+        let found = self.begin(Target::Newest, self.fallback)?;
         let tags = found.iter().flat_map(|shard| &shard.manifest().meta.tags);
         self.rollbacks
             .extend(tags.filter_map(|tag| tag.strip_prefix(ROLLBACK_TAG)).map(Into::into));
@@ -240,24 +239,17 @@ impl Rank {
 
     /// The same for `step`, and abandons the later ones. 0 abandons all.
     pub(super) fn go_back(&mut self, step: u64) -> Result<Option<ShardReader>> {
-        let options = match step {
-            0 => StartOptions { fresh: true, ..StartOptions::default() },
-            _ => StartOptions {
-                rollback: true,
-                only_new: false,
-                ..StartOptions::replacing(Step(step))
-            },
-        };
-        self.begin(&options, self.fallback)
+        let target = if step == 0 { Target::Fresh } else { Target::Rollback(Named::step(step)) };
+        self.begin(target, self.fallback)
     }
 
-    fn begin(&mut self, options: &StartOptions, fallback: Fallback) -> Result<Option<ShardReader>> {
+    fn begin(&mut self, target: Target, fallback: Fallback) -> Result<Option<ShardReader>> {
         if let Some(save) = &self.save {
             // A new attempt stops the copies of the last one.
             let _ = save.poll(self.last_level(), false, CLOSE_ALONE);
         }
         self.group.gather(())?;
-        let found = self.handle.begin_with(options, fallback).map_err(|e| match e.hint() {
+        let found = self.handle.begin(&target.with(fallback)).map_err(|e| match e.hint() {
             Some(Hint::AcceptOlder) => {
                 let hint = "--accept-older resumes from the newest step in reach, if there is one";
                 Failure::own(FAILED, e.chain(), hint)
@@ -300,10 +292,7 @@ impl Rank {
         before_publishing: impl FnOnce(u32) + Send + 'static,
     ) -> Result<bool> {
         if self.newest >= Some(step) {
-            drop(
-                self.begin(&StartOptions::replacing(Step(step)), Fallback::AnyStep)?
-                    .map(ShardRestore::of),
-            );
+            drop(self.begin(Target::Replace(step), Fallback::AnyStep)?.map(ShardRestore::of));
         }
         self.planner.iter_mut().for_each(|planner| planner.send("saving"));
         wait_for_next_tick(index.entries.values());

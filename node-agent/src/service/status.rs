@@ -103,7 +103,6 @@ fn seen(cluster: &Cluster) -> wire::ClusterReply {
         members: cluster.members().into_iter().map(member).collect(),
         replaced: cluster.is_replaced(),
         refused: cluster.refused(),
-        runs: Vec::new(),
     }
 }
 

@@ -12,7 +12,7 @@ use std::{
 };
 
 use tierkeep::{
-    StartOptions,
+    Request,
     checkpointer::{Checkpointer, SaveRequest},
     config::Config,
     format::manifest::Meta,
@@ -130,7 +130,7 @@ impl Place {
         &self,
         world: u32,
         steps: &[u64],
-        begin: &StartOptions,
+        begin: &Request,
         make: fn(u32, u64) -> Vec<TestTensor>,
     ) {
         let ranks: Vec<_> = (0..world).map(|rank| self.open(rank, world)).collect();

@@ -8,7 +8,7 @@ use std::{
 };
 
 use tierkeep::{
-    StartOptions,
+    Target,
     cluster::placement::{Node, Shard, place},
     persist::save::Level,
 };
@@ -42,7 +42,7 @@ fn goes_elsewhere(manner: Manner) {
     let c = Agent::start("c", &[a.at], None);
     a.sees(&["a", "b", "c"]);
     let ckpt = a.open_with(&run, |config| config.peer_wait = GIVEN_UP_WITHIN);
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     let data = bytes(3);
     let saved = save(&ckpt, 1, &data);
     assert!(saved.poll(Level::Peer, false, GIVEN_UP_WITHIN).unwrap(), "{:?}", saved.progress());

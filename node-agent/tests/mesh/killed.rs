@@ -7,7 +7,7 @@ use std::{
 };
 
 use tierkeep::{
-    StartOptions,
+    Target,
     checkpointer::Checkpointer,
     persist::save::{Level, Save},
 };
@@ -67,7 +67,7 @@ fn receiver_killed_mid_transfer_is_replaced_and_keeps_no_partial_replica() {
     let run = run_whose_copy_is_on_b(disk.path());
     let [mut a, mut b, c] = Process::start_all(disk.path(), ["a", "b", "c"]);
     let ckpt = a.open(&run);
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     let data = bytes(3);
     let saved = save_half(&ckpt, &a, &b, 1, &data);
     b.kill();
@@ -90,7 +90,7 @@ fn sender_killed_mid_transfer_resends_and_no_partial_replica_is_restored() {
     let run = run_whose_copy_is_on_b(disk.path());
     let [mut a, b, c] = Process::start_all(disk.path(), ["a", "b", "c"]);
     let ckpt = a.open(&run);
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     let first = bytes(1);
     let saved = save_half(&ckpt, &a, &b, 1, &first);
     a.kill();

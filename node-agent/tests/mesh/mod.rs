@@ -20,7 +20,7 @@ use std::{
 };
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
-use tierkeep::{StartOptions, persist::save::Level};
+use tierkeep::{Target, persist::save::Level};
 use tierkeep_agent::mesh::{Tls, TlsFiles};
 use world::{Agent, PATIENCE, bytes, comes_back, run_in, save};
 
@@ -67,7 +67,7 @@ fn shard_round_trips_between_agents_over_tls() {
     let b = Agent::start("b", &[a.at], tls("b"));
     a.sees(&["a", "b"]);
     let ckpt = a.open(&run_in(&disk));
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     let data = bytes(1);
     let saved = save(&ckpt, 7, &data);
     assert!(saved.poll(Level::Peer, false, PATIENCE).unwrap(), "{:?}", saved.progress());
@@ -105,7 +105,7 @@ fn missing_or_foreign_certificate_is_rejected() {
     // Who sees others and is answered by none decides nothing.
     let disk = tempfile::tempdir().unwrap();
     let ckpt = other.open(&run_in(&disk));
-    let error = ckpt.begin(&StartOptions::default()).unwrap_err().chain();
+    let error = ckpt.begin(&Target::Newest.strict()).unwrap_err().chain();
     assert!(error.contains("from every node") && error.contains(": could not ask "), "{error}");
 }
 

@@ -8,7 +8,7 @@ use std::{
 };
 
 use tempfile::TempDir;
-use tierkeep::{StartOptions, checkpointer::Checkpointer, cluster::Network, persist::save::Level};
+use tierkeep::{Target, checkpointer::Checkpointer, cluster::Network, persist::save::Level};
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use crate::mesh::world::{Agent, PATIENCE, bytes, run_in, save};
@@ -33,7 +33,7 @@ impl Offering {
         let b = Agent::start("b", &[a.at], None);
         a.sees(&["a", "b"]);
         let ckpt = a.open_with(&run, |config| config.replicas = Some(0));
-        ckpt.begin(&StartOptions::default()).unwrap();
+        ckpt.begin(&Target::Newest.strict()).unwrap();
         let data = bytes(seed);
         let saved = save(&ckpt, 1, &data);
         assert!(saved.poll(Level::Ram, false, PATIENCE).unwrap());

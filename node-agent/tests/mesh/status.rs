@@ -6,7 +6,7 @@ use std::{
     process::Command,
 };
 
-use tierkeep::{StartOptions, persist::save::Level};
+use tierkeep::{Target, persist::save::Level};
 use tierkeep_agent::service::{control, http};
 
 use crate::mesh::world::{Agent, PATIENCE, bytes, run_in, save};
@@ -44,7 +44,7 @@ fn agent_reports_sent_and_held_replicas() {
     let b = Agent::start("b", &[a.at], None);
     a.sees(&["a", "b"]);
     let ckpt = a.open(&run_in(&disk));
-    ckpt.begin(&StartOptions::default()).unwrap();
+    ckpt.begin(&Target::Newest.strict()).unwrap();
     let saved = save(&ckpt, 7, &bytes(1));
     assert!(saved.poll(Level::Peer, false, PATIENCE).unwrap(), "{:?}", saved.progress());
 

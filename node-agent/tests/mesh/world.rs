@@ -10,7 +10,7 @@ use std::{
 
 use tempfile::TempDir;
 use tierkeep::{
-    StartOptions,
+    Target,
     agent::server::{AgentServer, Settings},
     checkpointer::{Checkpointer, SaveRequest},
     cluster::Network,
@@ -196,7 +196,7 @@ pub(crate) fn comes_back(agent: &Agent, destination: &Path, step: u64, data: &[u
 
 /// It begins at `step`, bit for bit.
 pub(crate) fn resumes(ckpt: &Checkpointer, step: u64, data: &[u8]) {
-    let found = ckpt.begin(&StartOptions::default()).unwrap().expect("a checkpoint");
+    let found = ckpt.begin(&Target::Newest.strict()).unwrap().expect("a checkpoint");
     assert_eq!(found.step().0, step);
     let mut into = vec![0; data.len()];
     let address = tierkeep::state::copy::Memory::Bytes(Address::new(into.as_mut_ptr()));

@@ -9,9 +9,9 @@ use super::{
     connection::{self, AgentConnection},
 };
 use crate::{
-    cluster::json::{decode, encode},
     catalog::attempt::AttemptRecord,
     cluster::decisions::plans::{Depth, Intervals, Plan},
+    cluster::json::{decode, encode},
     error::{Error, Result},
     format::manifest::SlotDescription,
     persist::{

@@ -9,7 +9,6 @@ use std::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tierkeep_proto::peer::{reply::Answer, request::Ask};
 
-pub(crate) use crate::cluster::json::{decode, encode};
 use crate::{
     cluster::{ANSWER_WITHIN, Peers, json},
     error::Result,

@@ -19,9 +19,9 @@ use super::{
 use crate::{
     agent::protocol::convert,
     agent::protocol::program,
-    cluster::json::{decode, encode},
     catalog::attempt::AttemptRecord,
     catalog::resume,
+    cluster::json::{decode, encode},
     error::{Context, Error, Result},
     format::{
         chunk::{CHUNK_BYTES, chunk_count},

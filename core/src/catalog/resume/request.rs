@@ -10,10 +10,13 @@ use crate::{
     util::{env::word, parse::boolean},
 };
 
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Request {
-    pub(crate) target: Target,
-    pub(crate) fallback: Fallback,
+/// How an attempt is to start.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Request {
+    /// Where the run is to continue.
+    pub target: Target,
+    /// What to do if a node or a tier is away.
+    pub fallback: Fallback,
 }
 
 /// What a start does if a node or a tier that may have a newer step is away. Each value allows what those
@@ -53,7 +56,8 @@ impl Fallback {
 /// Where the run is to continue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Target {
+pub enum Target {
+    /// At the newest checkpoint, or at step 0 if there is none.
     #[default]
     Newest,
     /// At this checkpoint, which must be the newest.
@@ -64,11 +68,24 @@ pub(crate) enum Target {
     Fresh,
     /// At step 0 of a path that has no run.
     New,
-    /// Before this step, to save it again.
+    /// Before this step, to save it again. Unlike a rollback, this abandons nothing until the start's own
+    /// first checkpoint is complete.
     Replace(u64),
 }
 
 impl Target {
+    /// The request for this target.
+    #[must_use]
+    pub fn with(self, fallback: Fallback) -> Request {
+        Request { target: self, fallback }
+    }
+
+    /// The request that fails if a node or a tier with a newer step may be away.
+    #[must_use]
+    pub fn strict(self) -> Request {
+        self.with(Fallback::Never)
+    }
+
     /// Whether the caller says itself which checkpoints it leaves behind.
     pub(super) fn goes_back(self) -> bool {
         matches!(self, Self::Rollback(_) | Self::Fresh | Self::Replace(_))
@@ -82,12 +99,20 @@ impl Target {
 
 /// A checkpoint as users name it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Named {
-    pub(crate) step: Option<u64>,
-    pub(crate) attempt: Option<u32>,
+pub struct Named {
+    /// `None`: any step.
+    pub step: Option<u64>,
+    /// Needed if two attempts saved the step.
+    pub attempt: Option<u32>,
 }
 
 impl Named {
+    /// The checkpoint of this step, whichever attempt saved it.
+    #[must_use]
+    pub fn step(step: u64) -> Self {
+        Self { step: Some(step), attempt: None }
+    }
+
     pub(super) fn of(key: &CheckpointKey) -> Self {
         Self { step: Some(key.step.0), attempt: Some(key.attempt.number) }
     }

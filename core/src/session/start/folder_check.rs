@@ -1,7 +1,7 @@
 //! The leader's check that the run's folder does not belong to another URL.
 //!
 //! Ranks avoid such a folder (`checkpointer::folder`), but they may see less than the leader: they may lack
-//! the bucket's credentials, or be of an earlier release.
+//! the bucket's credentials.
 
 use crate::{
     catalog::{

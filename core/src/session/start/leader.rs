@@ -8,10 +8,7 @@
 //!   record in RAM alone, a power cut would bring those checkpoints back.
 //! - What a start abandons is set aside and logged only after its record is written.
 
-use std::{
-    collections::BTreeMap,
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use super::{
     KnownReplicas,
@@ -185,9 +182,7 @@ fn create_record(
         summary: None,
         start: None,
     };
-    if attempts.is_summary_due()
-        && facts.conflict.is_none()
-    {
+    if attempts.is_summary_due() && facts.conflict.is_none() {
         attempts.summarize(&survey(&sources.tiers)?, &mut draft);
     }
     storage.check_closed()?;

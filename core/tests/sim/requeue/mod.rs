@@ -14,7 +14,7 @@ pub mod speeds;
 use std::{collections::BTreeSet, sync::Arc, thread::JoinHandle, time::Duration};
 
 use tierkeep::{
-    StartOptions,
+    Target,
     agent::client::reader::Access,
     catalog::{resume_point::ResumeRequest, survey::survey},
     checkpointer::Checkpointer,
@@ -537,7 +537,7 @@ impl Trial {
 fn launch(job: &mut Job, nodes: &[usize]) -> Start {
     note!("a job starts on nodes {nodes:?}");
     let begun = os::now();
-    let begin = |(rank, node): (u32, &usize)| job.add(rank, *node).begin(StartOptions::default());
+    let begin = |(rank, node): (u32, &usize)| job.add(rank, *node).begin(Target::Newest.strict());
     let calls = Vec::from_iter((0..).zip(nodes).map(begin));
     let results = calls.iter().map(|call| call.until(begun + START_WITHIN));
     let timed = |result: Option<_>| (result.unwrap_or(Err(NO_ANSWER.into())), os::now() - begun);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tierkeep::{
-    StartOptions,
+    Named, Target,
     agent::server::health::Scope,
     persist::save::{Level, Save},
 };
@@ -168,10 +168,8 @@ fn rollback_abandons_a_step_that_is_being_uploaded_from_ram() {
         let config = trial.job.config.clone();
         trial.job = trial.setup.job(cluster, 2);
         trial.job.config = tierkeep::Config { attempt_id: trial.job.config.attempt_id, ..config };
-        let mut options = StartOptions::default();
-        options.wish.step = Some(tierkeep::ids::Step(1));
-        options.rollback = true;
-        let calls = [0, 1].map(|rank| trial.job.add(rank, rank as usize).begin(options.clone()));
+        let options = Target::Rollback(Named::step(1)).strict();
+        let calls = [0, 1].map(|rank| trial.job.add(rank, rank as usize).begin(options));
         assert!(calls.iter().all(|call| call.until(NEVER) == Some(Ok(1))));
         script.step = 1;
         script.save_up_to(3)?;

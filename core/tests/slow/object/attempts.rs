@@ -10,11 +10,8 @@ use std::{
 };
 
 use tierkeep::{
-    StartOptions,
-    catalog::{
-        attempt::{AttemptRecord, Attempts},
-        resume_point::ResumeRequest,
-    },
+    Fallback, Named, Target,
+    catalog::attempt::{AttemptRecord, Attempts},
     checkpointer::Checkpointer,
     config::{Config, bucket::Bucket},
     ids::Step,
@@ -40,14 +37,12 @@ fn upload(ckpt: &Checkpointer, step: u64) {
 }
 
 fn restart(ckpt: &Checkpointer, times: usize) {
-    let request = ResumeRequest { accept_older: true, ..ResumeRequest::default() };
-    let options = StartOptions { wish: request, ..StartOptions::default() };
+    let options = Target::Newest.with(Fallback::AnyStep);
     (0..times).for_each(|_| drop(ckpt.begin(&options).unwrap()));
 }
 
 fn roll_back(ckpt: &Checkpointer, step: u64) {
-    let request = ResumeRequest { step: Some(Step(step)), ..ResumeRequest::default() };
-    let options = StartOptions { wish: request, rollback: true, ..StartOptions::default() };
+    let options = Target::Rollback(Named::step(step)).strict();
     let found = ckpt.begin(&options).unwrap().unwrap();
     assert_eq!(found.step(), Step(step));
     read_all(&found, &SMALL).unwrap();

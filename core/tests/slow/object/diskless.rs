@@ -50,7 +50,7 @@ fn diskless_job_resumes_from_ram_or_else_from_the_bucket() {
     drop((ckpt, third)); // As a process that dies.
     places.settle();
     let ckpt = start(&places, &place);
-    let found = ckpt.begin(&tierkeep::StartOptions::default()).expect("begin").expect("found");
+    let found = ckpt.begin(&tierkeep::Target::Newest.strict()).expect("begin").expect("found");
     assert_eq!(found.step().0, 3);
     until("what was resumed is in the bucket too", || steps(&place).contains(&3));
     drop(ckpt);

@@ -10,7 +10,7 @@ use std::{
 };
 
 use tierkeep::{
-    ErrorKind, StartOptions,
+    ErrorKind, Request, Target,
     checkpointer::Checkpointer,
     config::retention::Policy,
     config::{Config, bucket::Bucket},
@@ -464,7 +464,7 @@ fn bucket_gc_spares_uploads_that_have_just_started() {
     let place = servers::s3_at(proxy.port);
     let direct = Place { url: place.url.clone(), ..servers::s3() };
     let world = 2;
-    let begin = |options: &StartOptions| -> Vec<Checkpointer> {
+    let begin = |options: &Request| -> Vec<Checkpointer> {
         let ranks = (0..world).map(|rank| {
             let savers = (0..world).collect();
             Checkpointer::open(Config { rank, world, savers, ..config(&places, &place) })
@@ -477,7 +477,7 @@ fn bucket_gc_spares_uploads_that_have_just_started() {
     let save = |ranks: &[Checkpointer], step: u64| -> Vec<Save> {
         ranks.iter().map(|ckpt| save(ckpt, &SMALL, step)).collect()
     };
-    let first = begin(&StartOptions::default());
+    let first = begin(&Target::Newest.strict());
     for step in 1..=3 {
         save(&first, step).iter().for_each(|save| wait(save, Level::Object));
     }
@@ -492,7 +492,7 @@ fn bucket_gc_spares_uploads_that_have_just_started() {
     };
     // The other rank's shard is there before anything tells that the attempt leads.
     held.store(true, Ordering::Relaxed);
-    let second = begin(&StartOptions::default());
+    let second = begin(&Target::Newest.strict());
     let four = save(&second, 4);
     let there = |name: &str| {
         let dir = format!("{:020}/{}", 4, second[0].attempt().expect("attempt").attempt.dir());
@@ -505,7 +505,7 @@ fn bucket_gc_spares_uploads_that_have_just_started() {
     four.iter().for_each(|save| wait(save, Level::Object));
     second.iter().for_each(close);
     // After a fresh start a job is at steps that are older than those which it left.
-    let third = begin(&StartOptions { fresh: true, ..StartOptions::default() });
+    let third = begin(&Target::Fresh.strict());
     let name = format!(
         "{:020}/{}/rank-000000-01020304.safetensors",
         1,

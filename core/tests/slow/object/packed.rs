@@ -3,6 +3,7 @@
 use std::{path::Path, sync::Arc};
 
 use tierkeep::{
+    Target,
     checkpointer::{Checkpointer, SaveRequest},
     config::bucket::Bucket,
     format::manifest::Meta,
@@ -143,7 +144,7 @@ fn compressed_bucket_checkpoint_restores_bit_for_bit() {
     let places = Places::new();
     let place = servers::s3();
     let ckpt = start(&places, &place);
-    assert!(ckpt.begin(&Default::default()).expect("begin").is_none());
+    assert!(ckpt.begin(&Target::Newest.strict()).expect("begin").is_none());
     let model = Model::at(1);
     wait(&model.save(&ckpt, 1), Level::Object);
     close(&ckpt);
@@ -175,12 +176,12 @@ fn compressed_bucket_checkpoint_restores_bit_for_bit() {
     model.is_in(&shard);
     drop(there);
     let job = start(&elsewhere, &place);
-    model.is_in(&job.begin(&Default::default()).expect("begin").expect("a checkpoint"));
+    model.is_in(&job.begin(&Target::Newest.strict()).expect("begin").expect("a checkpoint"));
     close(&job);
     // And where only the bucket is left.
     let third = Places::new();
     let job = start(&third, &place);
-    model.is_in(&job.begin(&Default::default()).expect("begin").expect("a checkpoint"));
+    model.is_in(&job.begin(&Target::Newest.strict()).expect("begin").expect("a checkpoint"));
     wait(&Model::at(2).save(&job, 2), Level::Object);
     close(&job);
 }
@@ -190,7 +191,7 @@ fn corrupt_compressed_chunk_is_detected_and_read_from_another_copy() {
     let places = Places::new();
     let place = servers::s3();
     let ckpt = start(&places, &place);
-    assert!(ckpt.begin(&Default::default()).expect("begin").is_none());
+    assert!(ckpt.begin(&Target::Newest.strict()).expect("begin").is_none());
     let model = Model::at(1);
     wait(&model.save(&ckpt, 1), Level::Object);
     close(&ckpt);
@@ -220,6 +221,6 @@ fn corrupt_compressed_chunk_is_detected_and_read_from_another_copy() {
     assert!(e.resume.is_none(), "{e:?}");
     // The disk has it.
     let job = start(&places, &place);
-    model.is_in(&job.begin(&Default::default()).expect("begin").expect("a checkpoint"));
+    model.is_in(&job.begin(&Target::Newest.strict()).expect("begin").expect("a checkpoint"));
     close(&job);
 }

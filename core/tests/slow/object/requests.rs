@@ -9,7 +9,7 @@ use std::{
 };
 
 use tierkeep::{
-    Reader, StartOptions,
+    Reader, Target,
     catalog::{availability::Availability, resume_point::ResumeRequest},
     checkpointer::Checkpointer,
     config::Config,
@@ -91,7 +91,7 @@ fn rank_gets_not_found_if_its_resume_step_is_being_deleted_from_the_bucket() {
         let attempt_wait = Duration::from_millis(50);
         hooked(Config { bucket, attempt_wait, ..places.config_of(rank, 3) }, |_| ())
     });
-    let key = leader.begin(&StartOptions::default()).unwrap().unwrap().key.clone();
+    let key = leader.begin(&Target::Newest.strict()).unwrap().unwrap().key.clone();
     open(&place).create(&key.file(TOMBSTONE), b"").unwrap();
     let e = resume(&late, &SMALL).unwrap_err();
     assert!(e.is_not_found(), "{}", e.chain());

@@ -15,7 +15,7 @@ use std::{
 use prost::Message as _;
 use rustix::time::{ClockId, clock_gettime};
 use tierkeep::{
-    Result, StartOptions,
+    Result, Target,
     agent::{client::reader::Access, server::AgentServer},
     catalog::attempt::{AttemptRecord, Attempts},
     checkpointer::Checkpointer,
@@ -349,7 +349,7 @@ fn lead(disk: &Path, ram: &Path, answers: Answers) -> (Option<u64>, String) {
     let ckpt = Checkpointer::open(config).unwrap();
     let begun = Instant::now();
     let before = cpu();
-    let found = ckpt.begin(&StartOptions::default()).unwrap();
+    let found = ckpt.begin(&Target::Newest.strict()).unwrap();
     let others = elsewhere.load(Ordering::Relaxed) as f64 / 1e9;
     let took = begun.elapsed().as_secs_f64();
     let used = cpu() - before - others;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tierkeep::{StartOptions, checkpointer::Checkpointer, ids::Id};
+use tierkeep::{Target, checkpointer::Checkpointer, ids::Id};
 use tierkeep_proto::peer::{reply::Answer, request::Ask};
 
 use crate::slow::thousand::{inventory::cpu, names, nodes_max, world::World};
@@ -17,7 +17,7 @@ const JOINS: u32 = 200;
 
 fn begin(world: &World, node: &str, rank: u32, start: Id) -> Checkpointer {
     let ckpt = Checkpointer::open(world.config(node, rank, ranks(), start)).unwrap();
-    assert!(ckpt.begin(&StartOptions::default()).unwrap().is_none());
+    assert!(ckpt.begin(&Target::Newest.strict()).unwrap().is_none());
     ckpt
 }
 

@@ -11,14 +11,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
-    path::Path,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
 use serde::{Deserialize, Serialize};
 use tierkeep::{
-    Checkpointer, Config, ErrorKind,
+    Checkpointer, Config,
     agent::client::open_files,
     config::job::AGENT_DIR_PREFIX,
     format::paths::{ATTEMPTS, CheckpointKey, FILES, RESET, parse_step_dir},

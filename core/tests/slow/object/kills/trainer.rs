@@ -6,12 +6,10 @@ use std::{
 };
 
 use tierkeep::{
-    StartOptions,
-    catalog::resume_point::ResumeRequest,
+    Named, Target,
     checkpointer::Checkpointer,
     config::bucket::Bucket,
     config::retention::Policy,
-    ids::Step,
     persist::save::{Level, Save},
     restore::{gc, reader::Reader},
 };
@@ -53,11 +51,8 @@ pub(super) fn live(place: &Path) {
     config.bucket = Some(Bucket { options: there.options, grace: Duration::ZERO, ..settings });
     let ckpt = Checkpointer::open(config).expect("open");
     let options = match back {
-        0 => StartOptions::default(),
-        step => {
-            let request = ResumeRequest { step: Some(Step(step)), ..ResumeRequest::default() };
-            StartOptions { wish: request, rollback: true, ..StartOptions::default() }
-        }
+        0 => Target::Newest.strict(),
+        step => Target::Rollback(Named::step(step)).strict(),
     };
     let found = ckpt.begin(&options).expect("begin");
     let begun = found.map_or(0, |found| {
