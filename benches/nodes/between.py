@@ -142,8 +142,8 @@ class Death:
     name: str
 
 
-# As in "2026-11-28T06:07:00.123456Z  WARN tierkeep_agent::cluster: n3 is gone, which was at ...".
-GONE = re.compile(r"^(\S+Z) .*: (\S+) is gone, which was at ")
+# As in "2026-11-28T06:07:00.123456Z  WARN tierkeep_agent::cluster: agent n3 is lost, at ...".
+GONE = re.compile(r"^(\S+Z) .*: agent (\S+) is lost, at ")
 
 
 class Logs:

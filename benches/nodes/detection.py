@@ -1,26 +1,30 @@
 """How long it takes until all agents have missed one that is gone, at default settings.
 
-    python benches/nodes/detection.py [--nodes 5] [--trials 10]
+    python benches/nodes/detection.py [--nodes 5] [--trials 10] [--load 0]
 
 In turns an agent is killed (SIGKILL) and another one's cable is pulled; the time runs from just
-before that until another agent's log says that it is gone, for the first and the last of them. Who
-is missed and was there all the time is counted, too.
+before that until another agent's log says that it is gone, for the first and the last of them.
+Before each trial, an agent stalls for a second. Each report of a live agent as lost is counted.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import random
 import statistics
+import subprocess
 import sys
 import time
+from pathlib import Path
 from typing import Any
 
 from between import Logs, begin, machine, show
 from lab import Lab, Node
 
-BAR_S = 3.0
+BAR_S = 2.0
+STALL_S = 1.0
 PATIENCE_S = 60.0
 WAYS = ("killed", "cable pulled")
 
@@ -52,6 +56,16 @@ def trial(lab: Lab, victim: Node, way: str) -> tuple[list[float], int]:
     return sorted(at - began for at in missed.values()), len(logs.deaths()) - len(missed)
 
 
+def packets(lab: Lab) -> int:
+    """The number of UDP packets that all nodes have sent."""
+    total = 0
+    for node in lab.nodes:
+        lines = Path(f"/proc/{node.pid}/net/snmp").read_text().splitlines()
+        names, values = (line.split() for line in lines if line.startswith("Udp:"))
+        total += int(values[names.index("OutDatagrams")])
+    return total
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
     parser.add_argument("--nodes", type=int, default=5, help="with an agent each (default: 5)")
@@ -60,16 +74,28 @@ def main() -> int:
         "--settle", type=float, default=10.0, help="seconds before each trial (default: 10)"
     )
     parser.add_argument("--seed", type=int, default=1, help="of who goes (default: 1)")
+    parser.add_argument("--load", type=int, default=0, help="busy processes (default: 0)")
     args = parser.parse_args()
     rng = random.Random(args.seed)
     begin()
     found: dict[str, list[list[float]]] = {way: [] for way in WAYS}
     wrong = 0
-    with Lab(args.nodes) as lab:
+    with Lab(args.nodes) as lab, contextlib.ExitStack() as stack:
         lab.start_agents()
+        time.sleep(args.settle)
+        before = packets(lab)
+        time.sleep(args.settle)
+        rate = (packets(lab) - before) / args.settle / args.nodes
+        for _ in range(args.load):
+            busy = stack.enter_context(subprocess.Popen(["sh", "-c", "while :; do :; done"]))
+            stack.callback(busy.kill)
         for number in range(args.trials):
             for way in WAYS:
                 quiet = Logs(lab.nodes)
+                stalled = rng.choice(lab.nodes)
+                stalled.hang()
+                time.sleep(STALL_S)
+                stalled.wake()
                 time.sleep(args.settle)
                 wrong += len(quiet.deaths())
                 victim = rng.choice(lab.nodes)
@@ -86,6 +112,7 @@ def main() -> int:
         for way, trials in found.items()
     }
     slowest = max(figures["longest_s"] for figures in result.values())
+    result["packets_per_agent_and_second"] = rate
     result |= {"false_deaths": wrong, "bar_s": BAR_S, "met": slowest <= BAR_S and wrong == 0}
     print(json.dumps({"machine": machine(), "parameters": vars(args), **result}, indent=2))
     return 0

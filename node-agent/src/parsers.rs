@@ -2,8 +2,6 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
-use chitchat::{ChitchatMessage, Deserializable};
-
 use crate::{
     cluster::{
         packet::{Key, Unpacking},
@@ -18,8 +16,7 @@ pub fn http_head(bytes: &[u8]) {
     drop((Request::parse(bytes), Answer::parse(bytes)));
 }
 
-/// The bytes come from an agent that has the cluster's key: as datagrams, and as a whole message of either
-/// protocol.
+/// The bytes come from an agent that has the cluster's key: as datagrams, and as a complete message.
 pub fn gossip(bytes: &[u8]) {
     let key = Key::new(b"key");
     let address = SocketAddr::from(([127, 0, 0, 1], 1));
@@ -27,7 +24,6 @@ pub fn gossip(bytes: &[u8]) {
     for datagram in bytes.split(|byte| *byte == 0xff) {
         drop(unpacking.take(address, &key.signed(datagram.to_vec())));
     }
-    drop(ChitchatMessage::deserialize(&mut &*bytes));
     let agent = Agent { name: "own".into(), life: 1, address, keys: BTreeMap::new() };
     let mut swim = Swim::new("cluster", agent, 0);
     drop(swim.receive(address, &[&mark("cluster"), bytes].concat(), Duration::ZERO));

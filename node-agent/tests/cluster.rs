@@ -66,8 +66,6 @@ async fn dead_agent_is_detected_and_can_rejoin_at_another_address() {
     let (c, _) = join("c", &[seed]).await;
     until(&[&a, &b, &c], &["a", "b", "c"]).await;
     let before = a.members()[2].life;
-    // Usual intervals are known.
-    tokio::time::sleep(Duration::from_secs(3)).await;
     c.leave();
     let missed = until(&[&a, &b], &["a", "b"]).await;
     println!("missed after {missed:?}");
@@ -102,7 +100,7 @@ async fn node_topology_and_drain_state_reach_the_other_agents() {
     let found = [("zone", "z1"), ("rack", "found")].map(|(k, v)| (k.to_owned(), v.to_owned()));
     let found = BTreeMap::from(found);
     for (leaving, labels) in [(Some("it is cordoned"), Some(&found)), (None, None)] {
-        a.announce(leaving, labels).await;
+        a.announce(leaving, labels);
         let end = Instant::now() + Duration::from_secs(20);
         while member_seen(&b).leaving.as_deref() != leaving
             || member_seen(&a).leaving.as_deref() != leaving

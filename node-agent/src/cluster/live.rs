@@ -25,13 +25,6 @@ pub(super) struct Difference {
 }
 
 impl Difference {
-    /// Puts `new` in the place of `live`.
-    pub(super) fn replace(live: &mut Live, new: Live) -> Self {
-        let mut lost = std::mem::replace(live, new);
-        let joined = live.iter().filter(|(key, _)| lost.remove(key).is_none());
-        Self { joined: joined.map(|(key, agent)| (key.clone(), agent.clone())).collect(), lost }
-    }
-
     /// Makes the changes in `live`.
     pub(super) fn apply(live: &mut Live, changes: impl IntoIterator<Item = Change>) -> Self {
         let mut difference = Self::default();

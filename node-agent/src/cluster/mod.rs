@@ -1,7 +1,7 @@
 //! The agents that are alive, as this agent knows them.
 //!
-//! Two libraries find out who is alive: chitchat in small clusters, and foca in large ones (`running`). This
-//! module decides who counts as a member. `tierkeep::cluster::placement` decides where replicas go.
+//! `swim` finds out who is alive, and this module decides who counts as a member.
+//! `tierkeep::cluster::placement` decides where replicas go.
 //!
 //! # Invariants
 //!
@@ -26,19 +26,7 @@ use tierkeep::util::clock::{Clock as _, SystemClock};
 use tokio::sync::watch;
 
 pub use self::packet::Key;
-use self::{
-    live::Live,
-    running::{GOSSIP_MAX, Running},
-    socket::Refused,
-    swim::Agent,
-};
-
-/// How often each agent of a small cluster sends gossip. News of an agent arrives more often than that. The
-/// others miss a dead agent after [`PHI`] of its usual intervals: after 1.5 s among three idle agents.
-const INTERVAL: Duration = Duration::from_millis(250);
-
-/// An agent counts as dead after this many of its usual intervals without news.
-const PHI: f64 = 10.0;
+use self::{live::Live, running::Running, socket::Refused, swim::Agent};
 
 /// A call to an agent that counts as dead ends after so much silence. A busy link may only have lost gossip.
 pub(crate) const GONE_AFTER: Duration = Duration::from_secs(2);
@@ -49,11 +37,6 @@ pub(crate) const GONE_AFTER: Duration = Duration::from_secs(2);
 const KNOWN_AFTER: Duration = Duration::from_secs(3);
 const QUIET_FOR: Duration = Duration::from_secs(1);
 const ALONE_AFTER: Duration = Duration::from_secs(15);
-
-/// A dead agent is forgotten after this time; if it comes back later, it counts as a new one. During the
-/// first half, every gossip message still names the dead agent, and a message has little room. Parts of a
-/// cluster that were separated for longer find each other by their seeds.
-const FORGET: Duration = Duration::from_secs(15 * 60);
 
 /// Prefix of the gossip keys for labels.
 const LABEL: &str = "label.";
@@ -77,8 +60,8 @@ pub struct Settings {
     pub listen: SocketAddr,
     /// The address at which other agents reach this one.
     pub advertise: SocketAddr,
-    /// Agents to contact first, as `address:port` or `name:port`. If a name has several addresses, all of
-    /// them are used. Names are resolved again every minute.
+    /// Agents to contact first, as `address:port` or `name:port`. If a name has several addresses, each of
+    /// them is a seed. Names are resolved again every minute.
     pub seeds: Vec<String>,
     /// Where the node is, as in `zone`, `rack`, `host`, and other labels.
     pub labels: BTreeMap<String, String>,
@@ -124,14 +107,6 @@ impl Cluster {
     /// # Errors
     /// The address to listen at is taken, or does not belong to this host.
     pub async fn join(settings: Settings, found: BTreeMap<String, String>) -> anyhow::Result<Self> {
-        Self::join_with(settings, found, GOSSIP_MAX).await
-    }
-
-    async fn join_with(
-        settings: Settings,
-        found: BTreeMap<String, String>,
-        gossip_max: usize,
-    ) -> anyhow::Result<Self> {
         let own_seed = settings.advertise.to_string();
         let has_seeds = settings.seeds.iter().any(|seed| *seed != own_seed);
         let label_entry = |(key, value): (String, String)| (format!("{LABEL}{key}"), value);
@@ -142,7 +117,7 @@ impl Cluster {
         let cluster = settings.cluster.clone();
         let key = settings.key.clone();
         let refused = Refused::default();
-        let running = Running::start(settings, keys, refused.clone(), gossip_max).await?;
+        let running = Running::start(settings, keys, refused.clone()).await?;
         let live = running.live();
         Ok(Self {
             running,
@@ -174,9 +149,9 @@ impl Cluster {
     }
 
     /// Publishes the addresses at which this agent exchanges chunks.
-    pub(crate) async fn set_peer_addresses(&self, addresses: &[IpAddr]) {
+    pub(crate) fn set_peer_addresses(&self, addresses: &[IpAddr]) {
         let text = addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(",");
-        self.running.change(|keys| drop(keys.insert(ADDRESSES.into(), text))).await;
+        self.running.change(|keys| drop(keys.insert(ADDRESSES.into(), text)));
     }
 
     /// The addresses that the agent with this name has published.
@@ -212,7 +187,6 @@ impl Cluster {
     /// Names all agents of a small cluster, so that this one need not wait for others to appear.
     pub(crate) fn expect(&self, names: Vec<String>) {
         self.expected.get_or_init(|| names);
-        self.running.is_small.notify_one();
     }
 
     /// Whether the list of members is complete, as far as this agent can know.
@@ -220,12 +194,12 @@ impl Cluster {
     pub fn is_settled(&self) -> bool {
         let now = SystemClock.monotonic();
         if let Some(names) = self.expected.get()
-            && (now >= self.running.began() + ALONE_AFTER
+            && (now >= self.running.began + ALONE_AFTER
                 || names.iter().all(|name| self.member(name).is_some()))
         {
             return true;
         }
-        let up = now.saturating_sub(self.running.began());
+        let up = now.saturating_sub(self.running.began);
         let changed = self.running.unrest();
         let is_alone = self.live.borrow().keys().all(|(name, _)| *name == self.name);
         let enough = if self.has_seeds && is_alone { ALONE_AFTER } else { KNOWN_AFTER };
@@ -259,7 +233,7 @@ impl Cluster {
 
     /// Tells the other agents why this node is leaving the cluster, or that it stays, and where it is. Labels
     /// from the settings do not change, and labels that are missing in `labels` stay.
-    pub async fn announce(&self, leaving: Option<&str>, labels: Option<&BTreeMap<String, String>>) {
+    pub fn announce(&self, leaving: Option<&str>, labels: Option<&BTreeMap<String, String>>) {
         let change = |keys: &mut BTreeMap<String, String>| {
             match leaving {
                 Some(why) => keys.insert(LEAVING.into(), why.into()),
@@ -269,7 +243,7 @@ impl Cluster {
             let labels = labels.map(|(key, value)| (format!("{LABEL}{key}"), value.clone()));
             keys.extend(labels.filter(|(key, _)| !self.given.contains(key)));
         };
-        self.running.change(change).await;
+        self.running.change(change);
     }
 
     /// Leaves the cluster. The other agents then find that this one is gone.
@@ -349,67 +323,9 @@ mod tests {
         cluster.members().into_iter().map(|member| member.name).collect()
     }
 
-    /// An agent of an earlier release: it knows only gossip.
-    async fn older(settings: &Settings) -> chitchat::ChitchatHandle {
-        let opened =
-            socket::Endpoint::open(settings.listen, settings.key.clone(), Refused::default());
-        let (endpoint, swim) = opened.await.unwrap();
-        std::mem::forget(swim); // Nobody reads it.
-        let config = chitchat::ChitchatConfig {
-            seed_nodes: settings.seeds.clone(),
-            cluster_id: settings.cluster.clone(),
-            gossip_interval: INTERVAL,
-            listen_addr: settings.listen,
-            chitchat_id: chitchat::ChitchatId::new(settings.name.clone(), 7, settings.advertise),
-            failure_detector_config: chitchat::FailureDetectorConfig::default(),
-            marked_for_deletion_grace_period: FORGET,
-            catchup_callback: None,
-            extra_liveness_predicate: None,
-        };
-        chitchat::spawn_chitchat(config, Vec::new(), &socket::ForGossip(endpoint)).await.unwrap()
-    }
-
-    /// Here two agents are a large cluster already.
-    #[tokio::test]
-    async fn large_cluster_uses_the_legacy_gossip_protocol_only_while_old_agents_are_present() {
-        let join = async |settings: &Settings| {
-            Cluster::join_with(settings.clone(), BTreeMap::new(), 1).await.unwrap()
-        };
-        let first = settings("a", &[]);
-        let a = join(&first).await;
-        let b = join(&settings("b", &[&first])).await;
-        let c = join(&settings("c", &[&first])).await;
-        let all = [&a, &b, &c];
-        let gossips = |on: bool| move |cluster: &&Cluster| cluster.running.gossips() == on;
-        until("they meet", || all.iter().all(|of| names(of) == ["a", "b", "c"])).await;
-        until("switching from gossip", || all.iter().all(gossips(false))).await;
-        let before: Vec<_> = a.members().iter().map(|member| member.life).collect();
-
-        let older = older(&settings("older", &[&first])).await;
-        let with_older = ["a", "b", "c", "older"];
-        until("all see it", || all.iter().all(|of| names(of) == with_older)).await;
-        assert!(all.iter().all(gossips(true)));
-        let live = older.chitchat().lock().await.live_nodes_watcher();
-        until("it sees all", || live.borrow().len() == 4).await;
-        b.announce(Some("it is cordoned"), None).await;
-        until("it hears of b", || {
-            let leaving = |(_, state): (_, &chitchat::NodeState)| state.get(LEAVING).is_some();
-            live.borrow().iter().any(leaving)
-        })
-        .await;
-
-        older.abort();
-        until("gossip stops again", || all.iter().all(gossips(false))).await;
-        until("it is missed", || all.iter().all(|of| names(of) == ["a", "b", "c"])).await;
-        assert!(a.members().iter().zip(before).all(|(now, before)| now.life >= before));
-        assert_eq!(a.members()[1].leaving.as_deref(), Some("it is cordoned"));
-        c.leave();
-        until("c is missed", || names(&a) == ["a", "b"] && names(&b) == ["a", "b"]).await;
-    }
-
     /// A job that resumes on it would wait for an answer from the lost one.
     #[tokio::test]
-    async fn new_agent_does_not_learn_of_one_that_gossip_has_missed() {
+    async fn new_agent_does_not_learn_of_a_lost_one() {
         let first = settings("a", &[]);
         let a = Cluster::join(first.clone(), BTreeMap::new()).await.unwrap();
         let lost = tokio::runtime::Runtime::new().unwrap();
@@ -422,35 +338,5 @@ mod tests {
         drop(live.wait_for(|live| newest(live, "a").is_some()).await);
         assert_eq!(names(&c), ["a", "c"]);
         drop(b);
-    }
-
-    #[tokio::test]
-    async fn gossip_restarts_after_a_crash_and_rediscovers_the_other_agents() {
-        // All tasks of this test run on its thread.
-        let log = tempfile::NamedTempFile::new().unwrap();
-        let logger = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish();
-        let _logs = tracing::subscriber::set_default(logger);
-        let first = settings("a", &[]);
-        let b = settings("b", &[&first]);
-        let a = Cluster::join(first, BTreeMap::new()).await.unwrap();
-        let b = Cluster::join(b, BTreeMap::new()).await.unwrap();
-        until("they meet", || a.members().len() == 2 && b.members().len() == 2).await;
-        a.announce(Some("it is cordoned"), None).await;
-        // End the gossip of the agent without seeds, as if its task had panicked.
-        until("gossip runs", || a.running.gossips()).await;
-        let before = a.running.life();
-        assert!(a.running.break_gossip());
-        until("they know each other's newest start", || {
-            let life = |member: &Member| member.name == "a" && member.life > before;
-            a.members().len() == 2 && b.members().iter().any(life)
-        })
-        .await;
-        assert_eq!(b.members()[0].leaving.as_deref(), Some("it is cordoned"));
-        assert!(!a.is_replaced());
-        until("gossip runs again", || a.running.gossips()).await;
-        let log = std::fs::read_to_string(log.path()).unwrap();
-        let is_gossip_error =
-            |line: &&str| line.contains("ERROR") && line.contains("gossip stopped: ");
-        assert_eq!(log.lines().filter(is_gossip_error).count(), 1, "{log}");
     }
 }

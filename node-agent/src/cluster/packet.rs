@@ -5,9 +5,9 @@
 //! ```
 //!
 //! A message is compressed with zstd and cut into parts of [`PART_BYTES`], so that no datagram becomes IP
-//! fragments, which many cloud networks drop. A replayed packet changes nothing at an agent that has received
-//! the original, because its heartbeats and versions are not newer. An agent that has just started may
-//! believe old news that somebody has recorded and replays.
+//! fragments, which many cloud networks drop. A replayed packet changes no member at an agent that has
+//! received the original, because its revisions are not newer. An agent that has just started may believe
+//! old news that somebody has recorded and replays.
 //!
 //! # Invariants
 //!
@@ -30,12 +30,8 @@ const MESSAGE_BYTES_MAX: usize = 255 * PART_BYTES;
 /// Incomplete messages that are kept. Datagrams can get lost, so the oldest message is dropped to make room.
 const UNFINISHED_MAX: usize = 64;
 
-/// Which protocol a message belongs to. Agents of earlier releases refuse all but the first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Protocol {
-    Gossip = 1,
-    Swim = 2,
-}
+/// The first byte of a datagram.
+const PROTOCOL: u8 = 2;
 
 const HEAD_BYTES: usize = 11;
 const TAG_BYTES: usize = 16;
@@ -91,12 +87,7 @@ fn hmac(key: &[u8]) -> Hmac<Sha256> {
 }
 
 /// The datagrams of one message; `None` if it is too long.
-pub(super) fn pack(
-    key: &Key,
-    protocol: Protocol,
-    message: u64,
-    bytes: &[u8],
-) -> Option<Vec<Vec<u8>>> {
+pub(super) fn pack(key: &Key, message: u64, bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
     let packed = zstd::bulk::compress(bytes, 1).ok()?;
     if bytes.len() > MESSAGE_BYTES_MAX || packed.len() > MESSAGE_BYTES_MAX {
         return None;
@@ -104,7 +95,7 @@ pub(super) fn pack(
     let parts = u8::try_from(packed.chunks(PART_BYTES).len()).ok()?;
     let datagram = |(part, piece): (u8, &[u8])| {
         let mut datagram = Vec::with_capacity(HEAD_BYTES + piece.len() + TAG_BYTES);
-        datagram.push(protocol as u8);
+        datagram.push(PROTOCOL);
         datagram.extend(message.to_le_bytes());
         datagram.extend([part, parts]);
         datagram.extend(piece);
@@ -116,7 +107,6 @@ pub(super) fn pack(
 /// A message that lacks some parts.
 struct Unfinished<From> {
     from: From,
-    protocol: Protocol,
     message: u64,
     parts: Vec<Option<Vec<u8>>>,
 }
@@ -141,7 +131,7 @@ impl<From: PartialEq> Unpacking<From> {
         &mut self,
         from: From,
         datagram: &[u8],
-    ) -> Result<Option<(Protocol, Vec<u8>)>, &'static str> {
+    ) -> Result<Option<Vec<u8>>, &'static str> {
         let body = datagram.len().checked_sub(TAG_BYTES).filter(|n| *n > HEAD_BYTES);
         let (signed, tag) = datagram.split_at(body.ok_or("it is too short")?);
         // This comparison takes constant time.
@@ -153,25 +143,20 @@ impl<From: PartialEq> Unpacking<From> {
         else {
             return Err("it is too long");
         };
-        let protocol = match protocol {
-            1 => Protocol::Gossip,
-            2 => Protocol::Swim,
-            _ => return Err("it uses a newer protocol"),
-        };
+        if protocol != PROTOCOL {
+            return Ok(None); // The key is right, and users read a refusal as a sign of a wrong key.
+        }
         let message = u64::from_le_bytes(message.try_into().unwrap_or_default());
         if part >= parts {
             return Err("its fragment number is out of range");
         }
-        let known = self
-            .unfinished
-            .iter()
-            .position(|u| (&u.from, u.protocol, u.message) == (&from, protocol, message));
+        let known = self.unfinished.iter().position(|u| (&u.from, u.message) == (&from, message));
         let at = known.unwrap_or_else(|| {
             if self.unfinished.len() >= UNFINISHED_MAX {
                 self.unfinished.pop_front();
             }
             let parts = vec![None; parts.into()];
-            self.unfinished.push_back(Unfinished { from, protocol, message, parts });
+            self.unfinished.push_back(Unfinished { from, message, parts });
             self.unfinished.len() - 1
         });
         let all = &mut self.unfinished[at].parts;
@@ -185,15 +170,13 @@ impl<From: PartialEq> Unpacking<From> {
         let fragments = self.unfinished.remove(at).map(|u| u.parts).unwrap_or_default();
         let packed: Vec<u8> = fragments.into_iter().flatten().flatten().collect();
         let message = zstd::bulk::decompress(&packed, MESSAGE_BYTES_MAX);
-        message.map(|message| Some((protocol, message))).map_err(|_| "it cannot be decompressed")
+        message.map(Some).map_err(|_| "it cannot be decompressed")
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const GOSSIP: Protocol = Protocol::Gossip;
 
     /// Bytes that cannot be compressed.
     fn noise(len: usize, seed: u64) -> Vec<u8> {
@@ -208,7 +191,7 @@ mod tests {
     }
 
     fn reassemble(unpacking: &mut Unpacking<u8>, datagrams: &[Vec<u8>]) -> Option<Vec<u8>> {
-        datagrams.iter().filter_map(|d| unpacking.take(1, d).unwrap()).next_back().map(|(_, m)| m)
+        datagrams.iter().filter_map(|d| unpacking.take(1, d).unwrap()).next_back()
     }
 
     #[test]
@@ -217,7 +200,7 @@ mod tests {
         let mut unpacking = Unpacking::new(key.clone());
         for (n, len) in (0..).zip([0, 1, PART_BYTES, 5 * PART_BYTES, 200_000]) {
             for message in [noise(len, 7), vec![3; len]] {
-                let mut datagrams = pack(&key, GOSSIP, n, &message).unwrap();
+                let mut datagrams = pack(&key, n, &message).unwrap();
                 assert!(datagrams.iter().all(|d| d.len() <= PACKET_BYTES_MAX));
                 datagrams.reverse();
                 let again = datagrams[0].clone();
@@ -226,14 +209,14 @@ mod tests {
                 assert!(reassemble(&mut unpacking, &datagrams) == Some(message), "{len} bytes");
             }
         }
-        assert!(pack(&key, GOSSIP, 1, &noise(MESSAGE_BYTES_MAX + 1, 3)).is_none());
+        assert!(pack(&key, 1, &noise(MESSAGE_BYTES_MAX + 1, 3)).is_none());
         // Half of each of very many messages: memory stays bounded, and the next message still gets through.
         for n in 100..10_100 {
-            let datagrams = pack(&key, GOSSIP, n, &noise(2 * PART_BYTES, n)).unwrap();
+            let datagrams = pack(&key, n, &noise(2 * PART_BYTES, n)).unwrap();
             assert_eq!(unpacking.take(1, &datagrams[0]), Ok(None));
         }
         assert_eq!(unpacking.unfinished.len(), UNFINISHED_MAX);
-        assert!(reassemble(&mut unpacking, &pack(&key, GOSSIP, 5, b"hello").unwrap()).is_some());
+        assert!(reassemble(&mut unpacking, &pack(&key, 5, b"hello").unwrap()).is_some());
     }
 
     #[test]
@@ -244,11 +227,11 @@ mod tests {
         for len in 0..2 * PACKET_BYTES_MAX {
             assert!(unpacking.take(1, &noise(len, len as u64)).is_err());
         }
-        for datagram in pack(&other, GOSSIP, 1, &noise(3000, 1)).unwrap() {
+        for datagram in pack(&other, 1, &noise(3000, 1)).unwrap() {
             let refused = unpacking.take(1, &datagram);
             assert_eq!(refused, Err("it was not signed with this cluster's key"));
         }
-        let good = pack(&key, GOSSIP, 1, b"a short message").unwrap().remove(0);
+        let good = pack(&key, 1, b"a short message").unwrap().remove(0);
         for bit in 0..good.len() * 8 {
             let mut bad = good.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
@@ -258,14 +241,23 @@ mod tests {
             assert!(unpacking.take(1, &good[..len]).is_err(), "cut at {len}");
         }
         assert!(unpacking.unfinished.is_empty());
-        assert_eq!(unpacking.take(1, &good), Ok(Some((GOSSIP, b"a short message".to_vec()))));
+        assert_eq!(unpacking.take(1, &good), Ok(Some(b"a short message".to_vec())));
+    }
+
+    #[test]
+    fn authenticated_packet_of_another_protocol_is_skipped_and_not_refused() {
+        let key = Key::new(b"key");
+        let mut datagram = pack(&key, 1, b"hello").unwrap().remove(0);
+        datagram.truncate(datagram.len() - TAG_BYTES);
+        datagram[0] = 1;
+        assert_eq!(Unpacking::new(key.clone()).take(1, &key.signed(datagram)), Ok(None));
     }
 
     #[test]
     fn authenticated_packet_with_invalid_fragment_numbers_is_rejected() {
         let key = Key::new(b"key");
         let sealed = |message: u64, part: u8, parts: u8, bytes: &[u8]| {
-            let mut d = vec![GOSSIP as u8];
+            let mut d = vec![PROTOCOL];
             d.extend(message.to_le_bytes());
             d.extend([part, parts]);
             d.extend(bytes);

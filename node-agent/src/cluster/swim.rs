@@ -1,9 +1,12 @@
-//! SWIM: each agent probes one other agent a second, and news travels with the probes. So an agent has the
-//! same work in a cluster of any size. The library foca runs the protocol. This module gives it time and
-//! packets, and brings agents up to date that have just started or have missed some news.
+//! SWIM: each agent probes one other agent at a time, and news travels with the probes. So an agent's work
+//! does not grow with the cluster. The library foca runs the protocol. This module gives it time and packets,
+//! and brings agents up to date that have just started or have missed some news.
 //!
 //! To get up to date, an agent sends hashes of the members that it knows, in parts, to any other agent. That
 //! one answers with members of those parts that differ.
+//!
+//! An agent that was cut off takes healthy members for dead, and passes that on when it is back. So an agent
+//! *checks* a death: it sends the news to the dead member itself, which answers if it is alive.
 //!
 //! This module has no socket and no clock: the caller brings packets and the time, and sends what is to be
 //! sent.
@@ -16,43 +19,32 @@
 //! - One answer has a bounded size, however large the cluster is.
 //! - An agent asks again at once only after an answer that taught it much, and soon after a full one
 //!   that taught it anything.
-//! - Answers do not bring back dead agents that this one has forgotten, or that gossip has missed.
+//! - Answers do not bring back dead agents that this one has forgotten.
+//! - In a small cluster, a member is reported as lost only after it has left this agent's checks unanswered.
+
+pub(super) mod pace;
 
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque},
+    collections::{BTreeMap, BinaryHeap, HashMap},
     net::SocketAddr,
-    num::{NonZeroU8, NonZeroU32, NonZeroUsize},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::Arc,
     time::Duration,
 };
 
 use foca::{
-    BroadcastHandler, Config, Foca, Identity, Invalidates, Notification, PeriodicParams,
-    PostcardCodec, Runtime, State, Timer,
+    Foca, Header, Identity, NoCustomBroadcast, Notification, PostcardCodec, ProbeNumber, Runtime,
+    State, Timer,
 };
-use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IteratorRandom as _};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tierkeep::util::backoff::Backoff;
 
-use super::FORGET;
-
-/// How long a probe may take before other agents are asked to probe the same one.
-const PROBE_RTT: Duration = Duration::from_millis(400);
-
-/// The longest packet of foca. Almost all are much shorter.
-const PACKET_BYTES_MAX: usize = 8 << 10;
+use self::pace::{CHECK_PAUSE, Pace, config};
 
 /// How often an agent compares its members with those of another one: at first, and later.
 const COMPARE: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
-
-/// How often an agent passes on one piece of news. Hardly an agent misses it then, and those that do learn it
-/// by comparing. More would cost much when thousands of agents start at once.
-const NEWS_SENT: NonZeroU8 = NonZeroU8::new(8).unwrap();
 
 /// The most members in one answer.
 const ANSWER_MAX: usize = 400;
@@ -63,11 +55,11 @@ const BEHIND: usize = 8;
 /// How many agents it asks then, one after the other, until one answers.
 const TRIES: u8 = 4;
 
+/// How long it waits for each of them.
+const TRY_FOR: Duration = Duration::from_millis(400);
+
 /// The most parts in which members are compared.
 const PARTS_MAX: usize = 256;
-
-/// How many notices are remembered, so that none is passed on twice.
-const NOTICES: usize = 64;
 
 /// What an agent tells the others about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,7 +68,7 @@ pub(crate) struct Agent {
     /// When the agent started, in milliseconds since 1970.
     pub(crate) life: u64,
     pub(crate) address: SocketAddr,
-    /// Labels and the like, by the same keys as in gossip.
+    /// Labels, further addresses, and why the node is leaving.
     pub(crate) keys: BTreeMap<String, String>,
 }
 
@@ -143,42 +135,8 @@ enum Message {
     Probe(Vec<u8>),
     /// Asks for members that the sender does not know.
     Compare { sender: Start, parts: Vec<u64> },
-    /// The answer.
+    /// The answer, or a check, or the answer to a check.
     Members { sender: Start, members: Vec<SwimMember> },
-}
-
-/// A notice that travels to all agents: an agent of an earlier release is in the cluster.
-struct Notices {
-    seen: VecDeque<u64>,
-    saw_older: Arc<AtomicBool>,
-}
-
-struct Notice;
-
-impl Invalidates for Notice {
-    fn invalidates(&self, _: &Self) -> bool {
-        true // One notice is as good as another.
-    }
-}
-
-impl BroadcastHandler<Start> for Notices {
-    type Key = Notice;
-    type Error = std::array::TryFromSliceError;
-
-    fn receive_item(
-        &mut self,
-        notice: &[u8],
-        _: Option<&Start>,
-    ) -> Result<Option<Notice>, Self::Error> {
-        let id = u64::from_le_bytes(notice.try_into()?);
-        if self.seen.contains(&id) {
-            return Ok(None);
-        }
-        self.seen.truncate(NOTICES - 1);
-        self.seen.push_front(id);
-        self.saw_older.store(true, Ordering::Relaxed);
-        Ok(Some(Notice))
-    }
 }
 
 /// A change of the living agents.
@@ -189,56 +147,114 @@ pub(super) enum Change {
     Revised(Arc<Agent>, Arc<Agent>),
 }
 
+/// A member that foca has declared dead, and that is not reported as lost yet.
+struct Doubt {
+    start: Start,
+    checks_left: u8,
+    due: Duration,
+}
+
 /// What foca wants to be done.
 #[derive(Default)]
 struct Todo {
     now: Duration,
+    /// The size of the cluster for which the protocol is set.
+    size: usize,
     packets: Vec<(SocketAddr, Message)>,
     timers: BinaryHeap<Reverse<(Duration, Timer<Start>, u64)>>,
     count: u64,
+    /// When the last probe began, and the timer that ends it and begins the next one.
+    probe: Option<(Duration, Timer<Start>)>,
+    /// The number of that probe, until it is answered.
+    unanswered: Option<ProbeNumber>,
+    doubts: Vec<Doubt>,
     changes: Vec<Change>,
+}
+
+impl Todo {
+    fn pace(&self) -> Pace {
+        Pace::of(self.size)
+    }
+
+    fn next_probe(&self) -> Option<Duration> {
+        let wait = if self.unanswered.is_some() { self.pace().timeout } else { self.pace().period };
+        self.probe.as_ref().map(|(began, _)| *began + wait)
+    }
+
+    /// Takes a timer that is due. The probe's comes last, because foca expects its other timer before it.
+    fn due(&mut self) -> Option<Timer<Start>> {
+        if self.timers.peek().is_some_and(|Reverse((at, ..))| *at <= self.now) {
+            return self.timers.pop().map(|Reverse((_, timer, _))| timer);
+        }
+        self.next_probe().filter(|at| *at <= self.now)?;
+        self.probe.take().map(|(_, timer)| timer)
+    }
 }
 
 impl Runtime<Start> for Todo {
     fn notify(&mut self, news: Notification<'_, Start>) {
-        use Notification as News;
-        self.changes.push(match news {
-            News::MemberUp(start) => Change::Joined(start.agent.clone()),
-            News::MemberDown(start) => Change::Lost(start.agent.clone()),
-            News::Rename(old, new) => Change::Revised(old.agent.clone(), new.agent.clone()),
-            _ => return,
-        });
+        match news {
+            Notification::MemberUp(start) => {
+                self.doubts.retain(|doubt| doubt.start.id != start.id);
+                self.changes.push(Change::Joined(start.agent.clone()));
+            }
+            Notification::MemberDown(start) => match self.pace().checks {
+                0 => self.changes.push(Change::Lost(start.agent.clone())),
+                checks_left => {
+                    self.doubts.push(Doubt { start: start.clone(), checks_left, due: self.now });
+                }
+            },
+            Notification::Rename(old, new) => {
+                if let Some(doubt) = self.doubts.iter_mut().find(|doubt| doubt.start == *old) {
+                    doubt.start = new.clone();
+                }
+                self.changes.push(Change::Revised(old.agent.clone(), new.agent.clone()));
+            }
+            Notification::Active => self.unanswered = None, // foca begins its probes again.
+            _ => {}
+        }
     }
 
     fn send_to(&mut self, to: Start, packet: &[u8]) {
+        if let Some(foca::Message::Ping(number)) = purpose(packet) {
+            self.unanswered = Some(number);
+        }
         self.packets.push((to.agent.address, Message::Probe(packet.to_vec())));
     }
 
     fn submit_after(&mut self, timer: Timer<Start>, after: Duration) {
+        let after = match timer {
+            Timer::ProbeRandomMember(_) => {
+                self.probe = Some((self.now, timer));
+                return;
+            }
+            Timer::SendIndirectProbe { .. } => self.pace().direct,
+            _ => after,
+        };
         self.count += 1;
         self.timers.push(Reverse((self.now + after, timer, self.count)));
     }
+}
+
+/// What a packet of foca is for.
+fn purpose(packet: &[u8]) -> Option<foca::Message<Start>> {
+    postcard::from_bytes(packet).ok().map(|header: Header<Start>| header.message)
 }
 
 /// This agent's part in the protocol.
 pub(crate) struct Swim {
     /// The first bytes of each message say for which cluster it is.
     mark: Mark,
-    foca: Foca<Start, PostcardCodec, StdRng, Notices>,
+    foca: Foca<Start, PostcardCodec, StdRng, NoCustomBroadcast>,
     todo: Todo,
     random: StdRng,
-    /// The size of the cluster for which the protocol is set.
-    size: usize,
     /// Whether this agent was up to date once. From then on, what it learns is news for others too.
     is_joined: bool,
     /// While this agent is far behind: how many more agents it asks if none answers.
     tries: u8,
     next_compare: Duration,
     compare_pause: Duration,
-    /// A notice about an agent of an earlier release has come.
-    older: Arc<AtomicBool>,
-    /// The names and lives of members that gossip has missed, which it does much sooner than the probes.
-    pub(super) missed: BTreeSet<(String, u64)>,
+    next_recheck: Duration,
 }
 
 impl Swim {
@@ -246,24 +262,19 @@ impl Swim {
     pub(crate) fn new(cluster: &str, agent: Agent, seed: u64) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let own = Start { id: random.random(), revision: 0, agent: Arc::new(agent) };
-        let older = Arc::new(AtomicBool::new(false));
-        let notices = Notices { seen: VecDeque::new(), saw_older: older.clone() };
-        let size = 1;
         let rng = StdRng::seed_from_u64(random.random());
-        let foca = Foca::with_custom_broadcast(own, config(size), rng, PostcardCodec, notices);
+        let foca = Foca::new(own, config(1), rng, PostcardCodec);
         let mark = mark(cluster);
         Self {
             mark,
             foca,
             todo: Todo::default(),
             random,
-            size,
             is_joined: false,
             tries: 0,
             next_compare: Duration::ZERO,
             compare_pause: COMPARE.min,
-            older,
-            missed: BTreeSet::new(),
+            next_recheck: Duration::ZERO,
         }
     }
 
@@ -281,6 +292,13 @@ impl Swim {
         let Some(message) = message.strip_prefix(&self.mark) else { return Ok(()) };
         match postcard::from_bytes(message)? {
             Message::Probe(packet) => {
+                if let Some(
+                    foca::Message::Ack(probe_number)
+                    | foca::Message::ForwardedAck { probe_number, .. },
+                ) = purpose(&packet)
+                {
+                    self.todo.unanswered.take_if(|number| *number == probe_number);
+                }
                 // Many errors mean only that the sender has old news.
                 if let Err(e) = self.foca.handle_data(&packet, &mut self.todo) {
                     tracing::debug!("could not handle a liveness probe from {from}: {e}");
@@ -294,12 +312,21 @@ impl Swim {
                 let is_complete = members.len() < ANSWER_MAX;
                 let living = members.iter().filter(|known| known.state() != State::Down).count();
                 let is_much = |count: usize| !is_complete && count * BEHIND > living;
+                let own = self.foca.identity().id;
+                let is_taken_for_dead = members
+                    .iter()
+                    .any(|known| known.id().id == own && known.state() == State::Down);
                 let mut members = self.unknown(members);
                 let is_news = self.is_joined && !is_much(members.len());
-                members.push(SwimMember::alive(sender));
+                members.push(SwimMember::alive(sender.clone()));
                 let before = self.todo.changes.len();
                 self.learn(members, is_news)?;
                 let learnt = self.todo.changes.len() - before;
+                if is_taken_for_dead {
+                    // After a partition, each takes the other for dead.
+                    let dead = self.dead().find(|known| *known.id() == sender).cloned();
+                    self.send_members(from, Vec::from_iter(dead));
+                }
                 let is_behind = is_much(learnt);
                 self.is_joined |= !is_behind;
                 self.tries = 0;
@@ -333,7 +360,53 @@ impl Swim {
 
     fn learn(&mut self, members: Vec<SwimMember>, is_news: bool) -> anyhow::Result<()> {
         self.foca.apply_many(members.into_iter(), is_news, &mut self.todo)?;
+        let size = self.foca.num_members() + 1;
+        if std::mem::replace(&mut self.todo.size, size) != size {
+            self.foca.set_config(config(size))?;
+        }
         Ok(())
+    }
+
+    fn dead(&self) -> impl Iterator<Item = &SwimMember> {
+        self.foca.iter_membership_state().filter(|known| known.state() == State::Down)
+    }
+
+    fn send_members(&mut self, to: SocketAddr, members: Vec<SwimMember>) {
+        let sender = self.foca.identity().clone();
+        self.todo.packets.push((to, Message::Members { sender, members }));
+    }
+
+    fn check(&mut self, dead: Start) {
+        self.send_members(dead.agent.address, vec![SwimMember::down(dead)]);
+    }
+
+    /// Sends the checks that are due, and reports the members that have answered none. Checks are counted and
+    /// not timed, so that a stall of this agent does not use them up.
+    fn check_doubts(&mut self) {
+        let now = self.todo.now;
+        let due: Vec<Doubt> = self.todo.doubts.extract_if(.., |doubt| doubt.due <= now).collect();
+        for Doubt { start, checks_left, .. } in due {
+            if let Some(checks_left) = checks_left.checked_sub(1) {
+                self.check(start.clone());
+                self.todo.doubts.push(Doubt { start, checks_left, due: now + CHECK_PAUSE });
+            } else {
+                self.todo.changes.push(Change::Lost(start.agent));
+            }
+        }
+    }
+
+    /// Checks some lost member, unless a living one has its address now.
+    fn recheck(&mut self) {
+        let mut random = StdRng::seed_from_u64(self.random.random());
+        let Some(dead) = self.dead().choose(&mut random).map(SwimMember::id) else { return };
+        if self.living().all(|start| start.agent.address != dead.agent.address) {
+            self.check(dead.clone());
+        }
+    }
+
+    /// The living members, this agent among them.
+    fn living(&self) -> impl Iterator<Item = &Start> {
+        self.foca.iter_members().map(SwimMember::id).chain([self.foca.identity()])
     }
 
     fn answer(&mut self, to: SocketAddr, theirs: &[u64]) {
@@ -348,10 +421,6 @@ impl Swim {
         // Also those that are dead, because the other agent may have missed that.
         let known = self.foca.iter_membership_state();
         let mut members: Vec<&SwimMember> = known.filter(differs).collect();
-        if !self.missed.is_empty() {
-            let is_missed = |agent: &Agent| self.missed.contains(&(agent.name.clone(), agent.life));
-            members.retain(|known| known.state() == State::Down || !is_missed(&known.id().agent));
-        }
         if members.len() > ANSWER_MAX {
             // Whole parts, from any one on: a part is asked for until none of its members is missing.
             let turn = self.random.random_range(0..ours.len());
@@ -360,16 +429,13 @@ impl Swim {
                 ((part(known.id(), ours.len()) + turn) % ours.len(), known.id().id ^ salt)
             });
         }
-        let members = members.into_iter().take(ANSWER_MAX).cloned().collect();
-        let sender = self.foca.identity().clone();
-        self.todo.packets.push((to, Message::Members { sender, members }));
+        self.send_members(to, members.into_iter().take(ANSWER_MAX).cloned().collect());
     }
 
     /// A hash of all living members, in so many parts.
     fn parts(&self, count: usize) -> Vec<u64> {
         let mut parts = vec![0; count];
-        let members = self.foca.iter_members().map(foca::Member::id);
-        for start in members.chain([self.foca.identity()]) {
+        for start in self.living() {
             parts[part(start, count)] ^= start.id.rotate_left(start.revision % 64);
         }
         parts
@@ -390,7 +456,7 @@ impl Swim {
     fn compare(&mut self) {
         if self.tries > 0 {
             self.tries -= 1;
-            self.next_compare = self.todo.now + PROBE_RTT;
+            self.next_compare = self.todo.now + TRY_FOR;
         }
         let count = self.foca.num_members();
         let chosen = self.foca.iter_members().nth(self.random.random_range(0..count.max(1)));
@@ -402,7 +468,11 @@ impl Swim {
     /// Does what is due.
     pub(crate) fn tick(&mut self, now: Duration) {
         self.todo.now = now;
-        while let Some(timer) = self.due(now) {
+        // After a new revision of this agent, foca stops probing until it is given news, even none.
+        if let Err(e) = self.learn(Vec::new(), false) {
+            tracing::error!("could not configure the liveness probes: {e}");
+        }
+        while let Some(timer) = self.todo.due() {
             if let Err(e) = self.foca.handle_timer(timer, &mut self.todo) {
                 tracing::debug!("could not run a scheduled liveness probe: {e}");
             }
@@ -414,27 +484,19 @@ impl Swim {
             self.compare_pause = COMPARE.after(self.compare_pause);
             self.compare();
         }
-        let size = self.foca.num_members() + 1;
-        if size > self.size || size < self.size / 4 {
-            self.size = size.next_power_of_two();
-            if let Err(e) = self.foca.set_config(config(self.size)) {
-                tracing::error!("could not configure liveness probes for {size} agents: {e}");
-            }
+        self.check_doubts();
+        if now >= self.next_recheck {
+            self.next_recheck = now + self.todo.pace().recheck;
+            self.recheck();
         }
-    }
-
-    fn due(&mut self, now: Duration) -> Option<Timer<Start>> {
-        let is_due = self.todo.timers.peek().is_some_and(|Reverse((at, ..))| *at <= now);
-        if !is_due {
-            return None;
-        }
-        self.todo.timers.pop().map(|Reverse((_, timer, _))| timer)
     }
 
     /// When [`Swim::tick`] has something to do.
     pub(super) fn next(&self) -> Duration {
         let timer = self.todo.timers.peek().map(|Reverse((at, ..))| *at);
-        timer.unwrap_or(self.next_compare).min(self.next_compare)
+        let doubts = self.todo.doubts.iter().map(|doubt| doubt.due);
+        let times = doubts.chain(timer).chain(self.todo.next_probe());
+        times.fold(self.next_compare.min(self.next_recheck), Duration::min)
     }
 
     /// The messages that are to be sent.
@@ -457,15 +519,14 @@ impl Swim {
         std::mem::take(&mut self.todo.changes)
     }
 
-    /// The living agents, this one among them.
-    pub(super) fn members(&self) -> impl Iterator<Item = &Arc<Agent>> {
-        let others = self.foca.iter_members().map(foca::Member::id);
-        others.chain([self.foca.identity()]).map(|start| &start.agent)
-    }
-
     /// How many agents are alive.
     pub(super) fn count(&self) -> usize {
-        self.foca.num_members() + 1
+        self.foca.num_members() + self.todo.doubts.len() + 1
+    }
+
+    /// What this agent tells the others about itself.
+    pub(super) fn own(&self) -> &Arc<Agent> {
+        &self.foca.identity().agent
     }
 
     /// Tells the others something else about this agent.
@@ -479,17 +540,6 @@ impl Swim {
         if let Err(e) = self.foca.change_identity(new, &mut self.todo) {
             tracing::debug!("could not send this agent's status to the other agents: {e}");
         }
-    }
-
-    /// Tells all agents that an agent of an earlier release is in the cluster.
-    pub(super) fn notice_older(&mut self) {
-        let notice: u64 = self.random.random();
-        let _ = self.foca.add_broadcast(&notice.to_le_bytes()); // It is short enough, and new.
-    }
-
-    /// Whether such a notice has come since the last call.
-    pub(super) fn has_older(&mut self) -> bool {
-        self.older.swap(false, Ordering::Relaxed)
     }
 
     /// Tells the others that this agent is going.
@@ -511,22 +561,6 @@ pub(crate) fn mark(cluster: &str) -> Mark {
 fn part(start: &Start, count: usize) -> usize {
     // A remainder below `count` is a valid index.
     usize::try_from(start.id % count as u64).unwrap_or(0)
-}
-
-fn config(size: usize) -> Config {
-    let size = u32::try_from(size).ok().and_then(NonZeroU32::new).unwrap_or(NonZeroU32::MIN);
-    Config {
-        probe_rtt: PROBE_RTT,
-        max_transmissions: NEWS_SENT,
-        max_packet_size: NonZeroUsize::new(PACKET_BYTES_MAX).unwrap_or(NonZeroUsize::MIN),
-        remove_down_after: Some(FORGET),
-        periodic_announce: None, // `compare` does this.
-        periodic_announce_to_down_members: Some(PeriodicParams {
-            frequency: Duration::from_secs(10),
-            num_members: NonZeroUsize::MIN,
-        }),
-        ..Config::new_lan(size)
-    }
 }
 
 #[cfg(test)]

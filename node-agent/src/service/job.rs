@@ -141,7 +141,7 @@ impl Job {
                 // The launcher may kill this agent at any moment now, and give the next start other nodes.
                 let has_failed = !facts.is_training && !facts.is_closed;
                 host.leave(has_failed.then_some("the job's trainers have ended"));
-                self.announce(cluster, life, rack).await;
+                self.announce(cluster, life, rack);
             }
             if life.may_end
                 && let Ok(lease) = Ownership::take(&lease, "it", Duration::ZERO, &SystemClock)
@@ -157,10 +157,10 @@ impl Job {
     }
 
     /// Lets the other agents and this node's trainer know how far this agent is.
-    async fn announce(&self, cluster: &Cluster, life: Life, rack: Option<String>) {
+    fn announce(&self, cluster: &Cluster, life: Life, rack: Option<String>) {
         let mut labels = BTreeMap::from([(PHASE.to_owned(), life.phase.label())]);
         labels.extend(rack.map(|rack| (RACK.to_owned(), rack)));
-        cluster.announce(life.has_left.then_some("the job has left it"), Some(&labels)).await;
+        cluster.announce(life.has_left.then_some("the job has left it"), Some(&labels));
         if life.phase.is_over() {
             let _ = File::create(self.dir.join("ending")); // Else `close` does not wait.
         }

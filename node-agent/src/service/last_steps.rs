@@ -30,7 +30,7 @@ pub(super) async fn bring_to_safety(
 ) {
     let mut waited = Duration::ZERO;
     let why = loop {
-        match leaving.for_certain().await {
+        match leaving.for_certain() {
             Some(why) => break why,
             None if waited >= NEWS_WITHIN => return,
             None => {

@@ -6,10 +6,12 @@
 //! - The node stays only if neither source says that it leaves.
 //! - A notice outranks the Node, because a Node that is only cordoned may stay for days.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+};
 
 use tierkeep::agent::server::AgentServer;
-use tokio::sync::Mutex;
 
 use crate::cluster::Cluster;
 
@@ -34,34 +36,34 @@ impl Leaving {
     }
 
     /// Takes what the Node says: why it leaves, whether it is cordoned, and where it is.
-    pub(super) async fn by_node(
+    pub(super) fn by_node(
         &self,
         why: Option<String>,
         is_cordoned: bool,
         places: Option<&BTreeMap<String, String>>,
     ) {
-        let mut reasons = self.reasons.lock().await;
+        let mut reasons = self.reasons.lock().unwrap_or_else(PoisonError::into_inner);
         reasons.node = why;
         reasons.is_cordoned = is_cordoned;
-        self.report(&reasons, places).await;
+        self.report(&reasons, places);
     }
 
     /// Takes what the notices say.
-    pub(super) async fn by_notice(&self, why: Option<String>) {
-        let mut reasons = self.reasons.lock().await;
+    pub(super) fn by_notice(&self, why: Option<String>) {
+        let mut reasons = self.reasons.lock().unwrap_or_else(PoisonError::into_inner);
         reasons.notice = why;
-        self.report(&reasons, None).await;
+        self.report(&reasons, None);
     }
 
     /// Why the node leaves, unless it is only cordoned: trainers go on beside a cordon, perhaps for days.
-    pub(super) async fn for_certain(&self) -> Option<String> {
-        let reasons = self.reasons.lock().await;
+    pub(super) fn for_certain(&self) -> Option<String> {
+        let reasons = self.reasons.lock().unwrap_or_else(PoisonError::into_inner);
         let is_only_cordoned =
             reasons.is_cordoned && reasons.notice.is_none() && reasons.node.is_none();
         self.host.leaving().filter(|_| !is_only_cordoned)
     }
 
-    async fn report(&self, reasons: &Reasons, places: Option<&BTreeMap<String, String>>) {
+    fn report(&self, reasons: &Reasons, places: Option<&BTreeMap<String, String>>) {
         let before = self.host.leaving();
         let now = reasons.notice.as_deref().or(reasons.node.as_deref());
         let now = now.or(reasons.is_cordoned.then_some("it is cordoned"));
@@ -75,7 +77,7 @@ impl Leaving {
         }
         self.host.leave(now);
         if let Some(cluster) = &self.cluster {
-            cluster.announce(now, places).await;
+            cluster.announce(now, places);
         }
     }
 }

@@ -317,7 +317,7 @@ async fn meet(
     };
     let cluster = join(cluster, places).await?;
     if !settings.peer_addresses.is_empty() {
-        cluster.set_peer_addresses(&settings.peer_addresses).await;
+        cluster.set_peer_addresses(&settings.peer_addresses);
     }
     host.meet(Arc::new(Mesh::new(cluster.clone(), mesh, runtime.handle().clone())));
     host.list_runs_in(run_list)?;

@@ -149,7 +149,7 @@ impl Departure {
         let mut node_status = self.node_status.clone();
         loop {
             let now = node_status.borrow_and_update().clone();
-            self.report(&now, leaving).await;
+            self.report(&now, leaving);
             tokio::select! {
                 Ok(()) = node_status.changed() => {}
                 () = sleep(LOOK) => {}
@@ -163,7 +163,7 @@ impl Departure {
         loop {
             // The Node shows what is in force: an earlier agent may have set the annotation, and somebody may
             // have removed it.
-            let why = if leaving.for_certain().await.is_some() { LEAVES } else { STAYS };
+            let why = if leaving.for_certain().is_some() { LEAVES } else { STAYS };
             if let NodeStatus::Is(node) = &*node_status.borrow_and_update() {
                 hold.is_asked = Some(node.annotation(HELD).is_some());
                 hold.is_outdated = node.annotation(HELD) != Some(why);
@@ -188,7 +188,7 @@ impl Departure {
     }
 
     /// Reports `node_status`, the last known state of the Node.
-    async fn report(&self, node_status: &NodeStatus, leaving: &Leaving) {
+    fn report(&self, node_status: &NodeStatus, leaving: &Leaving) {
         let (why, places) = match node_status {
             NodeStatus::Nothing | NodeStatus::Away => return,
             NodeStatus::Deleted => (Some("its Node was deleted".to_owned()), None),
@@ -200,7 +200,7 @@ impl Departure {
             self.keep(places);
         }
         let is_cordoned = matches!(node_status, NodeStatus::Is(node) if node.is_cordoned());
-        leaving.by_node(why, is_cordoned, places.as_ref()).await;
+        leaving.by_node(why, is_cordoned, places.as_ref());
     }
 
     /// Saves the labels for the next agent. If this fails, that agent waits for the API server.

@@ -158,7 +158,7 @@ impl Notices {
                 Err(_) => {}
             }
         }
-        leaving.by_notice(self.watched.iter().find_map(|one| one.why.clone())).await;
+        leaving.by_notice(self.watched.iter().find_map(|one| one.why.clone()));
     }
 }
 

@@ -7,8 +7,8 @@
 //!
 //! The stand-ins share one socket and one list of members. They answer the agent, and send it what the
 //! average agent gets: a probe a second, a comparison every [`COMPARE`], and each piece of news [`NEWS_SENT`]
-//! times. So this shows what one agent costs, and not how fast news spreads: `tests` shows that. They know no
-//! gossip, so they cannot stand for a small cluster.
+//! times. So this shows what one agent costs, and not how fast news spreads: `tests` shows that. They cannot
+//! stand for a small cluster, in which agents probe more often.
 #![allow(clippy::disallowed_methods)] // Real time, and files that need not last.
 
 use std::{
@@ -22,11 +22,12 @@ use std::{
 use foca::{Header, Message as SwimMessage, State};
 use tempfile::TempDir;
 
-use super::{tests::knowing, *};
-use crate::cluster::{
-    packet::{Key, Protocol, Unpacking, pack},
-    running::GOSSIP_MAX,
+use super::{
+    pace::{NEWS_SENT, SMALL_MAX},
+    tests::knowing,
+    *,
 };
+use crate::cluster::packet::{Key, Unpacking, pack};
 
 const KEY: &[u8] = b"a key for tests, and no secret";
 const SECOND: Duration = Duration::from_secs(1);
@@ -124,8 +125,7 @@ impl SimulatedAgents {
 
     fn flush(&mut self) {
         for (to, message) in self.swim.packets() {
-            for datagram in pack(&Key::new(KEY), Protocol::Swim, rand::random(), &message).unwrap()
-            {
+            for datagram in pack(&Key::new(KEY), rand::random(), &message).unwrap() {
                 self.bytes += HEADERS + self.socket.send_to(&datagram, to).unwrap();
             }
         }
@@ -183,7 +183,7 @@ impl SimulatedAgents {
             self.socket.set_read_timeout(Some(left.max(Duration::from_micros(1)))).unwrap();
             let Ok((len, from)) = self.socket.recv_from(&mut buffer) else { continue };
             self.bytes += HEADERS + len;
-            if let Ok(Some((Protocol::Swim, message))) = self.unpacking.take(from, &buffer[..len]) {
+            if let Ok(Some(message)) = self.unpacking.take(from, &buffer[..len]) {
                 self.answer(from, &message);
                 self.flush();
             }
@@ -192,7 +192,7 @@ impl SimulatedAgents {
 
     /// They die at once. Each is suspected within five seconds, and declared dead as foca would.
     fn kill(&mut self, count: usize) {
-        let wait = config(self.swim.count().next_power_of_two()).suspect_to_down_after;
+        let wait = config(self.swim.count()).suspect_to_down_after;
         let wait = u32::try_from(wait.as_secs()).unwrap() * TURNS;
         for start in self.living.drain(..count) {
             self.dead.insert(start.id);
@@ -233,7 +233,7 @@ impl SimulatedAgents {
 #[ignore = "measures for a minute, and needs TIERKEEP_COMMAND"]
 fn real_agent_runs_among_thousands_of_simulated_agents() {
     let count = std::env::var("TIERKEEP_SWIM_AGENTS").map_or(10_000, |n| n.parse().unwrap());
-    assert!(count - count / 100 > GOSSIP_MAX, "so few agents use gossip");
+    assert!(count - count / 100 > SMALL_MAX, "so few agents are a small cluster");
     let mut crowd = SimulatedAgents::new(count - 1);
     let begun = Instant::now();
     let agent = Process::start(crowd.socket.local_addr().unwrap());

@@ -42,6 +42,12 @@ struct Net {
     cut: Option<usize>,
     /// Of so many packets, one is lost.
     loses: Option<u64>,
+    /// Packets take so much longer.
+    delay: Duration,
+    /// This agent does nothing until then.
+    stalled: Option<(usize, Duration)>,
+    /// Each time that an agent has reported another as lost, the two of them.
+    losses: Vec<(usize, usize)>,
     /// The others, as the changes of the first few agents tell them.
     lists: [Live; 4],
 }
@@ -92,6 +98,10 @@ impl Net {
         swim.todo.now = self.now;
         operation(swim, self.now);
         let changes = swim.changes();
+        self.losses.extend(changes.iter().filter_map(|change| match change {
+            Change::Lost(agent) => Some((at, index(agent.address))),
+            _ => None,
+        }));
         if let Some(list) = self.lists.get_mut(at).filter(|_| !changes.is_empty()) {
             Difference::apply(list, changes);
             let mut others = swim.foca.iter_members().map(|known| &known.id().agent);
@@ -105,7 +115,7 @@ impl Net {
             let is_cut = self.cut.is_some_and(|cut| (at < cut) != (to < cut));
             let is_lost = self.loses.is_some_and(|one| self.count.is_multiple_of(one));
             if !is_cut && !is_lost && to < count {
-                let takes = Duration::from_micros(200 + self.count * 7919 % 1800);
+                let takes = self.delay + Duration::from_micros(200 + self.count * 7919 % 1800);
                 let event = Event::Packet(address(at), packet);
                 self.events.insert((self.now + takes, self.count), (to, event));
             }
@@ -133,6 +143,11 @@ impl Net {
         while let Some(entry) = self.events.first_entry().filter(|entry| entry.key().0 <= end) {
             self.now = entry.key().0;
             let (at, event) = entry.remove();
+            if let Some((_, until)) = self.stalled.filter(|it| it.0 == at && self.now < it.1) {
+                self.count += 1;
+                self.events.insert((until, self.count), (at, event));
+                continue;
+            }
             match event {
                 Event::Packet(from, packet) => {
                     self.with(at, |swim, now| swim.receive(from, &packet, now).unwrap());
@@ -189,9 +204,10 @@ fn settled(count: usize) -> Net {
     net
 }
 
+/// `make test-long` runs this with a large cluster.
 #[test]
-fn agents_of_a_large_cluster_discover_each_other() {
-    let count = std::env::var("TIERKEEP_SWIM_AGENTS").map_or(70, |n| n.parse().unwrap());
+fn agents_discover_each_other_and_meet_again_after_a_partition() {
+    let count = std::env::var("TIERKEEP_SWIM_AGENTS").map_or(24, |n| n.parse().unwrap());
     let mut net = if count <= 1000 { started(count) } else { settled(count) };
 
     net.run(Duration::from_secs(20)); // The news has ended.
@@ -232,6 +248,77 @@ fn agents_of_a_large_cluster_discover_each_other() {
     println!("  and know each other {converged:.1?} after it is back");
 }
 
+/// Sizes of small clusters. Two agents have no third that could probe for them.
+fn small_sizes() -> [usize; 3] {
+    let most = std::env::var("TIERKEEP_SWIM_AGENTS").map_or(10, |n| n.parse().unwrap());
+    [2, 3, most.min(64)]
+}
+
+#[test]
+fn small_cluster_misses_a_dead_agent_within_two_seconds() {
+    for count in small_sizes() {
+        let mut net = started(count);
+        for left in (1..count).rev().take(10) {
+            net.run(Duration::from_millis(1234));
+            net.agents[left] = None;
+            let missed = net.until(2, |net| net.all_know(left));
+            println!("  one of {} is missed by all after {missed:.1?}", left + 1);
+            assert!(net.losses.drain(..).all(|(_, lost)| lost == left));
+        }
+    }
+}
+
+/// As when the trainers fail because the other node has died.
+#[test]
+fn agent_that_changes_its_keys_still_misses_its_only_peer() {
+    let mut net = started(2);
+    net.agents[1] = None;
+    net.with(0, |swim, now| swim.change(Agent { keys: BTreeMap::new(), ..agent(0) }, now));
+    net.until(2, |net| net.all_know(1));
+}
+
+#[test]
+fn short_stalls_outages_and_slow_or_lossy_links_lose_no_agent() {
+    let second = Duration::from_secs(1);
+    for count in small_sizes() {
+        let mut net = started(count);
+        for at in 0..2 {
+            net.stalled = Some((at, net.now + second));
+            net.run(3 * second);
+            assert_eq!(net.losses, [], "a stall among {count}");
+            net.cut = Some(1);
+            net.run(second);
+            net.cut = None;
+            net.run(3 * second);
+            assert_eq!(net.losses, [], "an outage among {count}");
+        }
+        net.delay = Duration::from_millis(150);
+        net.run(5 * second);
+        assert_eq!(net.losses, [], "slow links among {count}");
+        (net.delay, net.loses) = (Duration::ZERO, Some(7));
+        net.run(10 * second);
+        assert_eq!(net.losses, [], "lossy links among {count}");
+    }
+}
+
+/// Each side has declared agents of the other side dead, and passes that on when the connection is back.
+#[test]
+fn partition_that_ends_loses_no_agent_on_its_own_side() {
+    for count in small_sizes() {
+        for (cut, seconds) in [(1, 2), (1, 15), (count / 2, 2), (count / 2, 15)] {
+            let mut net = started(count);
+            net.cut = Some(cut);
+            net.run(Duration::from_secs(seconds));
+            net.cut = None;
+            let back = net.until(10, |net| net.all_know(count));
+            println!("  {cut} of them, cut off for {seconds} s, are back after {back:.1?}");
+            net.run(Duration::from_secs(3));
+            assert!(net.all_know(count));
+            assert!(net.losses.iter().all(|(by, lost)| (*by < cut) != (*lost < cut)));
+        }
+    }
+}
+
 #[test]
 fn agent_metadata_reaches_the_other_agents() {
     let mut net = Net::default();
@@ -246,15 +333,10 @@ fn agent_metadata_reaches_the_other_agents() {
     net.until(30, |net| {
         let is_leaving = |agent: &Arc<Agent>| agent.keys.contains_key("leaving");
         let has_update = |swim: &Swim| {
-            swim.count() == 20 && swim.members().filter(|a| is_leaving(a)).count() == 1
+            swim.count() == 20 && swim.living().filter(|it| is_leaving(&it.agent)).count() == 1
         };
         net.agents.iter().flatten().all(has_update)
     });
-    net.with(3, |swim, _| swim.notice_older());
-    net.run(Duration::from_secs(10));
-    assert!(net.agents.iter_mut().flatten().all(Swim::has_older), "a notice reaches everybody");
-    net.run(Duration::from_secs(10));
-    assert!(!net.agents.iter_mut().flatten().any(Swim::has_older), "and nobody twice");
     net.with(5, |swim, _| swim.leave());
     net.agents[5] = None;
     let missed = net.until(30, |net| net.all_know(19));
@@ -316,7 +398,7 @@ fn agent_joins_ten_thousand_nodes_with_few_replies_despite_a_lost_one() {
     let (mut new, mut seed) = joining(10_000);
     answers(&mut new, &mut seed, 3);
     new.packets();
-    new.tick(PROBE_RTT);
+    new.tick(TRY_FOR);
     let count = 3 + answers(&mut new, &mut seed, 1000);
     assert_eq!(new.count(), 10_001);
     assert!(count <= 40, "{count} answers, where 25 hold all");
