@@ -85,9 +85,9 @@ impl NodeAnswers {
     }
 }
 
-/// Fails if a node was `silent` because its agent speaks another protocol. That node may have the newest step,
-/// and waiting for it would not help.
-pub(crate) fn check_protocols(silent: &[(String, Error)]) -> Result<()> {
+/// Fails if a node was `silent` because its agent speaks another protocol. That node may have the newest
+/// step, and waiting for it would not help.
+fn check_protocols(silent: &[(String, Error)]) -> Result<()> {
     let other = silent.iter().find(|(_, e)| e.kind() == ErrorKind::Unsupported);
     other.map_or(Ok(()), |(_, e)| Err(e.shared()))
 }

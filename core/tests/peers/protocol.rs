@@ -21,13 +21,14 @@ fn start_is_refused_until_all_agents_speak_one_protocol_and_loses_nothing() {
     let world = World::new(&NODES);
     train_to_step_3(&world);
     world.other_protocol.lock().unwrap().insert("c".into());
-    let leader = Checkpointer::open(world.config("a", 0, 4, 1)).unwrap();
-    let error = leader.begin(&tierkeep::Target::Newest.strict()).unwrap_err();
-    assert_eq!(
-        (error.kind(), error.chain()),
-        (ErrorKind::Unsupported, "c has another protocol".into())
-    );
-    drop(leader);
+    for (node, rank) in [("b", 1), ("a", 0)] {
+        let ckpt = Checkpointer::open(world.config(node, rank, 4, 1)).unwrap();
+        let error = ckpt.begin(&tierkeep::Target::Newest.strict()).unwrap_err();
+        assert_eq!(
+            (error.kind(), error.chain()),
+            (ErrorKind::Unsupported, "c has another protocol".into())
+        );
+    }
     world.other_protocol.lock().unwrap().clear();
     assert_eq!(Job::start(&world, &NODES, 4, 1).resume(), 3);
 }

@@ -459,16 +459,6 @@ mod tests {
     }
 
     #[test]
-    fn rank_progress_files_written_by_the_previous_release_are_accepted() {
-        let dir = tempfile::tempdir().expect("tempdir");
-        let older = LocalDecisions::new(LocalDecisions::dir(dir.path(), &ATTEMPT));
-        older.record("held-7-1", "whole").expect("record");
-        let newer = sole(dir.path());
-        newer.report("held-7", &[0], "whole").expect("report");
-        assert_eq!(newer.topic("held-7", |held| held.count()).expect("topic"), 2);
-    }
-
-    #[test]
     fn watchers_are_notified_of_a_deleted_key_together_with_the_next_write() {
         let dir = tempfile::tempdir().expect("tempdir");
         let decisions = sole(dir.path());

@@ -82,7 +82,7 @@ pub(super) fn join_elsewhere(
     asking: &mut LeaderPoll,
     early: &mut EarlyFetch<'_, '_>,
 ) -> Result<Option<Started>> {
-    let Some(led) = leader(storage, peers, decision, asking) else { return Ok(None) };
+    let Some(led) = leader(storage, peers, decision, asking)? else { return Ok(None) };
     if asking.is_early(&led.record.attempt, storage.clock.monotonic()) {
         return Ok(None);
     }
@@ -245,26 +245,32 @@ fn leader(
     peers: &Peers,
     decision: u32,
     asking: &mut LeaderPoll,
-) -> Option<Arc<LeaderInfo>> {
+) -> Result<Option<Arc<LeaderInfo>>> {
     let ours = |led: &Arc<LeaderInfo>| {
         let start = storage.config.attempt_id.is_none_or(|start| led.record.attempt.id == start);
         start && led.record.decision >= decision
     };
     if let Some(led) = peers.cluster.led(&peers.location).filter(ours) {
-        return Some(led);
+        return Ok(Some(led));
     }
     let now = storage.clock.monotonic();
     if now < asking.next {
-        return None;
+        return Ok(None);
     }
     let members = peers.members();
     // Start at a random agent, so that not all ranks ask the same one.
     let first = usize::from(u16::from_le_bytes([storage.nonce.0[0], storage.nonce.0[1]]));
     let others = members.nodes.len().saturating_sub(1).max(1);
-    let node = members.neighbours().nth((first + asking.asked) % others)?;
-    let _ = ask_who_leads(peers, node); // The next agent may know.
+    let Some(node) = members.neighbours().nth((first + asking.asked) % others) else {
+        return Ok(None);
+    };
+    match ask_who_leads(peers, node) {
+        // No leader starts beside that agent, and it may be the leader's own.
+        Err(e) if e.kind() == ErrorKind::Unsupported => return Err(e),
+        _ => {} // The next agent may know.
+    }
     asking.asked += 1;
     asking.pause = ASK_PAUSE.after(asking.pause);
     asking.next = now + asking.pause;
-    peers.cluster.led(&peers.location).filter(ours)
+    Ok(peers.cluster.led(&peers.location).filter(ours))
 }
