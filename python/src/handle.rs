@@ -299,12 +299,12 @@ impl Handle {
         Ok(why)
     }
 
-    /// Decides which checkpoint of another run all ranks initialise from. Returns `wish`, or the choice
+    /// Decides which checkpoint of another run all ranks initialise from. Returns `proposal`, or the choice
     /// of a rank that was faster.
-    fn agree_on_init(&self, py: Python<'_>, wish: String) -> PyResult<String> {
+    fn agree_on_init(&self, py: Python<'_>, proposal: String) -> PyResult<String> {
         self.check_pid(py)?;
         let core = self.core();
-        wait::apart(py, move || core.agree_on_init(&wish))
+        wait::apart(py, move || core.agree_on_init(&proposal))
     }
 
     /// Notes why this rank's restore has failed, or that it has not. `close` passes that to the other ranks.
@@ -572,10 +572,10 @@ impl Handle {
         py.detach(move || core.promote(step)).raise(py)
     }
 
-    /// Whether all ranks save `step`. `wish` says whether it is due by this rank's clock.
-    fn is_due(&self, py: Python<'_>, step: u64, wish: bool) -> PyResult<bool> {
+    /// Whether all ranks save `step`. `proposal` says whether it is due by this rank's clock.
+    fn is_due(&self, py: Python<'_>, step: u64, proposal: bool) -> PyResult<bool> {
         let core = self.core();
-        py.detach(move || core.is_due(step, wish)).raise(py)
+        py.detach(move || core.is_due(step, proposal)).raise(py)
     }
 
     /// Closes the handle after its saves are complete. With `now`, does not wait for the disk. Returns

@@ -381,7 +381,7 @@ class Handle:
     def prepare(self, state: Any) -> int: ...
     def check_slots(self, state: Any) -> int: ...
     def why_no_room(self, state: Any) -> str | None: ...
-    def agree_on_init(self, wish: str) -> str:
+    def agree_on_init(self, proposal: str) -> str:
         """Which checkpoint of another run all ranks begin with."""
 
     def set_refusal(self, why: str | None) -> None:
@@ -435,8 +435,8 @@ class Handle:
     def will_save(self) -> None: ...
     def promote(self, step: int) -> None: ...
     def end_with(self, step: int) -> None: ...
-    def is_due(self, step: int, wish: bool) -> bool:
-        """Whether all ranks save `step`, of which this rank's clock says `wish`."""
+    def is_due(self, step: int, proposal: bool) -> bool:
+        """Whether all ranks save `step`, of which this rank's clock says `proposal`."""
 
     def wait_until_idle(self, timeout_s: float) -> str | None:
         """Returns None once the handle is idle, or what is still busy after `timeout_s`."""

@@ -46,14 +46,10 @@ const VAGUE_TYPES: &str = "Around Came Got How Known Met Seen Sent Stored Taken 
 /// Counters that have the names of their documented metrics and JSON keys.
 const DOCUMENTED: &str = "healed_bytes peer_whole disk_passed_over object_passed_over";
 
-/// Members of the messages between processes. They are allowed, except as variables.
-const RELEASED: &str = "Heard Mend Site Told mends site whole wish";
-
 /// Names of other libraries that one file may use.
 const EXCEPTIONS: &[(&str, &str)] = &[
     ("core/src/util/sys.rs", "M_ARENA_MAX"),
     ("docs/site/hooks.py", "site site_path with_site_links"),
-    ("python/src/handle.rs", "wish"),
     ("python/tests/labs/kube/images.py", "site"),
     ("python/tierkeep/torch_checkpointing.py", "tell"),
 ];
@@ -83,7 +79,7 @@ fn word_check_reads_names_and_prose_but_not_literals_or_comments() {
         ("a.rs", "struct Known { tally: WasTold } const HEAL_AFTER: u8 = 1;", 4),
         ("a.rs", "fn f<'a>(said: &'a str) { g('\"', dial, '\\'', deed) } // told", 3),
         ("a.rs", r##"f("\" told", r#"" told \"#, health); /* told */ dial"##, 1),
-        ("a.rs", "let whole = tensor.whole; let site: Site = Request { site: None };", 2),
+        ("a.rs", "let whole = tensor.whole; let site = counters.peer_whole;", 3),
         ("a.py", "'''it's told'''\nsaid = 'told' // wish  # told", 2),
         ("test_told.py", "", 1),
     ] {
@@ -100,21 +96,12 @@ fn faults_in_code(path: &Path, text: &str) -> Vec<String> {
     let mut cache = HashMap::new();
     let mut previous = "";
     for (at, name) in identifiers(text, path.extension().is_some_and(|suffix| suffix == "rs")) {
-        let is_member = || {
-            text[..at].ends_with(['.', ':'])
-                || name.starts_with(char::is_uppercase)
-                || (text[at + name.len()..].starts_with([':', '(']) && !has("let mut", previous))
-        };
         let is_type = matches!(previous, "struct" | "enum" | "trait" | "type" | "class");
         let fault = if is_type && has(VAGUE_TYPES, name) {
             Some("use a noun that says what the type is".into())
         } else {
             let advice = cache.entry(name).or_insert_with(|| advice_for(name)).clone();
-            advice.filter(|_| {
-                !(has(exceptions, name)
-                    || has(DOCUMENTED, name)
-                    || (has(RELEASED, name) && is_member()))
-            })
+            advice.filter(|_| !has(exceptions, name) && !has(DOCUMENTED, name))
         };
         if let Some(fault) = fault {
             let line = text[..at].matches('\n').count() + 1;

@@ -576,16 +576,16 @@ struct AgentRepair {
 
 impl RepairService for AgentRepair {
     fn repair(&self, rank: Rank, damaged: &[BTreeSet<usize>]) {
-        let repair = wire::Mend { rank: rank.0, damage: damage(damaged), ..Default::default() };
-        if let Err(e) = self.connection.ask(Call::Mend(repair), 10 * SHORT) {
+        let repair = wire::Repair { rank: rank.0, damage: damage(damaged), ..Default::default() };
+        if let Err(e) = self.connection.ask(Call::Repair(repair), 10 * SHORT) {
             tracing::info!("could not ask the agent to repair {rank}'s shard: {}", e.chain());
         }
     }
 
     fn fetch(&self, rank: Rank, damaged: &[BTreeSet<usize>]) -> bool {
         let damage = damage(damaged);
-        let repair = wire::Mend { rank: rank.0, damage, from_peers: true, ..Default::default() };
-        match self.connection.ask_long(Call::Mend(repair), FETCH, FETCH) {
+        let repair = wire::Repair { rank: rank.0, damage, from_peers: true, ..Default::default() };
+        match self.connection.ask_long(Call::Repair(repair), FETCH, FETCH) {
             Ok(_) => true,
             Err(e) => {
                 tracing::debug!("could not repair {rank}'s shard from other nodes: {}", e.chain());
@@ -595,8 +595,8 @@ impl RepairService for AgentRepair {
     }
 
     fn lost(&self, rank: Rank) {
-        let repair = wire::Mend { rank: rank.0, lost: true, ..Default::default() };
-        if let Err(e) = self.connection.ask(Call::Mend(repair), SHORT) {
+        let repair = wire::Repair { rank: rank.0, lost: true, ..Default::default() };
+        if let Err(e) = self.connection.ask(Call::Repair(repair), SHORT) {
             tracing::info!("could not notify the agent that {rank}'s shard is lost: {}", e.chain());
         }
     }

@@ -162,7 +162,7 @@ pub(crate) struct RunLocation {
 const GROUPS_MAX: usize = 1024;
 
 impl RunLocation {
-    pub(crate) fn of(message: wire::Site) -> Result<Self> {
+    pub(crate) fn of(message: wire::Location) -> Result<Self> {
         let destination = PathBuf::from(std::ffi::OsString::from_vec(message.destination));
         let location = Self::new(destination, message.uid, message.gid, message.groups)?;
         Ok(Self { umask: Umask::of(message.umask), ..location })
@@ -192,8 +192,8 @@ impl RunLocation {
         Ok(Self { destination, uid, gid, groups, umask: Umask::default() })
     }
 
-    pub(crate) fn wire(&self) -> wire::Site {
-        wire::Site {
+    pub(crate) fn wire(&self) -> wire::Location {
+        wire::Location {
             destination: self.destination.as_os_str().as_bytes().to_vec(),
             uid: self.uid,
             gid: self.gid,
@@ -223,7 +223,7 @@ impl Peers {
 
     /// Asks in the name of the node `from`.
     fn ask_for(&self, from: String, node: &str, ask: Ask, within: Duration) -> Result<Answer> {
-        let request = wire::Request { from, site: Some(self.location.wire()), ask: Some(ask) };
+        let request = wire::Request { from, location: Some(self.location.wire()), ask: Some(ask) };
         answer_of(node, self.network.ask(node, request, within)?)
     }
 

@@ -49,7 +49,8 @@ impl Peers {
         within: Duration,
     ) -> Vec<Result<Answer>> {
         let from = self.network.me();
-        let request = Request { from, site: Some(self.location.wire()), ask: Some(ask.clone()) };
+        let request =
+            Request { from, location: Some(self.location.wire()), ask: Some(ask.clone()) };
         match self.network.ask_all(nodes, &request) {
             Some(Ok(all)) => {
                 nodes.iter().zip(all).map(|(node, reply)| answer_of(node, reply)).collect()

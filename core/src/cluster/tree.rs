@@ -170,7 +170,7 @@ impl Tree {
         let (reply, _) = shared.get_or_init(|| {
             let answer = send();
             let is_final = match &answer {
-                Ok(Answer::Heard(update)) => !update.words.is_empty(),
+                Ok(Answer::Update(update)) => !update.words.is_empty(),
                 Ok(Answer::Ranks(roster)) => !roster.nodes.is_empty(),
                 _ => false,
             };

@@ -28,7 +28,7 @@ pub fn frame(bytes: &[u8]) {
     if let Ok(Some((reply, _))) = receive::<Reply>(&socket(), GREETING_BYTES_MAX) {
         match reply.answer {
             Some(Answer::Failure(failure)) => drop(convert::error(failure).chain()),
-            Some(Answer::Told(update)) => {
+            Some(Answer::Update(update)) => {
                 update.events.into_iter().map(convert::event_of).for_each(drop)
             }
             _ => {}

@@ -14,8 +14,8 @@ use std::{
 use prost::Message;
 use tierkeep::{checkpointer::Checkpointer, util::fds};
 use tierkeep_proto::trainer::{
-    Abandon, Begin, Close, Failure, Hello, Lease, List, Mend, Open, Prepare, Publish, Read, Reply,
-    Request, Slots, failure::Kind, reply::Answer, request::Call,
+    Abandon, Begin, Close, Failure, Hello, Lease, List, Open, Prepare, Publish, Read, Repair,
+    Reply, Request, Slots, failure::Kind, reply::Answer, request::Call,
 };
 
 use crate::{
@@ -251,8 +251,8 @@ fn agent_rejects_invalid_buffer_ids_lengths_and_names() {
     assert!(client.refused(Call::Prepare(huge)).message.contains("memory budget is too small"));
     let huge = Lease { step: 2, bytes: u64::MAX / 2, skip_if_busy: false };
     assert!(client.refused(Call::Lease(huge)).message.contains("memory budget is too small"));
-    let repair = Mend { rank: 7, ..Mend::default() };
-    assert_eq!(client.refused(Call::Mend(repair)).kind(), Kind::Invalid);
+    let repair = Repair { rank: 7, ..Repair::default() };
+    assert_eq!(client.refused(Call::Repair(repair)).kind(), Kind::Invalid);
     is_well(&places);
 }
 

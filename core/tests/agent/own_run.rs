@@ -41,8 +41,9 @@ fn job_agent_serves_peers_and_readers_only_its_own_run() {
         let answer = |run: &Path, ask: Ask| {
             let destination = run.as_os_str().as_bytes().into();
             let uid = rustix::process::geteuid().as_raw();
-            let location = wire::Site { destination, uid, ..Default::default() };
-            let request = wire::Request { from: from.into(), site: Some(location), ask: Some(ask) };
+            let location = wire::Location { destination, uid, ..Default::default() };
+            let request =
+                wire::Request { from: from.into(), location: Some(location), ask: Some(ask) };
             agent.answer(request).answer.unwrap()
         };
         let assert_refused = |run: &Path, ask: Ask| {

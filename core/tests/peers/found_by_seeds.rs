@@ -200,8 +200,8 @@ fn a_asks_b(world: &World, ask: Ask) {
     let b = world.machine("b");
     let destination = b.destination().to_str().unwrap().into();
     let uid = rustix::process::geteuid().as_raw();
-    let location = Some(wire::Site { destination, uid, ..Default::default() });
-    let request = wire::Request { from: "a".into(), site: location, ask: Some(ask) };
+    let location = Some(wire::Location { destination, uid, ..Default::default() });
+    let request = wire::Request { from: "a".into(), location, ask: Some(ask) };
     std::thread::scope(|scope| scope.spawn(|| b.host.answer(request)).join().unwrap());
 }
 

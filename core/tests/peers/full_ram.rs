@@ -106,7 +106,7 @@ fn replica_repair_does_not_evict_existing_replicas() {
     let offer = |from: &str, owner: &str| {
         let request = wire::Request {
             from: from.into(),
-            site: Some(wire::Site {
+            location: Some(wire::Location {
                 destination: b.destination().to_str().unwrap().into(),
                 uid: rustix::process::geteuid().as_raw(),
                 ..Default::default()

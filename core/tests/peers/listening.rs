@@ -27,27 +27,27 @@ fn long_poll_returns_the_next_update_without_holding_a_thread() {
     job.each(|ckpt| assert!(ckpt.begin(&Target::Newest.strict()).unwrap().is_none()));
     save(1);
     let a = world.machine("a");
-    let location = wire::Site {
+    let location = wire::Location {
         destination: a.destination().into_os_string().into_encoded_bytes(),
         uid: rustix::process::getuid().as_raw(),
         ..Default::default()
     };
     let attempt = job.ckpts[0].1.attempt().unwrap().attempt.dir();
-    let listens = |known: &wire::Heard| {
+    let listens = |known: &wire::Update| {
         let life = known.life.clone();
         let since = known.upto;
         let news = wire::News { attempt: attempt.clone(), life, since, wait_ms: 60_000 };
         let from = "c".into();
         let ask = Some(Ask::News(news));
-        a.host.answer_now(wire::Request { from, site: Some(location.clone()), ask })
+        a.host.answer_now(wire::Request { from, location: Some(location.clone()), ask })
     };
     let update_of = |reply: wire::Reply| match reply.answer {
-        Some(Answer::Heard(update_of)) => update_of,
+        Some(Answer::Update(update_of)) => update_of,
         other => panic!("{other:?}"),
     };
-    let (reply, listener) = listens(&wire::Heard::default());
+    let (reply, listener) = listens(&wire::Update::default());
     let mut known = update_of(reply);
-    assert!(known.whole && listener.is_none(), "who knows nothing hears all at once");
+    assert!(known.is_snapshot && listener.is_none(), "who knows nothing hears all at once");
     // What is still said about the first step comes at once too.
     let listener = (0..100).find_map(|_| {
         let (reply, listener) = listens(&known);
@@ -61,5 +61,5 @@ fn long_poll_returns_the_next_update_without_holding_a_thread() {
         runtime.block_on(async { tokio::time::timeout(PATIENCE, listener.next()).await })
     });
     let next = update_of(next.expect("in time").expect("news"));
-    assert!(!next.whole && !next.words.is_empty(), "{next:?}");
+    assert!(!next.is_snapshot && !next.words.is_empty(), "{next:?}");
 }

@@ -233,7 +233,7 @@ fn unknown_requests_from_a_newer_agent_are_rejected_and_unknown_fields_ignored()
     wait(&train(&ckpt, &mut model, 1), Level::Peer);
     let a = world.machine("a");
     let b = world.machine("b");
-    let mut location = wire::Site {
+    let mut location = wire::Location {
         destination: a.destination().into_os_string().into_encoded_bytes(),
         uid: rustix::process::getuid().as_raw(),
         ..Default::default()
@@ -242,7 +242,7 @@ fn unknown_requests_from_a_newer_agent_are_rejected_and_unknown_fields_ignored()
     // A question of the next version, and a field of it.
     let unknown = [0xC2, 0x3E, 0x01, 0x78]; // Field 1000: one byte.
     let asked = |ask: Option<Ask>| {
-        let request = wire::Request { from: "a".into(), site: Some(location.clone()), ask };
+        let request = wire::Request { from: "a".into(), location: Some(location.clone()), ask };
         let bytes = [request.encode_to_vec(), unknown.to_vec()].concat();
         b.host.answer(wire::Request::decode(&bytes[..]).unwrap()).answer.unwrap()
     };
@@ -268,17 +268,18 @@ fn invalid_request_to_store_a_replica_is_rejected() {
     let manifest = file.iter().find(|f| f.ends_with("rank-000000.json")).unwrap();
     let attempt = manifest.parent().unwrap().file_name().unwrap().to_str().unwrap().to_owned();
     let manifest = std::fs::read(a.ram.path().join(manifest)).unwrap();
-    let location = || wire::Site {
+    let location = || wire::Location {
         destination: b.destination().to_str().unwrap().into(),
         uid: rustix::process::geteuid().as_raw(),
         ..Default::default()
     };
-    let ask = |location: wire::Site, ask: wire::request::Ask| {
-        let request = wire::Request { from: "liar".into(), site: Some(location), ask: Some(ask) };
+    let ask = |location: wire::Location, ask: wire::request::Ask| {
+        let request =
+            wire::Request { from: "liar".into(), location: Some(location), ask: Some(ask) };
         let host = b.host.clone();
         std::thread::spawn(move || host.answer(request)).join().unwrap().answer.unwrap()
     };
-    let refused = |location: wire::Site, asked: wire::request::Ask, why: &str| {
+    let refused = |location: wire::Location, asked: wire::request::Ask, why: &str| {
         let wire::reply::Answer::Failure(failure) = ask(location, asked) else { panic!("{why}") };
         assert!(failure.message.contains(why), "{:?} is not: {why}", failure.message);
     };
@@ -309,7 +310,7 @@ fn invalid_request_to_store_a_replica_is_rejected() {
     );
     assert_eq!(b.host.peers().unwrap().offers_refused, 5);
     for path in ["/tmp/../etc/run", "relative/run", "/tmp/x/..", "/tmp/_run"] {
-        let location = wire::Site { destination: path.into(), ..location() };
+        let location = wire::Location { destination: path.into(), ..location() };
         let asked = offer(1, &attempt, 0, manifest.clone());
         let wire::reply::Answer::Failure(_) = ask(location, asked) else { panic!("{path}") };
     }

@@ -320,7 +320,7 @@ enum Behavior {
 }
 
 /// All nodes are on one machine: what is one path for all of them is one for each here.
-pub(crate) fn elsewhere(from: &Machine, to: &Machine, location: &mut wire::Site) {
+pub(crate) fn elsewhere(from: &Machine, to: &Machine, location: &mut wire::Location) {
     let path = String::from_utf8(location.destination.clone()).unwrap();
     let from = from.disk.path().to_str().unwrap();
     let to = to.disk.path().to_str().unwrap();
@@ -416,7 +416,7 @@ impl Network for Sim {
             news.wait_ms = news.wait_ms.min(NEWS_WAIT_MS);
         }
         let own = world.reach(&self.me, &self.me)?;
-        elsewhere(&own, &machine, request.site.as_mut().unwrap());
+        elsewhere(&own, &machine, request.location.as_mut().unwrap());
         let host = machine.host.clone();
         // It may answer when the test is over: whoever waits for it keeps no directories until then.
         drop((world, own, machine));

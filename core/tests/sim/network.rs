@@ -232,7 +232,7 @@ impl Network for Link {
             request.ask = None;
         }
         drop(state);
-        if let Some(location) = &mut request.site {
+        if let Some(location) = &mut request.location {
             let run = Path::new(OsStr::from_bytes(&location.destination)).file_name().unwrap();
             location.destination = self.cluster.destination(to, run).into_os_string().into_vec();
         }

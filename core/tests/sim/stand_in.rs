@@ -182,7 +182,7 @@ impl StandIn {
     }
 
     fn listen(&mut self) -> Outcome<()> {
-        let Answer::Heard(update) = self.ask_leader(Ask::News(self.news.clone()))? else {
+        let Answer::Update(update) = self.ask_leader(Ask::News(self.news.clone()))? else {
             return Err("the leader's agent sends no news".into());
         };
         self.decisions.extend(update.words.into_iter().map(|word| word.name));
@@ -194,8 +194,8 @@ impl StandIn {
         let send = |to: &str, ask| {
             let uid = rustix::process::geteuid().as_raw();
             let destination = RUN.into();
-            let location = Some(wire::Site { uid, destination, ..Default::default() });
-            let request = wire::Request { from: self.link.me(), site: location, ask: Some(ask) };
+            let location = Some(wire::Location { uid, destination, ..Default::default() });
+            let request = wire::Request { from: self.link.me(), location, ask: Some(ask) };
             self.link.ask(to, request, WITHIN).map(|reply| reply.answer).map_err(|e| e.chain())
         };
         let request = Some(wire::Request { ask: Some(ask.clone()), ..Default::default() }.into());

@@ -34,9 +34,9 @@ fn ask_b(a: &Agent) -> mpsc::Receiver<tierkeep::Result<wire::Reply>> {
     let (sender, answer) = mpsc::channel();
     let mesh = a.mesh.clone();
     std::thread::spawn(move || {
-        let location = wire::Site { destination: b"/nowhere/run".into(), ..Default::default() };
+        let location = wire::Location { destination: b"/nowhere/run".into(), ..Default::default() };
         let ask = Some(Ask::WhoLeads(wire::WhoLeads {}));
-        let request = wire::Request { from: "a".into(), site: Some(location), ask };
+        let request = wire::Request { from: "a".into(), location: Some(location), ask };
         let _ = sender.send(mesh.ask("b", request, Duration::from_secs(600)));
     });
     answer

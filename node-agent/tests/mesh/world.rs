@@ -132,12 +132,12 @@ impl Agent {
 
     /// A question about a run of this user.
     pub(crate) fn request(&self, destination: &Path, ask: wire::request::Ask) -> wire::Request {
-        let location = wire::Site {
+        let location = wire::Location {
             destination: destination.to_str().unwrap().into(),
             uid: rustix::process::geteuid().as_raw(),
             ..Default::default()
         };
-        wire::Request { from: "a test".into(), site: Some(location), ask: Some(ask) }
+        wire::Request { from: "a test".into(), location: Some(location), ask: Some(ask) }
     }
 
     /// A question that this agent asks another.

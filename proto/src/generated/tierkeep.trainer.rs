@@ -44,7 +44,7 @@ pub mod request {
         #[prost(message, tag = "16")]
         Read(super::Read),
         #[prost(message, tag = "17")]
-        Mend(super::Mend),
+        Repair(super::Repair),
         #[prost(message, tag = "18")]
         Pin(super::Pin),
         #[prost(message, tag = "19")]
@@ -129,7 +129,7 @@ pub mod reply {
         #[prost(message, tag = "12")]
         Found(super::Found),
         #[prost(message, tag = "13")]
-        Told(super::Told),
+        Update(super::Update),
         #[prost(message, tag = "14")]
         Published(super::Published),
         #[prost(message, tag = "15")]
@@ -557,7 +557,7 @@ pub struct Shard {
     #[prost(message, repeated, tag = "6")]
     pub others: ::prost::alloc::vec::Vec<Shard>,
     #[prost(bool, tag = "7")]
-    pub mends: bool,
+    pub repairs: bool,
     #[prost(bool, tag = "8")]
     pub marks: bool,
 }
@@ -664,14 +664,14 @@ pub struct Follow {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Stop {
     #[prost(uint64, optional, tag = "1")]
-    pub wish: ::core::option::Option<u64>,
+    pub proposal: ::core::option::Option<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Stopping {
     #[prost(uint64, optional, tag = "1")]
     pub step: ::core::option::Option<u64>,
 }
-/// Asks whether all ranks save a step. `wish` says whether it is due by this rank's clock. The wish of the
+/// Asks whether all ranks save a step. `proposal` says whether it is due by this rank's clock. That of the
 /// first rank that asks decides for all ranks. The answer is `Stopping`, with the step if it is saved,
 /// without it if it is skipped.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -679,7 +679,7 @@ pub struct Due {
     #[prost(uint64, tag = "1")]
     pub step: u64,
     #[prost(bool, tag = "2")]
-    pub wish: bool,
+    pub proposal: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StopAfter {
@@ -689,7 +689,7 @@ pub struct StopAfter {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Init {
     #[prost(string, tag = "1")]
-    pub wish: ::prost::alloc::string::String,
+    pub proposal: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Text {
@@ -730,7 +730,7 @@ pub struct Found {
 }
 /// The damage that the trainer found in the shard that it restores.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Mend {
+pub struct Repair {
     #[prost(uint32, tag = "1")]
     pub rank: u32,
     #[prost(message, repeated, tag = "2")]
@@ -952,7 +952,7 @@ pub struct DeleteFiles {
 }
 /// What has happened since the last message of this kind.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Told {
+pub struct Update {
     #[prost(message, repeated, tag = "1")]
     pub saves: ::prost::alloc::vec::Vec<SaveState>,
     #[prost(message, repeated, tag = "2")]

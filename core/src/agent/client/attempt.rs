@@ -186,14 +186,14 @@ impl RunningAttempt for AgentAttempt {
     }
 
     fn is_due(&self, step: u64, proposal: bool) -> Result<bool> {
-        match self.connection.ask_now(Call::Due(wire::Due { step, wish: proposal }), SHORT)? {
+        match self.connection.ask_now(Call::Due(wire::Due { step, proposal }), SHORT)? {
             (Answer::Stopping(due), _) => Ok(due.step.is_some()),
             _ => Err(connection::unexpected_answer("Due")),
         }
     }
 
     fn stop(&self, proposal: Option<u64>) -> Result<Option<u64>> {
-        match self.connection.ask_now(Call::Stop(wire::Stop { wish: proposal }), SHORT)? {
+        match self.connection.ask_now(Call::Stop(wire::Stop { proposal }), SHORT)? {
             (Answer::Stopping(stopping), _) => Ok(stopping.step),
             _ => Err(connection::unexpected_answer("Stop")),
         }
@@ -217,7 +217,7 @@ impl RunningAttempt for AgentAttempt {
     }
 
     fn init(&self, proposal: &str) -> Result<String> {
-        match self.connection.ask(Call::Init(wire::Init { wish: proposal.into() }), SHORT)? {
+        match self.connection.ask(Call::Init(wire::Init { proposal: proposal.into() }), SHORT)? {
             (Answer::Text(text), _) => Ok(text.text),
             _ => Err(connection::unexpected_answer("Init")),
         }

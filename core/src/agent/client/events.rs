@@ -73,7 +73,7 @@ fn run(shared: &Arc<Shared>, connection: &Arc<AgentConnection>, mut stream: Arc<
 fn listen(shared: &Shared, connection: &AgentConnection, stream: &UnixStream) -> io::Result<()> {
     while let Some((reply, fds)) = receive::<Reply>(stream, FRAME_BYTES_MAX)? {
         match reply {
-            Reply { id: 0, answer: Some(Answer::Told(update)) } => {
+            Reply { id: 0, answer: Some(Answer::Update(update)) } => {
                 // Other events may be failures that repeat for ever.
                 if update.events.is_empty()
                     || update.events.iter().any(|event| event.kind == PROGRESS_EVENT)
@@ -234,7 +234,7 @@ impl Shared {
     }
 }
 
-fn learn(shared: &Shared, update: wire::Told) {
+fn learn(shared: &Shared, update: wire::Update) {
     let event_log = &shared.context.event_log;
     if let Some(counts) = update.counts {
         count(&event_log.counters, &counts);

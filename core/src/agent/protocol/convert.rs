@@ -211,7 +211,7 @@ pub(crate) fn shard(found: &ShardReader) -> wire::Shard {
         copies: found.copies.iter().map(copy).collect(),
         bad: found.bad.iter().map(bad).collect(),
         others: found.others.iter().map(shard).collect(),
-        mends: found.repairs,
+        repairs: found.repairs,
         marks: found.marks,
     }
 }
@@ -255,7 +255,7 @@ pub(crate) fn restorable(
     let bad = message.bad.iter().map(bad).collect::<Result<_>>()?;
     let found = ShardReader::of(key, rank, tiers.to_vec(), (copies, bad), event_log.clone());
     Ok(ShardReader {
-        repairs: message.mends,
+        repairs: message.repairs,
         marks: message.marks,
         repair_service: Some(repair_service.clone()),
         others: others.collect::<Result<_>>()?,

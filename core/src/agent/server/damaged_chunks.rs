@@ -12,7 +12,7 @@ use crate::{
     session::start::{fetch::with_remotes, locate::with_bucket, other_ranks::shard_here},
 };
 
-pub(super) fn repair_shard(hosted: &HostedRank, repair: &wire::Mend) -> Result<()> {
+pub(super) fn repair_shard(hosted: &HostedRank, repair: &wire::Repair) -> Result<()> {
     let shard = hosted.shard().ok_or_else(|| {
         Error::invalid("the client reported damaged checkpoint data before it began a restore")
     })?;

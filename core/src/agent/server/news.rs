@@ -45,9 +45,9 @@ impl LastSent {
         &mut self,
         hosted: &HostedRank,
         progress: &BTreeMap<u64, SaveProgress>,
-    ) -> Option<wire::Told> {
+    ) -> Option<wire::Update> {
         let mut news =
-            wire::Told { busy: is_busy(hosted), gone: hosted.gone(), ..Default::default() };
+            wire::Update { busy: is_busy(hosted), gone: hosted.gone(), ..Default::default() };
         let saves: BTreeMap<u64, _> =
             progress.iter().map(|(step, seen)| (*step, seen.state.clone())).collect();
         let changed = saves.iter().filter(|(step, state)| self.saves.get(step) != Some(state));

@@ -44,7 +44,7 @@ pub(super) fn send_now(connection: &Connection, hosted: &HostedRank) -> Option<b
     // A trainer that is closing must not learn that the agent has made its last step due for disk.
     hosted.trainer()?;
     if let Some(news) = reported.news(hosted, &progress) {
-        connection.answer(0, Answer::Told(news), &[]).then_some(())?;
+        connection.answer(0, Answer::Update(news), &[]).then_some(())?;
     }
     hosted.mark_reported(&progress);
     Some(reported.busy)

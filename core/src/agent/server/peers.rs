@@ -55,7 +55,7 @@ impl PeerService {
     }
 
     fn answer_peer(&self, request: wire::Request) -> Result<Answer> {
-        let location = request.site.ok_or_else(|| {
+        let location = request.location.ok_or_else(|| {
             Error::invalid(
                 "the request from another agent does not name a run: run the same version of \
                  tierkeep on all nodes",
@@ -100,11 +100,11 @@ impl PeerService {
     fn answer_now(&self, mut request: wire::Request) -> (wire::Reply, Option<Listener>) {
         let Some(Ask::News(news)) = &mut request.ask else { return (self.answer(request), None) };
         let within = Duration::from_millis(std::mem::take(&mut news.wait_ms)).min(NEWS_WAIT_MAX);
-        let location = request.site.clone();
+        let location = request.location.clone();
         let news = news.clone();
         let reply = self.answer(request);
         let has_none = match &reply.answer {
-            Some(Answer::Heard(update)) => !update.whole && update.words.is_empty(),
+            Some(Answer::Update(update)) => !update.is_snapshot && update.words.is_empty(),
             _ => false,
         };
         let listener = || {

@@ -164,7 +164,7 @@ impl Connection {
     }
 
     /// The run that this reader gets for the one that it names, and the runs that it may list.
-    fn authorize(&self, mut location: wire::Site) -> Result<(RunLocation, Scope)> {
+    fn authorize(&self, mut location: wire::Location) -> Result<(RunLocation, Scope)> {
         if self.is_operator() {
             return Ok((RunLocation::of(location)?, Scope::All));
         }
@@ -177,7 +177,7 @@ impl Connection {
             scope = Scope::Below(tenancy.disk_dir.join(tenant.to_string()));
         }
         Ok((
-            RunLocation::of(wire::Site {
+            RunLocation::of(wire::Location {
                 uid: who.uid,
                 gid: who.gid,
                 groups: who.groups,
@@ -188,7 +188,7 @@ impl Connection {
     }
 
     fn pass_on(&self, nodes: &[String], request: wire::Request) -> Result<Vec<wire::Reply>> {
-        let (location, scope) = self.authorize(request.site.unwrap_or_default())?;
+        let (location, scope) = self.authorize(request.location.unwrap_or_default())?;
         let refused = || {
             Error::invalid(
                 "this connection to the agent is read-only: it may ask only for the files of a \
@@ -207,8 +207,11 @@ impl Connection {
             _ => return Err(refused()),
         };
         if nodes == [self.host.node.name()] {
-            let request =
-                wire::Request { from: READER.into(), site: Some(location.wire()), ask: Some(ask) };
+            let request = wire::Request {
+                from: READER.into(),
+                location: Some(location.wire()),
+                ask: Some(ask),
+            };
             return on_own_thread(|| Ok(vec![self.host.answer(request)]));
         }
         let answers =

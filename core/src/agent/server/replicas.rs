@@ -285,7 +285,7 @@ impl Replicas {
         let name = file.display().to_string();
         let note = Note::open(&bytes, &name)?;
         let rank = Rank(note.rank);
-        let location = RunLocation::of(wire::Site {
+        let location = RunLocation::of(wire::Location {
             destination: note.destination.as_os_str().as_bytes().to_vec(),
             uid: who.uid,
             gid: who.gid,

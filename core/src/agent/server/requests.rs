@@ -202,7 +202,7 @@ impl Connection {
                     .with_context(|| format!("pass {} to the training process", read.name))?;
                 Ok((Answer::Found(wire::Found { len: source.len() }), vec![fd.into()]))
             }
-            Call::Mend(repair) => repair_shard(hosted, &repair).and_then(|()| done()),
+            Call::Repair(repair) => repair_shard(hosted, &repair).and_then(|()| done()),
             Call::Pin(pin) => {
                 session.pin(pin.step, pin.pinned)?;
                 done()
@@ -534,11 +534,11 @@ fn call_on_attempt(hosted: &HostedRank, attempt: &LocalAttempt, call: Call) -> A
             done()
         }
         Call::Stop(stop) => {
-            let step = attempt.stop(stop.wish)?;
+            let step = attempt.stop(stop.proposal)?;
             Ok((Answer::Stopping(wire::Stopping { step }), Vec::new()))
         }
         Call::Due(due) => {
-            let saves = attempt.is_due(due.step, due.wish)?;
+            let saves = attempt.is_due(due.step, due.proposal)?;
             let step = saves.then_some(due.step);
             Ok((Answer::Stopping(wire::Stopping { step }), Vec::new()))
         }
@@ -552,7 +552,7 @@ fn call_on_attempt(hosted: &HostedRank, attempt: &LocalAttempt, call: Call) -> A
             done()
         }
         Call::Init(init) => {
-            let text = attempt.init(&init.wish)?;
+            let text = attempt.init(&init.proposal)?;
             Ok((Answer::Text(wire::Text { text }), Vec::new()))
         }
         Call::Restored(_) => {

@@ -344,11 +344,11 @@ impl DecisionFeed {
             since: known.upto,
             wait_ms: u64::try_from(wait.as_millis()).unwrap_or(u64::MAX),
         };
-        let Answer::Heard(reply) = self.peers.ask_leader(&self.node, Ask::News(news))? else {
+        let Answer::Update(reply) = self.peers.ask_leader(&self.node, Ask::News(news))? else {
             return Err(unexpected_answer(&self.node));
         };
         let mut received = locked(&self.received);
-        if reply.whole {
+        if reply.is_snapshot {
             received.clear();
         }
         let any = !reply.words.is_empty();

@@ -59,7 +59,7 @@ impl PeerLane {
         let network = &self.peers.network;
         let ask = Some(Ask::WhoLeads(wire::WhoLeads {}));
         let request =
-            wire::Request { from: network.me(), site: Some(self.peers.location.wire()), ask };
+            wire::Request { from: network.me(), location: Some(self.peers.location.wire()), ask };
         network.ask(node, request, Duration::from_secs(2)).is_ok()
     }
 

@@ -190,7 +190,7 @@ impl std::fmt::Debug for Sim {
 }
 
 /// All nodes are on one machine: what is one path for all of them is one for each here.
-fn elsewhere(from: &Machine, to: &Machine, location: &mut wire::Site) {
+fn elsewhere(from: &Machine, to: &Machine, location: &mut wire::Location) {
     let path = String::from_utf8(location.destination.clone()).unwrap();
     let from = from.dir.to_str().unwrap();
     let to = to.dir.to_str().unwrap();
@@ -224,14 +224,16 @@ impl Network for Sim {
         let machine = self.world.machine(node)?;
         let kind = kind(&request);
         let bytes = request.encoded_len();
-        elsewhere(&own, &machine, request.site.as_mut().unwrap());
+        elsewhere(&own, &machine, request.location.as_mut().unwrap());
         if kind == "Join" {
             *self.world.joined.lock().unwrap() = Some(request.clone());
         }
         std::thread::sleep(self.world.latency);
         let reply = machine.host.answer(request);
         let has_update = match &reply.answer {
-            Some(Answer::Heard(has_update)) => has_update.whole || !has_update.words.is_empty(),
+            Some(Answer::Update(has_update)) => {
+                has_update.is_snapshot || !has_update.words.is_empty()
+            }
             _ => kind != "News",
         };
         self.world.count(if has_update { kind } else { IDLE }, bytes + reply.encoded_len());

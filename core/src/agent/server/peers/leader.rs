@@ -165,10 +165,10 @@ impl Listener {
 
 fn update_answer(update: DecisionUpdate) -> Answer {
     let word = |(name, text)| wire::Word { name, text };
-    Answer::Heard(wire::Heard {
+    Answer::Update(wire::Update {
         life: update.life.0.to_vec(),
         upto: update.upto,
-        whole: update.is_snapshot,
+        is_snapshot: update.is_snapshot,
         words: update.words.into_iter().map(word).collect(),
     })
 }

@@ -38,7 +38,7 @@ impl Network for Loopback {
 
     fn ask(&self, _: &str, request: wire::Request, _: Duration) -> Result<wire::Reply> {
         // The calling thread acts as the run's user already.
-        let location = RunLocation::of(request.site.unwrap_or_default())?;
+        let location = RunLocation::of(request.location.unwrap_or_default())?;
         Ok(wire::Reply { answer: Some(self.0.answer_one(&location, &request.from, request.ask)?) })
     }
 
