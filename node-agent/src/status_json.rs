@@ -118,7 +118,9 @@ fn run_data<'a>(run: &'a RunHealth, health: &'a Health, cluster: &'a ClusterRepl
     let newest_step = run.survives.process.map(|newest| newest.step);
     let mut held = Vec::new();
     for place in &run.shards {
-        let (node, tier, step) = (&*place.node, tier_name(place.on_disk), place.step);
+        let node = &place.node;
+        let tier = tier_name(place.on_disk);
+        let step = place.step;
         held.extend(place.ranks.iter().map(|&rank| HeldData { rank, node, tier, step }));
     }
     held.sort_by_key(|held| held.rank);

@@ -17,23 +17,21 @@ use std::{
 
 use tierkeep_proto::trainer::{Hello, Opened};
 
+use super::handshake::{self, check_host_of};
 use crate::{
     catalog::last_start::LastStart,
     config::{self, Config, job::JOB_AGENTS, token_file},
-    error::{Context, Error, Result},
+    error::{Error, Result},
     tier::disk::DiskTier,
     util::{
         clock::{Clock, Deadline, SystemClock},
         events::EventLog,
-        parse, sys,
+        parse,
     },
 };
 
 /// The socket of a node's agent that root runs.
 const SYSTEM_SOCKET: &str = "/run/tierkeep/agent.sock";
-
-/// What the kernel says for a user that a user namespace does not have.
-const UNKNOWN_USER: u32 = 65534;
 
 /// What to do if a trainer's pod finds no agent on its node.
 pub const NO_AGENT_ON_KUBERNETES: &str = "`kubectl get daemonsets,pods --all-namespaces --output wide \
@@ -189,7 +187,7 @@ pub fn has_used_peers(config: &Config) -> bool {
 #[must_use]
 pub fn ask_for_peers(socket: &Path, token_file: Option<&Path>, all: bool) -> Option<Vec<String>> {
     let hello = Hello { all_nodes: all, ..Default::default() };
-    Some(super::handshake::connect(socket, token_file, hello, &[], UPGRADE).ok()?.1.nodes)
+    Some(handshake::connect(socket, token_file, hello, &[], UPGRADE).ok()?.1.nodes)
 }
 
 /// Whether this rank has an agent, and that agent gossips.
@@ -219,43 +217,6 @@ fn listens(socket: &Path, wait: Duration) -> std::io::Result<()> {
 fn is_trusted(socket: &Path) -> bool {
     let has_token = token_file().is_some();
     UnixStream::connect(socket).is_ok_and(|there| check_host_of(&there, socket, has_token).is_ok())
-}
-
-/// Checks that root or this user runs the agent, because the agent sees the state and gives it back. A
-/// process with a token runs in a pod, whose author has mounted the agent's directory. Then another
-/// user may run the agent, if nobody but that user could have put the socket there.
-pub(super) fn check_host_of(socket: &UnixStream, path: &Path, has_token: bool) -> Result<()> {
-    let uid = sys::peer_creds(socket).at("identify the process that listens at", path)?.uid;
-    if uid == 0 || uid == rustix::process::geteuid().as_raw() {
-        return Ok(());
-    }
-    let dir = path.parent().unwrap_or(path);
-    // In a pod with a user namespace (`hostUsers: false`), the kernel cannot say who the agent's user is. A
-    // directory that only its owner may write to says as much.
-    let is_unknown = uid == UNKNOWN_USER && has_own_users();
-    let is_its_own = || {
-        let meta = std::fs::metadata(dir).ok();
-        meta.is_some_and(|meta| (is_unknown || meta.uid() == uid) && meta.mode() & 0o022 == 0)
-    };
-    if has_token && is_its_own() {
-        return Ok(());
-    }
-    let hint = if has_token {
-        format!("; other users may write to {}", dir.display())
-    } else {
-        String::new()
-    };
-    Err(Error::invalid(format!(
-        "user {uid} runs the agent at {}, and is neither root nor this user, so tierkeep does not \
-         trust the agent{hint}",
-        path.display()
-    )))
-}
-
-/// Whether this process is in a user namespace that does not have all users of the host.
-fn has_own_users() -> bool {
-    let map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
-    !map.split_whitespace().eq(["0", "0", "4294967295"])
 }
 
 /// The directory of the agent's ram tier. The agent has sent this run's directory, which is in it.
