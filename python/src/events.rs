@@ -6,7 +6,7 @@ use tierkeep::util::events::{EventLog, Severity};
 
 use crate::{log::flush_log, save::check_pid, wait};
 
-/// Severity (`info`, `warning` or `error`), kind, a sentence for people, the step, and the step to go back to.
+/// Severity (`info`, `warning` or `error`), kind, a sentence for people, the step, and the remedy.
 type Event = (&'static str, String, String, Option<u64>, Option<u64>);
 
 /// The event queue of one handle.

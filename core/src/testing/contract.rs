@@ -80,7 +80,7 @@ fn written_bytes_are_read_back(open: &dyn Fn() -> Box<dyn Tier>) {
         let name = payload_name(n);
         let tier = open();
         let receipt = tier.put(&name, &Bytes(bytes.clone())).expect("put");
-        assert_eq!((receipt.tier, receipt.length), (tier.kind(), len as u64));
+        assert_eq!(receipt.tier, tier.kind());
         drop(tier);
         assert!(
             read_record(&*open(), &name).expect("open") == bytes,

@@ -32,6 +32,6 @@ pub fn skip(reason: &str) {
 
 /// The receipt of a bucket that a test implements.
 #[doc(hidden)]
-pub fn bucket_receipt(name: &str, length: u64) -> Receipt {
-    Receipt { tier: TierKind::Object, name: name.into(), length }
+pub fn bucket_receipt(name: &str) -> Receipt {
+    Receipt { tier: TierKind::Object, name: name.into() }
 }

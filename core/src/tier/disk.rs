@@ -355,7 +355,7 @@ impl Tier for DiskTier {
             return Ok(receipt);
         }
         let dest = self.dir.path(name)?;
-        let receipt = Receipt { tier: self.kind, name: name.into(), length: payload.len() };
+        let receipt = Receipt { tier: self.kind, name: name.into() };
         // The rename finds a taken name too. That is rare, so spare the file server the question.
         if !self.has_other_hosts.load(Ordering::Relaxed) && std::fs::symlink_metadata(&dest).is_ok()
         {

@@ -121,7 +121,7 @@ impl Tier for MemoryTier {
         if created == Created::Exists {
             self.dir.put_before(name, payload)?;
         }
-        Ok(Receipt { tier: TierKind::Ram, name: name.into(), length: payload.len() })
+        Ok(Receipt { tier: TierKind::Ram, name: name.into() })
     }
 
     fn create(&self, name: &str, bytes: &[u8]) -> Result<Created> {

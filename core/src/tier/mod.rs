@@ -81,7 +81,6 @@ impl fmt::Display for TierKind {
 pub struct Receipt {
     pub(crate) tier: TierKind,
     pub(crate) name: String,
-    pub(crate) length: u64,
 }
 
 /// The bytes that `put` writes. They are read block by block, without a copy if they are in a mapped slot.

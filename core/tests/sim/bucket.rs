@@ -152,7 +152,7 @@ impl Tier for Bucket {
         let mut scratch = AlignedBuf::new(0);
         let bytes = &payload.block(0, len, &mut scratch)?[..len];
         if self.request(name, |all| all.entry(name.into()).or_insert(bytes.into()) == bytes)? {
-            Ok(bucket_receipt(name, payload.len()))
+            Ok(bucket_receipt(name))
         } else {
             Err(Error::Invalid { why: format!("{}/{name} already exists", self.url) })
         }

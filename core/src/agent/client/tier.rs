@@ -159,7 +159,7 @@ impl Tier for AgentTier {
             &payload.block(0, len, &mut AlignedBuf::new(1))?[..len],
             payload.access(),
         )?;
-        Ok(Receipt { tier: self.kind, name: name.into(), length })
+        Ok(Receipt { tier: self.kind, name: name.into() })
     }
 
     /// As with `put`, the same bytes count as new, and other bytes are an error.

@@ -120,7 +120,8 @@ impl LocalRun<'_> {
         if meta.mode() & if is_member { 0o020 } else { 0o002 } != 0 {
             return Ok(());
         }
-        let (home, user) = (home.display(), meta.uid());
+        let home = home.display();
+        let user = meta.uid();
         let why = format!("{home} belongs to user {user}: run this as that user or as root");
         Err(Error::OtherUser { why })
     }

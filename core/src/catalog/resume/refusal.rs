@@ -113,7 +113,8 @@ impl Refusal {
             .with_remedies([
                 CHOOSE.after(format!(". To keep one, move {path} aside on the nodes of the others, or use")),
                 start_over(
-                    "N is its step. If several have that step, run rank 0 on one of its nodes. To abandon all",
+                    "N is its step. If several have that step, run rank 0 on one of its nodes. To \
+                     abandon all",
                 ),
             ]),
             Self::ForeignRecords => Error::invalid(format!(
@@ -144,10 +145,10 @@ impl Refusal {
                 if nodes.is_empty() { "" } else { " on " },
             ))
             .with_remedies(or_choose("in memory")),
-            Self::EmptyBucket { url, is_same_store: true } => {
-                Error::invalid(format!("{url} was deleted, but its local folder {path} still has checkpoints"))
-                    .with_remedies(or_choose("in that folder"))
-            }
+            Self::EmptyBucket { url, is_same_store: true } => Error::invalid(format!(
+                "{url} was deleted, but its local folder {path} still has checkpoints"
+            ))
+            .with_remedies(or_choose("in that folder")),
             Self::EmptyBucket { url, is_same_store: false } => of_kind(ErrorKind::Unavailable, format!(
                 "{url} is empty, and may lead to other storage than at the last start, whose checkpoints \
                  are still on the job's nodes. To continue the run, check the URL's endpoint or mount, \

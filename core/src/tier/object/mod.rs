@@ -258,7 +258,7 @@ impl Tier for ObjectTier {
 
     fn put(&self, name: &str, payload: &dyn Payload) -> Result<Receipt> {
         let path = self.path(name)?;
-        let receipt = Receipt { tier: TierKind::Object, name: name.into(), length: payload.len() };
+        let receipt = Receipt { tier: TierKind::Object, name: name.into() };
         // Names of payloads contain a random id of their writer, so no other writer can create this name
         // between the check and the upload.
         let upload = self.upload(&path, payload);
