@@ -124,6 +124,8 @@ def cell(options: Options, asked: list[int]) -> bool:
         seconds = time.monotonic() - begun
         if save := ckpt.step(step, training.state):
             saves.append(save)
+        else:  # The call has at most waited for other ranks, which counts as training.
+            seconds = time.monotonic() - begun
         begun = time.monotonic()
         saves = [save for save in saves if not report(save, rank)]
         if rank == 0:
