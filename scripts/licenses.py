@@ -17,7 +17,6 @@ TARGETS = ("x86_64-unknown-linux-gnu", "aarch64-unknown-linux-gnu")
 NOTICE = re.compile(r"(licen[sc]e|copying|copyright|notice)(?!.*\.rs$)", re.I)
 #: These crates are packaged without their project's licence file.
 MIT_COPYRIGHTS = {
-    "chitchat": "Copyright (c) 2018 by Quickwit, Inc.",
     "tonic-prost": "Copyright 2019 gRPC authors.",
 }
 HEADER = """\
