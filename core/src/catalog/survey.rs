@@ -305,7 +305,6 @@ pub(crate) fn damage_records(tier: &dyn Tier, key: &CheckpointKey) -> Result<Vec
     Ok(unless_a_file(tier.list(BAD))?.iter().filter_map(|e| parse(&e.name)).collect())
 }
 
-/// Earlier releases skip a file with such a name, and their `tierkeep rm` deletes it.
 pub(crate) fn damage_record_name(key: &CheckpointKey, files: usize) -> String {
     format!("{BAD}/{}-{}-{files}.copy", key.step.0, key.attempt.number)
 }

@@ -99,7 +99,7 @@ pub(crate) struct ShardSizes {
 /// A node with ranks that save.
 #[derive(Debug)]
 pub(crate) struct JobNode {
-    /// Its ranks, as ranges. With an older leader, only one of them.
+    /// Its ranks, as ranges.
     pub(crate) ranks: String,
     /// Its parity group, if the job has parity.
     pub(crate) group: Option<u32>,

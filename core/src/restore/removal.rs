@@ -35,7 +35,7 @@ use crate::{
 /// How long jobs wait for a `tierkeep rm` that may have died.
 pub(crate) const HELD_MAX: Duration = Duration::from_secs(60);
 
-/// Has a lock for each removal in progress. Older agents would take one in `_locks` for that of a job.
+/// Has a lock for each removal in progress. A lock in `_locks` would count as that of a job.
 pub(crate) const GATE: &str = "_removing";
 
 /// Names the last attempt of a removed run of which other nodes may still have parts.

@@ -266,7 +266,7 @@ impl Ownership {
                     }
                     liveness == Liveness::Renewed
                 }
-                // The holder is of an earlier release. If it is dead, an NFS 4 server frees its lock.
+                // The stored lock has no lease. If its holder is dead, an NFS 4 server frees its lock.
                 None if rival.pid <= 0 && is_on_file_server(path) => {
                     log(&"a process on another host", NETWORK_LEASE);
                     waited >= NETWORK_LEASE.saturating_add(wait)

@@ -1,6 +1,6 @@
 //! The network interfaces that carry chunks between two agents.
 //!
-//! Agents publish their `peer_addresses` by gossip, under a key that older agents ignore. The first address
+//! Agents publish their `peer_addresses` to the other members of the cluster. The first address
 //! of one agent talks to the first of the other, the second to the second, and so on. The advertised address
 //! is the main route: it carries all messages, and the chunks for which no other route works.
 

@@ -46,7 +46,7 @@ use crate::{
 pub(super) const CLOSE: Duration = Duration::from_secs(1800);
 /// The same if nodes are lost, without which those copies may never end.
 const CLOSE_ALONE: Duration = Duration::from_secs(10);
-/// Followed by a value of `--rollback-to`. Earlier releases reject a new field in an index.
+/// Followed by a value of `--rollback-to`.
 const ROLLBACK_TAG: &str = "rollback-to=";
 /// Settings of a `Checkpointer` in the training process, after `TIERKEEP_`.
 const IGNORED: &str = "EVERY EVERY_MINUTES DISK_BYTES_PER_DAY_MAX OBJECT_BYTES_PER_DAY_MAX CAPTURE \

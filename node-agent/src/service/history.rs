@@ -64,7 +64,7 @@ pub(super) struct Columns {
 }
 
 impl History {
-    /// Adds a sample for each run in `status`, and removes samples that are too old.
+    /// Adds a sample for each run in `status`, and removes expired samples.
     pub(super) fn add(&mut self, at_unix_ms: u64, status: &StatusReply) {
         let mut now: BTreeMap<String, Vec<&Rank>> = BTreeMap::new();
         for rank in &status.ranks {

@@ -119,8 +119,8 @@ impl Refusal {
             ]),
             Self::ForeignRecords => Error::invalid(format!(
                 "{path} still has records of a job that diverged from this run, in the bucket or on a node \
-                 whose agent is too old or cannot write. To continue the bucket's run, move {path} aside on \
-                 the nodes. Otherwise upgrade that node's agent, or move {path} aside there"
+                 whose agent cannot write. To continue the bucket's run, move {path} aside on \
+                 the nodes. Otherwise repair that node's disk, or move {path} aside there"
             )),
             Self::Overtaken { other, own } => Error::invalid(format!(
                 "{path} has 2 histories (diverged series of checkpoints), because attempt {} has saved steps \

@@ -3,7 +3,7 @@
 //!
 //! - **Reports.** Each rank notes its shard there, and the last one reports for all of them.
 //! - **Reads.** Once the job is known to span nodes, ranks read a snapshot of the directory. Whoever finds
-//!   it too old lists the directory for all, less often the longer nothing has happened. A listing is also
+//!   it stale lists the directory for all, less often the longer nothing has happened. A listing is also
 //!   the one read that NFS does not answer from its cache.
 //!
 //! # Invariants

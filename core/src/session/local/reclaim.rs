@@ -12,7 +12,7 @@
 //!   older than a sealed step of the same attempt. Otherwise only slots beyond the usual two go, and never
 //!   with a kept step, and only if the newest complete step is undamaged.
 //! - A run counts as deleted only if the file system that it was on is still mounted.
-//! - Memory that does not name its run stays, because an older release or an agent wrote it.
+//! - Memory that does not name its run stays, because an agent or an early release has stored it.
 //! - So does an agent's memory, unless a job on a shared folder has started that agent, and both are dead.
 
 use std::{
@@ -104,7 +104,7 @@ fn reclaim_from(dir: &Path) -> Result<Option<String>> {
         let Some(lock) = Ownership::if_free(&lease)? else { return Ok(None) };
         locks.push(lock);
     } else if ranks.is_empty() {
-        return Ok(None); // An agent or an older release keeps it.
+        return Ok(None); // An agent or an early release has stored it.
     }
     for entry in ranks {
         let Some(lock) = Ownership::if_free(&dir.join(LIVE).join(&entry.name))? else {
@@ -112,7 +112,7 @@ fn reclaim_from(dir: &Path) -> Result<Option<String>> {
         };
         locks.push(lock);
     }
-    // A trainer of an older release holds only the lock of its rank.
+    // Early releases have stored no lock in RAM, only that of the rank in the folder.
     for lock in DiskTier::reader(&origin.destination).list("_locks")? {
         if is_held(&origin.destination.join("_locks").join(&lock.name))? {
             return Ok(None);
