@@ -4,7 +4,7 @@
 //!
 //! One round; `compress.py` asks for several, between those of others.
 
-#![allow(missing_docs, clippy::disallowed_methods, clippy::print_stdout)]
+#![allow(clippy::disallowed_methods, clippy::print_stdout)]
 
 use std::{error::Error, hint::black_box};
 

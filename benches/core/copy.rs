@@ -7,7 +7,7 @@
 //! Rounds start at another line each time, but each line has the same one before it: what that left
 //! in the caches shows in tables smaller than the last-level cache.
 
-#![allow(missing_docs, clippy::disallowed_methods, clippy::print_stdout, clippy::unwrap_used)]
+#![allow(clippy::disallowed_methods, clippy::print_stdout, clippy::unwrap_used)]
 
 use std::{
     alloc::{Layout, alloc},

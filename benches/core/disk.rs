@@ -6,7 +6,7 @@
 //! read goes through the whole of restore: manifest, plan, checksums, into tensors. Prints one JSON
 //! object with a list for each line.
 
-#![allow(missing_docs, clippy::disallowed_methods, clippy::print_stdout, clippy::unwrap_used)]
+#![allow(clippy::disallowed_methods, clippy::print_stdout, clippy::unwrap_used)]
 
 use std::{
     collections::{BTreeMap, HashMap},

@@ -11,7 +11,6 @@
 /// A type of floats that is checked. Types without NaN are not checked, nor those whose only NaN needs
 /// the sign bit (E8M0 and the FNUZ types).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Float {
     F64,
     F32,
@@ -47,7 +46,6 @@ impl Float {
 
 /// The worst kind of number in a tensor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum FloatClass {
     Finite,
     Infinite,

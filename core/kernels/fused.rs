@@ -31,7 +31,6 @@ static CHOSEN: OnceLock<Option<Kernel>> = OnceLock::new();
 
 /// For benchmarks, before the first copy: uses `portable`, or a kernel that `loops` names. False
 /// if this processor cannot.
-#[doc(hidden)]
 #[must_use]
 pub fn force_kernel(name: &str) -> bool {
     let kernel = kernels().find_map(|(own, kernel)| (own == name).then_some(kernel));

@@ -4,18 +4,14 @@
 //! optimised in every build. A generic or `#[inline]` function would be compiled with its caller, so no
 //! public one may be either.
 
-#[doc(hidden)]
 pub mod floats;
-#[doc(hidden)]
 pub mod fused;
 
 /// Bytes that are copied, and then checksummed, at a time. Source, target and the data that the
 /// prefetcher reads ahead fit into 32 KiB, the smallest first-level cache in use.
-#[doc(hidden)]
 pub const BLOCK_BYTES: usize = 8 << 10;
 
 /// Random bytes for tests, which need gigabytes of them.
-#[doc(hidden)]
 #[must_use]
 pub fn pattern(len: usize, seed: u64) -> Vec<u8> {
     let mut x = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;

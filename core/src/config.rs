@@ -4,11 +4,9 @@
 pub mod best;
 pub mod retention;
 pub mod bucket;
-#[doc(hidden)]
 pub mod job;
 pub(crate) mod node_disk;
 pub mod redundancy;
-#[doc(hidden)]
 pub mod variables;
 
 use std::{
@@ -271,7 +269,7 @@ impl Config {
     ///
     /// # Errors
     /// [`Error::Invalid`], which names the setting that is missing or wrong.
-    pub fn best(&self) -> Result<Option<KeepBest>> {
+    pub(crate) fn best(&self) -> Result<Option<KeepBest>> {
         KeepBest::of(self.keep_best, self.metric.as_deref(), self.mode)
     }
 
@@ -291,13 +289,11 @@ impl Config {
     }
 
     /// Sets a `slot_wait` that progress does not extend, even if `limit` equals the default.
-    #[doc(hidden)]
     pub fn limit_slot_wait(&mut self, limit: Duration) {
         self.slot_wait = limit + Duration::from_millis((limit == SLOT_WAIT).into());
     }
 
     /// Sets `lock_wait` to a value of the user's, which also applies to [`agent_wait`](Self::agent_wait).
-    #[doc(hidden)]
     pub fn limit_lock_wait(&mut self, limit: Duration) {
         self.lock_wait = limit + Duration::from_millis((limit == LOCK_WAIT).into());
     }
@@ -319,7 +315,7 @@ impl Config {
 
     /// The rank that creates attempt records and coordinates the disk tier.
     #[must_use]
-    pub fn leader(&self) -> u32 {
+    pub(crate) fn leader(&self) -> u32 {
         self.savers.first().copied().unwrap_or(self.rank)
     }
 
@@ -338,7 +334,7 @@ impl Config {
 
     /// True if the job has only one process.
     #[must_use]
-    pub fn is_lone(&self) -> bool {
+    pub(crate) fn is_lone(&self) -> bool {
         self.world == 1
     }
 
@@ -430,7 +426,6 @@ pub fn ram_bytes_max() -> Result<Option<u64>> {
 }
 
 /// The RAM tier that a reader looks at: `given`, or else the default.
-#[doc(hidden)]
 #[must_use]
 pub fn ram_root(given: Option<&Path>) -> PathBuf {
     let root = given.map_or_else(default_ram_root, Into::into);

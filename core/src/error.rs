@@ -4,7 +4,6 @@
 //! A message names the operation that failed, its object and the place. The cause is in `source` only;
 //! [`Error::chain`] prints it after the message.
 
-#[doc(hidden)]
 pub mod advice;
 
 use std::{io, path::PathBuf};
@@ -39,7 +38,6 @@ pub enum ErrorKind {
 
 /// Every error of this crate.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// A system call failed while doing `what`.
     #[error("could not {what}")]
@@ -172,13 +170,9 @@ pub enum Error {
         message: String,
     },
     /// The memory budget has room as soon as a running copy ends. Other processes get [`Error::Budget`].
-    #[doc(hidden)]
-    #[non_exhaustive]
     #[error("the memory budget is too small: {sum}")]
     BudgetPending { sum: String },
     /// The rest of a checkpoint is on nodes that a reader has not reached.
-    #[doc(hidden)]
-    #[non_exhaustive]
     #[error("{what} is not complete here: {why}")]
     Elsewhere { what: String, why: String },
 }
@@ -314,7 +308,7 @@ impl Error {
     /// A copy of this error for another waiter: the same kind and remedies, and the whole chain as the
     /// message.
     #[must_use]
-    pub fn shared(&self) -> Self {
+    pub(crate) fn shared(&self) -> Self {
         match self.plain() {
             Self::OtherUser { why } => Self::OtherUser { why: why.clone() },
             Self::NoRoomForReplicas => Self::NoRoomForReplicas,

@@ -41,7 +41,7 @@ pub struct Id(pub [u8; 16]);
 impl Id {
     /// The first eight hex digits, as file names have them.
     #[must_use]
-    pub fn short(&self) -> String {
+    pub(crate) fn short(&self) -> String {
         hex::encode(&self.0[..4])
     }
 

@@ -34,7 +34,6 @@ pub mod testing;
 pub mod tier;
 pub mod util;
 
-#[doc(hidden)]
 pub use crate::session::last_copies::store_last_step;
 pub use crate::{
     catalog::resume::{Fallback, Named, Request, Target},

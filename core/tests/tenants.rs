@@ -278,8 +278,7 @@ fn namespace_disk_quota_is_enforced_without_affecting_others() {
 #[test]
 fn agent_changes_only_the_files_of_the_clients_rank_within_its_quota() {
     let agent = Agent::new();
-    let mut shares = Shares::default();
-    shares.user_disk_bytes_max = Some(1 << 20);
+    let shares = Shares { user_disk_bytes_max: Some(1 << 20), ..Shares::default() };
     agent.host().limit(shares);
     let ckpt = agent.open("team-a/trainer", "/runs/gpt").unwrap();
     assert_eq!(resume(&ckpt), 0);

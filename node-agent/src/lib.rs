@@ -22,7 +22,6 @@ pub mod service;
 mod exit;
 pub mod identity;
 mod kubernetes;
-#[doc(hidden)]
 pub mod log;
 pub mod mesh;
 #[cfg(feature = "testing")]

@@ -185,8 +185,7 @@ fn status_is_available_over_grpc_as_a_table_and_as_json() {
 #[test]
 fn status_and_metrics_report_the_quota_usage_of_a_run() {
     let serving = Serving::new();
-    let mut shares = Shares::default();
-    shares.run_disk_bytes_max = Some(1 << 30);
+    let shares = Shares { run_disk_bytes_max: Some(1 << 30), ..Shares::default() };
     serving.host.limit(shares);
     let trainer = serving.trainer(1);
     saved(&trainer, 1, Level::Disk);

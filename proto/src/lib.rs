@@ -10,34 +10,34 @@ pub const PROTOCOL: u32 = 2;
 /// A frame is four bytes of length (little-endian), then a message: [`Request`](trainer::Request)
 /// from the trainer, [`Reply`](trainer::Reply) from the agent. Descriptors travel beside a frame's
 /// first byte.
-#[allow(missing_docs, unreachable_pub, clippy::all)]
+#[allow(unreachable_pub, clippy::all)]
 pub mod trainer {
     include!("generated/tierkeep.trainer.rs");
 }
 
 /// One agent and another.
-#[allow(missing_docs, unreachable_pub, clippy::all)]
+#[allow(unreachable_pub, clippy::all)]
 pub mod peer {
     include!("generated/tierkeep.peer.rs");
 }
 
 /// One agent and another, by gRPC.
 #[cfg(feature = "control")]
-#[allow(missing_docs, unreachable_pub, clippy::all)]
+#[allow(unreachable_pub, clippy::all)]
 pub mod peer_service {
     include!("generated/tierkeep.peer.Peer.rs");
 }
 
 /// A kubelet, and what offers an agent's socket to its pods.
 #[cfg(feature = "control")]
-#[allow(missing_docs, unreachable_pub, clippy::all)]
+#[allow(unreachable_pub, clippy::all)]
 pub mod deviceplugin {
     include!("generated/v1beta1.rs");
 }
 
 /// People and programs, and an agent: gRPC over a unix socket that only the agent's user can open.
 #[cfg(feature = "control")]
-#[allow(missing_docs, unreachable_pub, clippy::all)]
+#[allow(unreachable_pub, clippy::all)]
 pub mod control {
     include!("generated/tierkeep.control.rs");
 }

@@ -87,11 +87,7 @@ pub(crate) fn remove_run(
     dry_run: bool,
     force: bool,
 ) -> PyResult<String> {
-    let mut request = RemovalRequest::default();
-    request.disk = disk;
-    request.options = options;
-    request.dry_run = dry_run;
-    request.force = force;
+    let request = RemovalRequest { disk, options, dry_run, force };
     let remove = move || Access::new(None, ram_dir.as_deref()).remove_everywhere(&run, &request);
     let report = wait::apart(py, remove)?;
     serde_json::to_string(&report)

@@ -20,7 +20,6 @@ mod discover;
 mod events;
 mod files;
 mod handshake;
-#[doc(hidden)]
 pub mod reader;
 mod slots;
 mod tier;
@@ -39,11 +38,9 @@ use std::{
 use tierkeep_proto::trainer::{self as wire, reply::Answer, request::Call};
 
 pub use self::discover::{
-    Agent, NO_AGENT_ON_KUBERNETES, agent_of, ask_for_peers, default_sockets, find_agent,
-    has_used_peers,
+    Agent, NO_AGENT_ON_KUBERNETES, agent_of, ask_for_peers, find_agent, has_used_peers,
 };
 pub(crate) use self::discover::{has_connected_agent, has_default_agent, wait_for_agent_of};
-#[doc(hidden)]
 pub use self::files::open_files;
 use self::{attempt::AgentAttempt, connection::AgentConnection, tier::AgentTier};
 pub use crate::config::token_file;

@@ -25,7 +25,6 @@ mod damaged_chunks;
 mod drain;
 mod files;
 mod handover;
-#[doc(hidden)]
 pub mod health;
 mod job;
 mod last_copies;
@@ -80,15 +79,10 @@ use self::{
 pub use self::{
     drain::Drained,
     job::JobWork,
-    peers::leader::Listener,
-    peers::{
-        overview::{Held, RunAcross},
-        prefetch::{Prefetched, RankPrefetched},
-    },
+    peers::prefetch::{Prefetched, RankPrefetched},
     shares::{ShareView, Shares},
     status::{PeersView, RankView},
     tenants::{Identify, NAMESPACE, Tenancy, Tenant},
-    transfers::Outgoing,
     users::UID,
 };
 pub use crate::persist::bucket::ToBucket;
@@ -280,7 +274,7 @@ impl AgentServer {
 
     /// The agent's settings.
     #[must_use]
-    pub fn settings(&self) -> &Settings {
+    pub(crate) fn settings(&self) -> &Settings {
         &self.node.settings
     }
 

@@ -30,15 +30,12 @@ use serde::{Deserialize, Serialize};
 
 use self::summary::{Outline, prune};
 pub(crate) use self::{
-    claim::claim_with,
+    claim::{claim, claim_with, is_claimed, is_claimed_by},
     copied::rebuild,
     load::has_records,
     start_info::{OtherCopies, StartInfo},
-    unsynced::{Durable, is_torn, sync_start},
-};
-pub use self::{
-    claim::{claim, is_claimed, is_claimed_by},
     summary::Summary,
+    unsynced::{Durable, is_torn, sync_start},
 };
 use crate::{
     catalog::survey::InBucket,
@@ -73,7 +70,7 @@ impl Parent {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttemptRecord {
     /// Format version.
-    pub format: u32,
+    pub(crate) format: u32,
     /// Format features that a reader must support.
     #[serde(default)]
     pub required_features: Vec<String>,
@@ -83,47 +80,47 @@ pub struct AttemptRecord {
     pub attempt: AttemptRef,
     /// How many attempts this process had recorded before this one: each restore in a
     /// running process is a new attempt.
-    pub decision: u32,
+    pub(crate) decision: u32,
     /// The checkpoint that every rank restores, or `None` for a fresh start.
     pub parent: Option<Parent>,
     /// How much of the parent the leader saw in the bucket, so that no other rank has to list it there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub parent_in_bucket: Option<InBucket>,
+    pub(crate) parent_in_bucket: Option<InBucket>,
     /// True if the parent was chosen on purpose, so that all newer checkpoints are abandoned at once. Also
     /// true for a fresh start of a run that had checkpoints.
     pub rollback: bool,
     /// The number of an attempt whose rollback this record cancels, because the checkpoint to roll back to
     /// was gone before any rank had restored it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub withdraws: Option<u32>,
+    pub(crate) withdraws: Option<u32>,
     /// True if the attempt saves a step again. It gets its mark ([`join`]) only when it has a checkpoint on
     /// disk: if the new checkpoint is lost with RAM, the old one counts again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub replaces: bool,
+    pub(crate) replaces: bool,
     /// The ranks that save, in ascending order.
     #[serde(with = "ranks")]
     pub savers: Vec<u32>,
     /// True if the user declared some tensors as replicated over several ranks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub replicated: bool,
+    pub(crate) replicated: bool,
     /// True if every save waits for a free slot, so that no rank has to ask whether all skip a step.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub never_skips: bool,
+    pub(crate) never_skips: bool,
     /// The run's retention settings from this start on. All ranks follow them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub retention: Option<Retention>,
+    pub(crate) retention: Option<Retention>,
     /// The host of rank 0. For people only.
-    pub host: String,
+    pub(crate) host: String,
     /// The process id of rank 0. For people only.
     pub pid: u32,
     /// Wall clock time of this record, in ms since 1970. For people only.
-    pub created_unix_ms: u64,
+    pub(crate) created_unix_ms: u64,
     /// Newer checkpoints that the resume skipped, with the reasons. For people only.
     #[serde(default, rename = "passed_over")]
     pub skipped: Vec<String>,
     /// Older attempts, in place of their records. Only few records of a run with many attempts have this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub summary: Option<Summary>,
+    pub(crate) summary: Option<Summary>,
     /// Which job has started the attempt, and what its leader knew.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(deserialize_with = "StartInfo::if_readable")]
@@ -221,7 +218,7 @@ impl Attempts {
     ///
     /// # Errors
     /// A record that is newer than the head of the lineage has no good copy: it may hold a rollback.
-    pub fn check_lineage(&self, lineage: &Lineage) -> Result<()> {
+    pub(crate) fn check_lineage(&self, lineage: &Lineage) -> Result<()> {
         let head = lineage.head().map_or(0, |h| h.number);
         match self.damaged.iter().find(|(number, _)| *number > head) {
             Some((number, why)) => Err(Error::damaged(
@@ -264,13 +261,16 @@ impl Attempts {
 
     /// Finds the record of the attempt that wrote a directory.
     #[must_use]
-    pub fn find(&self, dir: &AttemptDir) -> Option<&AttemptRecord> {
+    pub(crate) fn find(&self, dir: &AttemptDir) -> Option<&AttemptRecord> {
         self.records.iter().find(|r| dir.is(&r.attempt))
     }
 
     /// The lineage that a resume follows. `complete` are the checkpoints that exist now.
     #[must_use]
-    pub fn lineage<'a>(&self, complete: impl IntoIterator<Item = &'a CheckpointKey>) -> Lineage {
+    pub(crate) fn lineage<'a>(
+        &self,
+        complete: impl IntoIterator<Item = &'a CheckpointKey>,
+    ) -> Lineage {
         let complete: BTreeSet<u32> = complete.into_iter().map(|key| key.attempt.number).collect();
         let withdrawn: BTreeSet<u32> =
             self.outlines.values().filter_map(|one| one.withdraws).collect();
@@ -282,7 +282,7 @@ impl Attempts {
 
     /// The lineage that ends with `attempt`, even if that attempt never had a complete checkpoint.
     #[must_use]
-    pub fn lineage_of(&self, attempt: &AttemptRef) -> Lineage {
+    pub(crate) fn lineage_of(&self, attempt: &AttemptRef) -> Lineage {
         let older = self.ancestors(attempt).map(|parent| (parent.attempt, Some(parent.step)));
         let chain = std::iter::once((*attempt, None)).chain(older);
         Lineage { chain: chain.filter(|(attempt, _)| self.outline(attempt).is_some()).collect() }
@@ -322,20 +322,8 @@ impl Lineage {
 
     /// The newest attempt of the lineage.
     #[must_use]
-    pub fn head(&self) -> Option<AttemptRef> {
+    pub(crate) fn head(&self) -> Option<AttemptRef> {
         self.chain.first().map(|(attempt, _)| *attempt)
-    }
-
-    /// The number of attempts in the lineage.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.chain.len()
-    }
-
-    /// True if the run has no checkpoints.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.chain.is_empty()
     }
 }
 
@@ -533,7 +521,7 @@ pub(crate) fn delete(tier: &dyn Tier, number: u32) -> Result<()> {
 ///
 /// # Errors
 /// The tier did not answer.
-pub fn join(tier: &dyn Tier, attempt: &AttemptRef) -> Result<()> {
+pub(crate) fn join(tier: &dyn Tier, attempt: &AttemptRef) -> Result<()> {
     join_number(tier, attempt.number)
 }
 

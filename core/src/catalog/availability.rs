@@ -64,11 +64,11 @@ pub struct CheckpointReport {
     /// Whether it can be restored.
     pub reach: Availability,
     /// Every rank that has a manifest in some tier, in ascending order.
-    pub shards: Vec<ShardLook>,
+    pub(crate) shards: Vec<ShardLook>,
     /// When the last rank saved, in ms since 1970 by that rank's wall clock. 0 if unknown.
-    pub saved_unix_ms: u64,
+    pub(crate) saved_unix_ms: u64,
     /// Metrics and tags of the lowest rank that has a good copy.
-    pub meta: Meta,
+    pub(crate) meta: Meta,
 }
 
 impl CheckpointReport {
@@ -81,7 +81,7 @@ impl CheckpointReport {
 ///
 /// # Errors
 /// A tier did not answer, or holds a newer format.
-pub fn reach(
+pub(crate) fn reach(
     tiers: &[&dyn Tier],
     found: &CheckpointListing,
     run_id: Option<&Id>,

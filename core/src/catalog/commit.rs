@@ -96,20 +96,20 @@ impl TierListing {
 
     /// True if the rank has a manifest here.
     #[must_use]
-    pub fn has(&self, rank: Rank) -> bool {
+    pub(crate) fn has(&self, rank: Rank) -> bool {
         self.manifests.binary_search(&rank).is_ok()
     }
 
     /// Ranks of `savers` without a manifest.
     #[must_use]
-    pub fn missing(&self, savers: &[u32]) -> Vec<u32> {
+    pub(crate) fn missing(&self, savers: &[u32]) -> Vec<u32> {
         let there: HashSet<u32> = self.manifests.iter().map(|rank| rank.0).collect();
         savers.iter().copied().filter(|rank| !there.contains(rank)).collect()
     }
 
     /// True if the tier has nothing of this checkpoint.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 }
@@ -170,7 +170,7 @@ pub(crate) fn mark_non_finite(
 ///
 /// # Errors
 /// The seal is damaged, or the tier did not answer.
-pub fn read_seal(tier: &dyn Tier, key: &CheckpointKey) -> Result<Option<Seal>> {
+pub(crate) fn read_seal(tier: &dyn Tier, key: &CheckpointKey) -> Result<Option<Seal>> {
     let name = key.file(SEAL);
     match find_record(tier, &name)? {
         Some(bytes) => Seal::decode(&bytes, &label(tier, &name), key).map(Some),
@@ -204,7 +204,7 @@ pub struct Complete {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sealed {
     /// The checkpoint.
-    pub key: CheckpointKey,
+    pub(crate) key: CheckpointKey,
 }
 
 /// What [`gather`] needs of one manifest.

@@ -22,13 +22,13 @@ use crate::{
 
 /// A good copy of one shard: its tier, and its manifest, which was read and checked.
 #[derive(Clone, Debug)]
-pub struct ShardCopy {
+pub(crate) struct ShardCopy {
     /// Index into the list of tiers.
-    pub tier: usize,
+    pub(crate) tier: usize,
     /// The manifest.
-    pub manifest: Arc<ShardManifest>,
+    pub(crate) manifest: Arc<ShardManifest>,
     /// The manifest's bytes, in the form without compression.
-    pub bytes: Arc<Vec<u8>>,
+    pub(crate) bytes: Arc<Vec<u8>>,
 }
 
 /// A copy of a shard that cannot be used.
@@ -44,7 +44,7 @@ pub struct BadCopy {
 ///
 /// # Errors
 /// A tier did not answer, or holds a newer format. A newer format is no damage: tierkeep must be upgraded.
-pub fn copies(
+pub(crate) fn copies(
     tiers: &[&dyn Tier],
     found: &CheckpointListing,
     rank: Rank,

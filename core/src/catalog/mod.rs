@@ -16,7 +16,7 @@ pub(crate) mod history;
 pub(crate) mod holds;
 pub(crate) mod last_start;
 pub(crate) mod nodes;
-pub mod notes;
+pub(crate) mod notes;
 pub(crate) mod pointer;
 pub(crate) mod resume;
 pub mod resume_point;
@@ -24,5 +24,4 @@ pub mod retention;
 pub(crate) mod run_owner;
 pub(crate) mod seal_notes;
 pub mod survey;
-#[doc(hidden)]
 pub mod timeline;

@@ -44,7 +44,7 @@ struct Note {
 }
 
 /// An index of the notes in some tiers: for each note, the tier that has it.
-pub struct Notes<'a> {
+pub(crate) struct Notes<'a> {
     tiers: Vec<&'a dyn Tier>,
     by_shard: BTreeMap<(CheckpointKey, Rank), BTreeMap<u32, usize>>,
 }
@@ -54,7 +54,7 @@ impl<'a> Notes<'a> {
     ///
     /// # Errors
     /// A tier did not answer.
-    pub fn of(tiers: &[&'a dyn Tier]) -> Result<Self> {
+    pub(crate) fn of(tiers: &[&'a dyn Tier]) -> Result<Self> {
         let mut by_shard: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
         let tiers: Vec<&dyn Tier> = tiers.iter().copied().filter(|tier| keeps(*tier)).collect();
         for (index, tier) in tiers.iter().enumerate() {
@@ -69,7 +69,7 @@ impl<'a> Notes<'a> {
     ///
     /// # Errors
     /// A tier did not answer.
-    pub fn add_to(&self, key: &CheckpointKey, rank: Rank, meta: &mut Meta) -> Result<()> {
+    pub(crate) fn add_to(&self, key: &CheckpointKey, rank: Rank, meta: &mut Meta) -> Result<()> {
         self.add_all(key, rank, meta).map(drop)
     }
 
@@ -182,7 +182,7 @@ fn has_gone(tiers: &[Arc<dyn Tier>], home: &dyn Tier, key: &CheckpointKey) -> Re
 ///
 /// # Errors
 /// The tier did not answer.
-pub fn write(tier: &dyn Tier, key: &CheckpointKey, rank: Rank, meta: &Meta) -> Result<()> {
+pub(crate) fn write(tier: &dyn Tier, key: &CheckpointKey, rank: Rank, meta: &Meta) -> Result<()> {
     let note = Note { format: record::FORMAT, meta: meta.clone() };
     let body = serde_json::to_vec(&note).map_err(|e| {
         Error::Bug(format!("could not encode the metrics and tags of a checkpoint: {e}"))

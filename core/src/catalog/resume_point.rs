@@ -45,15 +45,15 @@ pub struct ResumeRequest {
 
 /// The checkpoint to resume from, with the reasons for the choice.
 #[derive(Clone, Debug)]
-pub struct ResumePoint {
+pub(crate) struct ResumePoint {
     /// The chosen checkpoint, or `None` if there is none.
-    pub parent: Option<Parent>,
+    pub(crate) parent: Option<Parent>,
     /// The ranks that saved the chosen checkpoint.
-    pub savers: Vec<u32>,
+    pub(crate) savers: Vec<u32>,
     /// Newer checkpoints and silent tiers that were skipped, one sentence each.
-    pub skipped: Vec<String>,
+    pub(crate) skipped: Vec<String>,
     /// True if the run has any checkpoint or attempt.
-    pub has_history: bool,
+    pub(crate) has_history: bool,
 }
 
 /// A checkpoint that a resume skips because it cannot be restored.
@@ -75,7 +75,7 @@ impl fmt::Display for BrokenStep {
 ///
 /// # Errors
 /// A tier did not answer, or the requested step does not exist or cannot be restored.
-pub fn decide(
+pub(crate) fn decide(
     tiers: &[&dyn Tier],
     marks: &dyn Tier,
     attempts: &Attempts,
@@ -307,7 +307,7 @@ fn list_or_skip(
 ///
 /// # Errors
 /// A tier did not answer.
-pub fn lineage_of(
+pub(crate) fn lineage_of(
     tiers: &[&dyn Tier],
     found: &[CheckpointListing],
     attempts: &Attempts,

@@ -76,7 +76,7 @@ pub(crate) fn victims(rules: &Rules, facts: &Facts<'_>, holds: &Holds) -> Vec<Vi
 ///
 /// # Errors
 /// The tier did not answer.
-pub fn pins(tier: &dyn Tier) -> Result<BTreeSet<CheckpointKey>> {
+pub(crate) fn pins(tier: &dyn Tier) -> Result<BTreeSet<CheckpointKey>> {
     let parse = |name: &str| {
         let (step, attempt) = name.split_once('.')?;
         let step = crate::format::paths::parse_step_dir(step)?;
@@ -97,7 +97,7 @@ pub fn pin(tier: &dyn Tier, key: &CheckpointKey) -> Result<()> {
 ///
 /// # Errors
 /// The tier did not answer.
-pub fn unpin(tier: &dyn Tier, key: &CheckpointKey) -> Result<()> {
+pub(crate) fn unpin(tier: &dyn Tier, key: &CheckpointKey) -> Result<()> {
     tier.delete(&pin_name(key))
 }
 
@@ -120,9 +120,9 @@ pub enum Collected {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Grace {
     /// Zero for a file system, where an open file keeps its bytes.
-    pub bytes: Duration,
+    pub(crate) bytes: Duration,
     /// The current time, in ms since 1970.
-    pub unix_ms: u64,
+    pub(crate) unix_ms: u64,
 }
 
 impl Grace {
@@ -281,7 +281,7 @@ fn tombstone(tier: &dyn Tier, victim: &Victim, unix_ms: u64) -> Result<Created> 
 ///
 /// # Errors
 /// The tier did not answer.
-pub fn drop_shard(tier: &dyn Tier, key: &CheckpointKey, rank: Rank) -> Result<()> {
+pub(crate) fn drop_shard(tier: &dyn Tier, key: &CheckpointKey, rank: Rank) -> Result<()> {
     let listing = TierListing::of(tier, key)?;
     if listing.sealed || listing.has(rank) || lost_payloads(tier, key, &listing).contains(&rank) {
         return Ok(());

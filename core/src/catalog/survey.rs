@@ -47,7 +47,7 @@ impl CheckpointListing {
 
     /// True if the weights contain NaN or infinity.
     #[must_use]
-    pub fn non_finite(&self) -> bool {
+    pub(crate) fn non_finite(&self) -> bool {
         self.listings.iter().any(|l| l.non_finite)
     }
 
@@ -210,7 +210,7 @@ pub(crate) fn has_manifest(tier: &dyn Tier, key: &CheckpointKey, rank: Rank) -> 
 /// How much of a checkpoint the bucket has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum InBucket {
+pub(crate) enum InBucket {
     /// The seal, and no tombstone.
     Sealed,
     /// The shards of all ranks, but no seal.
@@ -279,7 +279,7 @@ pub(super) fn read_good_seal(tier: &dyn Tier, key: &CheckpointKey) -> Result<Opt
 ///
 /// # Errors
 /// The tier did not answer.
-pub fn bad_marks(tier: &dyn Tier) -> Result<Vec<(Step, u32, Rank)>> {
+pub(crate) fn bad_marks(tier: &dyn Tier) -> Result<Vec<(Step, u32, Rank)>> {
     let parse = |name: &str| {
         let mut parts = name.strip_suffix(".json")?.split('-');
         let mark = (
@@ -294,7 +294,7 @@ pub fn bad_marks(tier: &dyn Tier) -> Result<Vec<(Step, u32, Rank)>> {
 
 /// The file name of the mark for one shard.
 #[must_use]
-pub fn bad_mark_name(key: &CheckpointKey, rank: Rank) -> String {
+pub(crate) fn bad_mark_name(key: &CheckpointKey, rank: Rank) -> String {
     format!("{BAD}/{}-{}-{}.json", key.step.0, key.attempt.number, rank.0)
 }
 

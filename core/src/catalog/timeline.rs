@@ -42,7 +42,6 @@ pub const STUCK_STARTS: usize = 3;
 /// How a start has ended, if its process could record that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum End {
     /// The job has finished, or was asked to stop.
     Closed,

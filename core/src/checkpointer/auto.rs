@@ -269,7 +269,6 @@ impl AutoSchedule {
     }
 }
 
-#[doc(hidden)]
 impl Checkpointer {
     /// Whether the automatic schedule saves `step`. All ranks call this after each step, and then save if it
     /// is true. `bytes_per_day_max` limits this rank's writes to disk and to the bucket. `disk_every` and the

@@ -70,7 +70,6 @@ pub trait PendingCopy: Send {
     ///
     /// # Errors
     /// The device failed.
-    #[doc(hidden)]
     fn changed(&mut self) -> Result<Option<usize>> {
         Ok(None)
     }

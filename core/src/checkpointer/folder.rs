@@ -66,7 +66,6 @@ pub struct View {
 
 /// The folder for all ranks.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Choice {
     pub folder: PathBuf,
     /// If false, another job may still take the folder before [`claim`].

@@ -24,7 +24,6 @@ use crate::error::Result;
 
 /// The state of one wait for an idle handle.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct IdleCheck {
     /// See `Persister::unfinished_work`.
     woken_at: Option<u64>,

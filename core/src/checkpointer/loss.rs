@@ -3,7 +3,6 @@
 use super::Checkpointer;
 use crate::{error::Result, session::RunningAttempt};
 
-#[doc(hidden)]
 impl Checkpointer {
     /// Records for the other ranks that this rank's script has failed.
     pub fn report_failure(&self) {

@@ -18,11 +18,8 @@ mod close;
 mod loss;
 mod refusal;
 pub mod device;
-#[doc(hidden)]
 pub mod folder;
-#[doc(hidden)]
 pub mod idle;
-#[doc(hidden)]
 pub mod resumed_slot;
 mod save;
 pub mod snapshot;
@@ -43,7 +40,6 @@ use std::{
     time::Duration,
 };
 
-pub use self::save::Change;
 use crate::{
     agent::client::{Agent, AgentSession, has_default_agent, wait_for_agent_of},
     catalog::attempt::{AttemptRecord, Parent},
@@ -103,7 +99,7 @@ pub struct SaveRequest {
 }
 
 /// Whether the caller wants to stop waiting, for example after Ctrl-C.
-pub type Interrupted = Box<dyn Fn() -> bool + Send + Sync>;
+pub(crate) type Interrupted = Box<dyn Fn() -> bool + Send + Sync>;
 
 struct Inner {
     owner: Arc<dyn Session>,
@@ -231,7 +227,6 @@ impl Checkpointer {
     }
 
     /// The same as [`look`](Self::look), if the ranks have agreed on the destination already.
-    #[doc(hidden)]
     pub fn look_in_chosen_folder(config: &Config) -> Result<Reader> {
         let clock: SharedClock = Arc::new(SystemClock);
         let mut tiers: Vec<Arc<dyn Tier>> = vec![
@@ -338,7 +333,6 @@ impl Checkpointer {
     ///
     /// # Errors
     /// As `prepare`. Unless `may_overflow`, also if the slots would have to be files on disk.
-    #[doc(hidden)]
     pub fn check_slots(&self, tensors: &[Tensor], may_overflow: bool) -> Result<()> {
         self.slot_len(tensors)?
             .map_or(Ok(()), |len| self.inner.owner.check_slots(len, may_overflow))
@@ -480,14 +474,12 @@ impl Checkpointer {
 
     /// The step with NaN or infinity that the run has abandoned for the checkpoint that this start resumes
     /// from. A framework's own steps after that checkpoint are then abandoned too. Ask on the leader.
-    #[doc(hidden)]
     pub fn abandoned_non_finite(&self) -> Option<Parent> {
         self.attempt().filter(|record| record.parent.is_some())?.start?.non_finite
     }
 
     /// The run's last tier through the agent, which accepts writes of this rank's names below `_files/`.
     /// `None` without an agent.
-    #[doc(hidden)]
     #[must_use]
     pub fn agent_files(&self) -> Option<Arc<dyn Tier>> {
         self.inner.owner.agent_files()

@@ -16,13 +16,11 @@ use crate::{
 
 impl Checkpointer {
     /// Notes why this rank could not restore its state, or that it has.
-    #[doc(hidden)]
     pub fn set_refusal(&self, why: Option<String>) {
         *locked(&self.inner.refusal) = why;
     }
 
     /// That text of a rank that has closed. `None` also if the agent is away.
-    #[doc(hidden)]
     #[must_use]
     pub fn refusal(&self) -> Option<String> {
         if self.config().is_lone() {

@@ -31,7 +31,6 @@ impl Checkpointer {
     ///
     /// # Errors
     /// The slot cannot be mapped.
-    #[doc(hidden)]
     pub fn resumed_slot(
         &self,
         shard: ShardReader,

@@ -11,7 +11,6 @@ use std::{
     },
 };
 
-pub use self::again::Change;
 use super::{Checkpointer, Inner, SAVES_KEPT, SaveRequest};
 use crate::{
     checkpointer::{

@@ -45,7 +45,7 @@ const CHUNKS_A_STAGE: usize = 32;
 
 /// The plan for copying a state into a slot: where each byte comes from and where it goes.
 #[derive(Debug)]
-pub struct Snapshot {
+pub(crate) struct Snapshot {
     layout: Arc<Layout>,
     plan: Plan,
     tree: Value,
@@ -81,7 +81,7 @@ impl Snapshot {
     ///
     /// # Errors
     /// The tree cannot be stored, or the state's memory does not fit its shapes.
-    pub fn new(state: State, layout: Arc<Layout>, threads: Option<usize>) -> Result<Self> {
+    pub(crate) fn new(state: State, layout: Arc<Layout>, threads: Option<usize>) -> Result<Self> {
         layout.check_memory(&state.tensors)?;
         let size = |n: u64| {
             usize::try_from(n).map_err(|_| {
@@ -177,32 +177,26 @@ impl Snapshot {
 
     /// The exact length of the payload in bytes.
     #[must_use]
-    pub fn len(&self) -> u64 {
+    pub(crate) fn len(&self) -> u64 {
         self.layout.len
-    }
-
-    /// True for a payload without bytes. There is none, because the header has some.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.layout.len == 0
     }
 
     /// True if nothing is left for [`finish`](Self::finish) to copy.
     #[must_use]
-    pub fn is_all_now(&self) -> bool {
+    pub(crate) fn is_all_now(&self) -> bool {
         self.plan.now_bytes() == self.plan.len() && self.witness.bytes(false) == 0
     }
 
     /// The tensors that a device copies into the slot. Start these copies before [`take`](Self::take) or
     /// [`finish`](Self::finish).
     #[must_use]
-    pub fn on_device(&self) -> &[Placement] {
+    pub(crate) fn on_device(&self) -> &[Placement] {
         &self.on_device
     }
 
     /// True if [`finish`](Self::finish) reads host memory, so that its owners have to wait.
     #[must_use]
-    pub fn reads_host_late(&self) -> bool {
+    pub(crate) fn reads_host_late(&self) -> bool {
         self.late_bytes > 0
     }
 

@@ -77,14 +77,12 @@ impl Checkpointer {
 
     /// Whether the last check of [`stop_requested`](Self::stop_requested) has failed, so that other ranks may
     /// stop without this one.
-    #[doc(hidden)]
     #[must_use]
     pub fn may_miss_stop(&self) -> bool {
         self.inner.context().is_ours() && locked(&self.inner.stopping).silent.is_some()
     }
 
     /// A name for the running attempt, which is the same on all ranks and differs between runs.
-    #[doc(hidden)]
     #[must_use]
     pub fn attempt_name(&self) -> Option<String> {
         if !self.inner.context().is_ours() {
@@ -96,7 +94,6 @@ impl Checkpointer {
     }
 
     /// Sends `step`, the last one, to every tier whatever the schedules say. All ranks must call this.
-    #[doc(hidden)]
     pub fn end_with(&self, step: u64) {
         self.inner.owner.running_attempt().inspect(|running| running.stop_after(step));
     }
@@ -105,7 +102,6 @@ impl Checkpointer {
     ///
     /// # Errors
     /// This node's agent, or that of rank 0, did not answer.
-    #[doc(hidden)]
     pub fn promote(&self, step: u64) -> Result<()> {
         let running = self.inner.owner.running_attempt();
         running.map_or(Ok(()), |it| it.promote(step))

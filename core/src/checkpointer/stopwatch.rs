@@ -58,7 +58,6 @@ impl Stopwatch {
     }
 }
 
-#[doc(hidden)]
 impl Checkpointer {
     /// Records that training has completed `step`. Without this, the report knows only the saved steps.
     pub fn note_step(&self, step: u64) {

@@ -30,7 +30,7 @@ mod topology;
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-pub use self::cause::Cause;
+pub(crate) use self::cause::Cause;
 pub(crate) use self::cause::CauseKind;
 use self::{
     backlog::Backlog,
@@ -61,7 +61,7 @@ const COMPLETE: &str = "whole";
 /// The decisions of one start of the job.
 // Its own methods are about a step's way through the tiers. Each field has a further set of topics.
 #[derive(Debug)]
-pub struct Decisions {
+pub(crate) struct Decisions {
     store: Arc<Store>,
     pub(crate) progress: Progress,
     pub(crate) heartbeats: Heartbeats,
@@ -86,7 +86,7 @@ pub(crate) enum RankProgress {
 
 /// A way to copy steps to another tier. A lane takes one step at a time, which the leader chooses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lane {
+pub(crate) enum Lane {
     /// From RAM to disk.
     Disk,
     /// To the bucket.
@@ -102,7 +102,7 @@ pub(crate) fn poll_interval(config: &Config) -> Duration {
 
 /// Whether a due step is saved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Saving {
+pub(crate) enum Saving {
     /// All ranks save it.
     Save,
     /// All ranks skip it, because one of them had no free slot.
@@ -111,7 +111,7 @@ pub enum Saving {
 
 /// What became of a step in RAM, on other nodes or in the bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StepOutcome {
+pub(crate) enum StepOutcome {
     /// The shards of all ranks were there, and their replicated tensors were equal.
     Complete,
     /// The step will not be complete there, for this reason.
@@ -135,7 +135,7 @@ impl Decisions {
     /// The decisions of `attempt`, below the directory `shared` that all ranks see. With
     /// `lone`, none are recorded.
     #[must_use]
-    pub fn new(shared: &Path, attempt: &AttemptRef, lone: bool) -> Self {
+    pub(crate) fn new(shared: &Path, attempt: &AttemptRef, lone: bool) -> Self {
         Self::with(Store {
             at: Backend::in_directory(shared, attempt, lone),
             spread: false,
@@ -219,7 +219,7 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn saving(&self, step: u64, proposal: Saving) -> Result<Saving> {
+    pub(crate) fn saving(&self, step: u64, proposal: Saving) -> Result<Saving> {
         let word = match proposal {
             Saving::Save => "save",
             Saving::Skip => "skip",
@@ -246,7 +246,7 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn in_ram(&self, step: u64, seen: StepOutcome) -> Result<StepOutcome> {
+    pub(crate) fn in_ram(&self, step: u64, seen: StepOutcome) -> Result<StepOutcome> {
         self.store.record_outcome(&Topic::InRam.at(step), seen)
     }
 
@@ -254,7 +254,7 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn was_saving(&self, step: u64) -> Result<Option<Saving>> {
+    pub(crate) fn was_saving(&self, step: u64) -> Result<Option<Saving>> {
         let recorded = self.store.get(&Topic::Saving.at(step))?;
         Ok(recorded.map(|word| if word == "skip" { Saving::Skip } else { Saving::Save }))
     }
@@ -263,7 +263,7 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn was_in_ram(&self, step: u64) -> Result<Option<StepOutcome>> {
+    pub(crate) fn was_in_ram(&self, step: u64) -> Result<Option<StepOutcome>> {
         self.store.outcome(&Topic::InRam.at(step))
     }
 
@@ -271,7 +271,7 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn record_digest(&self, step: u64, rank: u32, words: &str) -> Result<()> {
+    pub(crate) fn record_digest(&self, step: u64, rank: u32, words: &str) -> Result<()> {
         let name = Topic::Digest.at(step).with(rank);
         let text = format!("!{words}");
         let recorded = self.store.record(&name, &text)?;
@@ -283,20 +283,12 @@ impl Decisions {
         Ok(())
     }
 
-    /// The digest that `rank` has recorded for `step`, if it has.
-    ///
-    /// # Errors
-    /// The directory did not answer.
-    pub fn recorded_digest(&self, step: u64, rank: u32) -> Result<Option<String>> {
-        self.progress.digest(step, rank)
-    }
-
     /// For the leader: records that `step` is the next one on this lane. False: a rank
     /// has skipped it before.
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn choose(&self, lane: Lane, step: u64) -> Result<bool> {
+    pub(crate) fn choose(&self, lane: Lane, step: u64) -> Result<bool> {
         let recorded = self.store.record(&Topic::Chosen(lane).at(step), CARRY)?;
         Ok(recorded.is_none_or(|word| word == CARRY))
     }
@@ -306,7 +298,7 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn skip_step(&self, lane: Lane, step: u64) -> Result<bool> {
+    pub(crate) fn skip_step(&self, lane: Lane, step: u64) -> Result<bool> {
         let recorded = self.store.record(&Topic::Chosen(lane).at(step), PASS)?;
         Ok(recorded.is_none_or(|word| word == PASS))
     }
@@ -315,7 +307,7 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn was_step_skipped(&self, lane: Lane, step: u64) -> Result<bool> {
+    pub(crate) fn was_step_skipped(&self, lane: Lane, step: u64) -> Result<bool> {
         Ok(self.store.get(&Topic::Chosen(lane).at(step))?.as_deref() == Some(PASS))
     }
 
@@ -323,7 +315,7 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn chosen(&self, lane: Lane) -> Result<Option<u64>> {
+    pub(crate) fn chosen(&self, lane: Lane) -> Result<Option<u64>> {
         let mut steps = self.store.steps(Topic::Chosen(lane))?;
         steps.sort_unstable();
         for step in steps.into_iter().rev() {
@@ -338,7 +330,7 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn give_up(&self, step: u64, why: &Cause) -> Result<()> {
+    pub(crate) fn give_up(&self, step: u64, why: &Cause) -> Result<()> {
         self.store.record(&Topic::FailedOnDisk.at(step), &why.word()).map(drop)
     }
 
@@ -346,7 +338,7 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn try_again(&self, step: u64) -> Result<()> {
+    pub(crate) fn try_again(&self, step: u64) -> Result<()> {
         self.store.remove(&Topic::FailedOnDisk.at(step))
     }
 
@@ -354,7 +346,7 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn gave_up(&self, step: u64) -> Result<Option<Cause>> {
+    pub(crate) fn gave_up(&self, step: u64) -> Result<Option<Cause>> {
         let found = self.store.get(&Topic::FailedOnDisk.at(step))?;
         Ok(found.map(|word| Cause::of_word(&word)))
     }
@@ -363,7 +355,7 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn copy(&self, step: u64) -> Result<()> {
+    pub(crate) fn copy(&self, step: u64) -> Result<()> {
         self.store.record(&Topic::ChosenForPeers.at(step), CARRY).map(drop)
     }
 
@@ -371,7 +363,7 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn copied(&self) -> Result<Option<u64>> {
+    pub(crate) fn copied(&self) -> Result<Option<u64>> {
         Ok(self.store.steps(Topic::ChosenForPeers)?.into_iter().max())
     }
 
@@ -380,7 +372,7 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn on_peers(&self, step: u64, seen: StepOutcome) -> Result<StepOutcome> {
+    pub(crate) fn on_peers(&self, step: u64, seen: StepOutcome) -> Result<StepOutcome> {
         self.store.record_outcome(&Topic::OnPeers.at(step), seen)
     }
 
@@ -388,7 +380,7 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn was_on_peers(&self, step: u64) -> Result<Option<StepOutcome>> {
+    pub(crate) fn was_on_peers(&self, step: u64) -> Result<Option<StepOutcome>> {
         self.store.outcome(&Topic::OnPeers.at(step))
     }
 
@@ -403,7 +395,7 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn forget_copies_before(&self, step: u64) -> Result<()> {
+    pub(crate) fn forget_copies_before(&self, step: u64) -> Result<()> {
         self.store.forget(&[Expiry::Peers], step)
     }
 
@@ -412,7 +404,7 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn in_bucket(&self, step: u64, seen: StepOutcome) -> Result<StepOutcome> {
+    pub(crate) fn in_bucket(&self, step: u64, seen: StepOutcome) -> Result<StepOutcome> {
         self.store.record_outcome(&Topic::InBucket.at(step), seen)
     }
 
@@ -420,7 +412,7 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn was_in_bucket(&self, step: u64) -> Result<Option<StepOutcome>> {
+    pub(crate) fn was_in_bucket(&self, step: u64) -> Result<Option<StepOutcome>> {
         self.store.outcome(&Topic::InBucket.at(step))
     }
 
@@ -428,7 +420,7 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn forget_sent_before(&self, step: u64) -> Result<()> {
+    pub(crate) fn forget_sent_before(&self, step: u64) -> Result<()> {
         self.store.forget(&[Expiry::Bucket], step)
     }
 
@@ -437,7 +429,7 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn stop(&self, proposal: Option<u64>) -> Result<Option<u64>> {
+    pub(crate) fn stop(&self, proposal: Option<u64>) -> Result<Option<u64>> {
         self.store.stop(proposal)
     }
 
@@ -446,7 +438,7 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn init(&self, proposal: &str) -> Result<String> {
+    pub(crate) fn init(&self, proposal: &str) -> Result<String> {
         Ok(self.store.record(&Topic::Init.name(), proposal)?.unwrap_or_else(|| proposal.to_owned()))
     }
 
@@ -474,7 +466,7 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn forget_before(&self, step: u64) -> Result<()> {
+    pub(crate) fn forget_before(&self, step: u64) -> Result<()> {
         self.store.forget(&[Expiry::Disk, Expiry::Seal], step)
     }
 
@@ -500,10 +492,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let attempt = AttemptRef { number: 1, id: Id([1; 16]) };
         let all = Decisions::new(dir.path(), &attempt, false);
-        assert_eq!(all.recorded_digest(5, 0).unwrap(), None);
+        assert_eq!(all.progress.digest(5, 0).unwrap(), None);
         for words in ["2:aa:bb", "2:aa:cc", ""] {
             all.record_digest(5, 0, words).unwrap();
-            assert_eq!(all.recorded_digest(5, 0).unwrap().as_deref(), Some(words));
+            assert_eq!(all.progress.digest(5, 0).unwrap().as_deref(), Some(words));
         }
         all.record_digest(6, 0, "x").unwrap();
         assert_eq!(
@@ -515,7 +507,7 @@ mod tests {
             StepOutcome::GivenUp("why".into())
         );
         all.forget_before(6).unwrap();
-        assert_eq!((all.recorded_digest(5, 0).unwrap(), all.was_in_ram(5).unwrap()), (None, None));
-        assert_eq!(all.recorded_digest(6, 0).unwrap().as_deref(), Some("x"));
+        assert_eq!((all.progress.digest(5, 0).unwrap(), all.was_in_ram(5).unwrap()), (None, None));
+        assert_eq!(all.progress.digest(6, 0).unwrap().as_deref(), Some("x"));
     }
 }

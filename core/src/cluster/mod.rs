@@ -22,7 +22,7 @@
 pub(crate) mod answers;
 pub(crate) mod batch;
 pub(crate) mod convert;
-pub mod decisions;
+pub(crate) mod decisions;
 #[cfg(test)]
 mod double;
 pub(crate) mod fetch;
@@ -54,8 +54,8 @@ use std::{
 
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
-pub(crate) use self::transfer::some_of;
-pub use self::transfer::{Broken, ChunkSink, Chunks, Flow, IncomingChunk, IncomingShard};
+pub use self::transfer::{Broken, ChunkSink, Chunks, Flow, IncomingChunk};
+pub(crate) use self::transfer::{IncomingShard, some_of};
 use self::{members::Members, shared::ClusterState};
 use crate::{
     cluster::placement::Node,
@@ -96,7 +96,6 @@ pub trait Network: Send + Sync + std::fmt::Debug {
     fn leaving(&self) -> BTreeSet<String>;
 
     /// When this agent's certificate expires, in ms since 1970.
-    #[doc(hidden)]
     fn certificate_expiry(&self) -> Option<u64> {
         None
     }
@@ -116,7 +115,6 @@ pub trait Network: Send + Sync + std::fmt::Debug {
     /// failure is no error here.
     fn ask(&self, node: &str, request: wire::Request, within: Duration) -> Result<wire::Reply>;
     /// Sends one request to several agents, if this network has a way of its own to do that.
-    #[doc(hidden)]
     fn ask_all(
         &self,
         _nodes: &[String],

@@ -51,7 +51,7 @@ impl<'a> Chunks<'a> {
 
     /// Calls `on_chunk` for each chunk that got through.
     #[must_use]
-    pub fn with_progress(self, on_chunk: &'a (dyn Fn(usize) + Sync)) -> Self {
+    pub(crate) fn with_progress(self, on_chunk: &'a (dyn Fn(usize) + Sync)) -> Self {
         Self { on_chunk: Some(on_chunk), ..self }
     }
 
@@ -63,7 +63,6 @@ impl<'a> Chunks<'a> {
     }
 
     /// The number of connections for these chunks, if the state of one device gets `each`.
-    #[doc(hidden)]
     #[must_use]
     pub fn connections(&self, each: usize) -> usize {
         let bytes = self.chunk_bytes.saturating_mul(locked(&self.todo).len() as u64);
@@ -77,7 +76,6 @@ impl<'a> Chunks<'a> {
     }
 
     /// How many chunks no connection has taken yet.
-    #[doc(hidden)]
     #[must_use]
     pub fn remaining(&self) -> usize {
         locked(&self.todo).len()

@@ -51,11 +51,11 @@ const BEST_MAX: usize = 100;
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct KeepBest {
     /// How many to keep. With 0, the other fields mean nothing.
-    pub count: usize,
+    pub(crate) count: usize,
     /// The metric's name in `save(metrics=)`.
-    pub metric: String,
+    pub(crate) metric: String,
     /// Which values are good.
-    pub mode: Mode,
+    pub(crate) mode: Mode,
 }
 
 impl KeepBest {
@@ -64,7 +64,7 @@ impl KeepBest {
     ///
     /// # Errors
     /// [`Error::Invalid`], which names the setting that is missing or wrong.
-    pub fn of(
+    pub(crate) fn of(
         count: Option<usize>,
         metric: Option<&str>,
         mode: Option<Mode>,

@@ -113,7 +113,7 @@ impl Bucket {
     ///
     /// # Errors
     /// [`Error::Invalid`], which names the field.
-    pub fn check(&self, disk_every: u64) -> Result<()> {
+    pub(crate) fn check(&self, disk_every: u64) -> Result<()> {
         check_run_name(self.url.rsplit('/').next().unwrap_or(""))?;
         let wrong = if self.every == 0 {
             "object_every = 0: must be at least 1".into()

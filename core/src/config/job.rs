@@ -22,7 +22,6 @@ pub fn is_marked_as_shared(home: &Path) -> bool {
 }
 
 /// Whether only agents of the job can read all checkpoints of the run in `home`.
-#[doc(hidden)]
 #[must_use]
 pub fn needs_job_agents(home: &Path) -> bool {
     home.join(JOB_AGENTS).exists() && !is_marked_as_shared(home)
@@ -44,7 +43,6 @@ pub(crate) fn agent_lock(ram_dir: &Path) -> PathBuf {
     agent_lock_in(&agent_dir(ram_dir))
 }
 
-#[doc(hidden)]
 #[must_use]
 pub fn agent_lock_in(agent_dir: &Path) -> PathBuf {
     agent_dir.join("run.lock")
@@ -52,7 +50,6 @@ pub fn agent_lock_in(agent_dir: &Path) -> PathBuf {
 
 /// The names of a job. They stay the same over its restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct JobNames {
     /// The name that the user has given. `TIERKEEP_JOB`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -67,7 +64,7 @@ impl JobNames {
     ///
     /// # Errors
     /// [`Error::Invalid`] with the name that is wrong.
-    pub fn check(&self) -> Result<()> {
+    pub(crate) fn check(&self) -> Result<()> {
         let is_wrong = |name: &&str| {
             !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.contains(char::is_control)
         };

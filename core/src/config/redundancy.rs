@@ -9,7 +9,6 @@ pub(crate) const GROUP_SIZES: RangeInclusive<u32> = 3..=32;
 
 /// What other nodes hold, so that a checkpoint survives the loss of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Redundancy {
     /// `copies`: whole replicas, as many as `replicas` says.
     #[default]

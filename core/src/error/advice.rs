@@ -73,7 +73,7 @@ pub fn go_back(request: &str, call: Option<&str>) -> String {
 
 /// `text`, followed by the way back to `step` if there is one.
 #[must_use]
-pub fn with_way_back(text: &str, step: Option<u64>, call: Option<&str>) -> String {
+pub(crate) fn with_way_back(text: &str, step: Option<u64>, call: Option<&str>) -> String {
     step.map_or_else(|| text.into(), |step| format!("{text} {}", go_back(&step.to_string(), call)))
 }
 

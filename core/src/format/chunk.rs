@@ -8,7 +8,7 @@
 /// chunk of memory for each thread.
 pub const CHUNK_BYTES: u64 = 4 << 20;
 /// The shortest chunk that a reader accepts. Also the alignment that O_DIRECT needs.
-pub const CHUNK_BYTES_MIN: u64 = 4096;
+pub(crate) const CHUNK_BYTES_MIN: u64 = 4096;
 /// The longest chunk that a reader accepts. Limits the buffer that a forged manifest can make a reader
 /// allocate.
 pub const CHUNK_BYTES_MAX: u64 = 64 << 20;
@@ -18,13 +18,13 @@ const _: () = assert!(CHUNK_BYTES <= CHUNK_BYTES_MAX);
 
 /// The number of chunks of a payload of `length` bytes.
 #[must_use]
-pub fn chunk_count(length: u64, chunk_bytes: u64) -> u64 {
+pub(crate) fn chunk_count(length: u64, chunk_bytes: u64) -> u64 {
     length.div_ceil(chunk_bytes)
 }
 
 /// The length of chunk `index` in bytes.
 #[must_use]
-pub fn chunk_len(length: u64, chunk_bytes: u64, index: usize) -> u64 {
+pub(crate) fn chunk_len(length: u64, chunk_bytes: u64, index: usize) -> u64 {
     let begin = (index as u64).saturating_mul(chunk_bytes);
     length.saturating_sub(begin).min(chunk_bytes)
 }

@@ -86,13 +86,13 @@ impl Part {
     /// Bytes that are not elements: a header, a gap, or the rest of an element that began in the previous
     /// chunk.
     #[must_use]
-    pub fn plain(bytes: usize) -> Self {
+    pub(crate) fn plain(bytes: usize) -> Self {
         Self { bytes, width: 1, float: false }
     }
 
     /// Bytes of a tensor with this element type.
     #[must_use]
-    pub fn of(dtype: Dtype, bytes: usize) -> Self {
+    pub(crate) fn of(dtype: Dtype, bytes: usize) -> Self {
         let (width, float) = match dtype {
             Dtype::BOOL | Dtype::F4 | Dtype::F6_E2M3 | Dtype::F6_E3M2 | Dtype::U8 | Dtype::I8 => {
                 (1, false)
@@ -121,7 +121,7 @@ impl Part {
 
 /// Describes the bytes `chunk` of a payload as parts. `tensors` are sorted by their place in the payload.
 #[must_use]
-pub fn parts_of(tensors: &[TensorEntry], chunk: Range<u64>) -> Vec<Part> {
+pub(crate) fn parts_of(tensors: &[TensorEntry], chunk: Range<u64>) -> Vec<Part> {
     let mut parts = Vec::new();
     let mut at = chunk.start;
     let first = tensors.partition_point(|tensor| tensor.at[1] <= chunk.start);

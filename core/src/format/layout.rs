@@ -44,17 +44,17 @@ pub struct Layout {
     /// payload, bytes).
     pub order: Vec<(usize, u64, u64)>,
     /// The JSON array of [`TensorEntry`] for the manifest.
-    pub tensors_json: Vec<u8>,
+    pub(crate) tensors_json: Vec<u8>,
     /// The table of replicated tensors, still without their checksums.
-    pub replicated: Option<Replicated>,
+    pub(crate) replicated: Option<Replicated>,
     /// For each spec, its index in the table `replicated`. `None` if it is not a replicated tensor.
-    pub tags: Vec<Option<usize>>,
+    pub(crate) tags: Vec<Option<usize>>,
     /// The replicated tensors that other ranks store: (index into the specs, bytes).
-    pub elsewhere: Vec<(usize, u64)>,
+    pub(crate) elsewhere: Vec<(usize, u64)>,
     /// Patterns of the user for replicated tensors that match no tensor.
-    pub unused: Vec<String>,
+    pub(crate) unused: Vec<String>,
     /// True if some tensors are boxes of larger tensors.
-    pub has_boxes: bool,
+    pub(crate) has_boxes: bool,
     /// One entry for the header, then one for each tensor in `order` that has bytes: the type of its
     /// floats, or `None` if they are not checked for NaN.
     pub(crate) floats: Arc<Vec<Option<Float>>>,
@@ -75,7 +75,11 @@ impl Layout {
     ///
     /// # Errors
     /// Two tensors have the same name, a size overflows, or the header would be too long.
-    pub fn of_rank(mut specs: Vec<Arc<TensorSpec>>, rules: &[Rule], rank: u32) -> Result<Self> {
+    pub(crate) fn of_rank(
+        mut specs: Vec<Arc<TensorSpec>>,
+        rules: &[Rule],
+        rank: u32,
+    ) -> Result<Self> {
         while specs.pop_if(|spec| *spec.name == *packed::PART).is_some() {}
         let mut seen = HashMap::with_capacity(specs.len());
         let mut sizes = Vec::with_capacity(specs.len());
@@ -174,7 +178,10 @@ impl Layout {
     }
 
     /// True if this is the layout of a state with these specs in this order.
-    pub fn fits<'a>(&self, mut specs: impl ExactSizeIterator<Item = &'a Arc<TensorSpec>>) -> bool {
+    pub(crate) fn fits<'a>(
+        &self,
+        mut specs: impl ExactSizeIterator<Item = &'a Arc<TensorSpec>>,
+    ) -> bool {
         let same = |(a, b): (&Arc<TensorSpec>, &Arc<TensorSpec>)| Arc::ptr_eq(a, b) || a == b;
         specs.len() >= self.specs.len()
             && self.specs.iter().zip(&mut specs).all(same)

@@ -10,7 +10,7 @@
 //! - A manifest under another run, attempt, step or rank than its own is damaged, whatever its checksum.
 //! - The seal of a step has the same bytes, whichever rank writes it.
 
-pub mod facts;
+pub(crate) mod facts;
 pub(crate) mod head;
 pub(crate) mod hex;
 pub(crate) mod outline;
@@ -24,12 +24,12 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use self::replicated::Replicated;
-pub(crate) use self::tensors::BOXES;
-pub use self::{
+pub use self::tensors::TensorEntry;
+pub(crate) use self::{
     seal::{Seal, SealedShard},
-    tensors::TensorEntry,
+    tensors::BOXES,
 };
-pub use super::ranks::RANKS_MAX;
+use super::ranks::RANKS_MAX;
 use crate::{
     error::{Error, Result},
     format::{
@@ -74,7 +74,7 @@ impl Identity {
 
     /// The payload's file name where it is stored compressed.
     #[must_use]
-    pub fn packed_name(&self) -> String {
+    pub(crate) fn packed_name(&self) -> String {
         packed_name(Rank(self.rank), &self.writer)
     }
 
@@ -132,7 +132,7 @@ impl PayloadInfo {
     /// CRC-32 of `len` bytes from `offset`, combined from the checksums of the chunks. `None` if the
     /// range does not consist of whole chunks.
     #[must_use]
-    pub fn crc32(&self, offset: u64, len: u64) -> Option<u32> {
+    pub(crate) fn crc32(&self, offset: u64, len: u64) -> Option<u32> {
         let end = offset.checked_add(len).filter(|end| *end <= self.length)?;
         let is_aligned = |at: u64| at.is_multiple_of(self.chunk_bytes);
         if !is_aligned(offset) || (!is_aligned(end) && end != self.length) {
@@ -236,14 +236,14 @@ pub struct Meta {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ShardManifest {
     /// Format version.
-    pub format: u32,
+    pub(crate) format: u32,
     /// Features that a reader must know to read this manifest.
     #[serde(default)]
-    pub required_features: Vec<String>,
+    pub(crate) required_features: Vec<String>,
     /// Which shard this is.
     pub identity: Identity,
     /// Which part of the shard the payload is: always the whole.
-    pub fragment: Fragment,
+    pub(crate) fragment: Fragment,
     /// The payload and its checksums.
     pub payload: PayloadInfo,
     /// The tensors in the payload, in the order of their bytes.
@@ -256,7 +256,7 @@ pub struct ShardManifest {
     pub replicated: Option<Replicated>,
     /// Up to 16 tensors that have NaN, or infinity where the attempt's first save had none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub non_finite: Vec<String>,
+    pub(crate) non_finite: Vec<String>,
     /// Metrics, tags and time of the save.
     #[serde(default)]
     pub meta: Meta,
@@ -264,11 +264,11 @@ pub struct ShardManifest {
 
 /// Which part of a shard a payload is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fragment {
+pub(crate) struct Fragment {
     /// `shard`: the whole shard.
-    pub kind: String,
+    pub(crate) kind: String,
     /// 0 for the whole shard.
-    pub index: u32,
+    pub(crate) index: u32,
 }
 
 /// The input of [`encode`]. Tensors and tree arrive as JSON.
@@ -347,7 +347,12 @@ pub(crate) fn encode_judged(parts: &Parts<'_>, non_finite: &[String]) -> Result<
 ///
 /// # Errors
 /// [`Error::Damaged`], [`Error::NewerFormat`].
-pub fn decode(bytes: &[u8], file: &str, key: &CheckpointKey, rank: Rank) -> Result<ShardManifest> {
+pub(crate) fn decode(
+    bytes: &[u8],
+    file: &str,
+    key: &CheckpointKey,
+    rank: Rank,
+) -> Result<ShardManifest> {
     check_memory(bytes)?;
     let manifest: ShardManifest = record::open(bytes, file)?;
     manifest.check(key, rank).map_err(|why| Error::damaged(file, why))?;
@@ -431,7 +436,7 @@ pub fn sha256(bytes: &[u8]) -> String {
 
 /// The path of a manifest in its run, for error messages: `<step>/<attempt>/rank-000000.json`.
 #[must_use]
-pub fn manifest_label(key: &CheckpointKey, rank: Rank) -> String {
+pub(crate) fn manifest_label(key: &CheckpointKey, rank: Rank) -> String {
     format!("{}/{}", key.dir(), manifest_name(rank))
 }
 
@@ -500,20 +505,20 @@ pub(crate) struct SlotDescription {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CompressionInfo {
     /// File name of the compressed payload, in the directory of the manifest.
-    pub file: String,
+    pub(crate) file: String,
     /// The codec of all chunks that are compressed.
-    pub codec: String,
+    pub(crate) codec: String,
     /// CRC-32 of the compressed file, eight hex digits.
     #[serde(with = "hex::one")]
-    pub crc: u32,
+    pub(crate) crc: u32,
     /// Stored length of each chunk in bytes.
-    pub lengths: Vec<u64>,
+    pub(crate) lengths: Vec<u64>,
 }
 
 impl CompressionInfo {
     /// Length of the compressed file in bytes.
     #[must_use]
-    pub fn length(&self) -> u64 {
+    pub(crate) fn length(&self) -> u64 {
         self.lengths.iter().fold(0, |sum, length| sum.saturating_add(*length))
     }
 

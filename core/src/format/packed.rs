@@ -22,7 +22,7 @@
 //!   file.
 //! - One build of tierkeep compresses the same shard to the same bytes.
 
-pub use crate::format::manifest::CompressionInfo;
+pub(crate) use crate::format::manifest::CompressionInfo;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
@@ -86,13 +86,13 @@ pub(crate) fn decode_any(
 impl PayloadInfo {
     /// CRC-32 of the payload's file as it is stored.
     #[must_use]
-    pub fn stored_crc(&self) -> u32 {
+    pub(crate) fn stored_crc(&self) -> u32 {
         self.stored.as_ref().map_or(self.crc, |stored| stored.crc)
     }
 
     /// Name of the payload's file as it is stored, in the directory of the manifest.
     #[must_use]
-    pub fn stored_file(&self) -> &str {
+    pub(crate) fn stored_file(&self) -> &str {
         self.stored.as_ref().map_or(&self.file, |stored| &stored.file)
     }
 }

@@ -41,7 +41,7 @@ impl AttemptDir {
 
     /// True if this is the directory of `attempt`.
     #[must_use]
-    pub fn is(&self, attempt: &AttemptRef) -> bool {
+    pub(crate) fn is(&self, attempt: &AttemptRef) -> bool {
         self.number == attempt.number && self.id_head == attempt.id.short()
     }
 }
@@ -102,10 +102,10 @@ pub const TOMBSTONE: &str = "DELETED.json";
 pub(crate) const OVERFLOW: &str = "_overflow";
 /// The mark that replaces the seal on a node-local disk, which has only the shards of this node's ranks.
 /// When the mark was written, all ranks had their shards on their nodes' disks.
-pub const COMPLETE_MARK: &str = "_whole";
+pub(crate) const COMPLETE_MARK: &str = "_whole";
 /// The mark of a checkpoint that has NaN, or infinity where the attempt's first save had none. Names the
 /// tensors.
-pub const NON_FINITE: &str = "_nonfinite";
+pub(crate) const NON_FINITE: &str = "_nonfinite";
 
 /// Where the record of an attempt is stored after its history was given up.
 pub(crate) fn aside_file(attempt: &AttemptRef) -> String {
@@ -114,10 +114,8 @@ pub(crate) fn aside_file(attempt: &AttemptRef) -> String {
 /// The directory of the attempt records.
 pub const ATTEMPTS: &str = "attempts";
 /// The directory of the files beside a trainer's steps.
-#[doc(hidden)]
 pub const FILES: &str = "_files";
 /// In [`FILES`], followed by the attempt of a `tierkeep reset`.
-#[doc(hidden)]
 pub const RESET: &str = "reset-";
 /// The directory of reports that a rank found no good copy of its shard. The next resume skips these
 /// checkpoints.
@@ -158,19 +156,19 @@ pub fn parse_manifest_name(name: &str) -> Option<Rank> {
 
 /// The file name of a payload, as in `rank-000003-1a2b3c4d.safetensors`. `nonce` is the id of the writer.
 #[must_use]
-pub fn payload_name(rank: Rank, nonce: &Id) -> String {
+pub(crate) fn payload_name(rank: Rank, nonce: &Id) -> String {
     format!("rank-{:06}-{}.safetensors", rank.0, nonce.short())
 }
 
 /// The file name of a compressed payload, as in `rank-000003-1a2b3c4d.packed`.
 #[must_use]
-pub fn packed_name(rank: Rank, nonce: &Id) -> String {
+pub(crate) fn packed_name(rank: Rank, nonce: &Id) -> String {
     format!("rank-{:06}-{}.packed", rank.0, nonce.short())
 }
 
 /// The rank in the name of a payload, compressed or not. `None` if it is not the name of a payload.
 #[must_use]
-pub fn parse_payload_name(name: &str) -> Option<Rank> {
+pub(crate) fn parse_payload_name(name: &str) -> Option<Rank> {
     let name = name.strip_prefix("rank-")?;
     let name = name.strip_suffix(".safetensors").or_else(|| name.strip_suffix(".packed"))?;
     let (rank, nonce) = name.split_once('-')?;
@@ -182,13 +180,13 @@ pub fn parse_payload_name(name: &str) -> Option<Rank> {
 
 /// The path of an attempt record in the run, as in `attempts/00000007.json`.
 #[must_use]
-pub fn attempt_file(number: u32) -> String {
+pub(crate) fn attempt_file(number: u32) -> String {
     format!("{ATTEMPTS}/{number:08}.json")
 }
 
 /// Parses the file name of an attempt record. The inverse of [`attempt_file`] without its directory.
 #[must_use]
-pub fn parse_attempt_file(name: &str) -> Option<u32> {
+pub(crate) fn parse_attempt_file(name: &str) -> Option<u32> {
     digits(name.strip_suffix(".json")?, 8)
 }
 
@@ -202,7 +200,7 @@ const RUN_NAME_BYTES_MAX: usize = 255 - 2 * "-01234567".len();
 ///
 /// # Errors
 /// [`Error::Invalid`] that says what is wrong with the name.
-pub fn check_run_name(name: &str) -> Result<()> {
+pub(crate) fn check_run_name(name: &str) -> Result<()> {
     let wrong = if name.is_empty() {
         "the destination ends without a run name: give a path such as ckpt/gpt, in UTF-8".into()
     } else if let Some(c) = name.chars().find(|c| c.is_control() || *c == '/') {

@@ -14,7 +14,7 @@
 use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
 /// The maximum number of ranks. Limits how much memory a forged file can make a reader allocate.
-pub const RANKS_MAX: usize = 1 << 20;
+pub(crate) const RANKS_MAX: usize = 1 << 20;
 
 /// The required feature of a record with ranges.
 pub(crate) const FEATURE: &str = "ranges";

@@ -35,7 +35,7 @@ use std::{
     time::Duration,
 };
 
-pub use self::capacity::Capacity;
+pub(crate) use self::capacity::Capacity;
 pub(crate) use self::lost_ranks::RescueStage;
 use self::{checksum::ChunkCheck, replica::DiskReplica, unreplicated::OwnReport};
 use super::{

@@ -64,7 +64,7 @@ mod waits;
 
 use std::sync::{Arc, Mutex};
 
-pub use self::disk::Capacity;
+pub(crate) use self::disk::Capacity;
 pub(crate) use self::disk::RescueStage;
 use self::{
     bucket::{BucketLane, BucketTarget},

@@ -486,7 +486,6 @@ impl Save {
     }
 
     /// Whether the step was skipped because a tier or the agent is away, and not because one is slow.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_skipped_by_outage(&self) -> bool {
         self.lock().alone

@@ -52,14 +52,12 @@ type ChosenCheckpoint = (CheckpointKey, Vec<u32>, Vec<String>);
 
 impl StepInfo {
     /// Whether the checkpoint was complete, and its missing shards are on nodes that were not reached.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_elsewhere(&self) -> bool {
         self.sealed && matches!(self.reach, Availability::Unfinished(_))
     }
 }
 
-#[doc(hidden)]
 impl Reader {
     /// This reader with what all nodes have now.
     pub fn refreshed(&self) -> Result<Self> {

@@ -136,7 +136,6 @@ pub fn copy_out(
 }
 
 /// The complete checkpoints that led to `key`, and `key` itself, oldest first.
-#[doc(hidden)]
 pub fn history(from: &Reader, key: &CheckpointKey) -> Result<Vec<StepInfo>> {
     let lineage = from.attempts()?.lineage_of(&record_of(from, key)?.0.attempt);
     let mut steps = from.overview_checking(|_| false)?.steps;
@@ -150,7 +149,6 @@ pub fn history(from: &Reader, key: &CheckpointKey) -> Result<Vec<StepInfo>> {
 }
 
 /// Copies the records of the attempts that led to `key`. Without them, earlier steps count as abandoned.
-#[doc(hidden)]
 pub fn copy_lineage(from: &Reader, key: &CheckpointKey, to: &dyn Tier) -> Result<()> {
     for parent in from.attempts()?.ancestors(&record_of(from, key)?.0.attempt) {
         match record_of(from, &parent.key()) {

@@ -44,7 +44,6 @@ pub fn differing(shards: &[ShardReader], wanted: impl Fn(&str) -> bool) -> BTree
 }
 
 /// As [`differing`], but reads as many bytes as the comparison needs.
-#[doc(hidden)]
 #[must_use]
 pub fn all_differing(shards: &[ShardReader], wanted: impl Fn(&str) -> bool) -> BTreeSet<String> {
     compare(shards, wanted, u64::MAX)

@@ -7,7 +7,6 @@
 //! - If ranks have different values at one path, the lowest rank's value is used and the path is reported.
 //! - A tensor that ranks saved in parts stays one entry of the tree. `reshard` finds its parts.
 
-#[doc(hidden)]
 pub mod packed;
 
 use std::{
@@ -44,17 +43,8 @@ pub struct Gathered {
 }
 
 impl Gathered {
-    /// Merges the trees of these shards of one checkpoint, sorted by rank.
-    ///
-    /// # Errors
-    /// There is no shard, or a tree cannot be decoded.
-    pub fn of<'a>(shards: impl IntoIterator<Item = &'a ShardManifest>) -> Result<Self> {
-        Self::merge(shards.into_iter().map(|manifest| (manifest, packed::decode(manifest))))
-    }
-
     /// As [`of`](Self::of), but reads the packed values of several shards to merge them. The tree of a
     /// single shard keeps its references to them.
-    #[doc(hidden)]
     pub fn read(shards: &[ShardReader]) -> Result<Self> {
         let tree = if shards.len() > 1 { packed::unpacked_tree } else { packed::stored_tree };
         Self::merge(shards.iter().map(|shard| (shard.manifest(), tree(shard))))

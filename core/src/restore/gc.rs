@@ -53,14 +53,12 @@ pub struct Plan {
 
 impl Plan {
     /// The sizes of the files that a job has kept for reuse and left behind. They are deleted too.
-    #[doc(hidden)]
     #[must_use]
     pub fn retired(&self) -> &[u64] {
         &self.retired
     }
 
     /// Takes the steps that wait for their upload out of the plan, and returns their number.
-    #[doc(hidden)]
     pub fn spare_uploads(&mut self) -> usize {
         let before = self.victims.len();
         self.victims.retain(|(victim, _)| !self.awaiting_upload.contains(&victim.key));
@@ -79,7 +77,6 @@ impl Plan {
 }
 
 /// True if at least half of the run's nodes did not answer. They may have pins that a plan does not know.
-#[doc(hidden)]
 #[must_use]
 pub fn may_miss_pins(reader: &Reader) -> bool {
     let is_local = reader.home().kind() == TierKind::Disk && !reader.home().is_shared();

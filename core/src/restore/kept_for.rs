@@ -18,13 +18,11 @@ use crate::{
 
 impl Reader {
     /// The run's `keep_best`, if it has recorded one.
-    #[doc(hidden)]
     pub fn recorded_best(&self) -> Result<Option<KeepBest>> {
         Ok(self.attempts()?.retention().ranking().cloned())
     }
 
     /// The last attempt on the way to `key` that had a bucket, if this reader only sees the run's folder.
-    #[doc(hidden)]
     pub fn attempt_with_unseen_bucket(&self, key: &CheckpointKey) -> Result<Option<u32>> {
         if self.home().kind() == TierKind::Object {
             return Ok(None);
@@ -38,7 +36,6 @@ impl Reader {
     }
 
     /// The best step by the recorded `keep_best`, and the metric's name, if they can be read.
-    #[doc(hidden)]
     #[must_use]
     pub fn best_step(&self) -> Option<(u64, String)> {
         let best = KeepBest { count: 1, ..self.recorded_best().ok()?? };
@@ -56,7 +53,6 @@ impl Reader {
 
     /// The reasons to keep each of `steps` on the disk or in the bucket, by the run's settings.
     /// `None` if those are unknown: earlier releases do not record them.
-    #[doc(hidden)]
     #[must_use]
     pub fn kept_for(
         &self,

@@ -5,7 +5,6 @@
 mod cached;
 pub(crate) mod cluster;
 pub mod copy;
-#[doc(hidden)]
 pub mod damage;
 pub(crate) mod deleted;
 pub mod differing;
@@ -21,7 +20,7 @@ pub mod probe;
 mod purpose;
 pub mod reader;
 pub(crate) mod removal;
-pub mod reshard;
+pub(crate) mod reshard;
 pub mod shard;
 pub(crate) mod sources;
 pub mod verify;

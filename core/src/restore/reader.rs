@@ -271,7 +271,6 @@ impl Reader {
 
     /// The same with fewer requests. Of a bucket's sealed steps that a resume would not try, it reads only
     /// one manifest each, unless `is_checked`.
-    #[doc(hidden)]
     pub fn overview_checking(&self, is_checked: impl Fn(u64) -> bool) -> Result<Overview> {
         let Survey { tiers, found, sizes, .. } = Survey::of(&self.tiers())?;
         let mut view = Overview { steps: vec![], resume: None, skipped: vec![], trouble: vec![] };
@@ -496,7 +495,7 @@ impl Reader {
     ///
     /// # Errors
     /// There is no such checkpoint, or a tier did not answer.
-    pub fn pin(&self, step: Step, attempt: Option<u32>, pinned: bool) -> Result<()> {
+    pub(crate) fn pin(&self, step: Step, attempt: Option<u32>, pinned: bool) -> Result<()> {
         // Retention in each tier reads only the pins of that tier.
         let collects = |tier: &&dyn Tier| matches!(tier.kind(), TierKind::Disk | TierKind::Object);
         let mut homes: Vec<&dyn Tier> = self.tiers().into_iter().filter(collects).collect();

@@ -30,7 +30,10 @@ use crate::{
 
 /// Splits `wanted` into parts, each with the index of the saved box that contains it. Boxes that come first
 /// in `saved` are preferred. The error lists the regions that no box contains.
-pub fn cover(wanted: &Region, saved: &[Region]) -> Result<Vec<(usize, Region)>, Vec<Region>> {
+pub(crate) fn cover(
+    wanted: &Region,
+    saved: &[Region],
+) -> Result<Vec<(usize, Region)>, Vec<Region>> {
     let mut parts = Vec::new();
     let mut left = if wanted.is_empty() { Vec::new() } else { vec![wanted.clone()] };
     for (index, saved) in saved.iter().enumerate() {
@@ -54,7 +57,7 @@ pub fn cover(wanted: &Region, saved: &[Region]) -> Result<Vec<(usize, Region)>, 
 
 /// An index of the boxes in the manifests that are known.
 #[derive(Default)]
-pub struct Catalog {
+pub(crate) struct Catalog {
     /// The rank that restores. Its own shard comes first.
     own: Rank,
     shards: BTreeMap<Rank, Shard>,
@@ -101,7 +104,7 @@ impl Shard {
 impl Catalog {
     /// Creates an index for the rank that saved this shard.
     #[must_use]
-    pub fn new(own: &Arc<ShardManifest>) -> Self {
+    pub(crate) fn new(own: &Arc<ShardManifest>) -> Self {
         let rank = Rank(own.identity.rank);
         let mut catalog = Self { own: rank, shards: BTreeMap::new() };
         catalog.add(own);
@@ -109,14 +112,14 @@ impl Catalog {
     }
 
     /// Adds another rank's shard.
-    pub fn add(&mut self, manifest: &Arc<ShardManifest>) {
+    pub(crate) fn add(&mut self, manifest: &Arc<ShardManifest>) {
         let rank = Rank(manifest.identity.rank);
         self.shards.entry(rank).or_insert_with(|| Shard::new(manifest.clone()));
     }
 
     /// The saving ranks whose shards are not in the index yet.
     #[must_use]
-    pub fn unknown(&self) -> Vec<Rank> {
+    pub(crate) fn unknown(&self) -> Vec<Rank> {
         let savers = self.shards.get(&self.own).map(|own| &own.manifest.identity.savers);
         let all = savers.into_iter().flatten().map(|rank| Rank(*rank));
         all.filter(|rank| !self.shards.contains_key(rank)).collect()
@@ -125,7 +128,7 @@ impl Catalog {
     /// All known boxes of the tensor at `path`. Sorted by rank if all shards are known; otherwise this
     /// rank's own boxes come first.
     #[must_use]
-    pub fn boxes(&self, path: &str) -> Vec<(Rank, &TensorEntry)> {
+    pub(crate) fn boxes(&self, path: &str) -> Vec<(Rank, &TensorEntry)> {
         let is_complete = self.is_complete();
         let of = |rank: &Rank| (*rank != self.own && !is_complete, *rank);
         let mut ranks: Vec<&Rank> = self.shards.keys().collect();
@@ -155,7 +158,7 @@ impl Catalog {
     /// # Errors
     /// Ranks saved the tensor with different types or shapes, or all shards are known
     /// and some part was not saved.
-    pub fn find(
+    pub(crate) fn find(
         &self,
         path: &str,
         wanted: &Region,
@@ -201,7 +204,7 @@ impl Catalog {
     /// tensors can have the same name on different ranks: pipeline stages, for example, number their
     /// optimizer states independently. Returns `None` if no ranks saved all of it.
     #[must_use]
-    pub fn find_like(
+    pub(crate) fn find_like(
         &self,
         path: &str,
         wanted: &Region,

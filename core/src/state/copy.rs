@@ -47,11 +47,13 @@ use std::{
 use crc32fast::Hasher;
 use tierkeep_kernels::{BLOCK_BYTES, fused};
 
-pub(crate) use self::fill::restore_mapped;
 use self::floats::{Numbers, numbers};
-pub use self::{
+pub(crate) use self::{
     excerpt::Excerpt,
-    fill::{restore, restore_chunk, restore_passing},
+    fill::{restore_mapped, restore_passing},
+};
+pub use self::{
+    fill::{restore, restore_chunk},
     plan::{Memory, Piece, Plan},
 };
 use super::strided::Address;
@@ -79,7 +81,7 @@ pub struct Sums {
     /// The CRC-32 of each chunk.
     pub chunks: Vec<u32>,
     /// The checksums of tagged pieces, in parts, in no order.
-    pub parts: Vec<Part>,
+    pub(crate) parts: Vec<Part>,
     /// The findings about floats, each with the index of its piece, in no order. A piece has one entry
     /// for each chunk.
     pub(crate) numbers: Vec<(usize, Numbers)>,
@@ -87,15 +89,15 @@ pub struct Sums {
 
 /// The CRC-32 of a range of a tagged piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Part {
+pub(crate) struct Part {
     /// The tag of the piece.
-    pub tag: usize,
+    pub(crate) tag: usize,
     /// First byte of the range in the piece.
-    pub at: usize,
+    pub(crate) at: usize,
     /// Length of the range in bytes.
-    pub len: usize,
+    pub(crate) len: usize,
     /// The CRC-32 of the range.
-    pub crc: u32,
+    pub(crate) crc: u32,
 }
 
 /// Combines the parts of tagged pieces into one checksum for each tag. A piece of no bytes has no parts,
@@ -105,7 +107,7 @@ pub struct Part {
 ///
 /// If a piece has a gap between its parts, or a tag is not below `tags`.
 #[must_use]
-pub fn combine_parts(mut parts: Vec<Part>, tags: usize) -> Vec<u32> {
+pub(crate) fn combine_parts(mut parts: Vec<Part>, tags: usize) -> Vec<u32> {
     parts.sort_unstable();
     let mut sums: Vec<(Hasher, usize)> = vec![(Hasher::new(), 0); tags];
     for part in parts {
@@ -146,7 +148,7 @@ pub unsafe fn capture(plan: &Plan, slot: *mut u8, threads: usize) -> Sums {
 ///
 /// As [`capture`], for the bytes of these chunks.
 #[must_use]
-pub unsafe fn capture_chunks(
+pub(crate) unsafe fn capture_chunks(
     plan: &Plan,
     slot: *mut u8,
     chunks: Range<usize>,

@@ -5,7 +5,7 @@ use std::fmt;
 /// An element type. `C128` and `C32` do not exist in safetensors: the payload has them as `F64` and `F16`
 /// with a last dimension of 2, and the manifest has the true type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[allow(missing_docs, non_camel_case_types)]
+#[allow(non_camel_case_types)]
 pub enum Dtype {
     BOOL,
     F4,

@@ -36,7 +36,7 @@ impl Headroom {
     /// # Errors
     /// The vector cannot grow.
     #[inline]
-    pub fn push<T>(&mut self, items: &mut Vec<T>, item: T) -> Result<()> {
+    pub(crate) fn push<T>(&mut self, items: &mut Vec<T>, item: T) -> Result<()> {
         if items.len() == items.capacity() {
             self.take(2 * size_of::<T>() * items.len().max(2))?;
         }

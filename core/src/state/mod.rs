@@ -5,9 +5,7 @@
 
 pub mod copy;
 pub mod dtype;
-#[doc(hidden)]
 pub mod headroom;
-#[doc(hidden)]
 pub mod packed;
 pub mod path;
 pub mod region;

@@ -26,7 +26,6 @@ pub const TENSOR: &str = "~packed";
 pub(crate) const PART: &str = "~packed\0part";
 
 /// The first byte of each value.
-#[allow(missing_docs, reason = "FORMAT.md has the table")]
 pub mod tag {
     pub const END: u8 = 0;
     pub const NONE: u8 = 1;

@@ -31,7 +31,7 @@ impl Region {
 
     /// True if the box lies inside a tensor of this shape.
     #[must_use]
-    pub fn is_inside(&self, global: &[u64]) -> bool {
+    pub(crate) fn is_inside(&self, global: &[u64]) -> bool {
         let inside = |((o, s), g): ((&u64, &u64), &u64)| o.checked_add(*s).is_some_and(|e| e <= *g);
         self.offset.len() == global.len()
             && self.shape.len() == global.len()
@@ -61,7 +61,7 @@ impl Region {
 
     /// The boxes that remain of this one without `hole`, a box inside it: at most two for each dimension.
     #[must_use]
-    pub fn without(&self, hole: &Self) -> Vec<Self> {
+    pub(crate) fn without(&self, hole: &Self) -> Vec<Self> {
         let mut left = Vec::new();
         let mut core = self.clone();
         for dim in 0..self.offset.len() {
@@ -78,7 +78,7 @@ impl Region {
 
     /// The same box, with offsets relative to `outer`, a box that contains it.
     #[must_use]
-    pub fn from(&self, outer: &Self) -> Self {
+    pub(crate) fn from(&self, outer: &Self) -> Self {
         let offset = self.offset.iter().zip(&outer.offset).map(|(o, begin)| o - begin).collect();
         Self { offset, shape: self.shape.clone() }
     }
@@ -159,13 +159,13 @@ impl Runs {
 
     /// Length of the box in bytes.
     #[must_use]
-    pub fn len(&self) -> u64 {
+    pub(crate) fn len(&self) -> u64 {
         self.run * self.count()
     }
 
     /// True if the box has no element.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
@@ -190,7 +190,7 @@ impl Runs {
     /// The first byte of the box that lies at byte `at` of the whole tensor or after it.
     /// [`len`](Self::len) if there is none.
     #[must_use]
-    pub fn first_from(&self, at: u64) -> u64 {
+    pub(crate) fn first_from(&self, at: u64) -> u64 {
         if self.is_empty() {
             return 0;
         }

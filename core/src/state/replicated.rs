@@ -31,11 +31,11 @@ pub struct Rule {
 
 /// The group of ranks that hold a replicated tensor, and the rank that stores it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Share<'a> {
+pub(crate) struct Share<'a> {
     /// The ranks of the group, in ascending order.
-    pub ranks: &'a [u32],
+    pub(crate) ranks: &'a [u32],
     /// The rank whose payload has the tensor.
-    pub saver: u32,
+    pub(crate) saver: u32,
 }
 
 /// The tensors of a group, largest first: (bytes, name, index into the specs).
@@ -62,7 +62,7 @@ impl Rule {
 ///
 /// # Errors
 /// A tensor's size overflows.
-pub fn share<'a>(
+pub(crate) fn share<'a>(
     rules: &'a [Rule],
     specs: &'a [Arc<TensorSpec>],
     rank: u32,
@@ -95,7 +95,7 @@ pub fn share<'a>(
 }
 
 /// The patterns of the rules that include `rank` and match no tensor.
-pub fn unused(rules: &[Rule], specs: &[Arc<TensorSpec>], rank: u32) -> Vec<String> {
+pub(crate) fn unused(rules: &[Rule], specs: &[Arc<TensorSpec>], rank: u32) -> Vec<String> {
     let matches = |rule: &Rule| specs.iter().any(|spec| rule.covers(spec));
     let idle = rules.iter().filter(|rule| rule.shares(rank) && !matches(rule));
     idle.map(|rule| rule.pattern.clone()).collect()

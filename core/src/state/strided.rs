@@ -124,12 +124,6 @@ impl Strided {
         self.len
     }
 
-    /// True for a tensor with a dimension of size 0.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.len == 0
-    }
-
     /// The tensor's address, if it is contiguous after all.
     #[must_use]
     pub fn contiguous(&self) -> Option<Address> {
@@ -149,7 +143,7 @@ impl Strided {
     ///
     /// `at + n <= len()`. Every element of the tensor is readable. `out` is writable for `n` bytes and
     /// does not overlap the tensor. Meanwhile no other thread writes to either.
-    pub unsafe fn gather(&self, at: usize, out: *mut u8, n: usize) {
+    pub(crate) unsafe fn gather(&self, at: usize, out: *mut u8, n: usize) {
         // SAFETY: with `GATHER` true, `walk` reads from the tensor and writes to `out`, which the caller
         // allows.
         unsafe { self.walk::<true>(at, out, n) }
@@ -162,7 +156,7 @@ impl Strided {
     /// `at + n <= len()`, and the tensor does not [`overlap`](Self::overlaps) itself. Every element of
     /// the tensor is writable. `from` is readable for `n` bytes and does not overlap the tensor.
     /// Meanwhile no other thread accesses these elements or writes to `from`.
-    pub unsafe fn scatter(&self, at: usize, from: *const u8, n: usize) {
+    pub(crate) unsafe fn scatter(&self, at: usize, from: *const u8, n: usize) {
         // SAFETY: with `GATHER` false, `walk` only reads from `from`.
         unsafe { self.walk::<false>(at, from.cast_mut(), n) }
     }

@@ -31,8 +31,7 @@ mod tests;
 
 use std::{convert::Infallible, sync::Arc};
 
-pub use self::decode::{DecodeError, DecodeProblem};
-pub use self::encode::{EncodeError, EncodeProblem};
+pub(crate) use self::encode::{EncodeError, EncodeProblem};
 use super::{dtype::Dtype, path::Key};
 
 /// The maximum depth of a value in levels. A leaf is one level.
@@ -44,7 +43,7 @@ use super::{dtype::Dtype, path::Key};
 pub const VALUE_DEPTH_MAX: usize = 40;
 
 /// The maximum number of JSON levels around an encoded value.
-pub const JSON_LEVELS_AROUND_MAX: usize = 7;
+pub(crate) const JSON_LEVELS_AROUND_MAX: usize = 7;
 
 const _: () = assert!((VALUE_DEPTH_MAX - 1) * 3 + 3 + JSON_LEVELS_AROUND_MAX == 127);
 
@@ -186,7 +185,7 @@ pub enum Lib {
 impl Lib {
     /// The name in manifests.
     #[must_use]
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Torch => "torch",
             Self::Numpy => "numpy",
@@ -196,7 +195,7 @@ impl Lib {
 
     /// The inverse of [`name`](Self::name).
     #[must_use]
-    pub fn parse(name: &str) -> Option<Self> {
+    pub(crate) fn parse(name: &str) -> Option<Self> {
         [Self::Torch, Self::Numpy, Self::Jax].into_iter().find(|lib| lib.name() == name)
     }
 }
@@ -215,7 +214,7 @@ impl BigInt {
 
     /// The int, if it fits into a `u64`.
     #[must_use]
-    pub fn as_u64(&self) -> Option<u64> {
+    pub(crate) fn as_u64(&self) -> Option<u64> {
         u64::from_str_radix(self.0.strip_prefix("0x")?, 16).ok()
     }
 }
@@ -391,7 +390,7 @@ impl Value {
     /// # Errors
     /// The value is deeper than [`VALUE_DEPTH_MAX`], a tensor is in a key or a set, or a single leaf is
     /// longer than [`VALUE_BYTES_MAX`].
-    pub fn check(&self) -> Result<(), EncodeError> {
+    pub(crate) fn check(&self) -> Result<(), EncodeError> {
         self.check_at(1, false).map_err(Trail::error)
     }
 

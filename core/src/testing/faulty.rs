@@ -55,7 +55,7 @@ impl Faulty {
     }
 
     /// The number of operations so far.
-    pub fn operations(&self) -> u64 {
+    pub(crate) fn operations(&self) -> u64 {
         self.operations.load(Ordering::Relaxed)
     }
 

@@ -12,7 +12,6 @@ use crate::{
 
 /// An operation of a tier that a hook can see. `sweep` is not among them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs)] // The names are those of the methods of `Tier`.
 pub enum Op {
     Put,
     Create,

@@ -3,12 +3,9 @@
 
 pub mod contract;
 pub mod faulty;
-#[doc(hidden)]
 pub mod folders;
 pub mod hooked;
-#[doc(hidden)]
 pub mod parsers;
-#[doc(hidden)]
 pub mod ports;
 
 use std::{fs::File, io::Write as _};
@@ -20,7 +17,6 @@ use crate::tier::{Receipt, TierKind};
 ///
 /// # Panics
 /// If the file cannot be written.
-#[doc(hidden)]
 #[allow(clippy::print_stderr)] // The test runner captures it.
 pub fn skip(reason: &str) {
     eprintln!("skipped: {reason}");
@@ -31,7 +27,6 @@ pub fn skip(reason: &str) {
 }
 
 /// The receipt of a bucket that a test implements.
-#[doc(hidden)]
 pub fn bucket_receipt(name: &str) -> Receipt {
     Receipt { tier: TierKind::Object, name: name.into() }
 }

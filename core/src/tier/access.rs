@@ -15,12 +15,10 @@ use super::{Payload, payload::ObservedPayload};
 use crate::format::manifest::Meta;
 
 /// Who may read something. Fewer readers sort first.
-#[doc(hidden)]
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Access {
     Owner,
     Group,

@@ -112,7 +112,7 @@ impl DiskTier {
     /// Opens a directory on a file system that all nodes share, to be used in place of a bucket. The first
     /// write creates the directory.
     #[must_use]
-    pub fn shared(root: &Path) -> Self {
+    pub(crate) fn shared(root: &Path) -> Self {
         Self { kind: TierKind::Object, ..Self::reader(root) }
     }
 
@@ -227,7 +227,7 @@ impl DiskTier {
 
     /// The tier's directory.
     #[must_use]
-    pub fn root(&self) -> &Path {
+    pub(crate) fn root(&self) -> &Path {
         &self.dir.root
     }
 

@@ -8,7 +8,7 @@ pub mod map;
 mod numa;
 pub(crate) mod overflow;
 mod pages;
-pub mod slot;
+pub(crate) mod slot;
 pub mod slots;
 
 use std::{os::unix::fs::FileExt, path::Path, time::Duration};

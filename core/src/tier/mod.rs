@@ -37,10 +37,9 @@ pub mod retry;
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
-pub(crate) use self::records::parallel_requests;
-pub use self::records::{create_same, find_record, label, read_manifest, read_record};
+pub use self::records::{create_same, label, read_manifest, read_record};
+pub(crate) use self::records::{find_record, parallel_requests};
 pub(crate) use self::records::{read_manifest_with, read_outline};
-#[doc(hidden)]
 pub use self::{access::Access, payload::SlicePayload};
 pub use crate::util::files::Created;
 
@@ -122,7 +121,6 @@ pub trait Payload: Sync {
         None
     }
     /// Who may read a file with these bytes.
-    #[doc(hidden)]
     fn access(&self) -> Access {
         Access::All
     }
@@ -168,7 +166,7 @@ pub struct Entry {
 
 /// What a tier found when it checked shards: what each good one says about the checkpoint, or why it cannot
 /// be used.
-pub type CheckedShards = BTreeMap<Rank, Result<Arc<ShardFacts>, String>>;
+pub(crate) type CheckedShards = BTreeMap<Rank, Result<Arc<ShardFacts>, String>>;
 
 /// A place that keeps files. Names are relative, with `/` between components.
 ///
@@ -192,7 +190,6 @@ pub trait Tier: Send + Sync + fmt::Debug {
     /// The file may or may not exist. The caller tries again and compares.
     fn create(&self, name: &str, bytes: &[u8]) -> Result<Created>;
     /// The same, but the file may become durable only when [`confirm`](Self::confirm) gets its name.
-    #[doc(hidden)]
     fn create_unsynced(&self, name: &str, bytes: &[u8]) -> Result<Created> {
         self.create(name, bytes)
     }
@@ -208,7 +205,6 @@ pub trait Tier: Send + Sync + fmt::Debug {
     fn list(&self, dir: &str) -> Result<Vec<Entry>>;
     /// The full names and the lengths of all files below `dir`, in any order. `None` if there are more than
     /// `max`, or if the tier lists only one directory at a time.
-    #[doc(hidden)]
     fn list_flat(&self, _dir: &str, _max: usize) -> Result<Option<Vec<(String, u64)>>> {
         Ok(None)
     }
@@ -241,11 +237,9 @@ pub trait Tier: Send + Sync + fmt::Debug {
     }
 
     /// Notes that other hosts use this tier's directory.
-    #[doc(hidden)]
     fn set_shared(&self) {}
 
     /// Whether other hosts may have its files open.
-    #[doc(hidden)]
     fn is_shared(&self) -> bool {
         false
     }

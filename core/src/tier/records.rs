@@ -37,7 +37,7 @@ pub fn read_record(tier: &dyn Tier, name: &str) -> Result<Vec<u8>> {
 ///
 /// # Errors
 /// Those of [`read_record`], except "not found".
-pub fn find_record(tier: &dyn Tier, name: &str) -> Result<Option<Vec<u8>>> {
+pub(crate) fn find_record(tier: &dyn Tier, name: &str) -> Result<Option<Vec<u8>>> {
     match read_record(tier, name) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(e) if e.is_not_found() => Ok(None),

@@ -234,15 +234,15 @@ impl<T: Tier> Tier for ThrottledTier<T> {
 
 /// Counters of a tier's operations.
 #[derive(Debug, Default)]
-pub struct Meter {
+pub(crate) struct Meter {
     /// Number of calls.
-    pub operations: AtomicU64,
+    pub(crate) operations: AtomicU64,
     /// Number of calls that failed.
-    pub failures: AtomicU64,
+    pub(crate) failures: AtomicU64,
     /// Payload bytes that were written.
-    pub bytes_put: AtomicU64,
+    pub(crate) bytes_put: AtomicU64,
     /// Time spent in `put`, in nanoseconds.
-    pub put_ns: AtomicU64,
+    pub(crate) put_ns: AtomicU64,
 }
 
 /// Counts the operations of a tier.
@@ -251,7 +251,7 @@ pub struct Metered<T> {
     inner: T,
     clock: SharedClock,
     /// The counters.
-    pub meter: Meter,
+    pub(crate) meter: Meter,
 }
 
 impl<T: Tier> Metered<T> {

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 /// Pauses that double from `min` to `max`.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct Backoff {
     /// The first pause.
     pub min: Duration,

@@ -17,7 +17,7 @@ use super::huge_pages::HUGE_PAGE;
 
 /// The alignment that O_DIRECT needs for addresses, offsets and lengths, on every file system that we
 /// know.
-pub const ALIGN: usize = 4096;
+pub(crate) const ALIGN: usize = 4096;
 
 /// `len` rounded up to [`ALIGN`].
 #[must_use]

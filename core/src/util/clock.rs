@@ -63,7 +63,11 @@ impl Deadline {
     /// The error for a wait that has reached the deadline. `what` is what it waited for, `missing` who
     /// did not answer.
     #[must_use]
-    pub fn passed(&self, what: impl Into<String>, missing: impl Into<String>) -> crate::Error {
+    pub(crate) fn passed(
+        &self,
+        what: impl Into<String>,
+        missing: impl Into<String>,
+    ) -> crate::Error {
         let missing = missing.into();
         let missing = if missing.is_empty() { missing } else { format!(": {missing}") };
         crate::Error::Deadline { what: what.into(), seconds: self.length.as_secs_f64(), missing }

@@ -122,7 +122,6 @@ pub struct Counters {
 
 /// Calls a macro with the names of all counters that agents, trainers and commands exchange. They have
 /// the same names in [`Counters`], in both protocols and in `RankView`.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! each_counter {
     ($call:ident) => {
@@ -175,7 +174,6 @@ impl EventLog {
     }
 
     /// The time since a copy to another tier last made progress. `Duration::MAX` if none has.
-    #[doc(hidden)]
     #[must_use]
     pub fn idle_for(&self, clock: &dyn Clock) -> Duration {
         self.progress_at().map_or(Duration::MAX, |at| clock.monotonic().saturating_sub(at))

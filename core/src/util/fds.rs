@@ -21,7 +21,7 @@ use rustix::net::{
 };
 
 /// The maximum number of descriptors in one message.
-pub const FDS_MAX: usize = 8;
+pub(crate) const FDS_MAX: usize = 8;
 
 const SPACE: usize = rustix::cmsg_space!(ScmRights(FDS_MAX));
 

@@ -204,7 +204,12 @@ impl Ownership {
     ///
     /// # Errors
     /// [`Error::Fenced`] with the pid of the owner.
-    pub fn take_over(path: &Path, what: &str, wait: Duration, clock: &dyn Clock) -> Result<Self> {
+    pub(crate) fn take_over(
+        path: &Path,
+        what: &str,
+        wait: Duration,
+        clock: &dyn Clock,
+    ) -> Result<Self> {
         Self::wait_for(path, what, wait, clock, LockMode::TakesOver)
     }
 
@@ -382,7 +387,7 @@ impl Ownership {
 
     /// True until another handle or process takes the lock over. Always false in a fork's child.
     #[must_use]
-    pub fn is_current(&self) -> bool {
+    pub(crate) fn is_current(&self) -> bool {
         self.lock.is_ours() && self.lock.generation.load(Ordering::Acquire) == self.generation
     }
 

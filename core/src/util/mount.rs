@@ -30,7 +30,6 @@ const LOCAL: [u64; 9] = [
 
 /// Whether `path`, or the nearest directory above it, is on a file system that is known to be local. On any
 /// other one, locks and leases may say nothing about other hosts.
-#[doc(hidden)]
 #[must_use]
 pub fn is_local(path: &Path) -> bool {
     let stat = path.ancestors().find_map(|dir| rustix::fs::statfs(dir).ok());

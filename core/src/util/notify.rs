@@ -34,7 +34,7 @@ impl Notifier {
     }
 
     /// Waits for a change after `seen`, up to `timeout`.
-    pub fn wait(&self, seen: u64, timeout: Duration) {
+    pub(crate) fn wait(&self, seen: u64, timeout: Duration) {
         let count = locked(&self.count);
         if *count == seen {
             // Notified, timed out or woken for no reason: the caller checks again in each case.
@@ -53,7 +53,6 @@ impl Notifier {
 }
 
 /// Only the simulation sets this, so that it can switch threads before each lock.
-#[doc(hidden)]
 pub static BEFORE_LOCK: OnceLock<fn()> = OnceLock::new();
 
 /// Call this before taking a lock in another way than by [`locked`]. Outside the simulation it is one load.

@@ -25,7 +25,6 @@ pub fn read_text(path: &Path) -> io::Result<String> {
 }
 
 /// A path as one word of a shell, for a command that a message suggests.
-#[doc(hidden)]
 pub fn shell_word(path: impl AsRef<Path>) -> String {
     let text = path.as_ref().to_string_lossy();
     let text = if text.starts_with('-') { format!("./{text}") } else { text.into_owned() };

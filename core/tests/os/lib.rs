@@ -13,7 +13,7 @@
 //! - A killed process runs no more code, not even destructors.
 //! - No thread is killed or frozen while it holds a lock that processes share, such as a `static` one.
 
-#![allow(missing_docs, clippy::unwrap_used, clippy::disallowed_methods)] // Only tests use this crate.
+#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Only tests use this crate.
 #![allow(clippy::missing_safety_doc)]
 
 pub mod dice;

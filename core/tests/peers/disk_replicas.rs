@@ -267,8 +267,7 @@ fn pinning_or_unpinning_a_step_also_applies_on_nodes_that_the_job_has_left() {
 fn each_long_term_checkpoint_lost_to_a_full_disk_is_logged() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
-    let mut full = Shares::default();
-    full.run_disk_bytes_max = Some(1);
+    let full = Shares { run_disk_bytes_max: Some(1), ..Shares::default() };
     NODES.iter().for_each(|node| world.machine(node).host.limit(full));
     let job = start(&world, &NODES, 0, |config| config.keep_every = Some(2));
     for step in 1..=5 {
@@ -406,8 +405,7 @@ fn last_step_reaches_two_disks_after_losing_a_node_that_could_not_use_disk_repli
 fn disk_replica_goes_to_the_only_node_that_has_space_for_it() {
     let Some(_time) = simulated_time() else { return };
     let nodes = ["a", "b", "c", "d", "e"];
-    let mut full = Shares::default();
-    full.run_disk_bytes_max = Some(1);
+    let full = Shares { run_disk_bytes_max: Some(1), ..Shares::default() };
     for willing in &nodes[1..] {
         let world = World::new(&nodes);
         let others = nodes[1..].iter().filter(|node| *node != willing);
@@ -481,8 +479,7 @@ fn reason_for_missing_disk_replicas_is_logged_once() {
         let world = World::new(&["a", "b"]);
         match why {
             "has no room" => {
-                let mut shares = Shares::default();
-                shares.run_disk_bytes_max = Some(1);
+                let shares = Shares { run_disk_bytes_max: Some(1), ..Shares::default() };
                 world.machine("b").host.limit(shares);
             }
             "does not know" => world.no_disk_replicas.store(true, Ordering::Relaxed),
@@ -501,8 +498,7 @@ fn reason_for_missing_disk_replicas_is_logged_once() {
 fn disk_replicas_leave_space_for_local_checkpoints() {
     let Some(_time) = simulated_time() else { return };
     let nodes = ["a", "b"];
-    let mut shares = Shares::default();
-    shares.run_disk_bytes_max = Some(23 << 20); // Five shards.
+    let shares = Shares { run_disk_bytes_max: Some(23 << 20), ..Shares::default() }; // Five shards.
     let world = World::new(&nodes);
     nodes.iter().for_each(|node| world.machine(node).host.limit(shares));
     let job = start(&world, &nodes, 0, |config| config.keep_last = Some(4));

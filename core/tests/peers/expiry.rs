@@ -104,7 +104,9 @@ fn replicas_of_a_closed_job_are_freed_after_the_idle_timeout() {
     let world = idle_at_once(&TWO);
     finish(&world, start(&world, &TWO, |_| ()));
     until_freed(&world, &TWO);
-    until("the status has no run", || world.machine("a").host.across().is_empty());
+    let runs =
+        world.machine("a").host.health(tierkeep::agent::server::health::Scope::Node, false).runs;
+    assert!(runs.iter().flat_map(|run| &run.shards).all(|shard| shard.on_disk), "{runs:?}");
     let job = start(&world, &TWO, |_| ());
     assert_eq!(job.resume(), 2);
     job.train_large([3], Level::Peer);

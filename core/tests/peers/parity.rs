@@ -64,8 +64,13 @@ fn each_node_in_turn_is_lost_and_rebuilt_from_parity() {
     for (step, (at, new)) in (1..).zip(["e", "f", "g", "h"].into_iter().enumerate()) {
         world.flips.store(2, Ordering::Relaxed);
         job.train_large([step], Level::Peer);
-        let status = world.machine(nodes[0]).host.across().remove(0);
-        assert!(status.without.iter().all(|(_, left)| *left == Some(step)), "{status:?}");
+        let status = world
+            .machine(nodes[0])
+            .host
+            .health(tierkeep::agent::server::health::Scope::Node, false)
+            .runs
+            .remove(0);
+        assert_eq!(status.survives.node.map(|it| it.step), Some(step), "{status:?}");
         world.lose(std::mem::replace(&mut nodes[at], new));
         drop(job);
         world.begin(new);

@@ -144,7 +144,7 @@ impl Cluster {
 
     /// The living agent with this name.
     #[must_use]
-    pub fn member(&self, name: &str) -> Option<Member> {
+    pub(crate) fn member(&self, name: &str) -> Option<Member> {
         newest(&self.live.borrow(), name).map(member)
     }
 
@@ -191,7 +191,7 @@ impl Cluster {
 
     /// Whether the list of members is complete, as far as this agent can know.
     #[must_use]
-    pub fn is_settled(&self) -> bool {
+    pub(crate) fn is_settled(&self) -> bool {
         let now = SystemClock.monotonic();
         if let Some(names) = self.expected.get()
             && (now >= self.running.began + ALONE_AFTER
@@ -221,13 +221,13 @@ impl Cluster {
     /// The cluster's name.
     #[allow(clippy::misnamed_getters)] // The field `name` is this agent's name.
     #[must_use]
-    pub fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         &self.cluster
     }
 
     /// This agent's name.
     #[must_use]
-    pub fn own(&self) -> &str {
+    pub(crate) fn own(&self) -> &str {
         &self.name
     }
 

@@ -36,7 +36,7 @@ const BYTES_MAX: u64 = 1 << 20;
 
 /// Where the keys come from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Source {
+pub(crate) enum Source {
     /// A file. It is read again every hour, and when it lacks a key.
     File(PathBuf),
     /// The API server of this pod's cluster, over HTTPS. The files in `dir` are the authority's certificate

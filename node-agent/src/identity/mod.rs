@@ -25,7 +25,7 @@ use tierkeep::{
 };
 
 use self::keys::Keys;
-pub use self::keys::Source;
+pub(crate) use self::keys::Source;
 
 /// How much the clocks of two nodes may differ, in seconds.
 const LEEWAY_S: u64 = 30;
@@ -36,7 +36,7 @@ const ALGORITHMS: [Algorithm; 5] =
 
 /// Identifies client processes by the tokens of their service accounts.
 #[derive(Debug)]
-pub struct Identity {
+pub(crate) struct Identity {
     keys: Keys,
     audience: String,
     /// This node's name in its cluster.
@@ -64,7 +64,7 @@ struct ObjectName {
 impl Identity {
     /// `copy` is a file for the keys. The agent uses them if `source` does not answer at the next start.
     #[must_use]
-    pub fn new(source: Source, copy: &Path, audience: &str, node: Option<&str>) -> Self {
+    pub(crate) fn new(source: Source, copy: &Path, audience: &str, node: Option<&str>) -> Self {
         signatures::install();
         let keys = Keys::new(source, copy.into());
         Self { keys, audience: audience.into(), node: node.map(String::from) }

@@ -39,10 +39,10 @@ use tierkeep::{
 };
 use tierkeep_proto::peer as wire;
 
-pub(crate) use self::serve::serve_on_all;
+pub(crate) use self::serve::{CONNECTIONS_MAX, serve_on_all};
 use self::{body::ChunkClient, connection::not_a_member, control::Control, routes::Routes};
 pub use self::{
-    serve::{CONNECTIONS_MAX, serve, serve_at_most},
+    serve::serve,
     tls::{Files as TlsFiles, Tls},
 };
 use crate::cluster::{Cluster, Member};

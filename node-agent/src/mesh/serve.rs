@@ -46,7 +46,7 @@ use super::{
 };
 
 /// Default limit of concurrent connections. The leader's agent has at least one of each other node.
-pub const CONNECTIONS_MAX: usize = 16_384;
+pub(crate) const CONNECTIONS_MAX: usize = 16_384;
 
 /// Limit of connections that have not completed their greeting, so that strangers take no more room.
 const SILENT_MAX: usize = 512;
@@ -70,22 +70,11 @@ pub async fn serve(
     tls: Option<Arc<Tls>>,
     ending: impl Future<Output = ()>,
 ) {
-    serve_at_most(CONNECTIONS_MAX, host, listener, tls, ending).await;
+    serve_on_all(CONNECTIONS_MAX, host, vec![listener], Arc::default(), tls, ending).await;
 }
 
-/// Like [`serve`], with at most `connections` at a time. To make room, it closes the connection that has been
-/// in its greeting for longest.
-pub async fn serve_at_most(
-    connections: usize,
-    host: Arc<AgentServer>,
-    listener: TcpListener,
-    tls: Option<Arc<Tls>>,
-    ending: impl Future<Output = ()>,
-) {
-    serve_on_all(connections, host, vec![listener], Arc::default(), tls, ending).await;
-}
-
-/// Like [`serve_at_most`], for an agent with `peer_addresses`.
+/// Like [`serve`], for an agent with `peer_addresses`, and with at most `connections` at a time. To make
+/// room, it closes the connection that has been in its greeting for longest.
 pub(crate) async fn serve_on_all(
     connections: usize,
     host: Arc<AgentServer>,

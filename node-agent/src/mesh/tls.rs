@@ -83,7 +83,7 @@ impl Tls {
 
     /// The files that the certificates come from.
     #[must_use]
-    pub fn files(&self) -> &Files {
+    pub(crate) fn files(&self) -> &Files {
         &self.files
     }
 

@@ -277,7 +277,7 @@ pub(crate) fn path(bytes: &[u8]) -> String {
 }
 
 /// A gRPC client of an agent.
-pub type Client = AgentClient<Channel>;
+pub(crate) type Client = AgentClient<Channel>;
 
 /// Time limit for a connection to an agent.
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);

@@ -21,7 +21,6 @@ type Result<T> = std::result::Result<T, Unspecified>;
 
 /// A key pair for one message.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct KeyPair {
     private: EphemeralPrivateKey,
     /// What a sender needs.

@@ -6,7 +6,6 @@
 
 mod blocking;
 pub mod control;
-#[doc(hidden)]
 pub mod envelope;
 mod given;
 mod node_drain;
@@ -14,9 +13,7 @@ pub(crate) mod health;
 mod history;
 pub mod http;
 mod identity;
-#[doc(hidden)]
 pub mod job;
-#[doc(hidden)]
 pub mod join_key;
 mod last_steps;
 mod leaving;

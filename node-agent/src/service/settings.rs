@@ -172,10 +172,11 @@ impl Settings {
             }
             None => Ok(None),
         };
-        let mut shares = Shares::default();
-        shares.run_disk_bytes_max = size("run_disk_bytes_max")?;
-        shares.user_bytes_max = size("user_bytes_max")?;
-        shares.user_disk_bytes_max = size("user_disk_bytes_max")?;
+        let shares = Shares {
+            run_disk_bytes_max: size("run_disk_bytes_max")?,
+            user_bytes_max: size("user_bytes_max")?,
+            user_disk_bytes_max: size("user_disk_bytes_max")?,
+        };
         let http = match last("http") {
             Some(given) if parse::is_off(&given.text) => None,
             Some(given) => Some(given.text.parse().map_err(|_| {

@@ -86,7 +86,7 @@ impl Agent {
 
 /// The sockets that are tried if nobody names one: the node's, then this user's.
 #[must_use]
-pub fn default_sockets() -> Vec<PathBuf> {
+pub(crate) fn default_sockets() -> Vec<PathBuf> {
     vec![SYSTEM_SOCKET.into(), config::ram_root(None).join("agent.sock")]
 }
 
@@ -141,7 +141,6 @@ pub fn find_agent(requested: Option<&OsStr>) -> Result<Agent> {
 ///
 /// # Errors
 /// As [`find_agent`].
-#[doc(hidden)]
 pub fn agent_of(config: &Config, requested: Option<&OsStr>) -> Result<Agent> {
     Ok(match find_agent(requested)? {
         Agent::None { .. } if config.token_file.is_some() || is_mounted_in_pod() => {
@@ -173,7 +172,6 @@ pub(crate) fn wait_for_agent_of(config: &Config, requested: Option<&OsStr>) -> R
 }
 
 /// Whether the run's last attempt on this node had an installed agent that gossips.
-#[doc(hidden)]
 #[must_use]
 pub fn has_used_peers(config: &Config) -> bool {
     let home = config.home();
@@ -183,7 +181,6 @@ pub fn has_used_peers(config: &Config) -> bool {
 
 /// The name of the agent at `socket` and, with `all`, those of the live agents that it knows. Empty if it
 /// does not gossip. `None` if it does not answer, or refuses this process.
-#[doc(hidden)]
 #[must_use]
 pub fn ask_for_peers(socket: &Path, token_file: Option<&Path>, all: bool) -> Option<Vec<String>> {
     let hello = Hello { all_nodes: all, ..Default::default() };

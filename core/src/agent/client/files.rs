@@ -23,7 +23,6 @@ const PAUSE: Duration = Duration::from_millis(200);
 ///
 /// # Errors
 /// The agent refuses this process or the run. If it is only away, requests wait for it.
-#[doc(hidden)]
 pub fn open_files(config: &Config, socket: &Path) -> Result<Arc<dyn Tier>> {
     let open = convert::open(config, Id::random()?, Id::random()?);
     let connection =

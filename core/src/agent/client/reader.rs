@@ -23,11 +23,9 @@ use std::{
     sync::Arc,
 };
 
-pub use self::runs::{ClusterRun, Removed};
-#[doc(hidden)]
 pub use self::runs::{RemovalReport, RemovalRequest};
 use self::tunnel::Tunnel;
-use super::{Agent, default_sockets, find_agent};
+use super::{Agent, discover::default_sockets, find_agent};
 use crate::{
     agent::protocol::{
         operator_socket,

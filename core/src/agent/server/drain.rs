@@ -106,7 +106,6 @@ impl AgentServer {
 
     /// The same, but steps that a job saves after the call need not arrive, unless it stops meanwhile. A job
     /// that saves faster than its disk writes would otherwise never let a drain succeed.
-    #[doc(hidden)]
     #[must_use]
     pub fn drain_beside_jobs(&self, within: Duration) -> Vec<Drained> {
         self.drain_to(within, |hosted| hosted.drained().in_ram)

@@ -29,7 +29,8 @@ use std::{
     time::Duration,
 };
 
-pub use self::report::{Finding, Health, Level, RunHealth, ShardPlace, Survives, Survivor};
+pub use self::report::{Finding, Health, Level, RunHealth, Survivor};
+use self::report::{ShardPlace, Survives};
 use self::{findings::Situation, known_runs::KnownRuns, locate::Located, nodes::RunReport};
 use super::{NodeState, local_run::LocalRun, replicas::Replicas};
 use crate::{
@@ -62,7 +63,6 @@ const RESTING_FOR: Duration = Duration::from_secs(60);
 
 /// Which runs to check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Scope {
     /// Those that this node has or had a part of.
     Node,

@@ -57,9 +57,7 @@ pub(super) struct JobRun {
 }
 
 /// What keeps a job's own agent from ending.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct JobWork {
     pub has_trainer: bool,
     /// A step is on its way to disk or to the bucket.
@@ -171,7 +169,6 @@ impl NodeState {
     }
 }
 
-#[doc(hidden)]
 impl AgentServer {
     /// The same as [`open`](Self::open), for the run at `destination` only.
     ///

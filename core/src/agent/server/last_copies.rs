@@ -51,7 +51,6 @@ fn last_step(hosted: &HostedRank) -> Option<LastStep> {
     })
 }
 
-#[doc(hidden)]
 impl AgentServer {
     /// Waits until the newest complete step is in its last tier. Returns that step if it has not arrived.
     #[must_use]

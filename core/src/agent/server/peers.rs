@@ -12,7 +12,6 @@ mod joins;
 pub(super) mod later_attempts;
 pub(crate) mod leader;
 mod loopback;
-pub(crate) mod overview;
 pub(crate) mod prefetch;
 mod public;
 mod queries;

@@ -60,7 +60,6 @@ impl AgentServer {
     ///
     /// # Errors
     /// The socket could not be created.
-    #[doc(hidden)]
     pub fn serve_operators(self: &Arc<Self>, control: &Path) -> Result<()> {
         // Every tenant can reach the directory of the trainers' socket.
         let is_public = control.parent().map(real) == self.node.settings.socket.parent().map(real);

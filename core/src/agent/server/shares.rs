@@ -31,7 +31,6 @@ use crate::{
 /// Limits for parts of a node. [`Settings::run_bytes_max`](super::Settings::run_bytes_max) is one more: the
 /// RAM of one run.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct Shares {
     /// RAM of all runs of one user. With tenants: of one namespace.
     pub user_bytes_max: Option<u64>,

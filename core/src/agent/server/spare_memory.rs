@@ -33,7 +33,6 @@ pub(super) fn check_room_for_further_slots(run: LocalRun<'_>) -> Result<()> {
     run.node.budget(run.location, false)?.check_spare(0, missing + margin)
 }
 
-#[doc(hidden)]
 impl AgentServer {
     /// Nobody has asked for this job's agents or replicas. Call this before the agent serves anybody.
     pub fn make_replicas_optional(&self) {

@@ -131,7 +131,6 @@ pub struct PeersView {
 
 impl AgentServer {
     /// The goodput of each run whose leader is on this node.
-    #[doc(hidden)]
     #[must_use]
     pub fn goodput(&self) -> BTreeMap<String, f64> {
         let of = |hosted: &HostedRank| {

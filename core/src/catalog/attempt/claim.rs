@@ -11,7 +11,7 @@ use crate::{
 ///
 /// # Errors
 /// [`Error::Fenced`] if another process has claimed the rank.
-pub fn claim(tier: &dyn Tier, attempt: &AttemptRef, rank: Rank, nonce: &Id) -> Result<()> {
+pub(crate) fn claim(tier: &dyn Tier, attempt: &AttemptRef, rank: Rank, nonce: &Id) -> Result<()> {
     claim_with(Durable::Now, tier, attempt, rank, nonce)
 }
 
@@ -41,7 +41,7 @@ pub(crate) fn claim_with(
 ///
 /// # Errors
 /// The tier did not answer.
-pub fn is_claimed_by(
+pub(crate) fn is_claimed_by(
     tier: &dyn Tier,
     attempt: &AttemptRef,
     rank: Rank,
@@ -55,7 +55,7 @@ pub fn is_claimed_by(
 ///
 /// # Errors
 /// The tier did not answer.
-pub fn is_claimed(tier: &dyn Tier, attempt: &AttemptRef, rank: Rank) -> Result<bool> {
+pub(crate) fn is_claimed(tier: &dyn Tier, attempt: &AttemptRef, rank: Rank) -> Result<bool> {
     Ok(find_record(tier, &claim_name(attempt, rank))?.is_some())
 }
 

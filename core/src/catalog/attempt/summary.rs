@@ -62,7 +62,7 @@ impl Outline {
 /// Older attempts in short, oldest first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "StoredSummary", into = "StoredSummary")]
-pub struct Summary(pub(super) Arc<[Outline]>);
+pub(crate) struct Summary(pub(super) Arc<[Outline]>);
 
 impl Summary {
     /// Whether the summary has the attempt that wrote a directory.

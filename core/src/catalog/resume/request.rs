@@ -21,10 +21,8 @@ pub struct Request {
 
 /// What a start does if a node or a tier that may have a newer step is away. Each value allows what those
 /// before it allow.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Fallback {
     /// It fails. `accept_older=False`.
     Never,

@@ -17,7 +17,6 @@ use super::{End, Start, Timeline};
 /// Seconds by category.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Times {
     /// Steps whose result the run still has.
     pub training: f64,
@@ -67,8 +66,6 @@ impl Add for Times {
 
 /// One start and the downtime after it. docs/reference/json.md describes the fields.
 #[derive(Clone, Debug, Serialize)]
-#[non_exhaustive]
-#[allow(missing_docs)]
 pub struct StartTimes {
     pub attempt: u32,
     pub began_unix_ms: u64,

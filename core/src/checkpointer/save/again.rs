@@ -64,7 +64,6 @@ pub struct Change {
 impl Checkpointer {
     /// The [`Bring::version`](crate::checkpointer::device::Bring::version) of the save of `step`, if a second
     /// save would be compared with it.
-    #[doc(hidden)]
     #[must_use]
     pub fn saved_version(&self, step: u64) -> Option<u64> {
         let newest = locked(&self.inner.saves).last_key_value()?.1.clone();

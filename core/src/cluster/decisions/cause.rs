@@ -10,7 +10,7 @@ const TEXT_CHARS_MAX: usize = 500;
 
 /// See the module's documentation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cause {
+pub(crate) struct Cause {
     pub(crate) kind: CauseKind,
     pub(crate) text: String,
 }

@@ -18,19 +18,19 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ShardFacts {
     /// The run's id.
-    pub run_id: Id,
+    pub(crate) run_id: Id,
     /// The attempt that saved the checkpoint.
-    pub attempt: AttemptRef,
+    pub(crate) attempt: AttemptRef,
     /// The ranks that save, as ranges: `0-7`.
-    pub savers: Arc<str>,
+    pub(crate) savers: Arc<str>,
     /// A digest of the replicated tensors of this rank, by [`words`]. Empty if it has none.
-    pub replicated: Arc<str>,
+    pub(crate) replicated: Arc<str>,
 }
 
 impl ShardFacts {
     /// The facts that a manifest has.
     #[must_use]
-    pub fn of(manifest: &ShardManifest) -> Self {
+    pub(crate) fn of(manifest: &ShardManifest) -> Self {
         let identity = &manifest.identity;
         Self {
             run_id: identity.run_id,

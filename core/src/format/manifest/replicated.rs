@@ -39,14 +39,14 @@ pub(crate) const TOO_MUCH: &str = "?";
 pub struct Replicated {
     /// The groups of ranks that hold the same tensors. Ranks are in ascending order.
     #[serde(with = "sets")]
-    pub groups: Vec<Vec<u32>>,
+    pub(crate) groups: Vec<Vec<u32>>,
     /// The replicated tensors, sorted by name.
-    pub tensors: Vec<ReplicatedTensor>,
+    pub(crate) tensors: Vec<ReplicatedTensor>,
     /// CRC-32 of each tensor's bytes in row-major order, in the order of `tensors`. In JSON one string,
     /// with eight hex digits for each. `None`, in JSON eight dashes, for a tensor on a device whose
     /// sharding says that it is replicated: one rank stores it, and the ranks' bytes are not compared.
     #[serde(with = "some")]
-    pub crcs: Vec<Option<u32>>,
+    pub(crate) crcs: Vec<Option<u32>>,
 }
 
 /// One replicated tensor.
@@ -60,12 +60,12 @@ pub struct ReplicatedTensor {
     pub shape: Vec<u64>,
     /// As in [`TensorEntry`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub global_shape: Option<Vec<u64>>,
+    pub(crate) global_shape: Option<Vec<u64>>,
     /// As in [`TensorEntry`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub offset: Option<Vec<u64>>,
+    pub(crate) offset: Option<Vec<u64>>,
     /// Index of the tensor's group in [`Replicated::groups`].
-    pub group: usize,
+    pub(crate) group: usize,
     /// The rank whose payload has the tensor's bytes.
     pub saver: u32,
 }
@@ -179,7 +179,7 @@ struct RankTensor<'a> {
 /// Compares the manifests of all ranks of a checkpoint. Returns one sentence for each replicated tensor
 /// on which they differ, with the ranks.
 #[must_use]
-pub fn differences<'a>(shards: impl IntoIterator<Item = &'a ShardManifest>) -> Vec<String> {
+pub(crate) fn differences<'a>(shards: impl IntoIterator<Item = &'a ShardManifest>) -> Vec<String> {
     let mut all: BTreeMap<(&str, &[u32]), Vec<RankTensor<'_>>> = BTreeMap::new();
     for shard in shards {
         let Some(replicated) = &shard.replicated else { continue };

@@ -11,19 +11,19 @@ use crate::{
 
 /// The entry of one rank in a seal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SealedShard {
+pub(crate) struct SealedShard {
     /// The manifest's length in bytes.
-    pub length: u64,
+    pub(crate) length: u64,
     /// The rank.
-    pub rank: u32,
+    pub(crate) rank: u32,
     /// The manifest's SHA-256, 64 hex digits.
-    pub sha256: String,
+    pub(crate) sha256: String,
 }
 
 impl SealedShard {
     /// The entry of the shard whose manifest has these bytes.
     #[must_use]
-    pub fn of(rank: u32, manifest: &[u8]) -> Self {
+    pub(crate) fn of(rank: u32, manifest: &[u8]) -> Self {
         Self { length: manifest.len() as u64, rank, sha256: sha256(manifest) }
     }
 }
@@ -33,24 +33,24 @@ impl SealedShard {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seal {
     /// The attempt that saved it.
-    pub attempt: AttemptRef,
+    pub(crate) attempt: AttemptRef,
     /// Format version.
-    pub format: u32,
+    pub(crate) format: u32,
     /// Features that a reader must know to read this seal.
     #[serde(default)]
-    pub required_features: Vec<String>,
+    pub(crate) required_features: Vec<String>,
     /// The run's random id.
-    pub run_id: Id,
+    pub(crate) run_id: Id,
     /// One entry for each rank, in ascending order.
-    pub shards: Vec<SealedShard>,
+    pub(crate) shards: Vec<SealedShard>,
     /// The step.
-    pub step: u64,
+    pub(crate) step: u64,
 }
 
 impl Seal {
     /// A seal over these entries, in ascending order of ranks. `first` is the identity of any of them.
     #[must_use]
-    pub fn over(first: &Identity, shards: Vec<SealedShard>) -> Self {
+    pub(crate) fn over(first: &Identity, shards: Vec<SealedShard>) -> Self {
         Self {
             attempt: first.attempt,
             format: record::FORMAT,
@@ -65,7 +65,7 @@ impl Seal {
     ///
     /// # Errors
     /// None that a caller can cause: the error is a bug.
-    pub fn encode(&self) -> Result<Vec<u8>> {
+    pub(crate) fn encode(&self) -> Result<Vec<u8>> {
         let body = serde_json::to_vec(self).map_err(|e| Error::Bug(format!("seal: {e}")))?;
         Ok(record::seal(&body))
     }
@@ -74,7 +74,7 @@ impl Seal {
     ///
     /// # Errors
     /// [`Error::Damaged`], [`Error::NewerFormat`].
-    pub fn decode(bytes: &[u8], file: &str, key: &CheckpointKey) -> Result<Self> {
+    pub(crate) fn decode(bytes: &[u8], file: &str, key: &CheckpointKey) -> Result<Self> {
         let seal: Self = record::open(bytes, file)?;
         if Step(seal.step) != key.step || !key.attempt.is(&seal.attempt) {
             return Err(Error::damaged(file, "it belongs to another step or attempt"));
@@ -89,7 +89,7 @@ impl Seal {
     ///
     /// # Errors
     /// [`Error::Damaged`]: the seal lists another manifest, or has no entry for the rank.
-    pub fn check(&self, rank: Rank, manifest: &[u8], file: &str) -> Result<()> {
+    pub(crate) fn check(&self, rank: Rank, manifest: &[u8], file: &str) -> Result<()> {
         let line = self.shards.iter().find(|s| s.rank == rank.0);
         let line = line.ok_or_else(|| {
             Error::damaged(file, format!("it does not list {rank} as part of the checkpoint"))
@@ -101,7 +101,7 @@ impl Seal {
     }
 
     /// The ranks that the seal lists.
-    pub fn ranks(&self) -> impl Iterator<Item = Rank> + '_ {
+    pub(crate) fn ranks(&self) -> impl Iterator<Item = Rank> + '_ {
         self.shards.iter().map(|s| Rank(s.rank))
     }
 }

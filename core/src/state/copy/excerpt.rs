@@ -26,7 +26,7 @@ impl Excerpt {
     /// # Errors
     /// The region is not inside the tensor, a run of it begins within a byte, or it is not as long as
     /// `to`.
-    pub fn new(dtype: Dtype, shape: &[u64], region: &Region, to: Strided) -> Result<Self> {
+    pub(crate) fn new(dtype: Dtype, shape: &[u64], region: &Region, to: Strided) -> Result<Self> {
         let runs = Runs::new(dtype.bits(), shape, region).ok_or_else(|| {
             Error::invalid(format!(
                 "cannot read the slice {region} of a {dtype} tensor of shape {shape:?}: it is out \

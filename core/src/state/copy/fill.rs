@@ -77,7 +77,7 @@ pub unsafe fn restore(plan: &Plan, slot: *const u8, crcs: &[u32], threads: usize
 /// # Safety
 ///
 /// As [`restore_chunk`].
-pub unsafe fn restore_passing<E>(
+pub(crate) unsafe fn restore_passing<E>(
     plan: &Plan,
     chunk: usize,
     crc: u32,

@@ -166,21 +166,15 @@ impl Plan {
         self.len
     }
 
-    /// True if the payload has no bytes.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.len == 0
-    }
-
     /// The number of bytes that [`capture_now`](super::capture_now) copies.
     #[must_use]
-    pub fn now_bytes(&self) -> usize {
+    pub(crate) fn now_bytes(&self) -> usize {
         self.now_bytes
     }
 
     /// The number of chunks of the payload.
     #[must_use]
-    pub fn chunks(&self) -> usize {
+    pub(crate) fn chunks(&self) -> usize {
         self.len.div_ceil(self.chunk_bytes)
     }
 
@@ -202,7 +196,7 @@ impl Plan {
     ///
     /// If there is no such chunk.
     #[must_use]
-    pub fn wants(&self, chunk: usize) -> bool {
+    pub(crate) fn wants(&self, chunk: usize) -> bool {
         let range = self.chunk(chunk);
         self.pieces_in(&range).any(|(_, piece)| piece.wants(&range))
     }

@@ -433,7 +433,7 @@ fn large_copies_that_bypass_the_cpu_cache_are_exact() {
 #[test]
 fn copy_plan_with_a_gap_is_rejected() {
     let piece = |offset, len| Piece { offset, len, memory: Memory::InPlace, now: false, tag: None };
-    assert!(Plan::new(vec![], 0, 1).unwrap().is_empty());
+    assert_eq!(Plan::new(vec![], 0, 1).unwrap().len(), 0);
     assert!(Plan::new(vec![piece(0, 0), piece(0, 3), piece(3, 0)], 3, 2).is_ok());
     assert!(Plan::new(vec![], 1, 1).is_err());
     assert!(Plan::new(vec![piece(0, 3)], 3, 0).is_err());

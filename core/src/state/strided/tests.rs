@@ -179,7 +179,7 @@ fn contiguous_tensor_is_copied_as_one_range() {
     assert_eq!(new(&[], &[]).len(), 4);
     assert_eq!(new(&[2, 1, 3], &[12, 999, 4]).contiguous(), Some(start));
     assert_eq!(new(&[0, 3], &[12, 4]).contiguous(), Some(start));
-    assert!(new(&[0, 3], &[12, 4]).is_empty());
+    assert_eq!(new(&[0, 3], &[12, 4]).len(), 0);
     assert_eq!(new(&[3, 2], &[4, 12]).contiguous(), None);
     // Two rows of 3 x 4 elements each: the inner two dimensions are one run.
     assert_eq!(new(&[2, 3, 4], &[100, 16, 4]).dims, [Dim { count: 2, stride: 100 }]);

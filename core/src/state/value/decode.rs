@@ -33,15 +33,14 @@ use crate::{ids::is_hex, state::dtype::Dtype};
 #[error("at .{at}: {problem}")]
 pub struct DecodeError {
     /// The place of the problem, as a path for `jq` without its first dot. Empty at the root.
-    pub at: String,
+    pub(crate) at: String,
     /// The problem.
-    pub problem: DecodeProblem,
+    pub(crate) problem: DecodeProblem,
 }
 
 /// What is wrong with the JSON.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum DecodeProblem {
+pub(crate) enum DecodeProblem {
     /// The value is deeper than [`VALUE_DEPTH_MAX`].
     #[error("nested deeper than {VALUE_DEPTH_MAX} levels")]
     TooDeep,

@@ -22,7 +22,6 @@ pub struct EncodeError {
 
 /// Why a value cannot be stored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum EncodeProblem {
     /// The value is deeper than [`VALUE_DEPTH_MAX`].
     #[error("the state is nested deeper than {VALUE_DEPTH_MAX} levels")]

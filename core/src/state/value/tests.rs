@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use serde_json::{Value as Json, json};
 
-use super::*;
+use super::{decode::DecodeProblem, *};
 use crate::state::path::{Key, join};
 
 fn encode(value: &Value) -> Json {

@@ -176,12 +176,6 @@ impl Budget {
         Self { evictor: Some(evictor), ..self }
     }
 
-    /// The directory whose files count.
-    #[must_use]
-    pub fn root(&self) -> &Path {
-        &self.root
-    }
-
     /// Bytes that all files below the root take now. Includes further roots that share the limit.
     ///
     /// # Errors
@@ -232,7 +226,6 @@ impl Budget {
     ///
     /// # Errors
     /// The file system did not answer.
-    #[doc(hidden)]
     pub fn room_for(&self, run_dir: &Path) -> Result<u64> {
         let used = self.used()?;
         let own = usage_below(run_dir, LEVELS, gone).map_or(0, |usage| usage.used);
@@ -256,7 +249,7 @@ impl Budget {
     ///
     /// # Errors
     /// [`Error::Budget`] with the sum.
-    pub fn check(&self, more: u64, what: &str) -> Result<()> {
+    pub(crate) fn check(&self, more: u64, what: &str) -> Result<()> {
         match self.active_overflow() {
             Some(overflow) => overflow.check(more, what),
             None => self.with_room(more, &|| self.check_limits(more, what)),

@@ -39,7 +39,7 @@ enum PinState {
 
 /// The memory map of one slot file.
 #[derive(Debug)]
-pub struct SlotMap {
+pub(crate) struct SlotMap {
     file: Arc<File>,
     map: ManuallyDrop<AlignedMap>,
     /// The file's last known length, rounded up to whole pages.
@@ -188,13 +188,13 @@ impl SlotMap {
 
     /// The address of the slot's first byte.
     #[must_use]
-    pub fn as_mut_ptr(&self) -> *mut u8 {
+    pub(crate) fn as_mut_ptr(&self) -> *mut u8 {
         self.map.as_mut_ptr()
     }
 
     /// How many bytes may be stored to.
     #[must_use]
-    pub fn capacity(&self) -> usize {
+    pub(crate) fn capacity(&self) -> usize {
         self.capacity.load(Ordering::Acquire)
     }
 
@@ -246,13 +246,11 @@ pub trait Pin: Send + Sync + Debug {
     /// later map at the same address.
     fn unpin(&self, start: usize) -> bool;
     /// True if the device can fill a slot that has grown since it was pinned.
-    #[doc(hidden)]
     fn allows_growth(&self) -> bool {
         false
     }
     /// Reports that the pinned pages after the first `len` bytes have left the slot. If it grows again, it
     /// has other pages there.
-    #[doc(hidden)]
     fn truncate(&self, _start: usize, _len: usize) {}
 }
 

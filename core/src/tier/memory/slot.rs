@@ -113,7 +113,7 @@ impl Slot {
 
     /// The memory map through which this process fills the slot. `None` if another process fills it.
     #[must_use]
-    pub fn map(&self) -> Option<&Arc<SlotMap>> {
+    pub(crate) fn map(&self) -> Option<&Arc<SlotMap>> {
         self.map.as_ref()
     }
 
@@ -131,7 +131,7 @@ impl Slot {
 
     /// The slot's capacity in bytes.
     #[must_use]
-    pub fn capacity(&self) -> usize {
+    pub(crate) fn capacity(&self) -> usize {
         self.capacity.load(Ordering::Acquire)
     }
 
@@ -163,13 +163,13 @@ impl Slot {
     ///
     /// # Errors
     /// The file system did not answer.
-    pub fn file_len(&self) -> Result<u64> {
+    pub(crate) fn file_len(&self) -> Result<u64> {
         Ok(self.file.metadata().at("stat", &self.path())?.len())
     }
 
     /// The file's current path.
     #[must_use]
-    pub fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         locked(&self.path).clone()
     }
 
@@ -265,11 +265,11 @@ impl Slot {
 
 /// A payload in a slot.
 #[derive(Clone, Debug)]
-pub struct SlotPayload {
+pub(crate) struct SlotPayload {
     /// The slot.
-    pub slot: Arc<Slot>,
+    pub(crate) slot: Arc<Slot>,
     /// Its exact length in bytes.
-    pub len: u64,
+    pub(crate) len: u64,
 }
 
 impl SlotPayload {

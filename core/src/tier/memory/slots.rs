@@ -171,7 +171,7 @@ impl SlotPool {
     }
 
     /// Pins all slots for a device from now on. Only the first call counts.
-    pub fn pin_with(&self, pin: Arc<dyn Pin>) {
+    pub(crate) fn pin_with(&self, pin: Arc<dyn Pin>) {
         let _ = self.pin.set(pin);
     }
 
@@ -185,7 +185,7 @@ impl SlotPool {
     ///
     /// # Errors
     /// tmpfs did not answer.
-    pub fn adopt(&self) -> Result<()> {
+    pub(crate) fn adopt(&self) -> Result<()> {
         // An agent may still be serving the last request of a dead trainer, which renames one slot.
         let found = match self.open_own() {
             Err(e) if e.is_not_found() => self.open_own()?,
@@ -295,7 +295,7 @@ impl SlotPool {
     ///
     /// # Errors
     /// [`Error::Budget`] with the sum for all slots, before any slot is created.
-    pub fn prepare(self: &Arc<Self>, len: u64) -> Result<()> {
+    pub(crate) fn prepare(self: &Arc<Self>, len: u64) -> Result<()> {
         // A save that creates its slot during the check would count twice, and cause a switch to files.
         if self.budget.overflow().is_none() {
             self.check_budget(len)?;
@@ -386,7 +386,7 @@ impl SlotPool {
     }
 
     /// Stops creating and populating slots. Threads that do so stop after their current piece.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::Release);
     }
 
@@ -488,7 +488,7 @@ impl SlotPool {
     }
 
     /// Deletes what retired checkpoints left: empty directories, and manifests that are still open.
-    pub fn tidy(&self) {
+    pub(crate) fn tidy(&self) {
         for Leftover { key, .. } in std::mem::take(&mut *locked(&self.left)) {
             for dir in [key.dir(), crate::format::paths::step_dir(key.step)] {
                 if let Err(e) = self.tier.delete(&dir) {
@@ -531,21 +531,21 @@ impl SlotPool {
 
     /// The slots whose pages are populated.
     #[must_use]
-    pub fn ready_slots(&self) -> Vec<Arc<Slot>> {
+    pub(crate) fn ready_slots(&self) -> Vec<Arc<Slot>> {
         let held = locked(&self.held);
         held.iter().filter(|h| h.populated).filter_map(|h| h.slot.clone()).collect()
     }
 
     /// The inodes of all slots that exist.
     #[must_use]
-    pub fn inodes(&self) -> Vec<u64> {
+    pub(crate) fn inodes(&self) -> Vec<u64> {
         let held = locked(&self.held);
         held.iter().filter_map(|h| h.slot.as_ref()).map(|slot| slot.inode()).collect()
     }
 
     /// Acquires the free slot with this inode. A trainer was filling it when its agent died, and
     /// goes on with the next agent.
-    pub fn refill(self: &Arc<Self>, inode: u64) -> Option<SlotGuard> {
+    pub(crate) fn refill(self: &Arc<Self>, inode: u64) -> Option<SlotGuard> {
         let mut held = locked(&self.held);
         let of = |h: &SlotEntry| h.slot.as_ref().is_some_and(|slot| slot.inode() == inode);
         let index = held.iter().position(|h| h.used == SlotState::Free && of(h))?;
@@ -564,7 +564,7 @@ impl SlotPool {
     ///
     /// # Errors
     /// tmpfs did not answer.
-    pub fn give_back(&self) -> Result<()> {
+    pub(crate) fn give_back(&self) -> Result<()> {
         self.give_back_but(None)
     }
 
@@ -572,7 +572,7 @@ impl SlotPool {
     ///
     /// # Errors
     /// tmpfs did not answer.
-    pub fn give_back_but(&self, keep: Option<&CheckpointKey>) -> Result<()> {
+    pub(crate) fn give_back_but(&self, keep: Option<&CheckpointKey>) -> Result<()> {
         self.give_back_if(|held| held.is_none() || held != keep).map(drop)
     }
 

@@ -23,7 +23,7 @@ pub type Options = BTreeMap<String, String>;
 
 /// The protocol of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scheme {
+pub(crate) enum Scheme {
     /// Amazon S3, and compatible stores.
     S3,
     /// Google Cloud Storage.
@@ -80,7 +80,6 @@ pub fn is_url(text: &str) -> bool {
 ///
 /// # Errors
 /// The text is a mistyped URL, or there is no home directory.
-#[doc(hidden)]
 pub fn parse(given: impl AsRef<std::path::Path>) -> Result<PathBuf> {
     let given = given.as_ref();
     if let Some(url) = given.to_str().filter(|text| is_url(text)) {
@@ -117,7 +116,6 @@ fn may_have_credentials(url: &str) -> bool {
 }
 
 /// As [`parse`], for a `setting` that must be on this machine.
-#[doc(hidden)]
 pub fn parse_local(setting: &str, given: &std::path::Path) -> Result<PathBuf> {
     if given.to_str().is_some_and(is_url) {
         let url = given.display();
@@ -169,7 +167,6 @@ fn mistake_in(path: &std::path::Path) -> Option<String> {
 }
 
 /// Whether this is a path, or a URL with a known scheme.
-#[doc(hidden)]
 #[must_use]
 pub fn is_supported(text: &str) -> bool {
     text.split_once("://").is_none_or(|(scheme, _)| is_scheme(scheme))
@@ -180,7 +177,6 @@ fn is_scheme(name: &str) -> bool {
 }
 
 /// The folder of a `file://` URL.
-#[doc(hidden)]
 #[must_use]
 pub fn folder_of(url: &str) -> Option<&std::path::Path> {
     url.strip_prefix("file://").map(AsRef::as_ref)
@@ -224,13 +220,13 @@ impl FromStr for Address {
 impl Address {
     /// The protocol.
     #[must_use]
-    pub fn scheme(&self) -> Scheme {
+    pub(crate) fn scheme(&self) -> Scheme {
         self.scheme
     }
 
     /// The bucket, which Azure calls a container.
     #[must_use]
-    pub fn bucket(&self) -> &str {
+    pub(crate) fn bucket(&self) -> &str {
         &self.bucket
     }
 

@@ -24,7 +24,6 @@ static LIMITS: OnceLock<Limits> = OnceLock::new();
 
 /// The limits of one process, for all its ranks together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Limits {
     /// The memory for uploads and downloads.
     pub buffer_bytes: u64,

@@ -28,7 +28,6 @@ mod federation;
 mod generic;
 mod http;
 pub(crate) mod identity;
-#[doc(hidden)]
 pub mod limits;
 mod memory;
 pub(crate) mod profile;
@@ -91,7 +90,6 @@ pub struct ObjectTier {
 }
 
 /// The simulation's bucket, which [`open`] returns for its address.
-#[doc(hidden)]
 pub static SIMULATED: OnceLock<Arc<dyn Tier>> = OnceLock::new();
 
 /// Opens the tier at `url`: a bucket, or a directory that several nodes share (`file://`).

@@ -249,6 +249,7 @@ impl Answers {
                 Answer::Relayed(wire::Replies { replies: relay.nodes.iter().map(reply).collect() })
             }
             Ask::Open(_) => Answer::Opened(wire::Opened { ticket: vec![1; 16], length: 4096 }),
+            Ask::RunHealth(_) => Answer::Json("{}".into()),
             Ask::Lead(_) | Ask::Notice(_) => Answer::Done(wire::Done {}),
             other => panic!("nobody answers {other:?}"),
         }
@@ -355,11 +356,12 @@ fn lead(disk: &Path, ram: &Path, answers: Answers) -> (Option<u64>, String) {
     let used = cpu() - before - others;
     let took = format!("{took:.3} s, {used:.2} s of a core");
     let begun = Instant::now();
-    let across = host.across();
+    let runs = host.health(tierkeep::agent::server::health::Scope::Node, false).runs;
     println!("`status --cluster`: {:.3} s", begun.elapsed().as_secs_f64());
-    assert_eq!(across.len(), 1);
-    assert_eq!(across[0].newest, found.as_ref().map(|found| found.step().0));
-    assert!(across[0].without.iter().all(|(_, step)| *step == across[0].newest), "each has a copy");
+    let [run] = &runs[..] else { panic!("{runs:?}") };
+    let newest = found.as_ref().map(|found| found.step().0);
+    assert_eq!(run.survives.process.map(|it| it.step), newest);
+    assert_eq!(run.survives.node.map(|it| it.step), newest, "each has a copy");
     drop(ckpt);
     host.end();
     served.join().unwrap();

@@ -49,12 +49,11 @@ const TRIES: usize = 6;
 
 /// A run, summed over all nodes.
 #[derive(Debug, Default, Serialize)]
-#[non_exhaustive]
 pub struct ClusterRun {
     /// The name that its trainers use.
     pub run: PathBuf,
     /// Its path on the nodes.
-    pub destination: PathBuf,
+    pub(crate) destination: PathBuf,
     /// Its tenant, or the id of its user.
     pub owner: String,
     pub ram_bytes: u64,
@@ -67,7 +66,6 @@ pub struct ClusterRun {
 
 /// The result of a removal.
 #[derive(Debug, Default, Serialize)]
-#[non_exhaustive]
 pub struct Removed {
     /// The run's path on the nodes, which shows its tenant.
     pub destination: PathBuf,

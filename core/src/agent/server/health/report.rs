@@ -9,7 +9,6 @@ use crate::cluster::RunLocation;
 /// How urgent something is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Level {
     /// Nobody has to act.
     #[default]
@@ -23,12 +22,11 @@ pub enum Level {
 /// The runs of a node or of a cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Health {
     /// When the check ended. Ages count up to this time.
     pub checked_unix_ms: u64,
     /// The worst level of all runs and findings.
-    pub level: Level,
+    pub(crate) level: Level,
     /// Nodes without a live agent that this agent has seen, or that a run's last job ran on.
     pub lost_nodes: Vec<String>,
     /// When this agent's certificate expires.
@@ -42,7 +40,6 @@ pub struct Health {
 /// One run on all nodes.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct RunHealth {
     /// Its directory or URL.
     pub run: String,
@@ -82,7 +79,6 @@ impl RunHealth {
 /// The newest checkpoint that each kind of loss would leave.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Survives {
     /// Trainers or agents are killed.
     pub process: Option<Survivor>,
@@ -91,7 +87,7 @@ pub struct Survives {
     /// All nodes lose their RAM.
     pub power: Option<Survivor>,
     /// All nodes lose their RAM, and any one its disk.
-    pub power_and_node: Option<Survivor>,
+    pub(crate) power_and_node: Option<Survivor>,
     /// All nodes are lost with their disks.
     pub cluster: Option<Survivor>,
 }
@@ -112,7 +108,6 @@ impl Survives {
 
 /// A checkpoint that survives a loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Survivor {
     /// Its step.
     pub step: u64,
@@ -124,7 +119,6 @@ pub struct Survivor {
 
 /// A problem, and what to do about it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Finding {
     /// How urgent it is.
     pub level: Level,
@@ -138,7 +132,6 @@ pub struct Finding {
 
 /// Ranks whose newest shard in one tier of one node is of the same step.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ShardPlace {
     /// The node.
     pub node: String,

@@ -18,7 +18,6 @@ impl AgentServer {
     ///
     /// # Errors
     /// No thread could be started.
-    #[doc(hidden)]
     pub fn list_runs_in(&self, dir: PathBuf) -> Result<()> {
         let node = self.node.clone();
         node.removals.keep_in(&dir);

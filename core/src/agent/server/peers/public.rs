@@ -4,12 +4,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use tierkeep_proto::peer as wire;
 
-use super::{
-    leader::Listener,
-    loopback::Loopback,
-    overview::{self, RunAcross},
-    prefetch::Prefetched,
-};
+use super::{leader::Listener, loopback::Loopback, prefetch::Prefetched};
 use crate::{
     agent::server::{
         AgentServer,
@@ -63,16 +58,8 @@ impl AgentServer {
         self.prefetcher.prefetch(destination, user, ranks, within)
     }
 
-    /// The runs that have ranks or replicas on this node, as all nodes together have them. Asks every
-    /// live agent.
-    #[must_use]
-    pub fn across(&self) -> Vec<RunAcross> {
-        overview::across(&self.replicas)
-    }
-
     /// Checks the runs in `scope`, for which it asks all live agents. A check that `is_periodic` may reuse
     /// results for runs that are only on disks.
-    #[doc(hidden)]
     #[must_use]
     pub fn health(&self, scope: Scope, is_periodic: bool) -> Health {
         let loopback = || Arc::new(Loopback(self.peer_service.clone())) as _;

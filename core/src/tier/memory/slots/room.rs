@@ -37,7 +37,7 @@ impl SlotPool {
 
     /// The capacity of all slots together, in bytes.
     #[must_use]
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes_if(|_| true)
     }
 
@@ -56,7 +56,7 @@ impl SlotPool {
     ///
     /// # Errors
     /// [`Error::Budget`] with the sum for all slots.
-    pub fn check_budget(&self, len: u64) -> Result<()> {
+    pub(crate) fn check_budget(&self, len: u64) -> Result<()> {
         let what = format!("{} slots x {} for {}", self.slots_max, human(room_for(len)), self.rank);
         match self.missing(len) {
             0 => Ok(()),

@@ -19,7 +19,7 @@ impl SlotPool {
     ///
     /// # Errors
     /// tmpfs did not answer.
-    pub fn trim(&self, keep: Option<&CheckpointKey>) -> Result<()> {
+    pub(crate) fn trim(&self, keep: Option<&CheckpointKey>) -> Result<()> {
         self.trim_if(|key| Some(key) != keep)
     }
 

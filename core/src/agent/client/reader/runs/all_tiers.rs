@@ -45,9 +45,7 @@ use crate::{
 const STAGE: &str = "_disk";
 
 /// How to remove a run.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct RemovalRequest {
     /// The job's `disk=`.
     pub disk: Option<PathBuf>,
@@ -57,9 +55,7 @@ pub struct RemovalRequest {
 }
 
 /// What a removal has deleted, or would delete, and what it has left.
-#[doc(hidden)]
 #[derive(Debug, Default, Serialize)]
-#[non_exhaustive]
 pub struct RemovalReport {
     #[serde(flatten)]
     pub on_nodes: Removed,
@@ -102,7 +98,6 @@ enum FolderState {
 
 impl Access {
     /// Removes a run from the RAM and the disks of all nodes, and from its bucket.
-    #[doc(hidden)]
     pub fn remove_everywhere(&self, run: &Path, request: &RemovalRequest) -> Result<RemovalReport> {
         let run = config::absolute(run)?;
         if let Some(url) = run.to_str().filter(|text| is_url(text)) {
