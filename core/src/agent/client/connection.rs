@@ -390,15 +390,16 @@ impl AgentConnection {
             (id, socket)
         };
         if let Err(e) = self.send(&socket, id, call.clone()) {
-            locked(&self.state).waiting.remove(&id);
             if e.kind() == io::ErrorKind::InvalidData {
+                locked(&self.state).waiting.remove(&id);
                 return Err(Error::invalid(format!(
                     "the request to the agent is too large ({e}): put large values of the state \
                      into tensors"
                 )));
             }
-            hang_up(Some(&socket)); // Perhaps half a message was sent.
-            return Ok(None);
+            // Perhaps half a message was sent. The wait below ends when the loss is noted, so that a caller
+            // that asks again does not get the same socket.
+            hang_up(Some(&socket));
         }
         let mut has_warned = false;
         loop {
