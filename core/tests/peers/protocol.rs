@@ -1,6 +1,6 @@
 //! Agents that do not understand each other.
 
-use tierkeep::{Checkpointer, ErrorKind, persist::save::Level};
+use tierkeep::{Checkpointer, Config, ErrorKind, ids::Id, persist::save::Level};
 
 use crate::{
     common::time::simulated_time,
@@ -21,8 +21,10 @@ fn start_is_refused_until_all_agents_speak_one_protocol_and_loses_nothing() {
     let world = World::new(&NODES);
     train_to_step_3(&world);
     world.other_protocol.lock().unwrap().insert("c".into());
+    let attempt_id = Some(Id::random().unwrap());
     for (node, rank) in [("b", 1), ("a", 0)] {
-        let ckpt = Checkpointer::open(world.config(node, rank, 4, 1)).unwrap();
+        let ckpt =
+            Checkpointer::open(Config { attempt_id, ..world.config(node, rank, 4, 1) }).unwrap();
         let error = ckpt.begin(&tierkeep::Target::Newest.strict()).unwrap_err();
         assert_eq!(
             (error.kind(), error.chain()),

@@ -249,7 +249,7 @@ impl Answers {
                 Answer::Relayed(wire::Replies { replies: relay.nodes.iter().map(reply).collect() })
             }
             Ask::Open(_) => Answer::Opened(wire::Opened { ticket: vec![1; 16], length: 4096 }),
-            Ask::RunHealth(_) => Answer::Json("{}".into()),
+            Ask::RunHealth(_) => Answer::Json(r#"{"is_running": true}"#.into()),
             Ask::Lead(_) | Ask::Notice(_) => Answer::Done(wire::Done {}),
             other => panic!("nobody answers {other:?}"),
         }
