@@ -390,16 +390,20 @@ impl AgentConnection {
             (id, socket)
         };
         if let Err(e) = self.send(&socket, id, call.clone()) {
+            locked(&self.state).waiting.remove(&id);
             if e.kind() == io::ErrorKind::InvalidData {
-                locked(&self.state).waiting.remove(&id);
                 return Err(Error::invalid(format!(
                     "the request to the agent is too large ({e}): put large values of the state \
                      into tensors"
                 )));
             }
-            // Perhaps half a message was sent. The wait below ends when the loss is noted, so that a caller
-            // that asks again does not get the same socket.
-            hang_up(Some(&socket));
+            hang_up(Some(&socket)); // Perhaps half a message was sent.
+            // A caller that asks again must wait for a new socket, also before the loss has been noted.
+            let mut state = locked(&self.state);
+            if state.socket.take_if(|current| Arc::ptr_eq(current, &socket)).is_some() {
+                state.away = Some(self.clock.monotonic());
+            }
+            return Ok(None);
         }
         let mut has_warned = false;
         loop {
