@@ -1,4 +1,4 @@
-"""Finds the parts of a training that tierkeep saves, but that the Trainer's checkpoints lack."""
+"""Finds the parts of a job that tierkeep saves, but that the Trainer's checkpoints lack."""
 
 from __future__ import annotations
 

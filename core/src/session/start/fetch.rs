@@ -62,7 +62,7 @@ type ListedTiers = (Vec<Arc<PeerTier>>, Vec<(String, Error)>);
 pub(super) enum KnownLocations<'a> {
     /// This rank, because it is the leader and has seen them.
     Here(&'a KnownReplicas),
-    /// The leader's agent, on the node with this name. It has told about one rank already.
+    /// The leader's agent, on the node with this name. It has reported the places of one rank already.
     Asked(&'a str, (Rank, Vec<(String, TierKind)>)),
     /// Nobody, because there are no other nodes.
     Nowhere,
