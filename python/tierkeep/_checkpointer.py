@@ -353,7 +353,10 @@ class Checkpointer:
         savers = identity.savers(ranks, found)
         if found.rank == 0:
             _ignored.warn_of_flags(launcher.flags(), arguments, has_disk=path != url)
-        settings = core_settings(arguments, (path, url), found, savers, policy.busy == "skip")
+        arguments["attempt_id"] = attempt_id or identity.shared_attempt_id(found)
+        settings = core_settings(
+            arguments, (path, url), found.rank, found.world_size, savers, policy.busy == "skip"
+        )
         origin = None if init_from is None else absolute(os.fsdecode(init_from))
         old = None if resume_from is None else absolute(os.fsdecode(resume_from))
         session = Session(path, settings, pickled, _agent.explicit_setting(agent), fresh)

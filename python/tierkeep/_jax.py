@@ -445,27 +445,6 @@ def path_key(entry: Any) -> Any:
     return str(entry)
 
 
-# -- processes -------------------------------------------------------------------------------
-
-
-def processes() -> tuple[int, int] | None:
-    """(number of this process, number of processes) if jax.distributed is
-    initialised; else None.
-    """
-    jax = if_imported()
-    if jax is None or not _is_distributed():
-        return None
-    return jax.process_index(), jax.process_count()
-
-
-def slice_index() -> int | None:
-    """The slice of this process's devices, if jax.distributed is initialised and they have one."""
-    if processes() is None:
-        return None
-    index: int | None = getattr(if_imported().local_devices()[0], "slice_index", None)
-    return index
-
-
 # -- differences between releases ------------------------------------------------------------
 
 
@@ -476,11 +455,3 @@ def _on_current_mesh(sharding: Any) -> Any:
     if (mesh := get_mesh()) is None or mesh.empty:
         return None
     return module.NamedSharding(mesh, sharding.spec, memory_kind=sharding.memory_kind)
-
-
-def _is_distributed() -> bool:
-    """Whether `jax.distributed` is initialised. JAX 0.4 has no function for that."""
-    if is_initialized := getattr(sys.modules.get("jax.distributed"), "is_initialized", None):
-        return bool(is_initialized())
-    state = getattr(sys.modules.get("jax._src.distributed"), "global_state", None)
-    return getattr(state, "client", None) is not None

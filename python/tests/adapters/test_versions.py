@@ -11,7 +11,8 @@ import pytest
 from processes import ended, python
 from repository import ROOT
 
-from tierkeep import InvalidError, _jax
+from tierkeep import InvalidError
+from tierkeep._ranks import jax_job
 from tierkeep._settings import _versions
 from tierkeep._settings._versions import OLDEST, release
 
@@ -141,11 +142,11 @@ def test_ranks_are_found_in_a_jax_without_is_initialized(monkeypatch):
     import jax
 
     monkeypatch.delattr(jax.distributed, "is_initialized")
-    assert _jax.processes() is None
+    assert jax_job.processes() is None
     monkeypatch.setattr(jax, "process_index", lambda: 1)
     monkeypatch.setattr(jax, "process_count", lambda: 2)
     monkeypatch.setattr(jax._src.distributed.global_state, "client", object())
-    assert _jax.processes() == (1, 2)
+    assert jax_job.processes() == (1, 2)
 
 
 def test_missing_private_name_is_reported_with_its_library(monkeypatch, caplog):

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import base64
-import collections
 import json
 import zlib
 from typing import Any
 
 from tierkeep._loaders.generators import States, origin_of, plain
-from tierkeep._state._encoded import Array, array_of
-from tierkeep.errors import InvalidError
-
-_SEQUENCES = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
-_DICTS = {"dict": dict, "OrderedDict": collections.OrderedDict, "Counter": collections.Counter}
+from tierkeep._state._encoded import array_of
+from tierkeep._state._old_json import decoded
 
 
 def members(text: str, origins: dict[str, Any]) -> dict[str, Any]:
@@ -22,7 +18,7 @@ def members(text: str, origins: dict[str, Any]) -> dict[str, Any]:
     """
     found: dict[str, Any] = json.loads(text)
     if "rng" in found:
-        found["rng"] = _value(found["rng"])
+        found["rng"] = decoded(found["rng"])
     if "position" not in found:
         return found
     found["generators"] = _states(found["generators"])
@@ -39,7 +35,7 @@ def members(text: str, origins: dict[str, Any]) -> dict[str, Any]:
         position["replicas"] = 0
     details = position["details"]
     for name in details.keys() & {"state", "ahead"}:
-        details[name] = _value(details[name])
+        details[name] = decoded(details[name])
     if "seeds" in details:
         details["seeds"] = _states(details["seeds"])
     if "workers" in details:
@@ -55,30 +51,7 @@ def _in_worker(name: str) -> str:
 
 
 def _states(stored: dict[str, Any]) -> States:
-    return {name: plain(_value(state)) for name, state in stored.items()}
-
-
-def _value(stored: Any) -> Any:
-    """A scalar is stored as it is, and any other value as a list that begins with its type."""
-    if not isinstance(stored, list):
-        return stored
-    name, content, *form = stored
-    if name in _SEQUENCES:
-        return _SEQUENCES[name](map(_value, content))
-    if name in _DICTS:
-        return _DICTS[name]({_value(key): _value(item) for key, item in content})
-    if name == "deque":
-        return collections.deque(map(_value, content), *form)
-    if name not in ("bytes", "numpy", "torch"):
-        raise InvalidError(
-            f"the loop's record in the checkpoint has a value of the type {name!r}, which no "
-            "release of tierkeep writes: resume from another step"
-        )
-    data = base64.b64decode(content)
-    if name == "bytes":
-        return data
-    array = Array(name, form[0], form[1], data).decode(None)
-    return array[()] if name == "numpy" else array
+    return {name: plain(decoded(state)) for name, state in stored.items()}
 
 
 def _old_origin(state: Any) -> int:

@@ -26,11 +26,11 @@ import uuid
 from collections.abc import Callable
 from typing import Any
 
-from tierkeep import _jax
 from tierkeep._nodes import domains, interfaces
 from tierkeep._nodes.job_agent import JobAgent, fingerprint
 from tierkeep._nodes.place import SHARED, Place
 from tierkeep._nodes.plan import Plan
+from tierkeep._ranks import jax_job
 from tierkeep._ranks.group import Group, listed
 from tierkeep._ranks.store import until
 from tierkeep._tierkeep import JoinKey, KeyPair, encrypt, job_certificate
@@ -164,7 +164,7 @@ class Mesh:
             "secrets": self._secrets,
             "fingerprint": fingerprint(self._ram_bytes_max),
             "is_optional": self._plan.is_optional,
-            "rack": domains.rack(os.environ, _jax.slice_index()),
+            "rack": domains.rack(os.environ, jax_job.slice_index()),
         }
         earlier = self.agent.started_with() or {}
         port = earlier.pop("port", None)

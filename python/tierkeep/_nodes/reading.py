@@ -97,7 +97,7 @@ class _View:
         path, url = _address.places(run, options.get("disk"))
         self.ranks = ranks
         self.path = _address.absolute(path)
-        self.given = place_settings(options, (path, url), ranks)
+        self.given = place_settings(options, (path, url), ranks.rank, ranks.world_size)
         folder = Folder(self.path, self.given).look()
         self.place = Place.look(folder, self.given, _agent.explicit_setting(options.get("agent")))
         self._steps: list[dict[str, Any]] = []

@@ -13,7 +13,7 @@ import uuid
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from tierkeep import _jax
+from tierkeep._ranks import jax_job
 from tierkeep._ranks.entries import SharedEntries
 from tierkeep._ranks.group import of_first_rank
 from tierkeep._ranks.store import distributed
@@ -75,7 +75,7 @@ def _torch() -> Ranks | None:
 
 
 def _of_jax() -> Ranks | None:
-    processes = _jax.processes()
+    processes = jax_job.processes()
     return None if processes is None else Ranks(*processes, "jax.distributed")
 
 

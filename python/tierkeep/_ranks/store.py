@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from tierkeep import _jax
+from tierkeep._ranks import jax_job
 from tierkeep._settings._versions import module_if_has
 
 
@@ -143,7 +143,7 @@ def store_of(rank: int, size: int) -> Store | None:
         store = torch_store(dist)
         is_usual = not isinstance(store, _ForeignStore) and dist.get_backend() != "fake"
         return store if is_usual else None
-    return _JaxStore() if _jax.processes() == (rank, size) else None
+    return _JaxStore() if jax_job.processes() == (rank, size) else None
 
 
 def torch_store(dist: Any) -> _TorchStore:

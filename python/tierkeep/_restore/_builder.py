@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, Protocol
 from tierkeep import _jax
 from tierkeep._notes import add_note
 from tierkeep._restore import _merge
-from tierkeep._state import _encoded, _markers, _pickles, _tree, _types
+from tierkeep._state import _encoded, _gaps, _markers, _pickles, _tree, _types
 from tierkeep._state._paths import Exclude, Keys, place
 from tierkeep._state._types import MISSING
 from tierkeep._torch import _tensors
@@ -140,7 +140,7 @@ class Builder:
             return lambda: saved
         if isinstance(saved, _markers.Foreign):
             return self.make(self.foreign(saved, keys), keys, like, below)
-        if _merge.is_gap(saved):
+        if _gaps.is_gap(saved):
             return lambda: None
         if isinstance(saved, _markers.Object):
             if like is None or like is MISSING:
@@ -208,7 +208,7 @@ class Builder:
         """
         rows = []
         for mark, value in saved.entries:
-            if mark == _markers.SCRIPT and _merge.is_gap(value):
+            if mark == _markers.SCRIPT and _gaps.is_gap(value):
                 continue
             key = mark if type(mark) is str else self.hashable(mark, keys)
             if not isinstance(value, _markers.Foreign):
@@ -350,7 +350,7 @@ def own(items: Sequence[Any], live: int = 0) -> Sequence[Any]:
     """
     count = len(items)
     while count > live and (
-        _merge.is_gap(items[count - 1])
+        _gaps.is_gap(items[count - 1])
         or (isinstance(items[count - 1], _markers.Foreign) and not items[count - 1].inner)
     ):
         count -= 1

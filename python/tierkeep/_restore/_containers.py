@@ -18,7 +18,7 @@ from tierkeep._restore._context import Context
 from tierkeep._restore._copy_plan import facts_of
 from tierkeep._restore._objects import Objects
 from tierkeep._restore._pickled import Pickled
-from tierkeep._state import _encoded, _markers, _nnx, _omegaconf, _tree, _types
+from tierkeep._state import _encoded, _gaps, _markers, _nnx, _omegaconf, _tree, _types
 from tierkeep._state._left_out import is_copy
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._tree import is_object, is_tensor
@@ -63,7 +63,7 @@ class Containers:
             return lambda: live
         if isinstance(saved, _markers.Foreign):
             saved = self._builder.foreign(saved, keys)
-        if _merge.is_gap(saved):
+        if _gaps.is_gap(saved):
             self._differences.lacks = True
             self._missing(live, keys)
             return lambda: live

@@ -15,7 +15,6 @@ modules with hooks. This code may refuse a state.
 from __future__ import annotations
 
 import contextlib
-import copy
 import enum
 import logging
 import sys
@@ -27,9 +26,9 @@ from tierkeep import _advice
 from tierkeep._notes import add_note
 from tierkeep._restore._backup import Backup
 from tierkeep._rng import Rng
-from tierkeep._settings._versions import module_if_has
-from tierkeep._state import _encoded, _tree, _types
-from tierkeep._torch import _data_position, _tensors
+from tierkeep._state import _encoded, _tree
+from tierkeep._torch import _data_position
+from tierkeep._torch._copies import copied, counters, is_tensor_or_array
 from tierkeep._torch._named_optimizer import NamedOptimizer
 from tierkeep.errors import InvalidError, MismatchError, TierkeepError
 
@@ -257,63 +256,17 @@ def _mixed(ours: type[InvalidError], theirs: type[Exception]) -> type[TierkeepEr
 # -- old states ------------------------------------------------------------------------------
 
 
-def _is_tensor(value: Any) -> bool:
-    torch, numpy = _types.torch_if_imported(), module_if_has("numpy", "ndarray")
-    return (torch is not None and isinstance(value, torch.Tensor)) or (
-        numpy is not None and isinstance(value, numpy.ndarray)
-    )
-
-
 def _bytes_of(tree: Any) -> int:
     size = 0
     for _, leaf in _tree.leaves(tree):
         with contextlib.suppress(Exception):  # A lazy or sparse tensor has no `nbytes`.
-            size += int(leaf.nbytes) if _is_tensor(leaf) else 0
+            size += int(leaf.nbytes) if is_tensor_or_array(leaf) else 0
     return size
-
-
-@dataclass(slots=True)
-class _Offloaded:
-    """The copy of a device tensor. It is on the host, because the device may have no room."""
-
-    values: Any
-    device: Any
-
-
-def copied(tree: Any, back: bool = False) -> Any:
-    """A copy with new containers and new tensors. Other values are shared. With `back`, returns the
-    tensors of such a copy to their devices.
-    """
-    if isinstance(tree, _Offloaded):
-        return tree.values.to(tree.device)
-    if not back and _is_tensor(tree) and not _tensors.lacks_storage(tree):
-        with contextlib.suppress(Exception):
-            if _tensors.is_dense(tree) and not tree.is_cpu:
-                return _Offloaded(tree.detach().cpu(), tree.device)
-            return tree.copy() if not hasattr(tree, "detach") else tree.detach().clone()
-        return tree
-    if isinstance(tree, dict):
-        same = copy.copy(tree)
-        for key, value in tree.items():
-            same[key] = copied(value, back)
-        return same
-    if type(tree) is list:
-        return tree.copy() if _tree.are_scalars(tree) else [copied(one, back) for one in tree]
-    if type(tree) is tuple:
-        return tuple(copied(one, back) for one in tree)
-    return tree
 
 
 def state_of(live: Any) -> Any:
     """The current state of an object, also of one with `get_state`."""
     return (live if _tree.is_object(live) else _encoded.accessors(live) or live).state_dict()
-
-
-def counters(tree: Any) -> Any:
-    """Only the ints of a state, such as counters. Other values may not be comparable."""
-    if isinstance(tree, dict):
-        return {key: counters(value) for key, value in tree.items()}
-    return tree if isinstance(tree, int) else None
 
 
 def _is_unchanged(row: Load) -> bool:

@@ -8,26 +8,13 @@ fill only what it lacks.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 from tierkeep._restore import _rename
 from tierkeep._state import _markers
+from tierkeep._state._gaps import is_gap
 from tierkeep._tierkeep import Found
 from tierkeep._torch import _optimizers
-
-
-class Gap(NamedTuple):
-    """Stands for an item of a list that only other ranks have saved."""
-
-
-def is_gap(saved: Any) -> bool:
-    """Whether `saved` is the marker of a `Gap`."""
-    return isinstance(saved, _markers.NamedTuple) and saved.type_name == _GAP
-
-
-# Checkpoints store the type under this name.
-Gap.__module__ = "tierkeep._merge"
-_GAP = f"{Gap.__module__}:{Gap.__qualname__}"
 
 #: Maps the names of tensors to (dtype as in safetensors, shape).
 Table = Mapping[str, tuple[str, tuple[int, ...]]]

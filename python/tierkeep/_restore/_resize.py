@@ -22,7 +22,7 @@ from tierkeep._restore._builder import Key, empty, key_of
 from tierkeep._restore._context import Context, Job
 from tierkeep._restore._differences import some
 from tierkeep._rng import Rng
-from tierkeep._state import _encoded, _markers, _script, _tree, _types
+from tierkeep._state import _encoded, _gaps, _markers, _script, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._tierkeep import Found, differing_tensors, split_path
 from tierkeep._torch import _data_position, _optimizers, _rates, _tensors, _wrappers
@@ -176,7 +176,7 @@ def _differing(
 ) -> Iterator[tuple[Keys, bool]]:
     """The paths at which `theirs` has another value, and whether `ours` has none there."""
     mine, other = _markers.children(ours), _markers.children(theirs)
-    if _merge.is_gap(ours) or _merge.is_gap(theirs):
+    if _gaps.is_gap(ours) or _gaps.is_gap(theirs):
         return
     if _encoded.ShardedSubclass in (_encoded.kind_of(ours), _encoded.kind_of(theirs)):
         return

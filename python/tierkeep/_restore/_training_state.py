@@ -13,14 +13,14 @@ saves the random numbers in the record.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
-from tierkeep._loop import old_record
 from tierkeep._restore._builder import without_tensors
 from tierkeep._restore._rename import Rename
 from tierkeep._rng import Rng
-from tierkeep._state import _markers, _tree, _types
+from tierkeep._state import _markers, _old_json, _tree, _types
 from tierkeep._state._script import Record
 from tierkeep._torch import _optimizers
 from tierkeep._torch._named_optimizer import NamedOptimizer
@@ -97,9 +97,10 @@ def numbers_of_loop(record: Record | None) -> dict[str, Any] | None:
     """The state of an `Rng` that `_loop/progress.py` has saved, or None."""
     stored = record.loop if record is not None else None
     if isinstance(stored, str):
-        return old_record.members(stored, {}).get(RNG)
-    numbers: dict[str, Any] | None = without_tensors(_markers.at(stored, RNG), ())
-    return numbers
+        numbers = _old_json.decoded(json.loads(stored).get(RNG))
+    else:
+        numbers = without_tensors(_markers.at(stored, RNG), ())
+    return cast("dict[str, Any] | None", numbers)
 
 
 def _has_numbers(tree: Any) -> bool:

@@ -6,7 +6,6 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
-from tierkeep._ranks import identity
 from tierkeep._settings import _agent, _replicas, _retention
 from tierkeep._settings._address import absolute, bucket, of_disk
 from tierkeep._settings._checks import size
@@ -17,19 +16,20 @@ _UNCHANGED = ("job", "replicas", "redundancy", "slots", "threads")
 def core_settings(
     arguments: Mapping[str, Any],
     place: tuple[str, str | None],
-    ranks: identity.Ranks,
+    rank: int,
+    world_size: int,
     savers: list[int],
     skip_if_busy: bool,
 ) -> dict[str, object]:
-    """`place` is the result of `places`. In a process group, all ranks must call this."""
+    """`place` is the result of `places`."""
     ram_dir, limit = arguments["ram_dir"], arguments["ram_bytes_max"]
     limit = None if limit is None else size("ram_bytes_max", limit)
     return {
-        "rank": ranks.rank,
-        "world_size": ranks.world_size,
+        "rank": rank,
+        "world_size": world_size,
         "savers": savers,
         "replicated": _replicas.rules(arguments["replicated"], savers),
-        "attempt_id": arguments["attempt_id"] or identity.shared_attempt_id(ranks),
+        "attempt_id": arguments["attempt_id"],
         "agent": _agent.requested(arguments["agent"], ram_dir, limit, place),
         "ram_dir": None if ram_dir is None else absolute(os.fsdecode(ram_dir)),
         "ram_bytes_max": limit,
@@ -43,15 +43,15 @@ def core_settings(
 
 
 def place_settings(
-    options: Mapping[str, Any], place: tuple[str, str | None], ranks: identity.Ranks
+    options: Mapping[str, Any], place: tuple[str, str | None], rank: int, world_size: int
 ) -> dict[str, Any]:
     """Only the settings that say where a run is, from any options. Waits for no other rank."""
     ram_dir = options.get("ram_dir")
     limit = options.get("ram_bytes_max")
     limit = None if limit is None else size("ram_bytes_max", limit)
     return {
-        "rank": ranks.rank,
-        "world_size": ranks.world_size,
+        "rank": rank,
+        "world_size": world_size,
         "agent": _agent.requested(options.get("agent"), ram_dir, limit, place),
         "ram_dir": None if ram_dir is None else absolute(os.fsdecode(ram_dir)),
         "ram_bytes_max": limit,

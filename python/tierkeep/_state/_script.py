@@ -7,7 +7,7 @@ person or the training has changed it. So a checkpoint also has the values with 
 began, and the next start compares its own with them. Steps, epochs, and rates that a scheduler
 changes are equal at both starts, so they cause no warning.
 
-The record is in the saved tree under the key `_markers.SCRIPT`. It looks like a `_merge.Gap`,
+The record is in the saved tree under the key `_markers.SCRIPT`. It looks like a `_gaps.Gap`,
 because releases that do not know the record skip a `Gap`. The record also has the names of the
 optimizers' parameters, because torch saves only their order, and a description of the models
 for `tierkeep export`.
@@ -31,9 +31,8 @@ from typing import Any, NamedTuple
 
 from tierkeep import _advice, _jax
 from tierkeep._export._models import Models
-from tierkeep._restore import _merge
 from tierkeep._rng import Rng, checksums, separate
-from tierkeep._state import _markers, _tree, _types
+from tierkeep._state import _gaps, _markers, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._tierkeep import join_path
 from tierkeep._torch import _data_position, _tensors, _wrappers
@@ -123,7 +122,7 @@ class _WithLoop(NamedTuple):
 
 # With the name of `Gap`, every release takes the record for an entry without a value.
 for _kind in (_Stored, _WithModels, _WithLoop):
-    _kind.__module__, _kind.__qualname__ = _merge.Gap.__module__, _merge.Gap.__qualname__
+    _kind.__module__, _kind.__qualname__ = _gaps.Gap.__module__, _gaps.Gap.__qualname__
 
 
 def split_record(tree: Any) -> tuple[Any, Record | None]:
@@ -136,14 +135,14 @@ def split_record(tree: Any) -> tuple[Any, Record | None]:
         # The record is the last entry, unless an older release has saved the state since.
         rows = reversed(tree.entries)
         stored = next((value for key, value in rows if key == _markers.SCRIPT), None)
-        ours = {_markers.BEST_FILES, *([_markers.SCRIPT] if _merge.is_gap(stored) else [])}
+        ours = {_markers.BEST_FILES, *([_markers.SCRIPT] if _gaps.is_gap(stored) else [])}
         own = [row for row in tree.entries if type(row[0]) is not str or row[0] not in ours]
         if len(own) < len(tree.entries):
             tree = dataclasses.replace(tree, entries=own)
     elif isinstance(tree, _markers.NamedTuple | _markers.Dataclass):
         tree = dataclasses.replace(tree, fields=dict(tree.fields))
         stored = tree.fields.pop(_markers.SCRIPT_FIELD, None)
-    elif type(tree) in (list, tuple) and tree and _merge.is_gap(tree[-1]) and tree[-1].fields:
+    elif type(tree) in (list, tuple) and tree and _gaps.is_gap(tree[-1]) and tree[-1].fields:
         tree, stored = tree[:-1], tree[-1]
     return tree, _decoded(getattr(stored, "fields", {}))
 

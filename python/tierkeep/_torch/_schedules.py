@@ -14,8 +14,8 @@ import warnings
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from tierkeep._restore._loads import copied, counters
 from tierkeep._state import _tree
+from tierkeep._torch._copies import copied, counters
 from tierkeep.errors import InvalidError
 
 #: What training changes in the states of torch's schedulers.

@@ -13,11 +13,11 @@ import zlib
 from collections.abc import Collection, Iterator
 from typing import Any
 
-from tierkeep._restore._loads import copied
 from tierkeep._state import _tree, _types
 from tierkeep._state._paths import place
 from tierkeep._state._types import MISSING
 from tierkeep._torch import _optimizers, _rates, _reach, _schedules
+from tierkeep._torch._copies import copied
 from tierkeep._torch._schedules import Schedule
 
 #: The options of a parameter group that define its schedule. Training does not change them.

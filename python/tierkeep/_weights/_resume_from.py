@@ -20,11 +20,11 @@ from tierkeep._notes import add_note
 from tierkeep._restore import _rename
 from tierkeep._restore._context import Job
 from tierkeep._restore._differences import some
-from tierkeep._restore._merge import Gap
 from tierkeep._restore._plan import Plan, RestoreOptions
 from tierkeep._rng import Rng
 from tierkeep._settings._address import is_url
 from tierkeep._state import _encoded, _markers, _nnx, _omegaconf, _tree, _types
+from tierkeep._state._gaps import Gap
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._types import MISSING
 from tierkeep._tierkeep import Reader, join_path

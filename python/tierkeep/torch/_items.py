@@ -28,7 +28,7 @@ from torch.distributed.checkpoint.planner import SavePlan, WriteItem, WriteItemT
 from tierkeep._restore import _merge
 from tierkeep._restore._builder import Make
 from tierkeep._restore._saved_shards import SavedShards
-from tierkeep._state import _encoded, _markers, _subclasses, _types
+from tierkeep._state import _encoded, _gaps, _markers, _subclasses, _types
 from tierkeep._state._sharded import Box, Pieces
 from tierkeep._tierkeep import Found
 from tierkeep.torch._compat import DCP_VERSION
@@ -116,8 +116,8 @@ def _put(root: Any, path: Path, value: Any) -> None:
         made: Any = value if below is None else [] if isinstance(below, int) else {}
         if isinstance(at, list):
             assert isinstance(key, int)
-            at.extend([_merge.Gap()] * (key + 1 - len(at)))
-            if isinstance(at[key], _merge.Gap) or below is None:
+            at.extend([_gaps.Gap()] * (key + 1 - len(at)))
+            if isinstance(at[key], _gaps.Gap) or below is None:
                 at[key] = made
         elif key not in at or below is None:
             at[key] = made
@@ -153,7 +153,7 @@ def leaves(shards: list[Found]) -> dict[str, Leaf]:
             fqn = ".".join(map(str, path))
             known = all_of_it.get(fqn)
             is_mixed = known is not None and isinstance(known.saved, _markers.Tensor)
-            if known is None or _merge.is_gap(known.saved) or (is_mixed and has_parts(saved)):
+            if known is None or _gaps.is_gap(known.saved) or (is_mixed and has_parts(saved)):
                 all_of_it[fqn] = Leaf(path, saved, found)
     return all_of_it
 
